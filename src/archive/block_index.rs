@@ -54,13 +54,14 @@ pub(super) struct BlockEntry {
     pub head: u8,
     /// The block is reachable from a root.
     pub reached: bool,
-    /// It is reachable under another CID with the same hash.
+    /// The block is reachable under another CID with the same hash.
     aliased: bool,
     /// The `CARv2` index has a row for the block.
     pub indexed: bool,
 }
 
 impl BlockEntry {
+    /// Returns whether no root of the archive needs the block.
     pub fn is_extra(&self) -> bool {
         !self.reached && !self.aliased
     }
@@ -123,7 +124,7 @@ impl BlockTable {
         self.rows.len() as u64
     }
 
-    /// Returns the number of blocks that would take as much memory as the table.
+    /// Returns the table's memory use, expressed as a number of ordinary blocks.
     pub fn weight(&self) -> u64 {
         self.len() + 2 * self.long_inline.len() as u64
     }

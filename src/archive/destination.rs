@@ -19,7 +19,8 @@ use crate::archive::backup::error::{BackupError, Message, Result};
 use crate::runtime::{Directory, if_exists, open_entry, rename_new};
 use crate::types::{FileKind, printable};
 
-/// The path of one name. It is valid while this value exists.
+/// A path that reaches one name through its open parent directory. It is valid only while this
+/// value exists.
 pub(super) struct ResolvedPath {
     _directory: Rc<Directory>,
     path: PathBuf,
@@ -38,9 +39,10 @@ pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
+/// The top directory of a restore or extraction, through which all names below it are reached.
 pub(super) struct Destination {
     pub path: PathBuf,
-    /// `None` while it does not exist.
+    /// The open top directory, or `None` while it does not exist.
     top: Option<Directory>,
     /// The directory that was used last, which is usually the next one too.
     last: RefCell<Option<(PathBuf, Rc<Directory>)>>,
@@ -109,7 +111,8 @@ pub(super) fn kind_of(metadata: &Metadata) -> FileKind {
     }
 }
 
-/// Returns whether an error of the destination leaves other names usable.
+/// Returns whether an I/O error concerns only one name, so that the other names can still be
+/// written.
 pub(super) fn is_about_one_name(error: &io::Error) -> bool {
     let is_general = matches!(
         error.kind(),

@@ -30,12 +30,14 @@ use crate::content::{ContentError, Link, Node, Run, parse_node, runs, zeros_for}
 use crate::runtime::{Refusal, SavedAttributes, Writeback, descriptor_path, if_exists};
 use crate::types::{Block, Cid, FileKind, Timestamp, acl, printable_path};
 
-/// `names` has a path of each node that a hard link may refer to.
+/// The table `names` has one path for each node that a hard link may refer to. The table
+/// `directories` has the attributes that are set at the end.
 const SCHEMA: &str = "
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
     CREATE TABLE names (node INTEGER PRIMARY KEY, path BLOB);
     CREATE TABLE directories (path BLOB, attributes BLOB);";
 
+/// The settings of an extraction.
 pub(crate) struct Options {
     pub destination: PathBuf,
     /// Extract only these paths and everything below them; everything if empty.
@@ -60,7 +62,8 @@ pub(crate) struct Extracted {
     pub not_found: Vec<String>,
 }
 
-/// What an archive says about a node. Only its metadata has an owner, and then all the rest too.
+/// The attributes that an archive records for a node. `UnixFS` holds at most a mode and a
+/// modification time. The rest come from the archive's metadata tables.
 #[derive(Serialize, Deserialize)]
 struct Attributes {
     owner: Option<(u32, u32)>,
@@ -120,8 +123,8 @@ impl Attributes {
     }
 }
 
-/// Returns the mode to create a node with. One with a saved mode is private until it gets that, and
-/// any other follows the umask.
+/// Returns the mode to create a node with. A node with a saved mode stays private until that mode
+/// is set, and any other node follows the umask.
 fn initial_mode(node: &ImportNode) -> u32 {
     let usual = if node.kind == FileKind::Directory { 0o777 } else { 0o666 };
     if node.mode.is_some() { usual & 0o700 } else { usual }
@@ -132,15 +135,16 @@ fn archive_failure(error: ArchiveError) -> BackupError {
     if error.is_damage() { BackupError::Damaged(text) } else { BackupError::Failed(text) }
 }
 
-/// The node behind a name.
+/// The node that a name is created for.
 struct Entry {
     node: ImportNode,
     /// See [`Step::Make`].
     dag: Option<Cid>,
-    /// Hard links share it.
+    /// The node's number, which its hard links share.
     id: u64,
 }
 
+/// Executes the steps of a [`Tree`] in the destination directory.
 struct Extractor<'e, 'p> {
     tree: &'e Tree<'e>,
     options: &'e Options,
@@ -157,7 +161,8 @@ struct Extractor<'e, 'p> {
 }
 
 impl Extractor<'_, '_> {
-    /// Returns whether `path` was requested, or with `may_have_entries` leads to one that was.
+    /// Returns whether `path` was requested. With `may_have_entries`, a path above a requested one
+    /// counts too.
     fn selects(&mut self, path: &[u8], may_have_entries: bool) -> bool {
         let mut is_selected = self.options.paths.is_empty();
         // A path may also be requested as a listing prints it.
@@ -172,8 +177,9 @@ impl Extractor<'_, '_> {
         is_selected
     }
 
-    /// Records a failure that affects only one name, and returns any other.
-    fn confine(&mut self, path: &[u8], result: Result<()>) -> Result<()> {
+    /// Adds a failure to the report if it affects only the name at `path`. Any other error is
+    /// returned, and ends the extraction.
+    fn record_failure(&mut self, path: &[u8], result: Result<()>) -> Result<()> {
         match result {
             Err(BackupError::Damaged(reason)) => self.report.damaged.add(path, reason),
             Err(BackupError::Io(error)) if error.kind() == ErrorKind::AlreadyExists => {
@@ -232,10 +238,11 @@ impl Extractor<'_, '_> {
         } else {
             self.create_name(path, entry)
         };
-        self.confine(path, created)
+        self.record_failure(path, created)
     }
 
-    /// A top that has entries may be a home directory or `/tmp`, whose attributes must stay.
+    /// Prepares the destination itself. If it already has entries, it keeps its attributes, because
+    /// it may be a home directory or `/tmp`.
     fn create_top(&mut self, node: &ImportNode) -> Result<()> {
         self.destination.create(initial_mode(node))?;
         let top = self.destination.directory(b"")?;
@@ -259,8 +266,9 @@ impl Extractor<'_, '_> {
         self.use_directory(path, node, true)
     }
 
-    /// Keeps out of a directory those whom its saved mode keeps out, and notes its attributes for the
-    /// end. Without `sets_attributes`, it only warns of such users.
+    /// Restricts a directory to the users whom its saved mode admits, and records its attributes to
+    /// be set at the end. Without `sets_attributes`, it only warns if the directory is more open
+    /// than that.
     fn use_directory(
         &mut self,
         path: &[u8],

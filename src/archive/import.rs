@@ -1,4 +1,7 @@
 //! Reads and validates a whole archive before any of it is used.
+//!
+//! An [`Archive`] exists only once its blocks have been checked against their hashes and its DAG
+//! has been walked. It then gives random access to the blocks.
 
 use std::fs::File;
 use std::io::{Read, Seek};
@@ -116,11 +119,13 @@ impl Archive {
         }
     }
 
-    /// Returns whether a walk leaves out what it cannot create, and goes on.
+    /// Returns whether damage is tolerated, so that a walk of the tree skips the entries that it
+    /// cannot create.
     pub(super) fn salvages(&self) -> bool {
         self.scanned.tolerance == Tolerance::Damage
     }
 
+    /// Returns the roots of the subtrees whose parent directory was lost.
     pub(super) fn orphans(&self) -> &[Cid] {
         &self.scanned.orphans
     }

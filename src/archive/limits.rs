@@ -60,6 +60,7 @@ impl Allowance {
         Self { blocks: (memory / BUDGET_PER_BLOCK).min(MAX_BLOCKS), proceed: Arc::new(proceed) }
     }
 
+    /// Fails if the caller has cancelled the operation.
     pub(super) fn proceed(&self) -> std::io::Result<()> {
         (self.proceed)()
     }

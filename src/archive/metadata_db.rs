@@ -66,6 +66,7 @@ struct Attributes {
     times: [Timestamp; 4],
 }
 
+/// The inodes, directory entries and extended attributes of an archive's metadata tables.
 pub(super) struct MetadataDb {
     db: Connection,
     /// The root inode of the exported subtree.
@@ -180,7 +181,8 @@ pub(super) struct CreatedNode {
     pub cid: Option<Cid>,
 }
 
-/// Prepared statements for one traversal.
+/// The queries for one walk of the tree. It tracks which directory entries of the metadata the walk
+/// has found in the tree, and which inodes it has created.
 pub(super) struct Lookup<'t> {
     take: Statement<'t>,
     untaken: Statement<'t>,

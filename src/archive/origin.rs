@@ -1,4 +1,7 @@
-//! Collects what an import needs to keep its CIDs: origins and block files. See
+//! Collects what an import needs to keep the CIDs that a tree has in its archive.
+//!
+//! An *origin* records the CID that an inode was imported with. A *block file* is stored with a
+//! directory, and holds the nodes that are no file's content, so that they can be served again. See
 //! `src/docs/design/ipfs.md`.
 
 use std::collections::HashSet;
@@ -103,7 +106,7 @@ fn each_block(
     Ok(())
 }
 
-/// A directory whose entries are being created.
+/// Collects the origin and the block file of a directory while its entries are created.
 #[derive(Default)]
 pub(super) struct DirectoryOrigin {
     digest: EntriesDigest,

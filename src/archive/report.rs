@@ -108,7 +108,7 @@ impl Report {
     }
 }
 
-/// The defects that a reader of archives goes past.
+/// The defects of an archive that its reader accepts instead of failing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tolerance {
     Nothing,

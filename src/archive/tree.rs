@@ -1,5 +1,9 @@
 //! Walks the directory tree in an archive. Entries are streamed to the caller, so memory does not
 //! grow with their number.
+//!
+//! [`Tree::walk`] turns the `UnixFS` nodes, and the metadata tables if the archive has them, into a
+//! series of [`Step`]s. An import executes these in a volume, and an extraction in a plain
+//! directory.
 
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
@@ -43,7 +47,7 @@ pub(crate) enum Step {
         original: ImportNode,
         dag: Option<Cid>,
     },
-    /// Reports what a salvage leaves out.
+    /// Reports an entry that is left out because the archive is damaged.
     Lost { path: TreePath, reason: String },
     /// A directory has all of its entries, so its times can be set.
     Filled { node: u64, atime: Option<Timestamp>, mtime: Option<Timestamp> },
@@ -61,11 +65,12 @@ impl Step {
 /// Executes a step. The returned id is used only for [`Step::Make`].
 pub(crate) type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
 
-/// The tree of an archive that is within the limits.
+/// The directory tree of an archive that has passed the limits on expansion.
 pub(crate) struct Tree<'a> {
     archive: &'a Archive,
     metadata: Option<Metadata>,
-    /// Why a salvage cannot read the second root, which is then taken for the metadata.
+    /// Why the second root of a damaged archive is unreadable. That root is then assumed to have
+    /// been the metadata.
     metadata_damage: Option<String>,
     /// Each root becomes one file, a CAR of its DAG.
     as_car: bool,
@@ -158,7 +163,7 @@ impl<'a> Tree<'a> {
             [root, _] if has_metadata => {
                 walk.root(root, tables.map(|tables| tables.top), tables.is_none())
             }
-            roots => walk.forest(None, roots).map(Some),
+            roots => walk.create_directory_of_roots(None, roots).map(Some),
         }?;
 
         if let Some(damage) = &self.metadata_damage {
@@ -172,11 +177,11 @@ impl<'a> Tree<'a> {
         if let Some(top) = top
             && !self.archive.orphans().is_empty()
         {
-            walk.forest(Some(top), self.archive.orphans())?;
+            walk.create_directory_of_roots(Some(top), self.archive.orphans())?;
         }
 
         while let Some(dir) = walk.stack.pop() {
-            walk.fill(&dir)?;
+            walk.create_entries(&dir)?;
         }
         self.car_files.set(walk.car_files);
         Ok(walk.notes)
@@ -215,9 +220,12 @@ fn name_of(text: String) -> Result<Name, ArchiveError> {
     })
 }
 
+/// The state of one [`Tree::walk`].
 struct Walk<'a, 'v, 's> {
     archive: &'a Archive,
+    /// The name of the profile that the destination uses.
     own: Option<&'static str>,
+    /// The queries on the metadata tables, if the archive has them.
     rows: Option<Lookup<'a>>,
     visit: &'a mut Visit<'v>,
     sink: Option<&'a mut Sink<'s>>,
@@ -226,12 +234,13 @@ struct Walk<'a, 'v, 's> {
     /// The number of blocks that may still go into CAR files.
     opaque_budget: u64,
     stack: Vec<PendingDirectory>,
+    /// A cache of decoded nodes, with at most [`CACHED_NODES`] entries.
     nodes: HashMap<Cid, (ImportNode, Option<Origin>)>,
     notes: Vec<String>,
 }
 
 impl Walk<'_, '_, '_> {
-    /// Returns whether a salvage leaves out the entry that has caused `error`.
+    /// Returns whether the walk may leave out the entry that has caused `error`, and continue.
     fn can_skip(&self, error: &ArchiveError) -> bool {
         self.archive.salvages() && (error.is_damage() || matches!(error, ArchiveError::Unusable(_)))
     }
@@ -249,9 +258,13 @@ impl Walk<'_, '_, '_> {
         self.step(Step::Lost { path, reason }).map(drop)
     }
 
-    /// Creates a directory that contains each of `roots`, named by its CID. It is the top, or else
-    /// the directory in `parent` for the orphans.
-    fn forest(&mut self, parent: Option<u64>, roots: &[Cid]) -> Result<u64, ArchiveError> {
+    /// Creates a directory that contains each of `roots`, named by its CID. Without `parent`, this
+    /// is the top directory. Otherwise it is a `lost+found` directory for orphaned subtrees.
+    fn create_directory_of_roots(
+        &mut self,
+        parent: Option<u64>,
+        roots: &[Cid],
+    ) -> Result<u64, ArchiveError> {
         let mut path = TreePath::default();
         let directory = if let Some(parent) = parent {
             // The suffix keeps the name apart from that of an earlier salvage.
@@ -384,7 +397,7 @@ impl Walk<'_, '_, '_> {
 
     /// Creates the entries of a directory. The tree is authoritative; metadata rows add attributes,
     /// hard links and the nodes that `UnixFS` cannot express.
-    fn fill(&mut self, dir: &PendingDirectory) -> Result<(), ArchiveError> {
+    fn create_entries(&mut self, dir: &PendingDirectory) -> Result<(), ArchiveError> {
         let archive = self.archive;
         let mut listing = Listing::default();
         let mut lost_shard = None;

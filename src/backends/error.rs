@@ -36,7 +36,8 @@ named_enum! {
     pub const ALL: [Self; 11];
 }
 
-/// A source that tells callers more than the released [`ErrorKind`] can.
+/// A specific cause of a [`BackendError`], attached as its source. The released [`ErrorKind`]
+/// cannot gain variants for these.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Condition {
     #[error("the disk is unplugged")]

@@ -1,4 +1,8 @@
 //! [`JournalStore`]: the named objects in which a backend keeps the replicated journal.
+//!
+//! The journal carries recent changes to a backend before a checkpoint has them. Its records are
+//! written to objects called *segments*. This module defines only their storage, and `replication`
+//! defines their content.
 
 pub(crate) mod vote;
 
@@ -44,6 +48,7 @@ pub trait RecordCipher: Send + Sync {
 /// records have checksums.
 #[async_trait]
 pub trait JournalStore: Send + Sync {
+    /// Returns the strongest way in which this store can write.
     fn mode(&self) -> JournalMode;
 
     /// Returns false if segments could never be deleted. The journal is then only read and fenced.

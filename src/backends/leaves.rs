@@ -44,6 +44,7 @@ impl Leaves {
         Self { rows: rows.into(), source, trailer: Arc::default() }
     }
 
+    /// Attaches the blocks that the caller would upload after the leaves, such as their roots.
     pub(crate) fn with_trailer(self, blocks: Vec<Block>) -> Self {
         Self { trailer: Arc::new(Trailer { blocks, ..Trailer::default() }), ..self }
     }
@@ -76,7 +77,7 @@ impl Leaves {
         Self::new(rows.map(|(row, _)| *row).collect(), Arc::clone(&self.source))
     }
 
-    /// Returns some of the leaves.
+    /// Returns a list of the leaves in `rows`, with the same source.
     pub(super) fn with_rows(&self, rows: &[(Cid, u64)]) -> Self {
         Self::new(rows.to_vec(), Arc::clone(&self.source))
     }

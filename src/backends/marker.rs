@@ -48,14 +48,14 @@ pub(super) fn is_lost(copy: &MarkerCopy) -> bool {
     }
 }
 
-/// Returns the copy that counts.
+/// Returns the first copy, unless it is lost and the second is not.
 pub(super) fn either(first: MarkerCopy, second: MarkerCopy) -> MarkerCopy {
     if is_lost(&first) && !is_lost(&second) { second } else { first }
 }
 
 /// The writes that give a backend two intact markers.
 pub(super) struct MarkerRepair {
-    /// In order, so that one copy is intact at any time.
+    /// The copies to write, in an order that keeps one of them intact at any time.
     pub names: Vec<&'static str>,
     pub text: Vec<u8>,
 }

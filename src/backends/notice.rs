@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use crate::types::macros::named_enum;
 
 named_enum! {
+    /// The subject of a [`Notice`].
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     pub enum Topic {
         Versioned = "versioned",
@@ -43,6 +44,7 @@ impl Topic {
         Self::Trimming,
     ];
 
+    /// Returns what the operator should do about a notice with this topic.
     pub fn advice(self) -> &'static str {
         match self {
             Self::Versioned => {
@@ -78,6 +80,7 @@ impl Topic {
     }
 }
 
+/// One condition of a backend, with its description for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
     pub topic: Topic,

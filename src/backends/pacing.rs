@@ -56,6 +56,7 @@ pub(super) fn as_express<F: Future>(call: F) -> impl Future<Output = F::Output> 
     EXPRESS.scope((), call)
 }
 
+/// Returns whether the current call runs within [`as_express`].
 pub(crate) fn is_express() -> bool {
     EXPRESS.try_with(|()| ()).is_ok()
 }
@@ -88,6 +89,7 @@ pub(super) struct DownloadRate {
 }
 
 impl DownloadRate {
+    /// Returns the limiter for the download limit that the timetable sets now, if it sets one.
     pub fn now(&self) -> Option<Arc<Rate>> {
         self.rate.at(self.timetable.now().download)
     }
@@ -207,7 +209,8 @@ impl Rate {
     }
 }
 
-/// A rate limiter whose limit follows a timetable. A change forgives what was overdrawn.
+/// A rate limiter whose limit follows a timetable. When the limit changes, a new limiter starts
+/// without the old one's backlog.
 #[derive(Default)]
 pub(crate) struct VariableRate(Mutex<Option<(u64, Arc<Rate>)>>);
 

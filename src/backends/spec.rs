@@ -143,12 +143,12 @@ impl BackendSpec {
     /// Returns a copy with `read_only=1` set.
     #[must_use]
     pub fn read_only(&self) -> Self {
-        self.keeping(|key| key != "read_only", &[("read_only".into(), "1".into())])
+        self.with_filtered_query(|key| key != "read_only", &[("read_only".into(), "1".into())])
     }
 
     /// Returns a copy that opens only the directory with this marker.
     pub(crate) fn pinned(&self, marker: Uuid) -> Self {
-        self.keeping(|key| key != DISK.key, &[(DISK.key.into(), disk_id(marker))])
+        self.with_filtered_query(|key| key != DISK.key, &[(DISK.key.into(), disk_id(marker))])
     }
 
     /// Like [`Self::pinned`], if the backend is removable and its marker is known.
@@ -165,10 +165,12 @@ impl BackendSpec {
         self.without(DISK.key)
     }
 
+    /// Returns a copy without the URL parameter `setting`.
     pub(crate) fn without(&self, setting: &str) -> Self {
-        self.keeping(|key| key != setting, &[])
+        self.with_filtered_query(|key| key != setting, &[])
     }
 
+    /// Returns whether the backend is another Cairn process, reached through a `cairn://` URL.
     pub(crate) fn is_storage_node(&self) -> bool {
         self.url.split([':', '+']).next() == Some("cairn")
     }
@@ -204,12 +206,18 @@ impl BackendSpec {
         }
         let encrypt = Setting::ENCRYPT.key;
         let packs = Setting::PACKS.key;
-        self.keeping(|key| key != encrypt && key != packs, &[(encrypt.into(), "1".into())])
+        self.with_filtered_query(
+            |key| key != encrypt && key != packs,
+            &[(encrypt.into(), "1".into())],
+        )
     }
 
     /// Returns a copy without `encrypt=` and `compress=`.
     pub(crate) fn unencoded(&self) -> Self {
-        self.keeping(|key| key != Setting::ENCRYPT.key && key != Setting::COMPRESS.key, &[])
+        self.with_filtered_query(
+            |key| key != Setting::ENCRYPT.key && key != Setting::COMPRESS.key,
+            &[],
+        )
     }
 
     /// Whether the URL itself forbids writes.
@@ -273,7 +281,8 @@ impl BackendSpec {
         parse(&self.url).map_or(minimum, |parsed| parsed.kind.open_deadline(create).max(minimum))
     }
 
-    /// Returns the notices that the URL does not already accept.
+    /// Returns `notices` without those that a setting in the URL has acknowledged, such as
+    /// `versioned=1`.
     pub(crate) fn unaccepted(&self, mut notices: Vec<Notice>) -> Vec<Notice> {
         notices.retain(|notice| match notice.topic {
             Topic::Versioned => !self.options().versioned && !self.is_locked(),
@@ -326,7 +335,7 @@ impl BackendSpec {
         // Loading `cairn.toml` corrects the spelling of a URL, which could reveal such a setting.
         let url = Self::configured_url(&self.url).unwrap_or_else(|_| self.url.clone());
         let spec = Self { id: self.id.clone(), url };
-        spec.keeping(|key| spec.role_of(key) != SettingRole::Credential, &[])
+        spec.with_filtered_query(|key| spec.role_of(key) != SettingRole::Credential, &[])
     }
 
     /// Returns each setting that names a command, a program's options or a secret of this machine,
@@ -353,7 +362,7 @@ impl BackendSpec {
     }
 
     /// Returns the kind's description of the setting `key`, in any spelling.
-    fn described(&self, key: &str) -> Option<&'static Setting> {
+    fn setting_named(&self, key: &str) -> Option<&'static Setting> {
         kind_for_scheme(Url::parse(&self.url).ok()?.scheme())?.setting(&keyword(key))
     }
 
@@ -362,11 +371,11 @@ impl BackendSpec {
         if CREDENTIAL_KEYS.contains(&keyword(key).as_str()) {
             return SettingRole::Credential;
         }
-        self.described(key).map_or(SettingRole::Ordinary, |setting| setting.role)
+        self.setting_named(key).map_or(SettingRole::Ordinary, |setting| setting.role)
     }
 
     fn names_server(&self, key: &str) -> bool {
-        self.described(key).is_some_and(|setting| setting.names_server)
+        self.setting_named(key).is_some_and(|setting| setting.names_server)
     }
 
     /// Returns whether the setting `key` controls connection or authentication.
@@ -391,7 +400,7 @@ impl BackendSpec {
             .filter(|(key, _)| is_taken(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        self.keeping(|key| !self.is_access_setting(key) && !is_taken(key), &taken)
+        self.with_filtered_query(|key| !self.is_access_setting(key) && !is_taken(key), &taken)
     }
 
     /// Returns this backend with the address and settings of `other`. Settings that `other` omits,
@@ -418,7 +427,7 @@ impl BackendSpec {
             .filter(|(key, value)| stays(key, value) && !is_given(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        let url = other.keeping(|_| true, &kept).url;
+        let url = other.with_filtered_query(|_| true, &kept).url;
         let url = if parse(&url).is_ok() { url } else { other.url.clone() };
         Self { id: self.id.clone(), url }
     }
@@ -452,7 +461,7 @@ impl BackendSpec {
 
         let given = settings.iter().map(|(key, value)| (key.clone(), value.clone()));
         let given: Vec<(String, String)> = given.filter(|(_, value)| !value.is_empty()).collect();
-        let changed = self.keeping(|key| !settings.contains_key(key), &given);
+        let changed = self.with_filtered_query(|key| !settings.contains_key(key), &given);
         let kind = parse(&changed.url)?.kind;
         if self.is_encrypted() && !changed.is_encrypted() {
             let reason = "a backend cannot be decrypted in place: use `cairn backend replace` \
@@ -473,7 +482,7 @@ impl BackendSpec {
     }
 
     /// Returns a copy with only the parameters that `keep` accepts, followed by `added`.
-    fn keeping(&self, keep: impl Fn(&str) -> bool, added: &[(String, String)]) -> Self {
+    fn with_filtered_query(&self, keep: impl Fn(&str) -> bool, added: &[(String, String)]) -> Self {
         let Ok(mut url) = Url::parse(&self.url) else { return self.clone() };
         let mut kept: Vec<(String, String)> = url
             .query_pairs()

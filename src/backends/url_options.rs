@@ -1,4 +1,7 @@
 //! The settings in a backend's URL that code outside its kind acts on.
+//!
+//! [`UrlOptions`] reads them from the URL's text alone, so it works even if this process does not
+//! know the backend's kind.
 
 use std::time::Duration;
 
@@ -68,7 +71,7 @@ impl UrlOptions {
         self.encrypt == Some(true)
     }
 
-    /// Encryption compresses unless the URL says otherwise.
+    /// Returns whether new packs are compressed. That is the default for an encrypted backend.
     pub fn is_compressed(&self) -> bool {
         self.compress.unwrap_or(self.is_encrypted())
     }

@@ -27,9 +27,9 @@ pub struct Watch {
 pub struct Watched(pub Arc<Watch>);
 
 /// Guard that decrements the in-flight count, even if the read is cancelled.
-struct End<'w>(&'w Watch);
+struct InFlightRead<'w>(&'w Watch);
 
-impl Drop for End<'_> {
+impl Drop for InFlightRead<'_> {
     fn drop(&mut self) {
         self.0.now.fetch_sub(1, Ordering::SeqCst);
     }
@@ -50,7 +50,7 @@ impl Around for Watched {
         self.0.all.fetch_add(1, Ordering::SeqCst);
         let now = self.0.now.fetch_add(1, Ordering::SeqCst) + 1;
         self.0.most.fetch_max(now, Ordering::SeqCst);
-        let _end = End(&self.0);
+        let _end = InFlightRead(&self.0);
         let delay = *self.0.delay.lock();
         tokio::time::sleep(delay).await;
         attempt().await

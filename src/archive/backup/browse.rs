@@ -1,4 +1,7 @@
 //! Reads the names and blocks of a backup without restoring it to a directory.
+//!
+//! A [`Browser`] finds entries by path, lists directories and loads blocks. A [`Walk`] visits a
+//! whole subtree through it.
 
 pub(crate) mod download;
 
@@ -9,7 +12,7 @@ use utoipa::ToSchema;
 use super::Progress;
 use super::error::{BackupError, Result, catch_damage};
 use super::heads::Head;
-use super::index::Index;
+use super::index::{Index, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, join};
 use super::reader::blocks::OrderedBlocks;
@@ -86,6 +89,7 @@ pub(crate) struct BackupFile {
 }
 
 impl BackupFile {
+    /// Converts the listing entry at `path` to the form that is shown to users.
     pub fn of(path: &[u8], entry: &Entry) -> Self {
         Self {
             path: printable_path(path),
@@ -109,6 +113,7 @@ pub(crate) enum Visit {
     Leave(Entry),
 }
 
+/// A directory that a [`Walk`] has entered and not yet left.
 struct OpenDirectory {
     path: Vec<u8>,
     entry: Entry,
@@ -139,6 +144,7 @@ impl Walk {
         Visit::Entry(name, entry)
     }
 
+    /// Returns the next step of the walk, or `None` at its end.
     pub fn step(&mut self, browser: &mut Browser<'_>) -> Result<Option<Visit>> {
         if let Some(top) = self.top.take() {
             return Ok(Some(self.visit(None, top)));
@@ -167,7 +173,8 @@ impl Walk {
     }
 }
 
-/// Read access to the backups of a target, which keeps them from being pruned.
+/// Read access to the backups of a target. It holds a shared lock where it can, so that nothing is
+/// pruned meanwhile.
 pub(crate) struct Browser<'t> {
     reader: Reader<'t>,
     blocks: OrderedBlocks,
@@ -177,7 +184,7 @@ pub(crate) struct Browser<'t> {
 impl<'t> Browser<'t> {
     pub fn open(target: &'t Repository) -> Result<Self> {
         let lock = Lock::for_reading(target.store.as_ref())?;
-        let reader = Reader::new(target, Index::load(target, None, false)?)?;
+        let reader = Reader::new(target, Index::load(target, None, RebuiltIndexes::Discard)?)?;
         Ok(Self { blocks: OrderedBlocks::new(&reader)?, reader, _lock: lock })
     }
 

@@ -1,4 +1,8 @@
 //! Verifies a target, and finds the files and backups that damage affects.
+//!
+//! Verification reads parts and checks their blocks against their CIDs. It then walks the tree of
+//! each backup with a [`BlockMarker`] to find the paths that need a lost block. A prune uses the
+//! same walk to learn which blocks are still needed.
 
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
@@ -6,11 +10,11 @@ use utoipa::ToSchema;
 
 use super::Progress;
 use super::error::{BackupError, catch_damage};
-use super::index::{HEADS, Index, PartKind};
+use super::index::{HEADS, Index, PartKind, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, Problems, join};
 use super::reader::{Listing, Piece, Reader, missing};
-use super::repository::Repository;
+use super::repository::{OldConfig, Repository};
 use crate::content::{inline_block, read_directory};
 use crate::types::error::{Result, usage};
 use crate::types::{Cid, FileKind};
@@ -49,13 +53,15 @@ pub(crate) struct Verified {
 }
 
 impl Verified {
+    /// Returns whether the verification has found no damage.
     pub fn is_sound(&self) -> bool {
         self.damaged_parts.count == 0 && self.backups.iter().all(BackupState::is_whole)
     }
 }
 
-/// Walks backups, adding the blocks that they need to the index's set `seen`.
-pub(super) struct Marker<'r, 't> {
+/// Walks the trees of backups, and marks each block that they need by adding it to the table `seen`
+/// of the [`Index`].
+pub(super) struct BlockMarker<'r, 't> {
     reader: &'r mut Reader<'t>,
     /// Number of the current walk.
     walk: u32,
@@ -65,7 +71,7 @@ pub(super) struct Marker<'r, 't> {
     pub lost_nodes: Problems,
 }
 
-impl<'r, 't> Marker<'r, 't> {
+impl<'r, 't> BlockMarker<'r, 't> {
     pub fn new(reader: &'r mut Reader<'t>) -> Result<Self, BackupError> {
         let sql = "CREATE TABLE walked (listing TEXT PRIMARY KEY, walk INTEGER) WITHOUT ROWID";
         reader.index.db.execute_batch(sql)?;
@@ -202,7 +208,8 @@ pub(crate) fn verify(
     let lock = Lock::for_reading(target.store.as_ref())?;
     // Heads are read first, so that the index has the parts of a backup that completes meanwhile.
     let heads = target.heads()?;
-    let mut reader = Reader::new(target, Index::load(target, None, lock.is_some())?)?;
+    let rebuilt = if lock.is_some() { RebuiltIndexes::Store } else { RebuiltIndexes::Discard };
+    let mut reader = Reader::new(target, Index::load(target, None, rebuilt)?)?;
     let chosen = sample(&reader.index, fraction);
     let mut bytes_read = 0;
     for (done, &number) in chosen.iter().enumerate() {
@@ -218,14 +225,14 @@ pub(crate) fn verify(
     }
 
     let repaired_copies = match lock {
-        Some(_) => target.repair_config(false)? + target.repair_heads(Some(&heads))?,
+        Some(_) => target.repair_config(OldConfig::Keep)? + target.repair_heads(Some(&heads))?,
         None => 0,
     };
 
     let manifests = heads.iter().filter_map(|head| head.manifest.as_ref().ok());
     let possibly_inconsistent = manifests.filter(|manifest| !manifest.one_moment).count() as u64;
     let mut backups = Vec::new();
-    let mut marker = Marker::new(&mut reader)?;
+    let mut marker = BlockMarker::new(&mut reader)?;
     for head in heads {
         let mut affected = Problems::default();
         match &head.manifest {

@@ -1,4 +1,7 @@
-//! Compresses and encrypts objects. An object's suffix names its layers: `.car.zst.age`.
+//! Compresses and encrypts the objects of a backup target.
+//!
+//! An object is compressed first and encrypted second. The suffixes of its name record these
+//! layers, as in `.car.zst.age`, so a reader needs no other information to decode it.
 
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
@@ -13,7 +16,8 @@ use crate::runtime::Writeback;
 
 const BUFFER: usize = 256 << 10;
 const ZSTD_LEVEL: i32 = 3;
-/// A frame ends with the first section that takes it beyond this, before compression.
+/// A compressed frame is closed at the first end of a CAR section after this many uncompressed
+/// bytes.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// The compression of an object.
@@ -43,14 +47,14 @@ impl Compression {
     }
 }
 
-/// A layer of an object that is being written.
+/// One layer (compression, encryption or the file) of an object that is being written.
 pub(super) trait Encoder: Write + Send {
-    /// Notes that a section ends here, so that a frame may.
+    /// Notes that a CAR section ends here, which is where a compressed frame may end too.
     fn end_section(&mut self) -> io::Result<()> {
         Ok(())
     }
 
-    /// Writes this layer's trailer and those below it.
+    /// Writes the trailers of this layer and of those below it, and returns the finished file.
     fn close(self: Box<Self>) -> io::Result<NamedTempFile>;
 }
 

@@ -12,15 +12,24 @@ use super::index::DAMAGED;
 use super::repository::stem;
 use super::store::Store;
 
+/// The folder of the second copies.
 pub(super) const SPARE: &str = "spare";
-/// Above the size of any head.
+/// The limit for reading a duplicated object. Every head is smaller.
 const MAX_BYTES: u64 = 16 << 20;
+
+/// One of the two copies of a [`Duplicated`] object.
+#[derive(Clone, Copy)]
+enum WhichCopy {
+    Original,
+    Spare,
+}
 
 /// An object that is stored twice.
 pub(super) struct Duplicated<'s> {
     store: &'s dyn Store,
     name: String,
     spare: String,
+    /// The name of the object whose existence records that a copy was found damaged.
     marker: String,
 }
 
@@ -34,7 +43,8 @@ impl<'s> Duplicated<'s> {
         }
     }
 
-    /// Returns the names in the order in which they must be deleted.
+    /// Returns the names of the damage marker and of both copies, in the order in which they must
+    /// be deleted.
     pub fn into_names(self) -> [String; 3] {
         [self.marker, self.spare, self.name]
     }
@@ -56,17 +66,20 @@ impl<'s> Duplicated<'s> {
         read.map(|_| data).map_err(|error| BackupError::Damaged(error.to_string()))
     }
 
+    /// Reads the first copy.
     pub fn original(&self) -> Result<Vec<u8>> {
         Self::read_all(self.store.get(&self.name)?)
     }
 
+    /// Reads the second copy, without its first line.
     pub fn spare(&self) -> Result<Vec<u8>> {
         let mut file = self.store.get(&self.spare)?;
         file.seek(SeekFrom::Start(self.spare.len() as u64 + 1))?;
         Self::read_all(file)
     }
 
-    /// Decodes the original or, if that is damaged, the spare copy. The damage is then remembered.
+    /// Decodes the original. If that is damaged, records the damage in the target and decodes the
+    /// spare copy.
     pub fn read<T>(&self, decode: impl Fn(Vec<u8>) -> Result<T>) -> Result<T> {
         let reason = match catch_damage(self.original().and_then(&decode))? {
             Ok(value) => return Ok(value),
@@ -78,32 +91,36 @@ impl<'s> Duplicated<'s> {
         Ok(value)
     }
 
-    /// Returns the data of the sound copy, and whether the other one is the original, if exactly one
-    /// is sound.
-    pub fn check(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<Option<(Vec<u8>, bool)>> {
+    /// If exactly one copy is sound, returns its data, and which copy is missing or damaged.
+    fn find_damaged(
+        &self,
+        is_sound: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<(Vec<u8>, WhichCopy)>> {
         let sound =
             |read| catch_damage(read).map(|data| data.ok().filter(|data: &Vec<u8>| is_sound(data)));
         Ok(match (sound(self.original())?, sound(self.spare())?) {
-            (Some(data), None) => Some((data, false)),
-            (None, Some(data)) => Some((data, true)),
+            (Some(data), None) => Some((data, WhichCopy::Spare)),
+            (None, Some(data)) => Some((data, WhichCopy::Original)),
             _ => None,
         })
     }
 
-    /// Replaces a missing or damaged copy by the other. Returns whether there was one.
+    /// Replaces a missing or damaged copy with the other one. Returns whether it replaced one.
     pub fn repair(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<bool> {
-        let Some((data, is_original)) = self.check(is_sound)? else { return Ok(false) };
+        let Some((data, bad_copy)) = self.find_damaged(is_sound)? else { return Ok(false) };
         // A content-addressed store would keep a damaged block that it believes it has.
-        let damaged = if is_original { &self.name } else { &self.spare };
+        let damaged = match bad_copy {
+            WhichCopy::Original => &self.name,
+            WhichCopy::Spare => &self.spare,
+        };
         if !self.store.try_delete(std::slice::from_ref(damaged))? {
             tracing::warn!(object = damaged, "repairing this copy needs keys that can delete");
             return Ok(false);
         }
 
-        if is_original {
-            self.store.put(&self.name, &data)?;
-        } else {
-            self.put_spare(&data)?;
+        match bad_copy {
+            WhichCopy::Original => self.store.put(&self.name, &data)?,
+            WhichCopy::Spare => self.put_spare(&data)?,
         }
         self.store.try_delete(std::slice::from_ref(&self.marker))?;
         Ok(true)

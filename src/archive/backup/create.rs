@@ -1,4 +1,9 @@
-//! Creates a backup: the listings first, from one view of the metadata, and then the file contents.
+//! Creates a backup in two phases.
+//!
+//! The first phase ([`TreeWriter`]) walks one frozen view of the metadata, stores each directory's
+//! node and listing, and queues the files in a temporary file. The second ([`NewLeaves`]) reads
+//! those files and stores the leaves that the target lacks. The head is written last, so an
+//! interrupted backup is never listed.
 
 use std::collections::HashSet;
 use std::io::{BufRead, BufReader, BufWriter, Read, Seek, Write};
@@ -12,12 +17,13 @@ use tempfile::SpooledTempFile;
 use super::Progress;
 use super::codec::Compression;
 use super::error::{BackupError, Message, Result};
-use super::index::{Index, PartKind};
+use super::heads::DirectoryLinks;
+use super::index::{Index, PartKind, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
 use super::part_writer::{DEFAULT_PART_BYTES, PartWriter, Written};
 use super::patterns::{CACHE_SIGNATURE, CACHE_TAG, Patterns};
-use super::repository::{Repository, stem};
+use super::repository::{OldConfig, Repository, stem};
 use crate::content::{
     DirectoryEntry, Link, Load, Node, Profile, build_directory, escape_name, import_file,
     inline_block, leaf, parse_node, symlink,
@@ -28,13 +34,13 @@ use crate::types::{
     BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid, hex, printable_path,
 };
 
-/// The smallest `split`. A part must hold a block of the maximum size.
+/// The smallest allowed [`Options::split`]. A part must hold a block of the maximum size.
 pub(crate) const MIN_SPLIT: u64 = 4 << 20;
 /// Bytes of leaves that pass from the reading to the compressing thread at a time.
 const BATCH_BYTES: usize = 2 << 20;
 /// Size above which an unfinished listing moves to a temporary file.
 const LISTING_IN_MEMORY: usize = 64 << 10;
-/// Number of leaves that are announced before they are read.
+/// Number of leaves that are prefetched ahead of the one being read.
 const LOOKAHEAD: usize = 16;
 /// The longest name that Linux filesystems take.
 const MAX_NAME_BYTES: usize = 255;
@@ -61,7 +67,7 @@ pub(crate) struct Options {
     pub exclude_caches: bool,
 }
 
-/// The directory to back up.
+/// The directory to back up, and the callbacks through which the volume is read.
 pub(crate) struct Source<'s> {
     pub volume: VolumeId,
     pub profile: Profile,
@@ -72,11 +78,11 @@ pub(crate) struct Source<'s> {
     pub backend: Option<BackendId>,
     /// A directory for the indexes of a target that cannot be decrypted here.
     pub cache: &'s Path,
-    /// Takes a cut, and returns its view and time.
+    /// Freezes the metadata at one moment. Returns a view of it, and the time of that moment.
     pub freeze: &'s dyn Fn() -> Result<(TreeView<'s>, Timestamp)>,
     /// Returns a verified block.
     pub load: &'s mut Load<'s>,
-    /// Announces a block, with its length, that will be loaded soon.
+    /// Starts fetching a block of the given length, which will be loaded soon.
     pub prefetch: &'s dyn Fn(&Cid, u64),
 }
 
@@ -132,26 +138,42 @@ impl PendingFile {
     }
 }
 
-/// The stored tree of a backup.
-struct Tree {
+/// The result of the first phase of a backup, which stores the directory tree.
+struct StoredTree {
     manifest: Manifest,
-    /// The `UnixFS` directory and the listing of the top.
-    links: [Link; 2],
+    /// The links to the top directory.
+    links: DirectoryLinks,
+    summary: TreeSummary,
+}
+
+/// What the walk of the directory tree has counted and noticed.
+#[derive(Default)]
+struct TreeSummary {
+    /// Number of names other than directories.
+    files: u64,
+    directories: u64,
+    /// Sum of the file sizes.
+    bytes: u64,
     /// Size of the files that are known to be in the target already.
     stored_bytes: u64,
+    /// Number of excluded paths. A directory counts once.
     excluded: u64,
+    /// The paths whose escaped names exceed [`MAX_NAME_BYTES`].
     long_names: Problems,
 }
 
-/// Decides which blocks are new, and stores those of the tree.
-struct Blocks<'t> {
+/// Decides which blocks the target lacks, and stores the tree blocks among them. Tree blocks are
+/// directory nodes, listings and the interior nodes of files.
+struct BlockSink<'t> {
     index: Index,
+    /// Whether the target's blocks are ignored, as in [`Options::full`].
     full: bool,
-    /// Many files depend on a block of the tree, so two parts hold it.
-    trees: [PartWriter<'t>; 2],
+    /// The writers of the first and the second copy of each tree block. Many files depend on such
+    /// a block, so two parts hold it.
+    tree_writers: [PartWriter<'t>; 2],
 }
 
-impl Blocks<'_> {
+impl BlockSink<'_> {
     /// Returns whether the target or this backup already has a sound copy of a block.
     fn has(&self, id: &Cid) -> Result<bool> {
         let is_sound = |number: &usize| !self.index.parts[*number].suspect;
@@ -159,26 +181,29 @@ impl Blocks<'_> {
             || self.index.has_seen(id)?)
     }
 
-    fn add_to_tree(&mut self, block: Block) -> Result<()> {
+    /// Stores as many copies of a tree block as the target needs to have two sound ones.
+    fn store_tree_block(&mut self, block: Block) -> Result<()> {
         let holders = if self.full { Vec::new() } else { self.index.holders(&block.cid)? };
         let sound = holders.iter().filter(|number| !self.index.parts[**number].suspect).count();
-        if sound < self.trees.len() && self.index.mark_seen(&block.cid)? {
-            self.trees[sound..].iter_mut().try_for_each(|tree| tree.push(&block))?;
+        if sound < self.tree_writers.len() && self.index.mark_seen(&block.cid)? {
+            self.tree_writers[sound..].iter_mut().try_for_each(|writer| writer.push(&block))?;
         }
         Ok(())
     }
 }
 
-/// Decides which entries are left out.
+/// Decides which entries are left out of the backup.
 struct Exclusions {
     patterns: Patterns,
-    caches: bool,
+    /// Whether the contents of cache directories are left out.
+    excludes_caches: bool,
 }
 
 impl Exclusions {
-    /// Returns whether only the tag of a directory is backed up. An unreadable tag marks nothing.
+    /// Returns whether `directory` is a cache to exclude, of which only the `CACHEDIR.TAG` is
+    /// backed up. A directory whose tag is unreadable does not count as a cache.
     fn is_cache(&self, view: &TreeView<'_>, directory: Ino, load: &mut Load<'_>) -> Result<bool> {
-        if !self.caches {
+        if !self.excludes_caches {
             return Ok(false);
         }
 
@@ -196,27 +221,30 @@ impl Exclusions {
     }
 }
 
-/// A directory whose entries are being listed.
-struct Frame {
+/// A directory whose children are being visited. It collects its node and its listing.
+struct OpenDirectory {
     ino: Ino,
     path: Vec<u8>,
     entry: Entry,
     is_cache: bool,
-    /// The last name that was listed.
+    /// The last name that was read from the metadata. The next page starts after it.
     after: Option<Name>,
+    /// The children that have been read from the metadata, but not visited yet.
     page: std::vec::IntoIter<(Name, Ino)>,
+    /// The links for the directory's `UnixFS` node.
     links: Vec<DirectoryEntry>,
+    /// One line of JSON for each child that has been added.
     listing: BufWriter<SpooledTempFile>,
 }
 
-impl Frame {
+impl OpenDirectory {
     fn new(ino: Ino, path: Vec<u8>, entry: Entry, is_cache: bool) -> Self {
         let listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
         let page = Vec::new().into_iter();
         Self { ino, path, entry, is_cache, after: None, page, links: Vec::new(), listing }
     }
 
-    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
+    fn next_child(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
         if self.page.len() == 0 {
             self.page = view.entries_after(self.ino, self.after.as_ref())?.into_iter();
             if let Some((last, _)) = self.page.as_slice().last() {
@@ -226,6 +254,8 @@ impl Frame {
         Ok(self.page.next())
     }
 
+    /// Adds a child to the listing, and to the `UnixFS` node if it has a `link`. Special files have
+    /// none.
     fn add(&mut self, entry: &Entry, link: Option<Link>) -> Result<()> {
         self.links.extend(link.map(|link| DirectoryEntry { name: entry.name.clone(), link }));
         let mut line = Vec::new();
@@ -241,12 +271,16 @@ impl Frame {
     }
 
     /// Stores the directory's node and listing. Returns its entry and the links to both.
-    fn finish(self, profile: &Profile, blocks: &mut Blocks<'_>) -> Result<(Entry, [Link; 2])> {
+    fn finish(
+        self,
+        profile: &Profile,
+        blocks: &mut BlockSink<'_>,
+    ) -> Result<(Entry, DirectoryLinks)> {
         let mut listing = self.listing.into_inner().map_err(std::io::IntoInnerError::into_error)?;
         let is_small = listing.stream_position()? <= LISTING_IN_MEMORY as u64;
         listing.rewind()?;
 
-        let mut sink = |cid, data| Ok(blocks.add_to_tree(Block { cid, data })?);
+        let mut sink = |cid, data| Ok(blocks.store_tree_block(Block { cid, data })?);
         let node = build_directory(profile, self.links, &mut sink)?;
         let listing = if is_small {
             // The same result, without the importer's buffer of a whole leaf.
@@ -260,7 +294,7 @@ impl Frame {
 
         let cid = Some(cid::text(&node.cid));
         let listed = Some(cid::text(&listing.cid));
-        Ok((Entry { cid, listing: listed, ..self.entry }, [node, listing]))
+        Ok((Entry { cid, listing: listed, ..self.entry }, DirectoryLinks { node, listing }))
     }
 }
 
@@ -269,16 +303,17 @@ fn write_line(out: &mut impl Write, record: &impl Serialize) -> Result<()> {
     Ok(out.write_all(b"\n")?)
 }
 
-/// Returns the entry of an inode, without its CIDs. A bare one has no attributes beyond `stat`.
-fn describe(
+/// Returns the listing entry of an inode, with its size and CIDs still unset. See
+/// [`Options::without_metadata`] for the last argument.
+fn entry_of(
     view: &TreeView<'_>,
     name: &[u8],
     ino: Ino,
     inode: &InodeRecord,
-    is_bare: bool,
+    without_metadata: bool,
 ) -> Result<Entry> {
     let is_directory = inode.kind == FileKind::Directory;
-    let xattrs = if inode.has_xattrs && !is_bare { view.xattrs(ino)? } else { Vec::new() };
+    let xattrs = if inode.has_xattrs && !without_metadata { view.xattrs(ino)? } else { Vec::new() };
     Ok(Entry {
         name: escape_name(name),
         kind: inode.kind,
@@ -297,8 +332,8 @@ fn describe(
             .iter()
             .map(|(name, data)| (escape_name(name), BASE64.encode(data)))
             .collect(),
-        policy: if is_bare { String::new() } else { inode.policy.clone() },
-        quota: if is_directory && !is_bare {
+        policy: if without_metadata { String::new() } else { inode.policy.clone() },
+        quota: if is_directory && !without_metadata {
             view.quota(ino)?.unwrap_or_default()
         } else {
             String::new()
@@ -315,7 +350,7 @@ fn describe(
 /// Stores the node of an empty file or a symbolic link. A special file has none.
 fn store_small_node(
     profile: &Profile,
-    blocks: &mut Blocks<'_>,
+    blocks: &mut BlockSink<'_>,
     inode: &InodeRecord,
     path: &[u8],
 ) -> Result<Option<Link>> {
@@ -333,108 +368,154 @@ fn store_small_node(
         FileKind::Symlink => symlink(profile, &inode.target),
         _ => return Ok(None),
     };
-    blocks.add_to_tree(Block { cid: link.cid, data }).map(|()| Some(link))
+    blocks.store_tree_block(Block { cid: link.cid, data }).map(|()| Some(link))
 }
 
-/// Stores the listings and directory nodes, and writes the files that may lack blocks to `pending`.
-fn store_tree(
-    source: &mut Source<'_>,
-    options: &Options,
-    blocks: &mut Blocks<'_>,
-    pending: &mut impl Write,
-    progress: Progress<'_>,
-) -> Result<Tree> {
-    let patterns = Patterns::parse(options.exclude.iter().map(String::as_str))?;
-    let exclusions = Exclusions { patterns, caches: options.exclude_caches };
-    let mut excluded = 0;
-    let mut long_names = Problems::default();
-    let (view, created) = (source.freeze)()?;
-    let top = view.inode(source.top)?;
-    let is_bare = options.without_metadata;
+/// Walks the source directory depth first, and stores the node and the listing of each directory.
+struct TreeWriter<'a, 's, 't, W> {
+    source: &'a mut Source<'s>,
+    options: &'a Options,
+    /// The metadata at the moment that the backup shows.
+    view: TreeView<'s>,
+    exclusions: Exclusions,
+    blocks: &'a mut BlockSink<'t>,
+    /// Receives a [`PendingFile`] for each file whose blocks the target may lack.
+    pending: &'a mut W,
+    summary: TreeSummary,
+}
 
-    let mut files = 0;
-    let mut directories = 0;
-    let mut bytes = 0;
-    let mut stored_bytes = 0;
-    let mut frame = Frame::new(
-        source.top,
-        Vec::new(),
-        describe(&view, b"", source.top, &top, is_bare)?,
-        exclusions.is_cache(&view, source.top, source.load)?,
-    );
+impl<W: Write> TreeWriter<'_, '_, '_, W> {
+    /// Stores the whole tree. Returns the entry of the top directory, and the links to it.
+    fn walk(&mut self, progress: Progress<'_>) -> Result<(Entry, DirectoryLinks)> {
+        let top = self.source.top;
+        let inode = self.view.inode(top)?;
+        let entry = entry_of(&self.view, b"", top, &inode, self.options.without_metadata)?;
+        let mut current = self.open_directory(top, Vec::new(), entry)?;
+        let mut parents: Vec<OpenDirectory> = Vec::new();
 
-    let mut parents: Vec<Frame> = Vec::new();
-    let (root, links) = loop {
-        progress("files listed", files, None)?;
-        let Some((name, ino)) = frame.next(&view)? else {
-            directories += 1;
-            if let Some(file) = frame.entry.data() {
-                PendingFile::write(pending, &frame.path, &file.node_cid()?, file.size)?;
+        loop {
+            progress("files listed", self.summary.files, None)?;
+            if let Some((name, ino)) = current.next_child(&self.view)? {
+                if let Some(subdirectory) = self.visit_child(&mut current, &name, ino)? {
+                    parents.push(std::mem::replace(&mut current, subdirectory));
+                }
+            } else {
+                let (entry, links) = self.close_directory(current)?;
+                let Some(parent) = parents.pop() else { return Ok((entry, links)) };
+                current = parent;
+                current.add(&entry, Some(links.node))?;
             }
-            let (entry, links) = frame.finish(&source.profile, blocks)?;
-            let Some(parent) = parents.pop() else { break (entry, links) };
-            frame = parent;
-            frame.add(&entry, Some(links[0]))?;
-            continue;
-        };
+        }
+    }
 
-        let inode = view.inode(ino)?;
-        let path = join(&frame.path, name.as_bytes());
-        if (frame.is_cache && name.as_bytes() != CACHE_TAG)
-            || exclusions.patterns.matches(&path, inode.kind == FileKind::Directory)
-        {
-            excluded += 1;
-            continue;
+    fn open_directory(&mut self, ino: Ino, path: Vec<u8>, entry: Entry) -> Result<OpenDirectory> {
+        let is_cache = self.exclusions.is_cache(&self.view, ino, self.source.load)?;
+        Ok(OpenDirectory::new(ino, path, entry, is_cache))
+    }
+
+    /// Stores a directory whose children have all been visited.
+    fn close_directory(&mut self, directory: OpenDirectory) -> Result<(Entry, DirectoryLinks)> {
+        self.summary.directories += 1;
+        if let Some(file) = directory.entry.data() {
+            PendingFile::write(self.pending, &directory.path, &file.node_cid()?, file.size)?;
+        }
+        directory.finish(&self.source.profile, self.blocks)
+    }
+
+    /// Adds a child to `parent`, unless it is excluded. A subdirectory is opened and returned
+    /// instead, because its CID is known only after its own children have been visited.
+    fn visit_child(
+        &mut self,
+        parent: &mut OpenDirectory,
+        name: &Name,
+        ino: Ino,
+    ) -> Result<Option<OpenDirectory>> {
+        let name = name.as_bytes();
+        let inode = self.view.inode(ino)?;
+        let path = join(&parent.path, name);
+        let is_directory = inode.kind == FileKind::Directory;
+        let is_cache_content = parent.is_cache && name != CACHE_TAG;
+        if is_cache_content || self.exclusions.patterns.matches(&path, is_directory) {
+            self.summary.excluded += 1;
+            return Ok(None);
         }
 
-        let mut entry = describe(&view, name.as_bytes(), ino, &inode, is_bare)?;
+        let entry = entry_of(&self.view, name, ino, &inode, self.options.without_metadata)?;
         if entry.name.len() > MAX_NAME_BYTES {
-            long_names.add(&path, "its escaped name has more than 255 bytes");
+            self.summary.long_names.add(&path, "its escaped name has more than 255 bytes");
         }
 
+        if is_directory {
+            return self.open_directory(ino, path, entry).map(Some);
+        }
+        self.add_file(parent, &path, &inode, entry)?;
+        Ok(None)
+    }
+
+    /// Adds a child that is not a directory to `parent`, and queues its content. A backup of one
+    /// backend leaves out the files of which that backend has no good copy.
+    fn add_file(
+        &mut self,
+        parent: &mut OpenDirectory,
+        path: &[u8],
+        inode: &InodeRecord,
+        mut entry: Entry,
+    ) -> Result<()> {
         let link = match (inode.kind, inode.content) {
-            (FileKind::Directory, _) => {
-                let below =
-                    Frame::new(ino, path, entry, exclusions.is_cache(&view, ino, source.load)?);
-                parents.push(std::mem::replace(&mut frame, below));
-                continue;
-            }
             // A single leaf needs no content record, whose lookup is a random read.
             (FileKind::File, Some(root))
-                if root.codec() == cid::RAW && source.backend.is_none() =>
+                if root.codec() == cid::RAW && self.source.backend.is_none() =>
             {
                 entry.size = inode.size;
-                if blocks.has(&root)? {
-                    stored_bytes += inode.size;
+                if self.blocks.has(&root)? {
+                    self.summary.stored_bytes += inode.size;
                 } else {
-                    PendingFile::write(pending, &path, &root, inode.size)?;
+                    PendingFile::write(self.pending, path, &root, inode.size)?;
                 }
                 Some(Link { cid: root, size: inode.size, tsize: inode.size })
             }
             (FileKind::File, Some(root)) => {
-                let content = view.content(&root)?;
-                if let Some(backend) = &source.backend {
+                let content = self.view.content(&root)?;
+                if let Some(backend) = &self.source.backend {
                     if content.good_copies().all(|copy| copy.backend != *backend) {
-                        continue;
+                        return Ok(());
                     }
-                    if !is_bare {
+                    if !self.options.without_metadata {
                         entry.backends =
                             content.good_copies().map(|copy| copy.backend.to_string()).collect();
                     }
                 }
 
                 entry.size = content.size;
-                PendingFile::write(pending, &path, &root, entry.size)?;
+                PendingFile::write(self.pending, path, &root, entry.size)?;
                 Some(Link { cid: root, size: content.size, tsize: content.tsize })
             }
-            _ => store_small_node(&source.profile, blocks, &inode, &path)?,
+            _ => store_small_node(&self.source.profile, self.blocks, inode, path)?,
         };
 
         entry.cid = link.map(|link| cid::text(&link.cid));
-        files += 1;
-        bytes += entry.size;
-        frame.add(&entry, link)?;
-    };
+        self.summary.files += 1;
+        self.summary.bytes += entry.size;
+        parent.add(&entry, link)
+    }
+}
+
+/// Stores the listings and directory nodes, and writes the files that may lack blocks to `pending`.
+fn store_tree(
+    source: &mut Source<'_>,
+    options: &Options,
+    blocks: &mut BlockSink<'_>,
+    pending: &mut impl Write,
+    progress: Progress<'_>,
+) -> Result<StoredTree> {
+    let patterns = Patterns::parse(options.exclude.iter().map(String::as_str))?;
+    let exclusions = Exclusions { patterns, excludes_caches: options.exclude_caches };
+    let (view, created) = (source.freeze)()?;
+
+    let summary = TreeSummary::default();
+    let mut writer = TreeWriter { source, options, view, exclusions, blocks, pending, summary };
+    let (root, links) = writer.walk(progress)?;
+    let TreeWriter { source, summary, .. } = writer;
 
     let manifest = Manifest {
         format: FORMAT,
@@ -443,15 +524,15 @@ fn store_tree(
         path: source.path.clone(),
         backend: source.backend.as_ref().map(ToString::to_string),
         created,
-        files,
-        directories,
-        bytes,
+        files: summary.files,
+        directories: summary.directories,
+        bytes: summary.bytes,
         unreadable_files: 0,
         one_moment: true,
         schedule: options.schedule.clone(),
         root,
     };
-    Ok(Tree { manifest, links, stored_bytes, excluded, long_names })
+    Ok(StoredTree { manifest, links, summary })
 }
 
 /// Returns `VOLUME-YYYYMMDD-HHMMSS-NONCE`, with the time in UTC.
@@ -466,17 +547,40 @@ fn new_id(volume: VolumeId, created: Timestamp) -> String {
 /// Walks the DAGs of the pending files and yields the leaves that the target lacks.
 struct NewLeaves<'a, 's, 't, R> {
     source: &'a mut Source<'s>,
-    blocks: &'a mut Blocks<'t>,
+    blocks: &'a mut BlockSink<'t>,
     pending: std::io::Lines<R>,
     /// The path of the current file.
     path: String,
     /// The CID and content size of each subtree of the current file that is still to be visited.
     stack: Vec<(Cid, u64)>,
+    /// Bytes of file content that are stored or have been given up, for the progress report.
     done_bytes: u64,
     unreadable: Problems,
 }
 
 impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
+    /// Loads about [`BATCH_BYTES`] of new leaves, or returns `None` once every file is done.
+    /// `total_bytes` is the size of all files, for the progress report.
+    fn next_batch(
+        &mut self,
+        total_bytes: u64,
+        progress: Progress<'_>,
+    ) -> Result<Option<Vec<Block>>> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES {
+            progress("bytes backed up", self.done_bytes.min(total_bytes), Some(total_bytes))?;
+
+            let before = batch.len();
+            if !self.step(&mut batch)? {
+                break;
+            }
+            bytes += batch.get(before).map_or(0, |block| size_of::<Block>() + block.data.len());
+        }
+
+        Ok((!batch.is_empty()).then_some(batch))
+    }
+
     /// Visits one block and adds it to `batch` if it is a new leaf. Returns false at the end.
     fn step(&mut self, batch: &mut Vec<Block>) -> Result<bool> {
         let Some((id, size)) = self.stack.pop() else {
@@ -493,7 +597,7 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         }
 
         if let Some(later) = self.stack.len().checked_sub(LOOKAHEAD) {
-            self.announce(later)?;
+            self.prefetch_leaf(later)?;
         }
 
         let inline = inline_block(&id);
@@ -518,12 +622,12 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         }
 
         if inline.is_none() {
-            self.blocks.add_to_tree(Block { cid: id, data })?;
+            self.blocks.store_tree_block(Block { cid: id, data })?;
         }
 
         self.stack.extend(links.iter().rev().map(|link| (link.cid, link.size)));
         let next = self.stack.len().saturating_sub(LOOKAHEAD)..self.stack.len();
-        next.rev().try_for_each(|position| self.announce(position))?;
+        next.rev().try_for_each(|position| self.prefetch_leaf(position))?;
         Ok(true)
     }
 
@@ -539,7 +643,9 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         Ok(!self.blocks.full && self.blocks.index.holders(id)?.iter().any(has_leaf))
     }
 
-    fn announce(&self, position: usize) -> Result<()> {
+    /// Prefetches the subtree at `position` in the stack, if it is small enough to be a leaf and is
+    /// not stored yet.
+    fn prefetch_leaf(&self, position: usize) -> Result<()> {
         let (id, size) = &self.stack[position];
         if *size <= Block::MAX_LEN as u64 && !self.is_stored_leaf(id)? {
             (self.source.prefetch)(id, *size);
@@ -548,8 +654,8 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
     }
 }
 
-/// Deletes the cached indexes of parts that have not been seen for a long time. A part that the
-/// target lacks now may be on another disk that is swapped in at its path.
+/// Deletes the cached indexes of parts that the target has not listed for a long time. They are not
+/// deleted at once, because the user may alternate between several disks at the target's path.
 fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
     const KEPT: Duration = Duration::from_hours(400 * 24);
     /// A file's time says when its part was last seen. It is renewed rarely, so that disks can sleep.
@@ -579,10 +685,10 @@ pub(crate) fn create(
     progress: Progress<'_>,
 ) -> Result<Created> {
     let lock = Lock::shared_when_free(target.store.as_ref(), progress)?;
-    target.repair_config(true)?;
+    target.repair_config(OldConfig::Upgrade)?;
     target.repair_heads(None)?;
     let cache = (!target.can_read()).then_some(source.cache);
-    let mut index = Index::load(target, cache, true)?;
+    let mut index = Index::load(target, cache, RebuiltIndexes::Store)?;
     let unavailable_parts = index.suspect_unavailable(target)?;
     if let Some(cache) = cache {
         let prepared = std::fs::create_dir_all(cache).and_then(|()| trim_cache(cache, &index));
@@ -591,14 +697,14 @@ pub(crate) fn create(
 
     let split = options.split.unwrap_or(DEFAULT_PART_BYTES);
     let writer = |kind| PartWriter::new(target, kind, options.compression, split, cache);
-    let mut blocks = Blocks {
+    let mut blocks = BlockSink {
         index,
         full: options.full,
-        trees: [false, true].map(|is_mirror| writer(PartKind::Tree).mirror(is_mirror)),
+        tree_writers: [writer(PartKind::Tree), writer(PartKind::Tree).for_second_copies()],
     };
 
     let mut pending = BufWriter::new(tempfile::spooled_tempfile(BATCH_BYTES));
-    let Tree { mut manifest, links, stored_bytes, excluded, long_names } =
+    let StoredTree { mut manifest, links, summary } =
         store_tree(&mut source, options, &mut blocks, &mut pending, progress)?;
     let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     pending.rewind()?;
@@ -609,42 +715,25 @@ pub(crate) fn create(
         pending: BufReader::new(pending).lines(),
         path: String::new(),
         stack: Vec::new(),
-        done_bytes: stored_bytes,
+        done_bytes: summary.stored_bytes,
         unreadable: Problems::default(),
     };
 
-    let read = || {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < BATCH_BYTES {
-            progress(
-                "bytes backed up",
-                leaves.done_bytes.min(manifest.bytes),
-                Some(manifest.bytes),
-            )?;
-
-            let before = batch.len();
-            if !leaves.step(&mut batch)? {
-                break;
-            }
-            bytes += batch.get(before).map_or(0, |block| size_of::<Block>() + block.data.len());
-        }
-
-        Ok((!batch.is_empty()).then_some(batch))
-    };
-
     let mut data = writer(PartKind::Data);
+    let read = || leaves.next_batch(manifest.bytes, progress);
     let write = |batch: Vec<Block>| batch.iter().try_for_each(|block| data.push(block));
     pipeline(read, write, BackupError::Io)?;
     let unreadable = leaves.unreadable;
 
-    let [tree, mirror] = blocks.trees;
-    let written: [Written; 3] = [data.finish()?, tree.finish()?, mirror.finish()?];
+    let [first_copies, second_copies] = blocks.tree_writers;
+    let written: [Written; 3] = [data.finish()?, first_copies.finish()?, second_copies.finish()?];
     manifest.unreadable_files = unreadable.count;
     let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
-    let is_whole = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
-    let same_backup =
-        options.unless_same_as.as_ref().filter(|(_, earlier)| is_whole && *earlier == fingerprint);
+    let had_all_blocks = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
+    let same_backup = options
+        .unless_same_as
+        .as_ref()
+        .filter(|(_, earlier)| had_all_blocks && *earlier == fingerprint);
 
     let mut head_bytes = 0;
     if let Some((id, _)) = same_backup
@@ -660,7 +749,7 @@ pub(crate) fn create(
     Ok(Created {
         id: manifest.id,
         path: manifest.path,
-        cid: cid::text(&links[0].cid),
+        cid: cid::text(&links.node.cid),
         files: manifest.files,
         directories: manifest.directories,
         bytes: manifest.bytes,
@@ -671,8 +760,8 @@ pub(crate) fn create(
         unknown_parts: blocks.index.unknown,
         unavailable_parts,
         unreadable,
-        excluded,
-        long_names,
+        excluded: summary.excluded,
+        long_names: summary.long_names,
         fingerprint,
         unchanged: head_bytes == 0,
         locked_until: None,

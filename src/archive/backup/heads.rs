@@ -1,5 +1,7 @@
-//! The heads of a target, which make its backups visible: storing, listing, choosing and removing
-//! them.
+//! Stores, lists, selects and removes the heads of a backup target.
+//!
+//! A *head* is a small CAR with one backup's manifest and the links to its top directory. A backup
+//! exists exactly as long as its head does. A *hold* protects a head from being removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{Cursor, Write};
@@ -19,21 +21,34 @@ use crate::runtime::{Clock, SystemClock};
 use crate::types::input::time::parse_time;
 use crate::types::{Block, Cid, Timestamp, printable};
 
+/// The folder with one marker object for each backup that has a hold.
 const HOLDS: &str = "holds";
 const CHOOSE_ONE: &str = "choose one with --at ID; `cairn backup ls` lists them";
 const MANIFEST: &str = "backup.json";
-/// A marker: the last backup was removed on purpose, so parts without any head are unused.
+/// The name of a marker object, which records that the last backup was removed on purpose. Without
+/// it, parts in a target that has no head mean that the heads were lost.
 const EMPTIED: &str = "emptied";
 /// The folder of [`EMPTIED`]. It always exists, which matters on a full disk.
 const MARKERS: &str = "config";
+
+/// The links to the two forms in which a backup stores a directory.
+#[derive(Clone, Copy)]
+pub(super) struct DirectoryLinks {
+    /// The `UnixFS` directory, which IPFS tools can read.
+    pub node: Link,
+    /// The file of JSON lines that has the entries with all their attributes.
+    pub listing: Link,
+}
 
 /// A backup as the target lists it.
 #[derive(Debug, Clone)]
 pub(crate) struct Head {
     pub id: String,
+    /// Whether a hold protects the backup from `prune` and `rm`.
     pub held: bool,
     /// The manifest, or the reason why it is unreadable.
     pub manifest: Result<Manifest, String>,
+    /// The name of the head's object.
     object: String,
 }
 
@@ -42,7 +57,7 @@ impl Repository {
     pub(super) fn put_head(
         &self,
         manifest: &Manifest,
-        [files, listing]: [Link; 2],
+        top: DirectoryLinks,
         compression: Compression,
     ) -> Result<u64> {
         let json = Block::raw(serde_json::to_vec_pretty(manifest)?.into());
@@ -54,8 +69,8 @@ impl Repository {
         let size = json.data.len() as u64;
         let links = [
             (MANIFEST, Link { cid: json.cid, size, tsize: size }),
-            ("files", files),
-            ("listing.jsonl", listing),
+            ("files", top.node),
+            ("listing.jsonl", top.listing),
         ];
         let entries = links.map(|(name, link)| DirectoryEntry { name: name.into(), link });
 
@@ -137,7 +152,8 @@ impl Repository {
         Ok(!self.can_read() || catch_damage(self.read_head(&object))?.is_ok())
     }
 
-    /// Returns the backup with this ID, or the newest at or before this time, or else the newest.
+    /// Returns the backup that `selector` names: the one with that ID, or the newest at or before
+    /// that time. Without a selector, returns the newest backup.
     pub fn select(&self, selector: Option<&str>) -> Result<Manifest> {
         let Some(selector) = selector.map(str::trim).filter(|selector| *selector != "latest")
         else {
@@ -254,8 +270,11 @@ impl Repository {
             && !self.store.list(MARKERS)?.iter().any(|name| name == EMPTIED))
     }
 
-    /// Gives heads two sound copies: those that lack one or are marked as damaged, and those of
-    /// `checked`. Returns the number of copies that it wrote. Needs a lock.
+    /// Replaces missing and damaged copies of heads, and returns the number of copies that it
+    /// wrote. The caller must hold a lock.
+    ///
+    /// It examines the heads that are marked as damaged. It also examines those in `checked` or,
+    /// without that list, those that lack a copy.
     pub(super) fn repair_heads(&self, checked: Option<&[Head]>) -> Result<u64> {
         let originals = self.store.list(HEADS)?;
         let spares = self.store.list(SPARE)?;

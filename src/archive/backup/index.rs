@@ -16,10 +16,11 @@ use super::repository::{Repository, is_object, stem};
 use crate::types::macros::named_enum;
 use crate::types::{Cid, cid};
 
+/// The folders of a target that hold the parts, the heads and the indexes of the parts.
 pub(super) const PARTS: &str = "parts";
 pub(super) const HEADS: &str = "backups";
 const INDEXES: &str = "index";
-/// Markers of the objects in which a command has found damage.
+/// The folder with one marker for each object in which a command has found damage.
 pub(super) const DAMAGED: &str = "damaged";
 
 /// Maximum number of blocks in a part, which bounds the size of its index.
@@ -32,8 +33,8 @@ const SCHEMA: &str = "
     CREATE TABLE seen (cid BLOB PRIMARY KEY) WITHOUT ROWID;";
 
 named_enum! {
-    /// The blocks that a part holds. They are kept apart so that a tree can be read without file
-    /// data.
+    /// The kind of blocks that a part holds. The kinds are kept apart so that a tree can be read
+    /// without downloading file data.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub(super) enum PartKind {
         /// Directories, listings and the interior nodes of files.
@@ -85,11 +86,13 @@ impl PartIndex {
         Ok(index)
     }
 
+    /// Reads the index of `part` from the target.
     pub fn stored(target: &Repository, part: &str) -> Result<Self> {
         Self::parse(target.reader(&index_name(target, part))?, part)
     }
 
-    /// Reads the copy in `cache`. Without a usable one, the part's blocks are only stored again.
+    /// Reads the index of `part` from the local `cache`. A missing or unusable copy gives `None`,
+    /// which only causes the part's blocks to be stored again.
     fn cached(cache: &Path, part: &str) -> Option<Self> {
         let file = std::fs::File::open(cache.join(stem(part))).ok()?;
         Self::parse(zstd::Decoder::new(file).ok()?, part).ok()
@@ -128,17 +131,20 @@ pub(super) struct Part {
     pub kind: PartKind,
     /// Number of blocks in its index.
     pub blocks: u64,
-    /// Only its index exists.
+    /// The part itself is gone, and only its index exists.
     pub missing: bool,
-    /// It is missing, is marked as damaged, or was found damaged while its index was rebuilt.
+    /// The part cannot be relied on: it is missing, is marked as damaged, or was found damaged
+    /// while its index was rebuilt.
     pub suspect: bool,
 }
 
 impl Part {
+    /// Returns the name of the part's object in the target.
     pub fn object(&self) -> String {
         format!("{PARTS}/{}", self.name)
     }
 
+    /// Returns the name of the object that marks the part as damaged.
     pub fn marker(&self) -> String {
         format!("{DAMAGED}/{}", stem(&self.name))
     }
@@ -157,11 +163,22 @@ impl Part {
     }
 }
 
-/// The blocks of a target.
+/// What [`Index::load`] does with the index of a part after rebuilding it from that part.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RebuiltIndexes {
+    /// Store the index in the target, if the part is intact and the keys allow writing.
+    Store,
+    /// Use the index for this operation only.
+    Discard,
+}
+
+/// A lookup table from each block of a target to the parts that hold it.
 pub(super) struct Index {
-    /// Has `blocks(cid, part, len)`, where `part` is a position in `parts`, and the set `seen(cid)`.
+    /// The temporary database. Its table `blocks(cid, part, len)` has one row for each copy of a
+    /// block, where `part` is a position in `parts`. Its table `seen(cid)` has the blocks that the
+    /// current operation has stored or marked as needed.
     pub db: Connection,
-    /// In order of preference: sound before suspect, then the newest first.
+    /// All parts in order of preference: sound before suspect, then the newest first.
     pub parts: Vec<Part>,
     /// Number of indexes that were rebuilt from their parts and stored.
     pub rebuilt: u64,
@@ -170,9 +187,13 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// Loads the index of every part. A missing or damaged one is rebuilt from its part, and stored
-    /// if `repair` is set. `cache` replaces the stored indexes if they cannot be decrypted.
-    pub fn load(target: &Repository, cache: Option<&Path>, repair: bool) -> Result<Self> {
+    /// Loads the index of every part. A missing or damaged index is rebuilt from its part. If the
+    /// keys cannot decrypt the stored indexes, their plain copies in `cache` are used instead.
+    pub fn load(
+        target: &Repository,
+        cache: Option<&Path>,
+        rebuilt: RebuiltIndexes,
+    ) -> Result<Self> {
         let db = Connection::open("")?;
         // Otherwise SQLite compiles a statement again for each value that is bound to it.
         db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
@@ -202,7 +223,7 @@ impl Index {
         parts.sort_by_key(|part| part.suspect);
         let mut index = Self { db, parts, rebuilt: 0, unknown: 0 };
         for number in 0..index.parts.len() {
-            match index.read_part_index(target, number, cache, repair)? {
+            match index.read_part_index(target, number, cache, rebuilt)? {
                 Some(part_index) => index.insert(number, &part_index)?,
                 None => index.unknown += u64::from(!index.parts[number].missing),
             }
@@ -224,7 +245,7 @@ impl Index {
         target: &Repository,
         number: usize,
         cache: Option<&Path>,
-        repair: bool,
+        rebuilt: RebuiltIndexes,
     ) -> Result<Option<PartIndex>> {
         let part = &mut self.parts[number];
         if !target.can_read() {
@@ -240,7 +261,7 @@ impl Index {
                     part.mark_suspect(target);
                 }
 
-                if repair && damage.is_none() && target.can_write() {
+                if rebuilt == RebuiltIndexes::Store && damage.is_none() && target.can_write() {
                     match part_index.save(target, None) {
                         Ok(_) => self.rebuilt += 1,
                         Err(error) => tracing::warn!(%error, "cannot store a rebuilt index"),

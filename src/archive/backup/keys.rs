@@ -1,4 +1,8 @@
-//! The `age` recipients and identities of a backup target.
+//! The `age` keys of a backup target.
+//!
+//! [`Credentials`] are the keys as the user supplies them, and [`Keys`] are their parsed form. A
+//! recipient (public key) is enough to add a backup. Reading one needs an identity (private key),
+//! or the passphrase that unlocks the identity stored in the target.
 #![allow(deprecated, reason = "X25519 keys are the ones that Debian's `age` reads")]
 
 use std::io::{BufRead, Read, Write};
@@ -86,8 +90,8 @@ impl Credentials {
         Keys::parse(&self.recipients, &self.identities).map(drop)
     }
 
-    /// An empty passphrase is an error: it is usually a failed `$(...)`, which must not turn
-    /// encryption off.
+    /// Returns the passphrase, if one was given. An empty one is an error: it usually comes from a
+    /// failed `$(...)`, which must not turn encryption off.
     pub(super) fn parse_passphrase(&self) -> Result<Option<Passphrase>, BackupError> {
         let parse = |text| {
             Passphrase::new(text, self.is_comment).map_err(|error| BackupError::Usage(error.into()))
@@ -214,6 +218,7 @@ impl Keys {
         hex(&cid::sha256(texts.join("\n").as_bytes()))
     }
 
+    /// Starts an age file that every recipient can decrypt.
     pub fn new_file(&self) -> Result<NewAgeFile, BackupError> {
         NewAgeFile::for_all(self.recipients.iter().map(|(_, key)| key)).map_err(|error| {
             BackupError::Usage(format!("cannot encrypt to these keys: {error}").into())

@@ -20,7 +20,7 @@ use crate::types::{cid, hex};
 
 pub(super) const FOLDER: &str = "locks";
 const RELEASED: &str = "-released";
-/// A backup waits for a prune on this machine this many times, for [`WAIT_STEP`] each.
+/// A backup waits for a prune on this machine in at most this many steps of [`WAIT_STEP`].
 const WAIT_STEPS: u64 = 2 * 3600;
 const WAIT_STEP: Duration = Duration::from_millis(500);
 
@@ -40,8 +40,8 @@ fn machine() -> String {
     hex(&cid::sha256(&facts)[..8])
 }
 
-/// The names of the locks that this process holds. Any other with its id could not be released, or
-/// is of an earlier process.
+/// The names of the locks that this process holds. Any other lock with this process ID is stale:
+/// either its release failed, or an earlier process had the same ID.
 static HELD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Returns whether the holder of a lock of this machine is gone.
@@ -60,7 +60,8 @@ fn release(store: &dyn Store, name: &str) -> Result<()> {
     store.put_marker(&format!("{FOLDER}/{name}{RELEASED}"))
 }
 
-/// Returns the locks that are not released, and those that are.
+/// Returns the names of the locks that are still held, and of those that a `-released` object has
+/// cancelled.
 fn list(store: &dyn Store) -> Result<(Vec<String>, Vec<String>)> {
     let names: BTreeSet<String> = store.list(FOLDER)?.into_iter().collect();
     let locks = names.iter().filter(|name| !name.ends_with(RELEASED)).cloned();
@@ -108,6 +109,8 @@ impl<'s> Lock<'s> {
         }
     }
 
+    /// Stores a lock whose `mode` is `shared` or `exclusive`, and fails with `Busy` if another lock
+    /// conflicts with it.
     fn take(store: &'s dyn Store, mode: &str) -> Result<Self> {
         let machine = machine();
         let nonce = uuid::Uuid::new_v4().simple();

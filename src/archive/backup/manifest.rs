@@ -1,4 +1,8 @@
 //! The JSON records of a backup: its manifest, and the entries of its directory listings.
+//!
+//! The manifest is stored in a backup's head, and describes the backup as a whole. Each directory
+//! has a *listing*: a file with one [`Entry`] per line, which holds the attributes that `UnixFS`
+//! cannot express.
 
 use std::collections::BTreeMap;
 
@@ -33,11 +37,11 @@ pub(crate) struct Manifest {
     pub bytes: u64,
     /// Number of files whose content the volume could not supply.
     pub unreadable_files: u64,
-    /// It was made of a cut. Release 00105881 could mix moments of a busy volume, and did not
-    /// record the schedule.
+    /// Whether the backup was made from a frozen view of the metadata. This is false for release
+    /// 00105881, which could mix several moments of a busy volume and did not record the schedule.
     #[serde(default)]
     pub one_moment: bool,
-    /// The schedule that made it.
+    /// The name of the schedule that made the backup.
     #[serde(default, skip_serializing_if = "is_default")]
     pub schedule: Option<String>,
     /// The top directory.
@@ -96,7 +100,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Entry {
-    /// Returns the entry as a file with data: itself, or a directory's block file.
+    /// Returns the file whose content this entry needs, if any: the entry itself, or the block file
+    /// of an imported directory.
     pub fn data(&self) -> Option<Self> {
         match &self.block_file {
             Some((cid, size)) => Some(Self { cid: Some(cid.clone()), size: *size, ..self.clone() }),
@@ -149,7 +154,8 @@ impl Problems {
     }
 }
 
-/// The volume, the directory and the backend that a series of backups is of.
+/// Identifies successive backups of the same source: the volume, the directory, and the backend if
+/// only its files were backed up.
 pub(crate) type Series<'s> = (&'s str, &'s str, Option<&'s str>);
 
 impl Manifest {

@@ -1,4 +1,7 @@
-//! Writes blocks into parts of bounded size.
+//! Writes blocks into new parts of a backup target.
+//!
+//! A part is a CAR of blocks. When one reaches its size limit, it is stored, followed by its index,
+//! and the next block starts another.
 
 use std::io::Write;
 use std::path::Path;
@@ -16,6 +19,7 @@ use crate::types::{Block, cid};
 /// The size limit of a part unless the user sets one.
 pub(super) const DEFAULT_PART_BYTES: u64 = 64 << 20;
 
+/// The part that is being filled.
 struct OpenPart {
     out: Box<dyn Encoder>,
     index: PartIndex,
@@ -32,15 +36,16 @@ pub(super) struct Written {
     pub bytes: u64,
 }
 
-/// A series of new parts of one kind. A part that is not finished is discarded on drop.
+/// Writes a series of new parts of one kind. An unfinished part is discarded on drop.
 pub(super) struct PartWriter<'t> {
     target: &'t Repository,
     kind: PartKind,
     compression: Compression,
     /// Maximum bytes of a CAR before compression.
     limit: u64,
+    /// The local directory that receives a plain copy of each part's index.
     cache: Option<&'t Path>,
-    is_mirror: bool,
+    writes_second_copies: bool,
     open: Option<OpenPart>,
     written: Written,
 }
@@ -62,18 +67,19 @@ impl<'t> PartWriter<'t> {
             compression,
             limit,
             cache,
-            is_mirror: false,
+            writes_second_copies: false,
             open: None,
             written: Written::default(),
         }
     }
 
-    /// Makes this the writer of second copies. Their bytes must differ from the first, which a
-    /// content-addressed store would otherwise hold only once.
-    pub fn mirror(self, is_mirror: bool) -> Self {
-        Self { is_mirror, ..self }
+    /// Makes this the writer of second copies. Its parts name their root twice, because a
+    /// content-addressed store would keep two identical parts only once.
+    pub fn for_second_copies(self) -> Self {
+        Self { writes_second_copies: true, ..self }
     }
 
+    /// Appends a block, after storing the open part if the block does not fit into it.
     pub fn push(&mut self, block: &Block) -> Result<()> {
         let len = section_len(&block.cid, block.data.len() as u64);
         if self.open.as_ref().is_some_and(|part| {
@@ -99,7 +105,7 @@ impl<'t> PartWriter<'t> {
     fn begin(&self, first: &Block) -> Result<OpenPart> {
         let base = format!("{}-{}.car", uuid::Uuid::now_v7().simple(), self.kind.as_str());
         let part = self.target.object_name(&base, self.compression);
-        let header = encode_header(&vec![first.cid; 1 + usize::from(self.is_mirror)])
+        let header = encode_header(&vec![first.cid; 1 + usize::from(self.writes_second_copies)])
             .map_err(std::io::Error::other)?;
         let mut out = self.target.writer(self.compression)?;
         out.write_all(&header)?;
@@ -107,6 +113,7 @@ impl<'t> PartWriter<'t> {
         Ok(OpenPart { out, index, bytes: header.len() as u64 })
     }
 
+    /// Stores the open part, if there is one, and then its index.
     fn seal(&mut self) -> Result<()> {
         let Some(OpenPart { out, mut index, .. }) = self.open.take() else { return Ok(()) };
         let file = out.close()?;

@@ -1,4 +1,7 @@
-//! Selects paths by patterns in the syntax of gitignore(5).
+//! Selects the paths of a backup by patterns in the syntax of gitignore(5).
+//!
+//! Patterns are relative to the top of the backup. Users often write full paths instead, which
+//! [`SourcePaths`] translates.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -27,13 +30,15 @@ impl SourcePaths {
         Self::exactly(source.into_iter().flat_map(spellings).flatten())
     }
 
-    /// Accesses no file, so the daemon can name its own mount.
+    /// Takes `paths` as they are. No file is accessed, so the daemon can pass a path in its own
+    /// mount.
     pub fn exactly(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let normal = paths.into_iter().map(|path| path.components().collect::<PathBuf>());
         Self(normal.filter(|top| top.parent().is_some()).collect())
     }
 
-    /// Returns a pattern that is a full path below the source, anchored at the top of the backup.
+    /// If `line` is a full path below the source, returns it as a pattern that is anchored at the
+    /// top of the backup.
     pub fn anchor(&self, line: &str) -> Option<String> {
         let (negation, pattern) = line.strip_prefix('!').map_or(("", line), |rest| ("!", rest));
         let in_home = HOME_PREFIXES.iter().find_map(|prefix| pattern.strip_prefix(prefix));
@@ -64,10 +69,11 @@ impl SourcePaths {
     }
 }
 
+/// A compiled list of patterns.
 pub(crate) struct Patterns(Gitignore);
 
 impl Patterns {
-    /// Each line is one pattern, a comment or empty.
+    /// Compiles patterns. Each line is one pattern, a comment or empty.
     pub fn parse<'l>(lines: impl IntoIterator<Item = &'l str>) -> Result<Self, BackupError> {
         let invalid =
             |error: ignore::Error| BackupError::Usage(printable(&error.to_string()).into());

@@ -10,11 +10,11 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use super::Progress;
-use super::check::Marker;
+use super::check::BlockMarker;
 use super::codec::Compression;
 use super::error::{BackupError, Message, Result};
 use super::heads::Head;
-use super::index::{Index, PartKind};
+use super::index::{Index, PartKind, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Manifest, Series};
 use super::part_writer::PartWriter;
@@ -58,7 +58,8 @@ pub(crate) struct ScheduleScope<'s> {
 }
 
 impl ScheduleScope<'_> {
-    /// Those of release 00105881 name no schedule, so each schedule counts them as its own.
+    /// Returns whether the schedule `name` may have made a backup. Backups of release 00105881
+    /// record no schedule, so every schedule counts them as its own.
     fn may_belong_to(name: &str, manifest: &Manifest) -> bool {
         !manifest.one_moment || manifest.schedule.as_deref() == Some(name)
     }
@@ -146,7 +147,7 @@ impl Pruning<'_> {
 
     /// Returns whether [`prune`] may remove a backup. Reads only the heads.
     pub fn has_expired(&self, target: &Repository) -> Result<bool> {
-        let decisions = self.decide(&with_manifests(&target.heads()?)?);
+        let decisions = self.decide(&require_manifests(&target.heads()?)?);
         Ok(decisions.iter().any(|decision| decision.kept_by.is_empty()))
     }
 
@@ -166,7 +167,7 @@ impl Pruning<'_> {
             }
         }
 
-        let mut marker = Marker::new(reader)?;
+        let mut marker = BlockMarker::new(reader)?;
         let mut has_sound = HashSet::new();
         let mut lacks_blocks = false;
         for ((head, manifest), decision) in backups.iter().zip(decisions).rev() {
@@ -204,7 +205,9 @@ fn unknown_references(id: &str, reason: &str) -> BackupError {
     ))
 }
 
-fn with_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>> {
+/// Pairs each head with its manifest. Fails if one is unreadable, because the blocks that it needs
+/// are then unknown.
+fn require_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>> {
     let mut backups = Vec::new();
     for head in heads {
         let manifest =
@@ -214,19 +217,21 @@ fn with_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>> {
     Ok(backups)
 }
 
-/// The bytes of a part, and those of the live blocks that it keeps.
+/// How much of a part is still needed. A block is live in the part if a kept backup needs it, and
+/// this part was chosen to keep it.
 #[derive(Debug, Clone, Copy)]
-struct PartUse {
+struct PartUsage {
     bytes: u64,
     live_bytes: u64,
     live_blocks: u64,
-    /// It has the second copy of some.
-    is_mirror: bool,
+    /// The part keeps the second copy of at least one tree block.
+    has_second_copies: bool,
 }
 
-/// Assigns each live block to its preferred holder in the table `keepers`, and a block of a tree to
-/// the next sound one too.
-fn assign_keepers(index: &Index) -> Result<Vec<PartUse>> {
+/// Chooses the *keeper* of each needed block, which is the most preferred part that holds it. A
+/// tree block also gets a second keeper, if another sound part holds it. Records them in the table
+/// `keepers`, and returns the usage of each part.
+fn assign_keepers(index: &Index) -> Result<Vec<PartUsage>> {
     index.db.execute_batch("CREATE TABLE mirrors (part INTEGER PRIMARY KEY)")?;
     for (number, part) in index.parts.iter().enumerate() {
         if part.kind == PartKind::Tree && !part.suspect {
@@ -251,18 +256,18 @@ fn assign_keepers(index: &Index) -> Result<Vec<PartUse>> {
     let usage = (0..index.parts.len() as u32).map(|number| {
         select.query_row([number], |row| {
             let column = |field: usize| row.get::<_, i64>(field).map(i64::cast_unsigned);
-            Ok(PartUse {
+            Ok(PartUsage {
                 bytes: column(0)?,
                 live_bytes: column(1)?,
                 live_blocks: column(2)?,
-                is_mirror: column(3)? > 0,
+                has_second_copies: column(3)? > 0,
             })
         })
     });
     Ok(usage.collect::<Result<_, _>>()?)
 }
 
-/// Deletes and rewrites parts.
+/// The second phase of a prune, which deletes unused parts and rewrites partly used ones.
 struct Sweep<'t> {
     target: &'t Repository,
     reader: Reader<'t>,
@@ -304,7 +309,7 @@ impl Sweep<'_> {
     fn rewrite_if_possible(
         &mut self,
         number: usize,
-        used: PartUse,
+        used: PartUsage,
         lock: &Lock<'_>,
     ) -> Result<bool> {
         let rewritten = match self.rewrite(number, used) {
@@ -324,14 +329,17 @@ impl Sweep<'_> {
 
     /// Copies the blocks that a part keeps into a new part. Returns false, and stores
     /// nothing, if any of them is damaged.
-    fn rewrite(&mut self, number: usize, used: PartUse) -> Result<bool> {
+    fn rewrite(&mut self, number: usize, used: PartUsage) -> Result<bool> {
         let part = &self.reader.index.parts[number];
         let compression = Compression::of_name(&part.name);
 
         // The new part is smaller than the old one, so the backup's `--split` still holds.
         let limit = u64::MAX;
-        let mut writer = PartWriter::new(self.target, part.kind, compression, limit, None)
-            .mirror(used.is_mirror);
+        let mut writer = PartWriter::new(self.target, part.kind, compression, limit, None);
+        if used.has_second_copies {
+            writer = writer.for_second_copies();
+        }
+
         let mut copied = 0;
         let is_whole = self.reader.read_part(number, &mut |index, block| {
             let sql = "SELECT 1 FROM keepers WHERE cid = ? AND part = ?";
@@ -363,10 +371,11 @@ pub(crate) fn prune(
     let lock = if dry_run { Lock::for_reading(store)? } else { Some(Lock::exclusive(store)?) };
     let exclusive = if dry_run { None } else { lock.as_ref() };
     let heads = target.heads()?;
-    let backups = with_manifests(&heads)?;
+    let backups = require_manifests(&heads)?;
     let mut decisions = pruning.decide(&backups);
 
-    let mut reader = Reader::new(target, Index::load(target, None, !dry_run)?)?;
+    let rebuilt = if dry_run { RebuiltIndexes::Discard } else { RebuiltIndexes::Store };
+    let mut reader = Reader::new(target, Index::load(target, None, rebuilt)?)?;
     if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
         return Err(BackupError::BlockedByDamage(Message::with_hint(
             "nothing was pruned, because the target has data but lists no backup",
@@ -388,7 +397,7 @@ pub(crate) fn prune(
     let mut sweep = Sweep { target, reader, verified: HashMap::new(), obsolete: Vec::new() };
 
     // Unused parts come first, because deleting them frees the space to rewrite the others.
-    let mut parts: Vec<(usize, PartUse)> = usage.into_iter().enumerate().collect();
+    let mut parts: Vec<(usize, PartUsage)> = usage.into_iter().enumerate().collect();
     parts.sort_by_key(|(_, used)| used.live_blocks > 0);
     for (done, &(number, used)) in parts.iter().enumerate() {
         progress("parts checked", done as u64, Some(parts.len() as u64))?;

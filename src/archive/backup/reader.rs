@@ -1,4 +1,8 @@
-//! Reads the trees of backups. A tree part is copied into the temporary database on first use.
+//! Reads the directory listings and file DAGs of backups.
+//!
+//! A part can only be read from its start, so a tree part is copied into the temporary database
+//! when one of its blocks is first needed. Leaves are only reported, and callers read them part by
+//! part.
 
 pub(super) mod blocks;
 
@@ -92,13 +96,13 @@ impl Listing {
     }
 }
 
-/// Access to the blocks of a target.
+/// Reads the blocks of a target, and records the damage that it finds.
 pub(super) struct Reader<'t> {
     target: &'t Repository,
     pub index: Index,
     /// The parts that were copied into the table `nodes`.
     loaded: HashSet<usize>,
-    /// The damage found in each part so far.
+    /// The damage found so far, by the part's position in the index.
     pub damage: BTreeMap<usize, String>,
 }
 

@@ -1,4 +1,8 @@
 //! An open backup target: its configuration and keys, and the encoding of its objects.
+//!
+//! The configuration records how the target is encrypted. Opening a target checks the user's keys
+//! against it, and a [`Repository`] then compresses, encrypts and decodes every object on its way
+//! to and from the [`Store`].
 
 mod archive_reader;
 #[cfg(any(test, fuzzing))]
@@ -29,13 +33,16 @@ const CONFIG_FOLDER: &str = "config";
 const CONFIG: &str = "target.json";
 /// The target's identity, encrypted with its passphrase.
 const WRAPPED_KEY: &str = "key.age";
-/// An encrypted constant, which tells a wrong key from a damaged object.
+/// The name of an object with known, encrypted content. Decrypting it shows whether a key is wrong,
+/// as opposed to another object being damaged.
 const KEY_CHECK: &str = "config/check.age";
 
+/// How the objects of a target are encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub(crate) enum Encryption {
     None,
+    /// The target stores its own key, encrypted with a passphrase.
     Passphrase,
     /// Only a hash of the recipients is stored. They are never read from the target, where whoever
     /// can write to it could replace them.
@@ -44,6 +51,7 @@ pub(crate) enum Encryption {
     },
 }
 
+/// The content of `config/target.json`.
 #[derive(Serialize, Deserialize)]
 struct Config {
     format: u32,
@@ -83,6 +91,16 @@ pub(crate) enum Access {
     Read,
 }
 
+/// What [`Repository::repair_config`] does with a configuration that release 00105881 wrote, which
+/// has neither a checksum nor a second copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OldConfig {
+    /// Rewrite the configuration in the current form.
+    Upgrade,
+    /// Leave the configuration as it is.
+    Keep,
+}
+
 /// An open backup target.
 pub(crate) struct Repository {
     pub(super) store: Box<dyn Store>,
@@ -102,8 +120,8 @@ pub(super) fn stem(name: &str) -> &str {
     name.split('.').next().unwrap_or(name)
 }
 
-/// Returns whether `name` has `extension` and then only the suffixes of layers. A stray copy, such
-/// as `NAME.car.zst.bak`, has not.
+/// Returns whether `name` has `extension`, followed only by the suffixes of compression and
+/// encryption. A stray copy such as `NAME.car.zst.bak` does not qualify.
 pub(super) fn is_object(name: &str, extension: &str) -> bool {
     let name = name.strip_suffix(".age").unwrap_or(name);
     let name = name.strip_suffix(Compression::of_name(name).suffix()).unwrap_or(name);
@@ -117,6 +135,7 @@ fn has_config(store: &dyn Store, name: &str) -> Result<bool> {
 }
 
 impl Repository {
+    /// Returns whether a request has failed because its object is in an archive tier.
     pub fn has_met_archived(&self) -> bool {
         self.store.has_met_archived()
     }
@@ -261,14 +280,14 @@ impl Repository {
         Ok(())
     }
 
-    /// Gives the configuration and the key two sound copies. Returns the number that it wrote.
-    /// Unless `upgrades`, a target of release 00105881 is left as it is. Needs a lock.
-    pub(super) fn repair_config(&self, upgrades: bool) -> Result<u64> {
+    /// Replaces missing and damaged copies of the configuration and the key, and returns the number
+    /// of copies that it wrote. The caller must hold a lock.
+    pub(super) fn repair_config(&self, old_config: OldConfig) -> Result<u64> {
         let object = self.config_object(CONFIG);
         let json = Config::encode(&self.encryption)?;
         let mut repaired = u64::from(object.repair(|data| data == json)?);
         if repaired == 0 && catch_damage(object.original())?.ok().is_none_or(|data| data != json) {
-            if !upgrades {
+            if old_config == OldConfig::Keep {
                 return Ok(0);
             }
             object.put(&json)?;
@@ -423,8 +442,8 @@ impl Repository {
         codec::decoder(stored, name, self.is_encrypted().then_some(&self.keys))
     }
 
-    /// Passes each intact block of a part to `visit`, once. Damage is returned after the blocks
-    /// behind it.
+    /// Passes each intact block of a part to `visit`, once. If the part is damaged, the blocks
+    /// after the damage are visited too, and the error is returned at the end.
     pub(super) fn read_part(
         &self,
         part: &str,
@@ -486,6 +505,7 @@ impl Repository {
     }
 }
 
+/// Fails if a configuration or manifest has a newer format than this release reads.
 pub(super) fn refuse_newer(record: &serde_json::Value) -> Result<()> {
     match record["format"].as_u64() {
         Some(format) if format > u64::from(FORMAT) => {

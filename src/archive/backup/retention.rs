@@ -14,8 +14,9 @@ const CLOCK_SKEW_S: i64 = 300;
 /// A gap is unusual if it is this many times the previous one.
 const JUMP_FACTOR: u64 = 4;
 
-/// Returns whether the gap from `last` to `next` may be a jump of the clock, which would expire all
-/// earlier backups at once. They stay until those after the gap span `within` themselves.
+/// Returns whether the gap from `last` to `next` may be a jump of the clock. Such a jump would
+/// expire all earlier backups at once, so they are kept until the backups after the gap span
+/// `within` themselves.
 fn is_jump(
     previous: Option<&Timestamp>,
     last: &Timestamp,
@@ -27,8 +28,9 @@ fn is_jump(
     gap_s > within.as_secs() && gap_s / JUMP_FACTOR > usual_s
 }
 
-/// Parses the duration of `--keep-within`. `m` is minutes elsewhere in Cairn, and months in restic
-/// and borg, so it keeps the longer. Also returns the note that says so.
+/// Parses the duration of `--keep-within`. The unit `m` means minutes elsewhere in Cairn, but
+/// months in restic and borg. It is read as months, which keeps more, and a note for the user is
+/// then returned too.
 pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
     let as_minutes = parse_duration(text)?;
     let mut as_months = String::new();

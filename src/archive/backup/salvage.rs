@@ -67,8 +67,8 @@ impl Seek for Plaintext {
     }
 }
 
-fn scan(input: impl Read, patience: usize, visit: Visit<'_>) -> Result<bool> {
-    find_sections(input, patience, &mut |found| visit(found.block))
+fn scan(input: impl Read, max_unrecognised: usize, visit: Visit<'_>) -> Result<bool> {
+    find_sections(input, max_unrecognised, &mut |found| visit(found.block))
 }
 
 /// Moves to the next occurrence of `magic`, whose first byte must not recur in it.

@@ -1,4 +1,8 @@
 //! A schedule as `cairn.toml` and the API spell it, and the calculation of its next run.
+//!
+//! A schedule repeats one task (a snapshot, a backup, a verification or a restore drill) while the
+//! volume is mounted. [`ScheduleSpec`] holds its settings as text, and its methods parse and
+//! validate them.
 
 use std::path::Path;
 use std::time::Duration;

@@ -14,6 +14,7 @@ const FORMAT: u32 = 1;
 const DESCRIPTOR_NAME: &str = "cairn-piece.json";
 const SUBTREES_NAME: &str = "subtrees";
 
+/// The content of `cairn-piece.json`.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     format: u32,
@@ -22,6 +23,7 @@ struct Stored {
     pieces: usize,
 }
 
+/// Identifies the tree that a piece belongs to.
 pub(in crate::archive) struct Descriptor {
     /// The root of the tree that was split.
     pub root: WideCid,

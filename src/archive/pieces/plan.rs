@@ -18,17 +18,19 @@ fn entry_bytes(id: &Cid) -> u64 {
     200 + 3 * id.encoded_len() as u64
 }
 
+/// A block that has been assigned to a piece.
 pub(super) struct PlannedBlock {
     pub key: Key,
     pub len: u32,
     /// The size of the block and its descendants in this piece.
     pub tsize: u64,
-    /// All of its descendants are in this piece.
+    /// All of the block's descendants are in the same piece.
     pub is_complete: bool,
-    /// No complete block of this piece links to it.
+    /// No complete block of the same piece links to this one, so the piece's root must.
     pub is_top: bool,
 }
 
+/// A block whose children are being assigned.
 struct Frame {
     cid: Cid,
     /// `None` for an inline block, which needs no section.
@@ -38,6 +40,7 @@ struct Frame {
     below: Vec<Key>,
 }
 
+/// Fills one piece after another with blocks.
 struct Planner {
     capacity: u64,
     pieces: Vec<Vec<PlannedBlock>>,

@@ -30,6 +30,7 @@ pub(crate) struct Manifest {
     pub pieces: Vec<Piece>,
 }
 
+/// The manifest's description of one piece.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Piece {
     pub file: String,
@@ -77,11 +78,13 @@ fn create_partial(dir: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(0o600).open(dir.join(PARTIAL_NAME))
 }
 
-/// A node whose descendants are in other pieces is a raw block in its own, so that it has no links.
+/// Returns the CID under which a block is stored in its piece. A node with descendants in other
+/// pieces is stored as a raw block, so that the piece has no dangling links.
 fn cid_in_piece(block: &PlannedBlock) -> Cid {
     if block.is_complete { block.key.cid() } else { cid::raw_alias(&block.key.cid()) }
 }
 
+/// Writes the CAR file of one piece at a time.
 struct Writer<'w, 'l, 's> {
     dir: &'w Path,
     load: &'w mut Load<'l>,

@@ -29,9 +29,9 @@ struct Frame {
     offset: u64,
     /// How its parent links to it.
     edge: Edge,
-    /// Its name in its parent, once a report has needed it.
+    /// The node's name in its parent. It is looked up only when a report needs it.
     name: Option<String>,
-    /// Its long inline links are in the block table.
+    /// The blocks in the node's long inline CIDs have been added to the block table.
     has_inlined: bool,
     is_file: bool,
     children: std::vec::IntoIter<(Cid, Edge)>,
@@ -39,6 +39,7 @@ struct Frame {
     totals: Totals,
 }
 
+/// A depth-first walk of the DAGs under an archive's roots.
 pub(in crate::archive) struct DagScan<'a> {
     block_table: &'a mut BlockTable,
     report: &'a mut Report,
@@ -168,7 +169,7 @@ impl<'a> DagScan<'a> {
 
     fn report_missing(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
         self.dag_stats.may_lack_directory |= edge != Edge::Part && id.codec() == cid::DAG_PB;
-        if !self.is_unreported(id) {
+        if !self.claim_report(id) {
             return Ok(());
         }
 
@@ -213,7 +214,7 @@ impl<'a> DagScan<'a> {
         let Decoded { children, is_file, totals } = match decode(&id, &block) {
             Ok(decoded) => decoded,
             Err(error) => {
-                if row.is_some() || self.is_unreported(id) {
+                if row.is_some() || self.claim_report(id) {
                     let note = format!("is not valid UnixFS or IPLD: {error}");
                     self.report.damaged.push(id, Some(offset), note);
                 }
@@ -264,7 +265,8 @@ impl<'a> DagScan<'a> {
         parent.add(edge, &totals);
     }
 
-    fn is_unreported(&mut self, id: Cid) -> bool {
+    /// Returns whether the block has not been reported yet, and remembers that it now is.
+    fn claim_report(&mut self, id: Cid) -> bool {
         if self.reported.len() < MAX_REPORTED {
             self.reported.insert(id)
         } else {
@@ -273,6 +275,7 @@ impl<'a> DagScan<'a> {
     }
 }
 
+/// What the walk needs to know about a decoded block.
 struct Decoded {
     children: Vec<(Cid, Edge)>,
     is_file: bool,

@@ -67,7 +67,8 @@ impl Read for PastBadSectors<'_> {
     }
 }
 
-/// Notes whether the source failed, which tells its errors from the decompressor's.
+/// A reader that records whether its input has failed, so that I/O errors can be told from errors
+/// of the decompressor.
 struct Source<R> {
     input: R,
     failed: Rc<Cell<bool>>,
@@ -86,7 +87,8 @@ impl<R: Read> Read for Source<R> {
 #[error("cannot decompress it: {0}")]
 struct Undecodable(io::Error);
 
-/// An archive, decompressed if it starts with the magic number of zstd or gzip. No CAR does.
+/// The bytes of an archive, decompressed if they start with the magic number of zstd or gzip. A
+/// plain CAR never starts like that.
 pub(crate) struct Decompressed<'a> {
     input: Box<dyn Read + 'a>,
     source_failed: Rc<Cell<bool>>,

@@ -1,4 +1,8 @@
 //! Reads the sections of one or more archives into one table of blocks.
+//!
+//! A *section* is a block as a CAR stores it: a length, a CID and the data. The [`Scanner`] checks
+//! each block against its hash, records where it is, and validates the index of a `CARv2`. It then
+//! walks the DAG to find what is missing.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -25,13 +29,15 @@ use crate::types::{Cid, WideCid, cid};
 /// The same limit as for one header.
 const MAX_ROOTS: usize = 1 << 18;
 
-/// Which DAGs must be complete.
+/// The roots whose DAGs must be complete in the archives.
 #[derive(Clone, Copy)]
 pub(crate) enum Roots<'r> {
-    /// Those that the headers name, if any.
+    /// The roots that the headers name, if there are any.
     Declared,
-    /// Those that the headers name, at least one. Filecoin pieces stand for their whole tree.
+    /// The roots that the headers name, of which there must be at least one. The root of a Filecoin
+    /// piece is replaced by that of its whole tree.
     ToImport,
+    /// The roots that the caller names, whatever the headers say.
     Given(&'r [WideCid]),
 }
 
@@ -50,6 +56,7 @@ pub(in crate::archive) struct Scanned {
     pub orphans: Vec<Cid>,
 }
 
+/// Reads archives one after another, and collects their blocks and their defects.
 pub(crate) struct Scanner {
     first_header: Option<CarHeader>,
     archives: usize,
@@ -183,33 +190,7 @@ impl Scanner {
 
         // Offsets of duplicate sections, which an index may refer to.
         let mut repeated = HashSet::new();
-        let read = loop {
-            match reader.next_unchecked() {
-                Ok(Some(ReadSection { section, verdict, .. }))
-                    if salvages && verdict == cid::Verdict::Mismatch =>
-                {
-                    break Err(CarError::Mismatch { cid: section.cid, offset: section.offset });
-                }
-                Ok(Some(ReadSection { section, verdict: cid::Verdict::UnknownHash, .. }))
-                    if salvages =>
-                {
-                    let reason = format!("block {} uses an unknown hash function", section.cid);
-                    break Err(CarError::Malformed { offset: section.offset, reason });
-                }
-                Ok(Some(read)) => {
-                    let offset = self.end;
-                    if self.block_table.len() + repeated.len() as u64 >= self.allowance.blocks {
-                        return Err(self.allowance.too_many_blocks());
-                    }
-                    if !self.add_section(&read)? && header.index_offset != 0 {
-                        repeated.insert(offset);
-                    }
-                    progress(self.report.sections);
-                }
-                Ok(None) => break Ok(()),
-                Err(error) => break Err(error),
-            }
-        };
+        let read = self.read_until_damage(&mut reader, &header, &mut repeated, progress)?;
 
         self.spool.flush()?;
         let read = read.and_then(|()| {
@@ -243,6 +224,43 @@ impl Scanner {
         Ok(has_stopped)
     }
 
+    /// Adds the sections of one archive, and collects the offsets of its duplicates in `repeated`
+    /// if it has an index. The inner error is what has stopped the reading before the end.
+    fn read_until_damage(
+        &mut self,
+        reader: &mut CarReader<impl Read>,
+        header: &CarHeader,
+        repeated: &mut HashSet<u64>,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Result<(), CarError>, ArchiveError> {
+        let salvages = self.tolerance == Tolerance::Damage;
+        loop {
+            let read = match reader.next_unchecked() {
+                Ok(Some(read)) => read,
+                Ok(None) => return Ok(Ok(())),
+                Err(error) => return Ok(Err(error)),
+            };
+
+            let section = &read.section;
+            if salvages && read.verdict == cid::Verdict::Mismatch {
+                return Ok(Err(CarError::Mismatch { cid: section.cid, offset: section.offset }));
+            }
+            if salvages && read.verdict == cid::Verdict::UnknownHash {
+                let reason = format!("block {} uses an unknown hash function", section.cid);
+                return Ok(Err(CarError::Malformed { offset: section.offset, reason }));
+            }
+
+            let offset = self.end;
+            if self.block_table.len() + repeated.len() as u64 >= self.allowance.blocks {
+                return Err(self.allowance.too_many_blocks());
+            }
+            if !self.add_section(&read)? && header.index_offset != 0 {
+                repeated.insert(offset);
+            }
+            progress(self.report.sections);
+        }
+    }
+
     /// Fails if an archive that was added has a defect that is not tolerated.
     pub fn require_intact(&mut self) -> Result<(), ArchiveError> {
         if self.tolerance.accepts(&self.report) {
@@ -251,7 +269,8 @@ impl Scanner {
         Err(ArchiveError::Faulty(Box::new(std::mem::take(&mut self.report))))
     }
 
-    /// Returns false for a duplicate.
+    /// Records a section in the block table or the report. Returns false if it repeats an earlier
+    /// block.
     fn add_section(&mut self, read: &ReadSection) -> Result<bool, ArchiveError> {
         let ReadSection { section, verdict, body } = read;
         let id = section.cid;

@@ -35,6 +35,7 @@ impl Rereadable {
     }
 }
 
+/// Where the sections of one archive are kept.
 struct Part {
     /// The offset of the first section.
     start: u64,
@@ -45,6 +46,7 @@ struct Part {
     file: Option<Rereadable>,
 }
 
+/// Reads blocks back by their offset after the archives have been scanned.
 pub(in crate::archive) struct Spool {
     dir: PathBuf,
     /// The directory of the unlinked copies, which are as large as their archives.
@@ -104,7 +106,8 @@ impl Spool {
         }
     }
 
-    /// Calls `read` with the file and position of `offset`, and whether the file is shared.
+    /// Calls `read` with the file that holds `offset`, the position in that file, and whether other
+    /// processes can modify the file.
     fn with_file<T>(
         &self,
         offset: u64,

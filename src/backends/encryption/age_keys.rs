@@ -64,7 +64,7 @@ pub(super) fn parse_recipient(text: &str) -> Option<Recipient> {
     Some(Arc::new(text.parse::<age::pq::Recipient>().ok()?))
 }
 
-/// Returns an age file in Base64.
+/// Encrypts `text` to `recipient`, and returns the age file in Base64.
 pub(super) fn encrypt(recipient: &dyn age::Recipient, text: &str) -> Result<String, BackendError> {
     let encryptor = age::Encryptor::with_recipients(std::iter::once(recipient)).map_err(failure)?;
     let mut file = encryptor.wrap_output(Vec::new()).map_err(failure)?;

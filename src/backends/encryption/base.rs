@@ -27,9 +27,12 @@ use crate::types::{Block, Cid, cid};
 
 /// Names that one step of a conversion rewrites.
 const NAMES_PER_STEP: usize = 16;
-/// Shorter objects in the journal are fences, and longer ones are never read.
+/// The lengths of the journal objects that can hold records. Shorter objects are fences, and longer
+/// ones are never read.
 const SEGMENT_BYTES: Range<u64> = 8..128 << 20;
 
+/// The inner backend of an encrypted [`Backend`]. It encrypts the values of names and the journal's
+/// records, and supplies the keys for packs.
 pub(super) struct EncryptedBase {
     session: Arc<Session>,
     envelopes: EnvelopeWriter,
@@ -66,6 +69,7 @@ impl EncryptedBase {
         Err(BackendError::new(ErrorKind::ReadOnly, format!("{} is read-only", self.location())))
     }
 
+    /// Returns the journal of the underlying backend, after loading the keys.
     async fn segments(&self) -> Result<&dyn JournalStore> {
         self.session.ready().await?;
         let unsupported =
@@ -228,7 +232,7 @@ impl Backend for EncryptedBase {
         self.session.ready().await?;
         self.session.publish(0).await?;
         AuthenticatedStore(Arc::clone(&self.session)).sign().await?;
-        self.session.remember(|state| state.needs_repair = false)?;
+        self.session.update_state(|state| state.needs_repair = false)?;
         Ok(self.reencrypt_names().await? || self.base().compact().await?)
     }
 

@@ -10,6 +10,7 @@ use crate::types::{Secret, printable_path};
 
 const IDENTITY_PREFIX: &str = "AGE-SECRET-KEY-";
 
+/// A secret with which a user opens the keyring.
 #[derive(Debug, Clone)]
 pub(crate) enum Credential {
     Passphrase(Passphrase),

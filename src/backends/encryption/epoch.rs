@@ -1,4 +1,7 @@
 //! The parsed keys of an epoch, and the keys that are derived from them.
+//!
+//! An *epoch* is the period between two key rotations. Each has its own keys, so a rotation
+//! protects new data from the holders of older keys.
 
 use std::sync::Arc;
 
@@ -9,6 +12,7 @@ use super::keyring::{Epoch, Keyring};
 use crate::backends::error::BackendError;
 use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
 
+/// The keys of one epoch, ready for use.
 pub(super) struct EpochKeys {
     pub number: u32,
     pub id: String,
@@ -48,6 +52,7 @@ impl EpochKeys {
         mac(&self.secret, purpose, data)
     }
 
+    /// Returns whether `tag` is the result of [`Self::mac`] for `purpose` and `data`.
     pub fn verifies(&self, purpose: &str, data: &[u8], tag: &[u8]) -> bool {
         subtle::ConstantTimeEq::ct_eq(self.mac(purpose, data).as_ref(), tag).into()
     }

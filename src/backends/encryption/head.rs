@@ -16,6 +16,7 @@ use super::signed::Signed;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, empty_head};
 
+/// The signed content: the plain head, and a generation that reveals a replayed older head.
 #[derive(Serialize, Deserialize)]
 struct Body {
     generation: u64,
@@ -30,6 +31,8 @@ impl AuthenticatedStore {
         &*self.0.storage.packs
     }
 
+    /// Returns the purpose that the head is signed for. It has the backend's ID, so the head of
+    /// another backend is not authentic here.
     fn purpose(&self) -> String {
         format!("head {}", self.0.storage.id)
     }
@@ -76,7 +79,7 @@ impl AuthenticatedStore {
         if generation <= self.0.generation() {
             return Ok(());
         }
-        self.0.remember(|state| state.generation = state.generation.max(generation))
+        self.0.update_state(|state| state.generation = state.generation.max(generation))
     }
 
     /// Rewrites the head unless it is authentic and signed with the current key.

@@ -2,6 +2,12 @@
 //!
 //! A record names its stream, its sequence and its predecessor, so an authentic envelope that is
 //! moved or replayed changes nothing.
+//!
+//! An envelope has this layout:
+//!
+//! ```text
+//! "CAIRNENC", key ID (8 bytes), HMAC of the file (32 bytes), its length (u32 LE), age file
+//! ```
 
 use std::io::Read;
 
@@ -17,9 +23,10 @@ use crate::backends::layout::pack::encoded::frames::{self, FrameWriter};
 const MAGIC: &[u8; 8] = b"CAIRNENC";
 const PURPOSE: &str = "journal";
 const PADDING_STEP: usize = 1 << 10;
-/// More than a writer ever queues.
+/// The limit for the decompressed records of one envelope. It is more than a writer ever queues.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 
+/// The fields of an envelope that has been parsed, but not authenticated.
 struct Envelope<'b> {
     key: &'b str,
     tag: &'b [u8],
@@ -37,7 +44,7 @@ impl<'b> Envelope<'b> {
     }
 }
 
-/// Makes envelopes.
+/// Encrypts journal records into envelopes.
 pub(super) struct EnvelopeWriter {
     compress: bool,
     /// The header of the next envelope, and the ID of its key.
@@ -49,7 +56,8 @@ impl EnvelopeWriter {
         Self { compress, next: Mutex::default() }
     }
 
-    /// Does the key agreement for the next envelope. If it fails, so will that envelope.
+    /// Does the key agreement for the next envelope in advance. A failure is ignored here, because
+    /// encrypting that envelope will report it.
     pub fn prepare(&self, session: &Session) {
         let key = session.key();
         let file = NewFile::new(&key.recipient(session.uses_post_quantum()));
@@ -78,6 +86,8 @@ impl EnvelopeWriter {
     }
 }
 
+/// Returns the records in the envelope at the start of `bytes`, and the envelope's length. Returns
+/// `None` unless the envelope is authentic and its epoch is still accepted.
 pub(super) fn decrypt(session: &Session, bytes: &[u8]) -> Option<(Vec<u8>, usize)> {
     let envelope = Envelope::parse(bytes)?;
     let keys = session.keys();

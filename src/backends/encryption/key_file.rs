@@ -1,4 +1,6 @@
 //! The key files of a backend: two copies of the keyring, encrypted once for each slot.
+//!
+//! They let a machine that has only the backend and one credential recover all keys.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -12,28 +14,34 @@ use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::PackStore;
 use crate::backends::layout::pack::encoded::age_payload::Identity;
 
-/// A damaged or half-written copy must not make the whole backend unreadable.
+/// The names of the two copies. With only one, a damaged or half-written file would make the whole
+/// backend unreadable.
 const NAMES: [&str; 2] = ["keys-1.json", "keys-2.json"];
 const PURPOSE: &str = "key file";
 const MAX_BYTES: u64 = 4 << 20;
-/// Each attempt takes about a second, and the file is not authenticated yet.
+/// Maximum number of passphrase slots that are tried. Each takes about a second, and a file that is
+/// not authenticated yet could have any number.
 const MAX_PASSPHRASE_ATTEMPTS: usize = 32;
 
+/// The keyring, encrypted to one slot's public key. A passphrase slot also has its private key,
+/// encrypted with the passphrase.
 #[derive(Serialize, Deserialize)]
 struct StoredSlot {
     identity: Option<String>,
     keyring: String,
 }
 
+/// The signed content of a key file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Body {
-    /// Makes the copies differ, so that they share no block on IPFS.
+    /// The number of this copy. It makes the copies differ, so that they share no block on IPFS.
     copy: usize,
     pub keyring: Uuid,
     pub revision: u64,
     pub oldest_epoch: u32,
     slots: Vec<StoredSlot>,
-    /// The keyring for holders of its newest epoch, who learn new slots from it.
+    /// The keyring, encrypted to its own newest epoch. Machines that have that epoch learn of new
+    /// slots from it.
     current: String,
 }
 
@@ -57,6 +65,7 @@ impl KeyFile {
         self.signed.is_authentic(keys, PURPOSE, oldest_epoch)
     }
 
+    /// Returns the keyring, if one of `identities` decrypts it.
     pub fn open(&self, identities: &[Identity]) -> Option<Keyring> {
         let slots = self.body.slots.iter().map(|slot| &slot.keyring);
         let mut encrypted_keyrings = slots.chain([&self.body.current]);

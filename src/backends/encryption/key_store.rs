@@ -62,6 +62,7 @@ pub(super) struct FileVersion {
     len: u64,
 }
 
+/// Reads and atomically replaces the files in a volume's `keys` folder.
 #[derive(Debug, Clone)]
 pub(crate) struct KeyStore {
     dir: PathBuf,

@@ -1,4 +1,7 @@
-//! The keyring: a volume's key epochs, and the slots through which users can open it.
+//! The keyring, which holds all encryption keys of a volume.
+//!
+//! An *epoch* has the keys for the data that is written between two rotations. A *slot* is one way
+//! for a user to open the keyring: a passphrase, an age identity or a recovery key.
 
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -30,7 +33,8 @@ fn random_hex<const BYTES: usize>() -> Result<String> {
     Ok(hex(&bytes))
 }
 
-/// The error does not repeat the text, because it may be a private key.
+/// Fails unless `text` is a public key. The error does not quote the text, because it may be a
+/// private key.
 fn check_recipient(text: &str) -> Result<()> {
     let problem = "that is not an age public key (age1...); `age-keygen -y KEYFILE` prints it";
     age_keys::parse_recipient(text).map(drop).ok_or_else(|| invalid(problem))
@@ -53,6 +57,7 @@ pub(crate) struct Epoch {
     pub(super) secret: String,
 }
 
+/// The kind of credential that opens a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SlotKind {
@@ -73,8 +78,9 @@ pub(crate) struct Slot {
     pub(super) identity: Option<String>,
 }
 
-/// A key that only a slot's private key yields. The volume folders that have seen that key use it to
-/// endorse their rotations, which the holder of another slot cannot do.
+/// A secret that is derived from a slot's private key. A volume folder that has seen that key uses
+/// the secret to *endorse* its rotations with an HMAC, which the holder of another slot cannot
+/// forge.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotSecret {
     /// The slot's public key.
@@ -145,7 +151,7 @@ impl NewSlot {
     }
 }
 
-/// Holds secrets, so it does not implement `Debug`.
+/// The epochs and slots of a volume. It holds secrets, so it does not implement `Debug`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Keyring {
     format: u32,
@@ -188,7 +194,8 @@ impl Keyring {
         }
     }
 
-    /// An epoch's ID is part of object names, and journal envelopes have eight bytes for it.
+    /// Returns whether a decoded keyring is well formed. The IDs of epochs matter most: they become
+    /// part of object names, and journal envelopes have eight bytes for one.
     fn is_plausible(&self) -> bool {
         let is_valid = |epoch: &Epoch| {
             (1..=MAX_EPOCHS).contains(&(epoch.number as usize))

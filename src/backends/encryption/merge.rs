@@ -15,14 +15,17 @@ pub(crate) struct Evidence<'e> {
     pub opened: Option<&'e SlotSecret>,
     /// The fingerprint that the user has read on another copy of the volume.
     pub fingerprint: Option<&'e str>,
-    /// The leader of this node's cluster has sent it.
+    /// The keyring was sent by the leader of this node's cluster.
     pub is_from_leader: bool,
 }
 
+/// The effect of a [`merge`] on the local keyring.
 pub(super) enum Merged {
     Unchanged,
+    /// The other copy was a later version, and has replaced the local one.
     Replaced,
-    /// Both had epochs of their own. The result has a new one, and lacks these slots.
+    /// Both copies had epochs of their own. The result has all of them and a new one, but lacks the
+    /// `dropped` slots.
     Joined {
         dropped: Vec<Slot>,
     },
@@ -42,6 +45,8 @@ fn unauthenticated() -> BackendError {
     )
 }
 
+/// Merges `other` into `own`. Fails if it belongs to another volume, or if it has diverged and
+/// `evidence` does not show that it is authentic.
 pub(super) fn merge(
     own: &mut Keyring,
     other: &Keyring,

@@ -11,6 +11,7 @@ use super::epoch::{EpochKeys, Keys};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, cid};
 
+/// Returns the value to store for `name`, which points to `target`.
 pub(super) fn encrypt(key: &EpochKeys, name: &str, target: &Cid) -> Result<Cid, BackendError> {
     let too_long = || {
         BackendError::new(ErrorKind::Invalid, format!("{target} is too long for an encrypted name"))

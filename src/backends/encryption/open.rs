@@ -33,6 +33,7 @@ impl Plain {
         Session::new(storage, state, self.is_on_ipfs).map(Arc::new)
     }
 
+    /// Returns the backend with compressed packs. `index` is the directory for its pack index.
     pub fn compressed(self, index: Option<&Path>) -> Result<Arc<dyn Backend>> {
         // Only a read-only directory that never had packs has no pack store.
         let Some(Storage { base, packs, pack_size, id, .. }) = self.storage() else {
@@ -43,6 +44,8 @@ impl Plain {
         Ok(Arc::new(backend.with_encoding(Encoding { compress: true, encryption: None })))
     }
 
+    /// Returns the backend with encrypted packs, names and journal. `index` is the directory for
+    /// its pack index.
     pub fn encrypted(
         self,
         state: StateFile,

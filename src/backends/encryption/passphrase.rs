@@ -19,6 +19,7 @@ pub(crate) const BACKEND_VARIABLES: [&str; 3] = [BACKEND_VARIABLE, FILE_VARIABLE
 const COMMENT_MARKS: [&str; 3] = ["#", ";", "//"];
 const EMPTY: &str = "the passphrase is empty";
 
+/// A passphrase as the user has supplied it.
 #[derive(Debug, Clone)]
 pub(crate) struct Passphrase {
     /// The text as it was given, with any trailing whitespace.

@@ -23,8 +23,12 @@ struct LoadedKeys {
     keys: Arc<Keys>,
 }
 
+/// What the pack store, the names and the journal of an encrypted backend share: the keyring, and
+/// the state that detects a rollback.
 pub(super) struct Session {
     pub storage: Storage,
+    /// The backend is on IPFS, where anyone may read the ciphertext, so post-quantum keys are
+    /// always used.
     is_public: bool,
     file: StateFile,
     keys: Mutex<LoadedKeys>,
@@ -69,7 +73,8 @@ impl Session {
         self.storage.base.location()
     }
 
-    /// Returns the keys. `cairn key` changes them from another process.
+    /// Returns the current keys. They are reloaded if the keyring file has changed, since the
+    /// command `cairn key` edits it from another process.
     pub fn keys(&self) -> Arc<Keys> {
         let version = self.file.keys.version();
         let mut loaded = self.keys.lock();
@@ -95,6 +100,7 @@ impl Session {
         self.is_public || self.keys.lock().keys.keyring.post_quantum
     }
 
+    /// Returns the number of the oldest epoch that is still accepted, or 0 if plaintext is too.
     pub fn oldest_epoch(&self) -> u32 {
         self.state.lock().oldest_epoch
     }
@@ -103,12 +109,13 @@ impl Session {
         self.oldest_epoch() == 0
     }
 
+    /// Returns the highest generation of the pack head that this machine has seen.
     pub fn generation(&self) -> u64 {
         self.state.lock().generation
     }
 
-    /// Changes the state, here and in its file.
-    pub fn remember(&self, change: impl Fn(&mut State)) -> Result<()> {
+    /// Applies `change` to the state file, and adopts the result.
+    pub fn update_state(&self, change: impl Fn(&mut State)) -> Result<()> {
         let mut state = self.state.lock();
         *state = self.file.update(self.storage.id, change)?;
         Ok(())
@@ -117,9 +124,10 @@ impl Session {
     /// Logs tampering or damage, and marks the backend as needing repair.
     pub fn report_damage(&self, problem: &str) -> Result<()> {
         tracing::warn!(backend = self.location(), "{problem}; it will be rewritten");
-        self.remember(|state| state.needs_repair = true)
+        self.update_state(|state| state.needs_repair = true)
     }
 
+    /// Returns the error for data that is encrypted with a key that this volume lacks.
     pub fn unknown_key(&self) -> BackendError {
         Condition::MissingKey.error(format!(
             "{} uses a key that this volume lacks, because another copy of the volume has rotated \
@@ -132,7 +140,7 @@ impl Session {
     pub async fn ready(&self) -> Result<()> {
         let load = || async {
             let files = self.authentic_key_files().await?;
-            if files.is_empty() && self.remembered()?.is_none() {
+            if files.is_empty() && self.saved_state()?.is_none() {
                 return Err(unavailable(format!(
                     "{} has no key file; to encrypt it, run `cairn backend set ID encrypt=1`",
                     self.location()
@@ -154,8 +162,9 @@ impl Session {
         self.has_met_unknown_key.store(true, Ordering::Release);
     }
 
-    /// Fails on a reader if what it could not decrypt is due to a rotation. It would otherwise take
-    /// the writer's changes for damage, and show an old state as the current one.
+    /// On a read-only backend, fails if something could not be decrypted because the writer has
+    /// rotated the keys. The reader would otherwise take the writer's changes for damage, and show
+    /// an old state as the current one.
     pub async fn refuse_if_rotated(&self) -> Result<()> {
         if self.is_reader() && self.has_met_unknown_key.load(Ordering::Acquire) {
             self.apply_key_files(&self.authentic_key_files().await?)?;
@@ -179,7 +188,8 @@ impl Session {
         self.storage.base.capabilities().read_only
     }
 
-    fn remembered(&self) -> Result<Option<State>> {
+    /// Returns the content of the state file, if it is about this backend.
+    fn saved_state(&self) -> Result<Option<State>> {
         Ok(self.file.load()?.filter(|state| state.backend == self.storage.id))
     }
 
@@ -197,7 +207,7 @@ impl Session {
             return Err(self.unknown_key());
         }
 
-        let oldest = self.remembered()?.map_or(0, |state| state.oldest_epoch);
+        let oldest = self.saved_state()?.map_or(0, |state| state.oldest_epoch);
         Ok(ours.into_iter().filter(|file| file.is_authentic(&keys, oldest)).collect())
     }
 
@@ -215,7 +225,7 @@ impl Session {
         }
 
         let number = |id: &str| keys.find(id).map(|key| key.number);
-        self.remember(|state| {
+        self.update_state(|state| {
             for file in files {
                 let oldest_epoch = file.body.oldest_epoch.min(number(file.key()).unwrap_or(0));
                 state.oldest_epoch = state.oldest_epoch.max(oldest_epoch);
@@ -246,7 +256,7 @@ impl Session {
                 .await?;
         }
 
-        self.remember(|state| {
+        self.update_state(|state| {
             state.key.clone_from(&keys.newest.id);
             state.revision = keys.keyring.revision;
             state.oldest_epoch = state.oldest_epoch.max(oldest_epoch);
@@ -285,7 +295,7 @@ impl Session {
 
         KeyFiles::write(&*self.storage.packs, &keys, oldest_epoch, self.uses_post_quantum())
             .await?;
-        self.remember(|state| {
+        self.update_state(|state| {
             *state = State { backend: state.backend, oldest_epoch, ..State::default() }
         })?;
         self.ready().await

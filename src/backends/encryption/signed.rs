@@ -12,6 +12,7 @@ use crate::types::{cid, hex};
 
 const FORMAT: u64 = 2;
 
+/// A JSON `body` with its HMAC, and the ID of the key that made the HMAC.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Signed {
     format: u64,
@@ -49,7 +50,7 @@ impl Signed {
         Ok(serde_json::from_value(value).ok())
     }
 
-    /// Returns whether it was signed for `purpose`, by an epoch from `oldest` on.
+    /// Returns whether the document was signed for `purpose`, by an epoch from `oldest` on.
     pub fn is_authentic(&self, keys: &Keys, purpose: &str, oldest: u32) -> bool {
         let tag = data_encoding::HEXLOWER.decode(self.mac.as_bytes()).unwrap_or_default();
         let key = keys.find(&self.key).filter(|key| key.number >= oldest);

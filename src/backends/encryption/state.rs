@@ -17,15 +17,17 @@ named_enum! {
     #[serde(rename_all = "snake_case")]
     pub(crate) enum EncryptionState {
         Encrypted = "encrypted",
-        /// It may still hold plaintext.
+        /// The backend may still hold plaintext.
         Converting = "converting",
-        /// It may still hold data that an older key opens.
+        /// The backend may still hold data that an older key opens.
         Rotating = "rotating",
         /// This machine has no keyring.
         Locked = "locked",
     }
 }
 
+/// The latest that this machine has seen of one backend. Anything older on the backend is a
+/// rollback.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
     /// The ID in the backend's marker.

@@ -10,6 +10,7 @@ use crate::backends::error::Result;
 use crate::backends::layout::pack::{self, PackBackend, PackStore};
 use crate::types::Cid;
 
+/// The parts of an unencrypted backend on which encryption and compression are built.
 pub(super) struct Storage {
     /// Holds the names and the journal, and the blocks of an earlier unencrypted layout.
     pub base: Arc<dyn Backend>,

@@ -25,6 +25,7 @@ const CONCURRENCY: usize = 8;
 /// The leaves of a file, with their lengths.
 type Leaves = Arc<[(Cid, u64)]>;
 
+/// A [`PackStore`] over a backend that stores only blocks and names.
 pub(super) struct UnixfsStore {
     backend: Arc<dyn Backend>,
     /// The roots of packs, which never change.
@@ -56,6 +57,7 @@ impl UnixfsStore {
         Self { backend, roots, leaves, values }
     }
 
+    /// Returns the root of the file that the name `stored` points to.
     async fn target(&self, stored: &str) -> Result<Option<Cid>> {
         let names = self.backend.names(stored).await?;
         Ok(names.into_iter().find(|(name, _)| name == stored).map(|(_, root)| root))
@@ -151,7 +153,8 @@ impl UnixfsStore {
         Ok(root)
     }
 
-    /// No two objects share a block: each is ciphertext, or names its copy or generation.
+    /// Deletes the blocks of a file. This is safe because no two objects share a block: each is
+    /// ciphertext, or contains the number of its copy or its generation.
     async fn delete_file(&self, root: Cid) -> Result<()> {
         let leaves = if root.codec() == cid::RAW { None } else { self.leaves(root).await? };
         self.leaves.remove(&root);

@@ -191,7 +191,8 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
     chain
 }
 
-/// Escapes and truncates untrusted text for use in a one-line message.
+/// Escapes and truncates untrusted text, such as a server's response, for use in a one-line
+/// message.
 pub(crate) fn said(text: &str) -> String {
     let shown = printable(&text.trim().chars().take(EXCERPT_MAX).collect::<String>());
     // Truncate again, because escaping can lengthen the text.

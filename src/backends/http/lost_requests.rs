@@ -15,7 +15,8 @@ use tokio::sync::oneshot;
 
 use super::client::CONNECT_TIMEOUT;
 
-/// By this time a request has a connection, or has failed to get one.
+/// A request that no connection has taken within this time is lost. It is long enough for
+/// connecting to succeed or fail.
 const START_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(2);
 
 /// Like [`Client::execute`]. A request with a streaming body cannot be resent.

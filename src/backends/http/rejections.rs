@@ -17,6 +17,7 @@ const FIRST_PAUSE: Duration = Duration::from_mins(3);
 const LONGEST_PAUSE: Duration = Duration::from_mins(30);
 const MAX_RECORDS: usize = 256;
 
+/// When a login was last rejected, and for how long it is not tried again.
 struct Rejection {
     at: Instant,
     pause: Duration,
@@ -24,7 +25,7 @@ struct Rejection {
 
 static REJECTIONS: Mutex<BTreeMap<Login, Rejection>> = Mutex::new(BTreeMap::new());
 
-/// The digest of a server's address and a secret.
+/// Identifies one secret at one server by their digest, so that the secret itself is not kept.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Login([u8; 32]);
 
@@ -33,10 +34,12 @@ impl Login {
         Self(cid::sha256(&[server.as_bytes(), b" ", secret].concat()))
     }
 
+    /// Returns whether the login was rejected so recently that it must not be sent.
     pub fn is_paused(self) -> bool {
         REJECTIONS.lock().get(&self).is_some_and(|last| last.at.elapsed() < last.pause)
     }
 
+    /// Starts a pause. Each further rejection doubles it, up to [`LONGEST_PAUSE`].
     pub fn note_rejection(self) {
         let mut rejections = REJECTIONS.lock();
         let pause = match rejections.get(&self) {

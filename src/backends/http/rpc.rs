@@ -291,7 +291,8 @@ impl Rpc {
         Err((self.hints.answer)(&self.location, status, retry_after_ms, &body))
     }
 
-    /// Returns `None` for a token. A service may refuse one for a single path, and blocks nobody for it.
+    /// Returns the login whose rejections are tracked, if `secret` is a password. Tokens are not
+    /// tracked: a service may refuse one for a single path, and does not block the client for that.
     fn login(&self, secret: &HeaderValue) -> Option<Login> {
         let is_password = secret.as_bytes().starts_with(b"Basic ");
         is_password.then(|| Login::new(self.base.as_str(), secret.as_bytes()))

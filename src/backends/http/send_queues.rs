@@ -18,18 +18,22 @@ use tower::util::MapResponseLayer;
 use super::lost_requests;
 use crate::runtime::progress::{self, Transfer};
 
-/// A request that is answered sooner is never sampled.
+/// The time between two samples of the send queues. A request that is answered sooner is never
+/// sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// A smaller request is on its own: it must not stay alive because others are moving.
+/// Only requests with at least this body size get progress from the queues. A smaller request must
+/// not stay alive because other uploads are moving.
 const MIN_BODY_BYTES: u64 = 64 << 10;
 const SOCKET_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 const INODE_COLUMN: usize = 9;
-/// Fewer bytes in the queue of another process may be a request without a body.
+/// A queue of another process counts as an upload from this size on. Fewer bytes may be a request
+/// without a body.
 const MIN_QUEUED_BYTES: u64 = 4 << 10;
 
 /// The local and the remote port of a connection.
 type Ports = (u16, u16);
 
+/// The most recent sample of the send queues.
 #[derive(Default)]
 struct Samples {
     /// The unacknowledged bytes of each connection. Closed ones are dropped at the next sample, and
@@ -40,7 +44,7 @@ struct Samples {
     moved: Option<Instant>,
 }
 
-/// The connections of the clients of one backend.
+/// Watches the send queues of the connections that one backend's clients have opened.
 #[derive(Clone, Default)]
 pub(crate) struct SendQueues(Arc<Mutex<Samples>>);
 

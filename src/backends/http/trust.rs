@@ -30,7 +30,8 @@ fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>,
     Ok(parsed.map_err(|_| CertificateError::BadEncoding)?.1)
 }
 
-/// The common name counts only in a certificate without alternative names.
+/// Returns whether the certificate's common name is `name`. It counts only in a certificate without
+/// alternative names.
 fn has_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
     let common = certificate
         .subject()
@@ -42,7 +43,7 @@ fn has_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> 
 }
 
 impl Trust {
-    /// Reads a PEM file. The error follows the file's name in a message.
+    /// Reads a PEM file. The text of an error is meant to follow the file's name in a message.
     pub fn read(path: &Path) -> Result<Self> {
         let pem = std::fs::read(path).map_err(|error| usage(format!(": {error}")))?;
         let no_certificate = || usage(" has no certificate in PEM form");

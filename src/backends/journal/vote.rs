@@ -1,4 +1,8 @@
-//! A storage node's durable cluster state: the newest leader, and the in-sync set.
+//! The cluster state that a storage node keeps durably for each volume.
+//!
+//! A node remembers the newest leader's [`Term`], so that it can refuse the writes of former
+//! leaders. It also remembers the [`InSyncSet`], which tells a new leader which nodes have every
+//! acknowledged write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +16,11 @@ use crate::types::{BackendId, VolumeId, WriterId};
 /// The request header in which a leader sends its [`Term`], as JSON.
 pub(crate) const TERM_HEADER: &str = "cairn-term";
 
-/// Backend ids by store id. A wiped store keeps the first and loses the second.
+/// Maps the ID of each store to the ID of its backend. A store that is wiped keeps its backend ID,
+/// but gets a new store ID.
 pub(crate) type Stores = BTreeMap<Uuid, BackendId>;
 
-/// The session of an elected leader.
+/// One leader's time in office: the epoch that it was elected in, and its writer session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Term {
     pub volume: VolumeId,
@@ -42,6 +47,7 @@ impl InSyncSet {
         }
     }
 
+    /// Returns the number of voters that form a majority.
     pub fn majority(&self) -> usize {
         (self.voters.len() / 2 + 1).min(self.voters.len())
     }
@@ -55,16 +61,19 @@ pub struct Vote {
 }
 
 impl Vote {
+    /// Returns the epoch of the newest known term, or 0 if there is none.
     pub fn epoch(&self) -> u64 {
         self.term.map_or(0, |term| term.epoch)
     }
 
-    /// An epoch belongs to one session, even if a restored etcd hands it out again.
+    /// Returns whether a request of `term` is accepted: it must be the known term, or have a later
+    /// epoch. An epoch thus belongs to one session, even if a restored etcd hands it out again.
     pub fn admits(&self, term: &Term) -> bool {
         self.term.is_none_or(|own| own == *term || own.epoch < term.epoch)
     }
 
-    /// Returns the state after a request of `term`, unless that is fenced.
+    /// Returns the state after accepting `term`, with `set` if that is newer. Returns `None` if the
+    /// term is not admitted.
     pub fn advanced(&self, term: &Term, set: Option<&InSyncSet>) -> Option<Self> {
         let mut in_sync = self.in_sync.clone();
         if let Some(set) = set {
@@ -80,6 +89,7 @@ pub trait Voter: Send + Sync {
     /// Sends `term` with every later request, so that the store can refuse it once it is over.
     fn bind(&self, term: Term);
 
+    /// Returns the store's state for `volume`.
     async fn read_vote(&self, volume: VolumeId) -> Result<Vote>;
 
     /// Durably fences the terms before the bound one, and stores `set` if it is newer.

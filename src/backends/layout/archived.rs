@@ -1,4 +1,8 @@
-//! Tells the user which objects a lifecycle rule has moved to an archive tier, and how to thaw them.
+//! Tells the user which objects a bucket's lifecycle rule has moved to an archive tier, and how to
+//! thaw them.
+//!
+//! An archived object still exists, but cannot be read until the provider has restored (thawed) it.
+//! The error for such an object therefore comes with a file that lists all of them.
 
 use std::io::Write;
 use std::path::PathBuf;

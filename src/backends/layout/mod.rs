@@ -1,4 +1,7 @@
 //! Storage layouts: how blocks are arranged on a backend, independent of its kind.
+//!
+//! `blocks` stores one object per block. `pack` combines blocks into larger objects, and `bundle`
+//! does so for services that store whole archives. `as_is` reads the files of other tools in place.
 
 pub(super) mod archived;
 pub(super) mod as_is;

@@ -1,5 +1,7 @@
-//! Direct access to the files at a backend's address, for a folder that was copied there and is no
-//! backend.
+//! Direct access to the files at a backend's address, without any layout.
+//!
+//! This serves folders that are not backends, such as a backup target that was copied to a server,
+//! and the listing of archived objects.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};

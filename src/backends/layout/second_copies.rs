@@ -1,4 +1,7 @@
-//! [`SecondCopies`]: a backend's way to store twice what all files depend on.
+//! The [`SecondCopies`] trait, through which a backend stores important blocks twice.
+//!
+//! Losing a block that all files depend on would cost far more than that block. A backend that
+//! implements the trait keeps such a block in two objects, and can repair one copy from the other.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -14,7 +14,8 @@ use crate::backends::pacing::{DownloadRate, Rate, with_download_rate};
 use crate::runtime::progress;
 use crate::types::input::timetable::Timetable;
 
-/// Without HTTP, a read is charged when its size is known, so this many can overdraw the rate together.
+/// Maximum number of concurrent reads from a backend that does not use HTTP. Such a read is charged
+/// only when it ends, so this bounds by how much the rate can be exceeded.
 const CONCURRENT_READS: usize = 4;
 
 /// Applies the download limits of `bandwidth=`.
@@ -29,7 +30,9 @@ impl DownloadLimit {
         Self { rate, reads: Semaphore::new(CONCURRENT_READS) }
     }
 
-    fn rate_of_calls(&self) -> Option<Arc<Rate>> {
+    /// Returns the limiter that whole calls are charged to. There is none if the HTTP client paces
+    /// the responses itself.
+    fn per_call_rate(&self) -> Option<Arc<Rate>> {
         let rate = self.rate.now()?;
         if self.rate.paces_http.load(Ordering::Relaxed) { None } else { Some(rate) }
     }
@@ -44,7 +47,7 @@ impl Around for DownloadLimit {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         let call = || with_download_rate(Arc::clone(&self.rate), attempt());
-        let rate = match self.rate_of_calls() {
+        let rate = match self.per_call_rate() {
             Some(rate) if operation == Operation::Get => rate,
             _ => return call().await,
         };
@@ -56,7 +59,7 @@ impl Around for DownloadLimit {
     }
 
     fn received(&self, bytes: Bytes) -> Bytes {
-        if let Some(rate) = self.rate_of_calls() {
+        if let Some(rate) = self.per_call_rate() {
             rate.reserve(bytes.len() as u64);
         }
         bytes

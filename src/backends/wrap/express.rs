@@ -7,7 +7,8 @@ use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
 use crate::backends::pacing::as_express;
 
-/// Its calls take no permits of the pack layout, so the caller must keep them few and small.
+/// Middleware whose uploads bypass the pack layout's upload permits. The caller must keep them few
+/// and small.
 pub(crate) struct Express;
 
 #[async_trait]

@@ -6,7 +6,8 @@ use super::around::{Around, Attempt};
 use crate::backends::error::BackendError;
 use crate::backends::operation::{Operation, with_reserve};
 
-/// Its calls may exceed the backend's capacity, so the caller must free more than it writes.
+/// Middleware whose calls may exceed the backend's capacity. The caller must free more space than
+/// it writes.
 pub(crate) struct Reserve;
 
 #[async_trait]

@@ -26,6 +26,7 @@ impl Meter {
         (requests.swap(0, Ordering::Relaxed), bytes_out.swap(0, Ordering::Relaxed))
     }
 
+    /// Adds `amount` to `counter`, unless the HTTP client measures the real usage.
     fn estimate(&self, counter: &AtomicU64, amount: usize) {
         if !self.usage.is_measured.load(Ordering::Relaxed) {
             counter.fetch_add(amount as u64, Ordering::Relaxed);

@@ -22,7 +22,8 @@ use crate::archive::backup::reader::{FileWalk, Piece, leaf_content, missing};
 use crate::content::unescape_name;
 use crate::types::{Acl, Cid, FileKind, acl, printable_path};
 
-/// A window ends at this size, or at this number of distinct leaves.
+/// The window is the part of the output that is being assembled. It is sent once it has this size,
+/// or this number of distinct leaves.
 const WINDOW_BYTES: u64 = 128 << 20;
 const WINDOW_LEAVES: usize = 32_768;
 const TAR_RECORD: usize = 512;
@@ -72,7 +73,8 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
     Ok(Some(std::mem::take(records.get_mut())))
 }
 
-/// One download. Damage ends it with an error, so its output never has a gap.
+/// Streams one file or directory to a writer. Damage ends the download with an error, so the output
+/// never has a gap.
 pub(crate) struct Download<'d, 't> {
     browser: &'d mut Browser<'t>,
     out: &'d mut dyn Write,

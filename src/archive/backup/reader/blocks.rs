@@ -13,7 +13,9 @@ use crate::archive::backup::manifest::Entry;
 use crate::content::inline_block;
 use crate::types::{Cid, cid};
 
-/// `expected` counts the files that still need each leaf, and has the last one that was counted.
+/// The table `expected` counts the files that still need each leaf. Its column `last` has the
+/// number of the last file counted, so that a file counts once. The table `waiting` holds the
+/// leaves that were read before they were needed.
 const SCHEMA: &str = "
     CREATE TABLE expected (cid BLOB PRIMARY KEY, files INTEGER, last INTEGER) WITHOUT ROWID;
     CREATE TABLE waiting (cid BLOB UNIQUE, data BLOB);";
@@ -21,7 +23,9 @@ const SCHEMA: &str = "
 /// Before a part is read, the oldest blocks beyond this size are dropped. Their parts are read again.
 const MAX_WAITING_BYTES: u64 = 512 << 20;
 
+/// Loads blocks in file order, and keeps those that are read early until they are needed.
 pub(in crate::archive::backup) struct OrderedBlocks {
+    /// Number of files that have been announced with [`Self::expect`].
     files: i64,
     waiting_bytes: u64,
 }

@@ -15,6 +15,7 @@ use crate::types::{Block, Cid, cid};
 /// Bytes of blocks that pass from the decoding thread at a time.
 const BATCH_BYTES: usize = 1 << 20;
 
+/// Consecutive sections of the CAR, which either thread may verify.
 #[derive(Default)]
 struct Batch {
     unverified: Vec<Section>,

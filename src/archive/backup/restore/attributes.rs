@@ -15,7 +15,7 @@ use crate::metadata::InodeFlags;
 use crate::runtime::{Refusal, SavedAttributes};
 use crate::types::{FileKind, acl, printable};
 
-/// Returns whether running the file grants rights that its user lacks.
+/// Returns whether running the file gives a user additional rights, as a set-user-ID file does.
 pub(super) fn is_privileged(entry: &Entry) -> bool {
     entry.kind == FileKind::File
         && (entry.mode & acl::SETUID_AND_SETGID != 0

@@ -25,6 +25,7 @@ pub(crate) struct Graft {
     pub change: GraftChange,
 }
 
+/// What a [`Graft`] does at its path.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum GraftChange {
@@ -51,7 +52,7 @@ impl std::fmt::Display for GraftFailure {
     }
 }
 
-/// The volume that the destination is in.
+/// Makes grafts in the volume whose mount is the destination of a restore.
 pub(crate) trait Grafter {
     /// Returns the profile of the files that are written to the mount.
     fn profile(&self) -> Profile;

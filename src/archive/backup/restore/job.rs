@@ -1,4 +1,8 @@
-//! The options and result of a restore, and the plan that its two phases share.
+//! The options and the result of a restore, and the plan that its two phases share.
+//!
+//! The plan is a set of tables in the temporary database, so that its size is not limited by
+//! memory. The module `plan` fills them with one [`Step`] for each name, and `write` executes the
+//! steps.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -73,7 +77,7 @@ impl Options {
     }
 }
 
-/// What both phases of a restore are given.
+/// The inputs that planning and writing have in common.
 #[derive(Clone, Copy)]
 pub(super) struct Job<'j> {
     pub options: &'j Options,
@@ -123,7 +127,7 @@ pub(super) enum StepKind {
     Attributes,
 }
 
-/// A row of `steps`.
+/// The plan for one name in the destination, stored as a row of the table `steps`.
 pub(super) struct Step {
     pub id: i64,
     /// The path in the destination.

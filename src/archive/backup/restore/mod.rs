@@ -21,7 +21,7 @@ use self::job::Job;
 pub(crate) use self::job::{OnConflict, Options, Restored};
 use super::Progress;
 use super::error::BackupError;
-use super::index::Index;
+use super::index::{Index, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::Manifest;
 use super::reader::Reader;
@@ -42,7 +42,7 @@ pub(crate) fn restore(
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let _lock = Lock::for_reading(target.store.as_ref())?;
-    let mut reader = Reader::new(target, Index::load(target, None, false)?)?;
+    let mut reader = Reader::new(target, Index::load(target, None, RebuiltIndexes::Discard)?)?;
     let mut report = Restored { id: manifest.id.clone(), ..Restored::default() };
     let mut destination = Destination::open(&options.destination)?;
     let is_fresh = write::is_fresh(&destination).map_err(BackupError::at(&options.destination))?;

@@ -1,4 +1,7 @@
 //! Compares a backup with the destination, and records the steps that restore it.
+//!
+//! This first phase of a restore writes nothing, so a conflict with existing files can stop the
+//! restore before it has changed anything.
 
 use std::fs::{File, Metadata};
 use std::os::unix::ffi::OsStrExt;
@@ -28,7 +31,7 @@ use crate::types::{FileKind, Name, cid, counted, printable};
 const MAX_RENAMES: u32 = 100;
 
 /// A directory whose entries are being planned.
-struct Frame {
+struct OpenDirectory {
     /// The path in the backup.
     source: Vec<u8>,
     /// The path in the destination, which differs below a renamed directory.
@@ -38,13 +41,14 @@ struct Frame {
     listing: Listing,
 }
 
-/// The state of a name in the destination.
+/// What the destination has at the path of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Found {
+enum ExistingName {
     Nothing,
     /// A directory for a directory, or the same content for anything else.
     Same,
-    /// The same content, which is written again because it is to get another user's rights.
+    /// The same content, but it is written again. The file is to get another owner or special
+    /// rights, and its present owner could change it after the comparison.
     Untrusted,
     OtherFile,
     OtherDirectory,
@@ -57,6 +61,7 @@ pub(super) fn is_own_file(metadata: &Metadata) -> bool {
         && metadata.uid() == rustix::process::geteuid().as_raw()
 }
 
+/// Walks a backup, and records the steps for each selected entry.
 struct Planner<'p, 't> {
     reader: &'p mut Reader<'t>,
     options: &'p Options,
@@ -76,10 +81,10 @@ impl Planner<'_, '_> {
         has_content(self.reader, &file, entry, self.progress)
     }
 
-    fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found> {
+    fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<ExistingName> {
         let final_path = self.destination.resolve(path)?;
         let Some(metadata) = if_exists(final_path.symlink_metadata())? else {
-            return Ok(Found::Nothing);
+            return Ok(ExistingName::Nothing);
         };
         let is_same = kind_of(&metadata) == entry.kind
             && match entry.kind {
@@ -104,19 +109,19 @@ impl Planner<'_, '_> {
             && (changes_hands || is_privileged(entry));
 
         Ok(match (is_same, metadata.is_dir()) {
-            (true, _) if is_rewritten => Found::Untrusted,
-            (true, _) => Found::Same,
-            (false, true) => Found::OtherDirectory,
-            (false, false) => Found::OtherFile,
+            (true, _) if is_rewritten => ExistingName::Untrusted,
+            (true, _) => ExistingName::Same,
+            (false, true) => ExistingName::OtherDirectory,
+            (false, false) => ExistingName::OtherFile,
         })
     }
 
     /// Returns the path to restore an entry to and its state, or `None` if it is left out.
-    fn resolve(&mut self, path: Vec<u8>, entry: &Entry) -> Result<Option<(Vec<u8>, Found)>> {
+    fn resolve(&mut self, path: Vec<u8>, entry: &Entry) -> Result<Option<(Vec<u8>, ExistingName)>> {
         let found = self.inspect(&path, entry)?;
         match (found, self.options.on_conflict) {
-            (Found::Nothing | Found::Same | Found::Untrusted, _)
-            | (Found::OtherFile, OnConflict::Overwrite) => {
+            (ExistingName::Nothing | ExistingName::Same | ExistingName::Untrusted, _)
+            | (ExistingName::OtherFile, OnConflict::Overwrite) => {
                 return Ok(Some((path, found)));
             }
             (_, OnConflict::Fail) => self.conflicts.add(&path, "exists"),
@@ -129,8 +134,11 @@ impl Planner<'_, '_> {
                     let suffix = if number == 1 { String::new() } else { format!("-{number}") };
                     let other = [&path, b".restored".as_slice(), suffix.as_bytes()].concat();
                     let found = self.inspect(&other, entry)?;
-                    if matches!(found, Found::Nothing | Found::Same | Found::Untrusted) {
-                        self.report.renamed += u64::from(found == Found::Nothing);
+                    if matches!(
+                        found,
+                        ExistingName::Nothing | ExistingName::Same | ExistingName::Untrusted
+                    ) {
+                        self.report.renamed += u64::from(found == ExistingName::Nothing);
                         return Ok(Some((other, found)));
                     }
                 }
@@ -141,9 +149,15 @@ impl Planner<'_, '_> {
         Ok(None)
     }
 
-    fn add_step(&self, kind: StepKind, path: &[u8], entry: &Entry, found: Found) -> Result<i64> {
+    fn add_step(
+        &self,
+        kind: StepKind,
+        path: &[u8],
+        entry: &Entry,
+        found: ExistingName,
+    ) -> Result<i64> {
         let sql = "INSERT INTO steps VALUES (NULL, ?, ?, ?, NULL, ?, 0)";
-        let replaces = matches!(found, Found::OtherFile | Found::Untrusted);
+        let replaces = matches!(found, ExistingName::OtherFile | ExistingName::Untrusted);
         let row = params![kind as u8, path, serde_json::to_vec(entry)?, replaces];
         Ok(self.reader.index.db.prepare_cached(sql)?.insert(row)?)
     }
@@ -158,10 +172,10 @@ impl Planner<'_, '_> {
         source: Vec<u8>,
         path: Vec<u8>,
         entry: &Entry,
-        found: Found,
-    ) -> Result<Frame> {
+        found: ExistingName,
+    ) -> Result<OpenDirectory> {
         let listing = self.reader.listing(entry)?;
-        let exists = found == Found::Same;
+        let exists = found == ExistingName::Same;
         // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
         let may_update = if path.is_empty() { self.is_fresh } else { self.updates_existing() };
         if !exists || may_update {
@@ -175,7 +189,7 @@ impl Planner<'_, '_> {
             self.report.warnings.add(&path, reason);
         }
 
-        Ok(Frame { source, path, exists, listing })
+        Ok(OpenDirectory { source, path, exists, listing })
     }
 
     /// Returns whether more users can enter an existing directory than `entry` allows.
@@ -189,7 +203,7 @@ impl Planner<'_, '_> {
         &mut self,
         path: &[u8],
         entry: &Entry,
-        found: Found,
+        found: ExistingName,
         priority: bool,
     ) -> Result<()> {
         let db = &self.reader.index.db;
@@ -200,7 +214,7 @@ impl Planner<'_, '_> {
             None => None,
         };
 
-        if found == Found::Same {
+        if found == ExistingName::Same {
             self.report.unchanged += 1;
             if self.updates_existing() {
                 self.add_step(StepKind::Attributes, path, entry, found)?;
@@ -230,7 +244,7 @@ impl Planner<'_, '_> {
         &mut self,
         path: &[u8],
         entry: &Entry,
-        found: Found,
+        found: ExistingName,
         priority: bool,
     ) -> Result<()> {
         if self.needs_graft(path, entry)? {
@@ -327,7 +341,12 @@ impl Planner<'_, '_> {
     }
 
     /// Plans one entry of `parent`. Returns its frame if it is a directory to enter.
-    fn plan_entry(&mut self, parent: &Frame, name: &Name, entry: &Entry) -> Result<Option<Frame>> {
+    fn plan_entry(
+        &mut self,
+        parent: &OpenDirectory,
+        name: &Name,
+        entry: &Entry,
+    ) -> Result<Option<OpenDirectory>> {
         let options = self.options;
         let source = join(&parent.source, name.as_bytes());
         let is_directory = entry.kind == FileKind::Directory;
@@ -336,8 +355,11 @@ impl Planner<'_, '_> {
         }
 
         let path = join(&parent.path, name.as_bytes());
-        let resolved =
-            if parent.exists { self.resolve(path, entry)? } else { Some((path, Found::Nothing)) };
+        let resolved = if parent.exists {
+            self.resolve(path, entry)?
+        } else {
+            Some((path, ExistingName::Nothing))
+        };
         let Some((path, found)) = resolved else { return Ok(None) };
         if is_directory {
             return self.plan_directory(source, path, entry, found).map(Some);
@@ -347,8 +369,9 @@ impl Planner<'_, '_> {
         self.plan_name(&path, entry, found, priority).map(|()| None)
     }
 
-    /// Records an error that affects only `source`, and returns any other.
-    fn confine(&mut self, source: &[u8], error: BackupError) -> Result<()> {
+    /// Adds an error to the report if it affects only the path `source`. Any other error is
+    /// returned, and ends the restore.
+    fn record_failure(&mut self, source: &[u8], error: BackupError) -> Result<()> {
         match error {
             BackupError::Damaged(reason) => self.report.damaged.add(source, reason),
             BackupError::Io(error) if is_about_one_name(&error) => {
@@ -399,11 +422,11 @@ pub(super) fn plan(
         selection,
     };
 
-    let found = if destination.exists() { Found::Same } else { Found::Nothing };
+    let found = if destination.exists() { ExistingName::Same } else { ExistingName::Nothing };
     let mut stack = Vec::new();
     match planner.plan_directory(Vec::new(), Vec::new(), &manifest.root, found) {
         Ok(top) => stack.push(top),
-        Err(error) => planner.confine(b"", error)?,
+        Err(error) => planner.record_failure(b"", error)?,
     }
 
     let mut done = 0;
@@ -413,13 +436,15 @@ pub(super) fn plan(
         match catch_damage(frame.listing.next_entry())? {
             Ok(Some((name, entry))) => match planner.plan_entry(frame, &name, &entry) {
                 Ok(below) => stack.extend(below),
-                Err(error) => planner.confine(&join(&frame.source, name.as_bytes()), error)?,
+                Err(error) => {
+                    planner.record_failure(&join(&frame.source, name.as_bytes()), error)?;
+                }
             },
             Ok(None) => {
                 stack.pop();
             }
             Err(reason) => {
-                planner.confine(&frame.source, BackupError::Damaged(reason))?;
+                planner.record_failure(&frame.source, BackupError::Damaged(reason))?;
                 stack.pop();
             }
         }

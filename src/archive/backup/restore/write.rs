@@ -25,11 +25,12 @@ use crate::metadata::InodeFlags;
 use crate::runtime::{Writeback, open_entry};
 use crate::types::{Block, Cid, cid, printable};
 
-/// Exists in a destination that was empty, until its restore has finished. The name is one that no
-/// file of a user has.
+/// The name of a marker file, which exists in a formerly empty destination until its restore has
+/// finished.
 const IN_PROGRESS: &str = ".cairn-restore-in-progress-5d0c7e1a9b";
 
-/// In place of the inode number of a temporary file that is not private to root.
+/// Recorded instead of the inode number of a temporary file that is not private to root. Such a
+/// file is not identified by its inode when it is reopened.
 const NOT_OWNED: i64 = 0;
 
 /// Returns whether the destination is new or empty, or was so when an interrupted restore began.
@@ -41,6 +42,7 @@ pub(super) fn is_fresh(destination: &Destination) -> io::Result<bool> {
     Ok(fs::read_dir(top.itself())?.next().is_none() || top.entry(IN_PROGRESS).exists())
 }
 
+/// Executes the steps of a plan, and collects their outcome in the report.
 struct Writer<'w, 'p> {
     options: &'w Options,
     destination: &'w Destination,
@@ -55,8 +57,9 @@ struct Writer<'w, 'p> {
 }
 
 impl Writer<'_, '_> {
-    /// Records a failure that affects only one name, and returns any other.
-    fn confine(&mut self, path: &[u8], result: io::Result<()>) -> Result<()> {
+    /// Adds a failure to the report if it affects only the name at `path`. Any other error is
+    /// returned, and ends the restore.
+    fn record_failure(&mut self, path: &[u8], result: io::Result<()>) -> Result<()> {
         match result {
             Err(error) if is_about_one_name(&error) => {
                 self.report.failed.add(path, error);
@@ -95,7 +98,7 @@ impl Writer<'_, '_> {
             db.execute(&format!("DELETE FROM wants WHERE step IN ({below})"), key)?;
             db.execute(&format!("UPDATE steps SET kind = NULL WHERE id IN ({below})"), key)?;
         }
-        self.confine(&step.path, created)
+        self.record_failure(&step.path, created)
     }
 
     /// Opens the temporary file of a step, and creates it on first use.
@@ -196,7 +199,7 @@ impl Writer<'_, '_> {
     }
 
     /// Writes a block to every range that wants it, and completes the files that then lack nothing.
-    fn deliver(&mut self, db: &Connection, block: &Block) -> Result<()> {
+    fn write_block(&mut self, db: &Connection, block: &Block) -> Result<()> {
         let key = cid::bytes(&block.cid);
         let next = "SELECT step, offset, len FROM wants WHERE cid = ? LIMIT 1";
         let mut content = None;
@@ -238,7 +241,7 @@ impl Writer<'_, '_> {
             match written {
                 Ok(file) => self.open = file.map(|file| (step, file)),
                 Err(error) => {
-                    self.confine(&step.path, Err(error))?;
+                    self.record_failure(&step.path, Err(error))?;
                     self.abandon(db, &step)?;
                 }
             }
@@ -262,7 +265,7 @@ impl Writer<'_, '_> {
                 "SELECT 1 FROM blocks JOIN wants USING (cid) WHERE part = ? AND priority >= ?";
             if reader.index.db.prepare_cached(needed)?.exists(params![part, priority])? {
                 reader.read_part(part as usize, &mut |index, block| {
-                    self.deliver(&index.db, &block)
+                    self.write_block(&index.db, &block)
                 })?;
             }
         }
@@ -281,7 +284,7 @@ impl Writer<'_, '_> {
             let db = &reader.index.db;
             let data = inline_block(&cid).ok_or_else(|| missing(&cid));
             if let Err(reason) =
-                catch_damage(data.and_then(|data| self.deliver(db, &Block { cid, data })))?
+                catch_damage(data.and_then(|data| self.write_block(db, &Block { cid, data })))?
             {
                 let step = Step::load(db, id)?;
                 self.report.damaged.add(&step.path, reason);
@@ -309,7 +312,7 @@ impl Writer<'_, '_> {
         } else {
             db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
         }
-        self.confine(&step.path, published)
+        self.record_failure(&step.path, published)
     }
 
     fn create_name(&mut self, step: &Step) -> io::Result<()> {
@@ -330,6 +333,28 @@ impl Writer<'_, '_> {
             .or_else(|error| remove_if_present(&path).and(Err(error)))
     }
 
+    /// Sets the attributes of the directories, each after those below it.
+    fn finish_directories(&mut self, db: &Connection) -> Result<()> {
+        Step::each(db, &steps_of_kind(StepKind::Directory, "DESC"), &mut |step| {
+            let opened = self.destination.directory(&step.path);
+            let finished =
+                opened.map(|opened| attributes::apply(&*opened, &step, self.options, self.report));
+            self.record_failure(&step.path, finished)
+        })
+    }
+
+    /// Sets the immutable and append-only flags. This comes last, because they forbid other changes.
+    fn apply_flags(&mut self, db: &Connection) -> Result<()> {
+        let flagged = format!(
+            "kind IS NOT NULL AND instr(entry, '{}') AND path NOT IN (SELECT path FROM abandoned)",
+            InodeFlags::ATTRIBUTE
+        );
+        Step::each(db, &flagged, &mut |step| {
+            attributes::apply_flags(self.destination, &step, self.options, self.report);
+            Ok(())
+        })
+    }
+
     /// Sets the attributes of a name that the plan has found to be right.
     fn update_attributes(&mut self, step: &Step) -> io::Result<()> {
         let final_path = self.destination.resolve(&step.path)?;
@@ -345,6 +370,11 @@ impl Writer<'_, '_> {
         attributes::apply(existing, step, self.options, self.report);
         Ok(())
     }
+}
+
+/// Returns the SQL condition that selects the steps of one kind. `order` is `ASC` or `DESC`.
+fn steps_of_kind(kind: StepKind, order: &str) -> String {
+    format!("kind = {} ORDER BY id {order}", kind as u8)
 }
 
 /// Executes the plan in the reader's database, and syncs the destination's filesystem.
@@ -385,14 +415,12 @@ pub(super) fn write(
         total_bytes,
     };
 
-    let of_kind =
-        |kind: StepKind, order: &str| format!("kind = {} ORDER BY id {order}", kind as u8);
-
-    Step::each(db, &of_kind(StepKind::Directory, "ASC"), &mut |step| {
+    Step::each(db, &steps_of_kind(StepKind::Directory, "ASC"), &mut |step| {
         writer.make_directory(db, &step)
     })?;
 
     let mut grafting = grafter.map(|grafter| Grafting::new(grafter, reader)).transpose()?;
+    // The files that the user has given priority are restored in a first round.
     for priority in [true, false] {
         writer.read_parts(reader, priority)?;
         if let Some(grafting) = &mut grafting {
@@ -403,10 +431,10 @@ pub(super) fn write(
     writer.open = None;
     writer.settle_remaining(reader)?;
     let db = &reader.index.db;
-    Step::each(db, &of_kind(StepKind::Name, "ASC"), &mut |step| writer.make_name(db, &step))?;
-    Step::each(db, &of_kind(StepKind::Attributes, "ASC"), &mut |step| {
+    Step::each(db, &steps_of_kind(StepKind::Name, "ASC"), &mut |step| writer.make_name(db, &step))?;
+    Step::each(db, &steps_of_kind(StepKind::Attributes, "ASC"), &mut |step| {
         let updated = writer.update_attributes(&step);
-        writer.confine(&step.path, updated)
+        writer.record_failure(&step.path, updated)
     })?;
 
     if let Some(grafting) = &mut grafting {
@@ -418,20 +446,7 @@ pub(super) fn write(
         remove_if_present(&marker).map_err(at_top())?;
     }
 
-    Step::each(db, &of_kind(StepKind::Directory, "DESC"), &mut |step| {
-        let opened = destination.directory(&step.path);
-        let finished =
-            opened.map(|opened| attributes::apply(&*opened, &step, options, writer.report));
-        writer.confine(&step.path, finished)
-    })?;
-
-    let flagged = format!(
-        "kind IS NOT NULL AND instr(entry, '{}') AND path NOT IN (SELECT path FROM abandoned)",
-        InodeFlags::ATTRIBUTE
-    );
-    Step::each(db, &flagged, &mut |step| {
-        attributes::apply_flags(destination, &step, options, writer.report);
-        Ok(())
-    })?;
+    writer.finish_directories(db)?;
+    writer.apply_flags(db)?;
     rustix::fs::syncfs(&directory).map_err(|errno| at_top()(errno.into()))
 }

@@ -26,8 +26,8 @@ use crate::types::{Block, Cid, cid};
 /// Prefix of the names of all objects.
 const PREFIX: &str = "cairn-backup/";
 
-/// A name that reads as another volume's. Garbage collection refuses to run on a backend that has
-/// one, so a target that is added to a volume by mistake keeps its backups.
+/// A name that makes the backend appear to be used by another volume. Garbage collection refuses to
+/// run on such a backend, so a target that is added to a volume by mistake keeps its backups.
 const GC_GUARD: &str = "volumes/00000000-0000-0000-0000-000000000000/backup-target";
 
 const CALL_DEADLINE: Duration = Duration::from_mins(5);
@@ -63,6 +63,14 @@ impl ListedBlocks {
     }
 }
 
+/// What a download does about a leaf that is missing or damaged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DamagedLeaf {
+    Fail,
+    FillWithZeros,
+}
+
+/// A [`Store`] that splits each object into blocks on a backend.
 pub(super) struct BackendStore {
     spec: BackendSpec,
     backend: Arc<dyn Backend>,
@@ -111,8 +119,8 @@ impl BackendStore {
         Ok(Box::new(Self { spec, backend, bridge: Bridge::start(2)?, parts: AtomicUsize::new(0) }))
     }
 
-    /// Downloads an object. With `is_lenient`, a damaged leaf becomes zeros.
-    fn download(&self, name: &str, is_lenient: bool) -> Result<File> {
+    /// Downloads an object into a temporary file.
+    fn download(&self, name: &str, on_damage: DamagedLeaf) -> Result<File> {
         let missing = || BackupError::Damaged("the object is missing".into());
         let root = self.root_of(name)?.ok_or_else(missing)?;
         let mut leaves = self.bridge.block_on(self.blocks(root))?;
@@ -124,7 +132,7 @@ impl BackendStore {
             let mut downloads = stream::iter(leaves).map(|id| self.block(id)).buffered(BATCH);
             while let Some(data) = downloads.next().await {
                 match data {
-                    Err(BackupError::Damaged(_)) if is_lenient => {
+                    Err(BackupError::Damaged(_)) if on_damage == DamagedLeaf::FillWithZeros => {
                         file.write_all(&vec![0; leaf_size])?;
                     }
                     data => file.write_all(&data?)?,
@@ -186,8 +194,9 @@ impl BackendStore {
         Ok(catch_damage(self.bridge.block_on(self.blocks(root)))?.unwrap_or_else(|_| vec![root]))
     }
 
-    /// Returns whether the leaves of an object are there. A listing shows the deleted ones, and the
-    /// first stands for the tier of all, which have its age and its size.
+    /// Returns whether the leaves of an object can be read, without reading them. `listed` reveals
+    /// the deleted leaves. Only the first leaf is checked for being archived: the others have the
+    /// same age and size, so a lifecycle rule treats them alike.
     async fn is_available(&self, root: Cid, listed: Option<&ListedBlocks>) -> Result<bool> {
         let Ok(blocks) = catch_damage(self.blocks(root).await)? else { return Ok(false) };
         let mut leaves = blocks.into_iter().filter(|id| id.codec() == cid::RAW);
@@ -232,11 +241,11 @@ impl Store for BackendStore {
     }
 
     fn get(&self, name: &str) -> Result<File> {
-        self.download(name, false)
+        self.download(name, DamagedLeaf::Fail)
     }
 
     fn get_damaged(&self, name: &str) -> Result<File> {
-        self.download(name, true)
+        self.download(name, DamagedLeaf::FillWithZeros)
     }
 
     fn list(&self, folder: &str) -> Result<Vec<String>> {

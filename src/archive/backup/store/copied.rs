@@ -21,6 +21,7 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 const CALL_DEADLINE: Duration = Duration::from_mins(5);
 const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
 
+/// A [`Store`] over the plain files at a backend's address.
 pub(super) struct CopiedStore {
     folder: Arc<dyn PlainFolder>,
     bridge: Bridge,

@@ -18,6 +18,7 @@ const STAGING: &str = "tmp";
 /// Entries that may exist in a directory that becomes a target.
 const TOLERATED: [&str; 5] = [STAGING, "config", "spare", "locks", "lost+found"];
 
+/// A [`Store`] whose objects are the files below `root`.
 pub(super) struct DirectoryStore {
     root: PathBuf,
 }

@@ -1,4 +1,7 @@
-//! The operations that a backup target's storage provides.
+//! The [`Store`] trait: the operations that the storage of a backup target provides.
+//!
+//! A store knows only names and bytes. Compression, encryption and the meaning of the objects
+//! belong to the repository above it.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -88,8 +91,8 @@ pub(crate) trait Store: Send + Sync {
         self.put(name, format!("{name}\n").as_bytes())
     }
 
-    /// Stores the marker of a damaged object, unless the store is read-only or full, or the object may
-    /// only be archived.
+    /// Stores `marker` to record that an object is damaged. Nothing is recorded if the store is
+    /// read-only or full, or if the object may merely be in an archive tier.
     fn remember_damage(&self, marker: &str) {
         if !self.has_met_archived()
             && let Err(error) = self.put_marker(marker)

@@ -38,10 +38,11 @@ const SCANNING_CURSOR: &str = "survey";
 pub(super) enum Phase {
     Idle,
     UnderWay,
-    /// Running, and a listing has since requested another scan to follow it.
+    /// A scan is running, and a listing has since requested another one to follow it.
     Outdated,
 }
 
+/// The files of the backend and their index, which the backend shares with its background scan.
 pub(super) struct Location {
     pub(super) files: Arc<dyn Files>,
     pub(super) index: Index,

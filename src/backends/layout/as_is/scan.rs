@@ -25,7 +25,7 @@ use crate::backends::layout::blocks::{BY_CID, block_paths};
 use crate::backends::layout::pack::{Index, is_pack, label};
 use crate::types::{Block, Cid, cid};
 
-/// Pseudo-pack that is in the index once a scan has completed.
+/// The name of the pseudo-pack that is added to the index when a scan completes.
 pub(super) const SCAN_COMPLETE: &str = "*";
 /// Maximum rows per pseudo-pack.
 const ROWS: usize = 32_768;
@@ -34,7 +34,8 @@ const PART: u64 = 3 << 30;
 /// Maximum number of archive names held in memory during a scan.
 const ARCHIVES_MAX: usize = 1 << 18;
 
-fn archive_of(path: &str) -> String {
+/// Returns the name of the pseudo-pack that marks the archive at `path` as fully indexed.
+fn archive_marker_name(path: &str) -> String {
     format!("#{path}")
 }
 
@@ -45,24 +46,24 @@ pub(super) fn part_of(pack: &str) -> Option<(u64, String)> {
 }
 
 /// Parses the naming scheme from an `=` name.
-fn scheme_of(pack: &str) -> Option<usize> {
+fn parse_scheme(pack: &str) -> Option<usize> {
     pack.strip_prefix('=')?.split_once('/')?.0.parse().ok()
 }
 
 /// Returns the file path of a block in an `=` pseudo-pack.
 pub(super) fn path_of(pack: &str, id: &Cid) -> Option<String> {
-    let path = block_paths(Path::new(""), id).into_iter().nth(scheme_of(pack)?)?;
+    let path = block_paths(Path::new(""), id).into_iter().nth(parse_scheme(pack)?)?;
     path.into_os_string().into_string().ok()
 }
 
 /// Returns whether the pseudo-pack's files are named by multihash alone.
 pub(super) fn is_by_hash(pack: &str) -> bool {
-    scheme_of(pack).is_some_and(|scheme| scheme >= BY_CID)
+    parse_scheme(pack).is_some_and(|scheme| scheme >= BY_CID)
 }
 
 /// Returns the recorded length of an archive, if it is fully indexed.
 pub(super) fn length_of(index: &Index, path: &str) -> Option<u64> {
-    index.length(&archive_of(path))
+    index.length(&archive_marker_name(path))
 }
 
 /// Recognises a block file by its path. Returns the naming scheme, as an index into
@@ -86,7 +87,7 @@ fn parse_block_path(path: &str) -> Option<(usize, Cid)> {
 }
 
 /// Collects block files into pseudo-packs, grouped by naming scheme.
-struct Groups<'p> {
+struct BlockFileGroups<'p> {
     source: &'p Location,
     /// Start time of this scan, which distinguishes its pseudo-packs from older ones.
     started_ns: u128,
@@ -94,7 +95,7 @@ struct Groups<'p> {
     schemes: Vec<Vec<label::Row>>,
 }
 
-impl Groups<'_> {
+impl BlockFileGroups<'_> {
     fn add(&mut self, scheme: usize, id: Cid, len: u32) -> Result<()> {
         if self.schemes.len() <= scheme {
             self.schemes.resize_with(scheme + 1, Vec::new);
@@ -103,6 +104,7 @@ impl Groups<'_> {
         if self.schemes[scheme].len() == ROWS { self.end(scheme) } else { Ok(()) }
     }
 
+    /// Adds the collected files of one naming scheme to the index, as a pseudo-pack.
     fn end(&mut self, scheme: usize) -> Result<()> {
         let rows = std::mem::take(&mut self.schemes[scheme]);
         self.number += 1;
@@ -133,6 +135,8 @@ impl Scan {
         Self::request(source, Phase::Outdated);
     }
 
+    /// Starts a scan if none is running. Otherwise, a scan that is not yet outdated enters the
+    /// phase `if_running`.
     fn request(source: &Arc<Location>, if_running: Phase) {
         let update_phase = |phase: &mut Phase| {
             let was_idle = *phase == Phase::Idle;
@@ -183,10 +187,11 @@ impl Scan {
     }
 }
 
+/// Lists all files, and indexes the block files and the new or changed archives among them.
 async fn scan(source: &Location) -> Result<()> {
     *source.failed.lock() = None;
     let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
-    let mut groups = Groups { source, started_ns, number: 0, schemes: Vec::new() };
+    let mut groups = BlockFileGroups { source, started_ns, number: 0, schemes: Vec::new() };
     let mut archives = Vec::new();
     let mut has_files = false;
     let mut visit_file = |path: String, len: u64| {
@@ -194,7 +199,7 @@ async fn scan(source: &Location) -> Result<()> {
         let file = path.rsplit('/').next().unwrap_or_default();
         if let Some((scheme, id)) = parse_block_path(&path) {
             // A larger file is not a block but a whole file named by its root CID.
-            if len <= Block::MAX_LEN as u64 && Index::takes(&id) {
+            if len <= Block::MAX_LEN as u64 && Index::supports(&id) {
                 groups.add(scheme, id, len as u32)?;
             }
         } else if Path::new(file).extension().is_some_and(|end| end == "car") && !is_pack(file) {
@@ -256,7 +261,7 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
     let mut base = 0;
     let mut rows = Vec::new();
     let mut each = |id: Cid, offset: u64, len: u32| {
-        if !Index::takes(&id) {
+        if !Index::supports(&id) {
             return Ok(());
         }
 
@@ -284,5 +289,5 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
     if !rows.is_empty() {
         source.add(&format!("@{base}/{path}"), 0, rows)?;
     }
-    source.add(&archive_of(path), len, Vec::new())
+    source.add(&archive_marker_name(path), len, Vec::new())
 }

@@ -76,6 +76,7 @@ pub(crate) trait Account: NameStore {
     fn folder(&self) -> &str;
     fn options(&self) -> &PlaceOptions;
     fn capabilities(&self) -> Capabilities;
+    /// Returns the page of bundles at the cursor `from`, or the first page.
     async fn page(&self, from: Option<&str>) -> Result<EntryPage>;
     /// Fetches the current state of a bundle, or `None` if it no longer exists.
     async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>>;
@@ -89,6 +90,13 @@ pub(crate) trait Account: NameStore {
     /// Downloads one file of a bundle. Returns `None` if it is not served.
     async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>>;
     async fn probe(&self) -> Result<()>;
+}
+
+/// The part of the account's listing that [`BundleBackend::refresh`] reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refresh {
+    NewBundles,
+    AllBundles,
 }
 
 /// A backend that stores blocks as bundles on an [`Account`].
@@ -148,8 +156,9 @@ impl<A: Account> BundleBackend<A> {
         self.account.options().refuse_writes(self.account.at())
     }
 
+    /// Loads the index on first use.
     async fn ready(&self) -> Result<()> {
-        self.opened.get_or_try_init(|| self.refresh(true)).await.map(drop)
+        self.opened.get_or_try_init(|| self.refresh(Refresh::AllBundles)).await.map(drop)
     }
 
     fn is_known(&self, entry: &Entry) -> bool {
@@ -157,9 +166,9 @@ impl<A: Account> BundleBackend<A> {
         self.index.is_known(&key) && self.entries.lock().contains_key(&key)
     }
 
-    /// Updates the index from the account's listing: every bundle if `is_full_scan`, otherwise
-    /// only new ones.
-    async fn refresh(&self, is_full_scan: bool) -> Result<()> {
+    /// Updates the index from the account's listing of its bundles.
+    async fn refresh(&self, scope: Refresh) -> Result<()> {
+        let is_full_scan = scope == Refresh::AllBundles;
         let _refreshing = self.refreshing.lock().await;
         let mut from = None::<String>;
         let mut listed = BTreeSet::new();
@@ -350,7 +359,8 @@ impl<A: Account> BundleBackend<A> {
         Ok(())
     }
 
-    async fn bytes(&self, id: &Cid) -> Result<Bytes> {
+    /// Downloads and verifies a block.
+    async fn read_block(&self, id: &Cid) -> Result<Bytes> {
         let mut has_refreshed = false;
         for _ in 0..ATTEMPTS_MAX {
             let Some((key, len)) = self.lookup(id)? else {
@@ -358,7 +368,7 @@ impl<A: Account> BundleBackend<A> {
                     return Err(self.not_found(id));
                 }
                 // The block may be in another writer's bundle.
-                self.refresh(false).await?;
+                self.refresh(Refresh::NewBundles).await?;
                 has_refreshed = true;
                 continue;
             };
@@ -494,7 +504,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         blocks.iter().try_for_each(check::block)?;
-        if let Some(unsupported) = blocks.iter().find(|block| !Index::takes(&block.cid)) {
+        if let Some(unsupported) = blocks.iter().find(|block| !Index::supports(&block.cid)) {
             let message = format!("{} has an unsupported hash function or codec", unsupported.cid);
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
@@ -507,7 +517,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         self.ready().await?;
-        check::slice(cid, range, self.bytes(cid).await?)
+        check::slice(cid, range, self.read_block(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
@@ -515,7 +525,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         let mut found = self.find(cids).await?;
         if found.iter().any(Option::is_none) {
             // The missing blocks may be in another writer's bundles.
-            self.refresh(false).await?;
+            self.refresh(Refresh::NewBundles).await?;
             found = self.find(cids).await?;
         }
         Ok(found.into_iter().map(|len| len.map_or(Presence::Absent, Presence::Present)).collect())
@@ -529,7 +539,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         self.refuse_writes()?;
         self.ready().await?;
         let _exclusive = self.changes.write().await;
-        self.refresh(false).await?;
+        self.refresh(Refresh::NewBundles).await?;
         self.mark_dead(cids).await
     }
 
@@ -538,7 +548,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         let limit = limit.clamp(1, 10_000);
         let last: Option<Cid> = match from {
             None => {
-                self.refresh(true).await?;
+                self.refresh(Refresh::AllBundles).await?;
                 None
             }
             Some(text) => Some(text.parse().map_err(|_| check::invalid_cursor(text))?),

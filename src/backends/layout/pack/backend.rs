@@ -18,7 +18,7 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell, Semaphore};
 use uuid::Uuid;
 
 use super::coalesce::ReadCoalescer;
-use super::commit::Waiting;
+use super::commit::QueuedPut;
 use super::encoded::decoder::{EncodedPack, Tables};
 use super::encoded::encoding::Encoding;
 use super::format::PackFormat;
@@ -42,8 +42,18 @@ pub(super) const CONCURRENCY: usize = 16;
 /// Maximum attempts for an operation that races with other writers.
 pub(super) const ATTEMPTS_MAX: usize = 16;
 
-/// A saved index is used before a listing of this many pages has confirmed it.
+/// A saved index counts as large if listing its packs takes this many pages. Lookups use a large
+/// index before a full listing has confirmed it.
 const LARGE_LISTING_PAGES: usize = 10;
+
+/// The part of the store's listing that [`PackBackend::refresh`] reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refresh {
+    /// Only the packs that are about as new as the newest indexed one, or newer.
+    RecentPacks,
+    /// Every pack, which also shows the indexed packs that no longer exist.
+    AllPacks,
+}
 
 /// The head most recently applied to the index, with its dead positions.
 #[derive(Clone)]
@@ -61,7 +71,8 @@ pub(crate) struct PackBackend {
     pub(super) inner: Arc<dyn Backend>,
     pub(super) pack_store: Arc<dyn PackStore>,
     pub(super) id: Uuid,
-    /// Saved in the directory of `index`, and therefore dropped before it.
+    /// The size of the blocks outside packs. It is saved in the directory of `index`, so it is
+    /// declared, and therefore dropped, before that.
     unpacked: UnpackedBytes,
     pub(super) index: Index,
     pub(super) limits: Limits,
@@ -72,23 +83,26 @@ pub(crate) struct PackBackend {
     pub(super) cached_head: AsyncMutex<Option<Arc<CachedHead>>>,
     /// Set once every pack has been listed.
     pub(super) opened: OnceCell<()>,
-    /// Present for a large saved index, and set once it has the newest packs.
+    /// `Some` if the saved index is large. The cell is set once the newest packs have been added to
+    /// it.
     pub(super) resumed: Option<OnceCell<()>>,
     /// See [`Backend::index_only`].
     pub(super) only: OnceLock<Option<String>>,
     /// See [`Backend::trust_listing`].
     pub(super) trusts_listing: AtomicBool,
     /// The puts that are queued for the next pack.
-    pub(super) waiting: Mutex<Vec<Waiting>>,
+    pub(super) waiting: Mutex<Vec<QueuedPut>>,
     pub(super) upload_permits: Semaphore,
-    /// Set where a request or a flush costs more than a larger transfer, and for encoded packs.
+    /// Packs the leaves of large files too. This is used where a request or a flush costs more than
+    /// a larger transfer, and for compressed or encrypted packs.
     leaf_packs: Option<LeafPacks>,
     pub(super) encoding: Encoding,
     tables: Tables,
     pub(super) compacting: AsyncMutex<()>,
     /// The groups that an unfinished compaction run has left to repack.
     pub(super) planned: Mutex<VecDeque<Vec<String>>>,
-    /// The retired packs that this handle has replaced. Any other may still be activated.
+    /// The retired packs that this handle has replaced. Any other retired pack may be a new one,
+    /// which another writer is about to activate.
     pub(super) replaced: Mutex<BTreeSet<String>>,
 }
 
@@ -180,6 +194,7 @@ impl PackBackend {
         BackendError::new(ErrorKind::Unavailable, message)
     }
 
+    /// Returns the error for an operation that has lost the race with other writers too often.
     pub(super) fn contended(&self) -> BackendError {
         let message = format!(
             "other writers keep modifying the dead lists in {}; retrying",
@@ -188,8 +203,9 @@ impl PackBackend {
         BackendError::new(ErrorKind::Other, message)
     }
 
+    /// Returns whether a block belongs in a pack under this backend's limits.
     pub(super) fn is_small(&self, block: &Block) -> bool {
-        self.limits.block.is_some_and(|max| block.data.len() <= max) && Index::takes(&block.cid)
+        self.limits.block.is_some_and(|max| block.data.len() <= max) && Index::supports(&block.cid)
     }
 
     /// Returns the packs that still exist with their indexed length, and removes the others from
@@ -230,7 +246,7 @@ impl PackBackend {
             }
 
             // A pack has disappeared, but its blocks may have been repacked.
-            self.refresh(false).await?;
+            self.refresh(Refresh::RecentPacks).await?;
         }
 
         Err(self.contended())
@@ -256,7 +272,7 @@ impl PackBackend {
             blocks.iter().zip(locations).filter(|(block, _)| seen.insert(block.cid))
         {
             if location.is_some_and(|location| location.len as usize == block.data.len()) {
-                verifications.push(self.unless_intact(block));
+                verifications.push(self.copy_if_damaged(block));
             } else {
                 to_upload.push(block.clone());
             }
@@ -271,9 +287,10 @@ impl PackBackend {
         Ok(())
     }
 
-    /// Returns a packed block if its stored copy is damaged. An upload that succeeds may be taken as a
-    /// verification, and the store's checksum covers only the bytes that it carried.
-    async fn unless_intact(&self, block: &Block) -> Result<Option<Block>> {
+    /// Reads back the packed copy of `block`, and returns the block if that copy is damaged or
+    /// gone. Callers may take a successful put as a verification, so it must not rely on an
+    /// unchecked copy.
+    async fn copy_if_damaged(&self, block: &Block) -> Result<Option<Block>> {
         match self.get_small(&block.cid, None).await {
             Ok(Some(data)) if data == block.data => Ok(None),
             Err(error) if error.kind != ErrorKind::Corrupt => Err(error),
@@ -281,6 +298,7 @@ impl PackBackend {
         }
     }
 
+    /// Stores blocks as separate objects in the inner backend.
     pub(super) async fn put_unpacked(&self, blocks: &[Block]) -> Result<()> {
         if !blocks.is_empty() {
             self.inner.put_many(blocks).await?;
@@ -297,11 +315,13 @@ impl PackBackend {
         self.pack_store.hold(self.index.bytes());
     }
 
+    /// Removes packs that no longer exist from the index and from the usage.
     pub(super) fn forget<'n>(&self, packs: impl IntoIterator<Item = &'n str>) {
         self.index.forget(packs);
         self.pack_store.hold(self.index.bytes());
     }
 
+    /// Reads a block from a pack. Returns `None` if no indexed pack has it.
     async fn get_small(&self, id: &Cid, range: Option<&Range<u64>>) -> Result<Option<Bytes>> {
         for _ in 0..ATTEMPTS_MAX {
             let Some(location) = self.index.find(id).map_err(|error| index_error(&error))? else {
@@ -311,7 +331,7 @@ impl PackBackend {
                 return Ok(Some(data));
             }
             self.forget([location.pack.as_str()]);
-            self.refresh(false).await?;
+            self.refresh(Refresh::RecentPacks).await?;
         }
 
         Err(self.contended())

@@ -36,7 +36,7 @@ fn rows_of(blocks: &[(Cid, u32)], header_len: u64, label: &Cid, label_len: u64) 
     (rows, position)
 }
 
-/// A pack without the sections of its blocks.
+/// Everything in a CAR pack except the sections of its blocks.
 pub(super) struct Outline {
     /// The headers and the label, which precede the sections.
     pub start: Vec<u8>,

@@ -14,7 +14,8 @@ use tokio::sync::OnceCell;
 use super::store::PackReader;
 use crate::backends::error::BackendError;
 
-/// Four leaves of 1 MiB with their framing. Larger requests would leave too few in flight.
+/// The limit for a merged request: four leaves of 1 MiB with their framing. With larger requests,
+/// too few would be in flight at once.
 pub(crate) const MAX_REQUEST_BYTES: u64 = (4 << 20) + MAX_GAP;
 /// Ranges this close count as adjacent: a header separates the blocks of a pack.
 const MAX_GAP: u64 = 4 << 10;
@@ -27,13 +28,15 @@ struct Request {
     data: OnceCell<Option<Bytes>>,
 }
 
+/// A caller's read, which waits briefly to be assigned to a [`Request`].
 struct PendingRead {
     pack: String,
     range: Range<u64>,
     request: OnceLock<Arc<Request>>,
 }
 
-/// The reads that have no request yet. The backend's concurrency limit bounds their number.
+/// Collects the reads that have no request yet, and merges adjacent ones. The backend's concurrency
+/// limit bounds their number.
 #[derive(Default)]
 pub(super) struct ReadCoalescer(Mutex<Vec<Weak<PendingRead>>>);
 

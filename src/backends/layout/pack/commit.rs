@@ -21,7 +21,7 @@ use crate::types::error::failed;
 use crate::types::{Block, Cid};
 
 /// A queued put and the channel for its result.
-pub(super) struct Waiting {
+pub(super) struct QueuedPut {
     blocks: Vec<Block>,
     done: oneshot::Sender<Result<(), BackendError>>,
 }
@@ -60,7 +60,7 @@ impl PackBackend {
 
         loop {
             let (done, mut outcome) = oneshot::channel();
-            self.waiting.lock().push(Waiting { blocks: blocks.clone(), done });
+            self.waiting.lock().push(QueuedPut { blocks: blocks.clone(), done });
             let permit = tokio::select! {
                 biased;
                 result = &mut outcome => match result {
@@ -71,7 +71,7 @@ impl PackBackend {
                 permit = self.upload_permits.acquire() => permit.map_err(|_| self.contended())?,
             };
 
-            let batch = self.take_waiting();
+            let batch = self.take_queued();
             if !batch.is_empty() {
                 self.store_batch(batch).await;
             }
@@ -83,7 +83,7 @@ impl PackBackend {
     }
 
     /// Dequeues as many puts as fit in one pack, discarding cancelled ones.
-    fn take_waiting(&self) -> Vec<Waiting> {
+    fn take_queued(&self) -> Vec<QueuedPut> {
         let mut waiting = self.waiting.lock();
         let mut bytes = 0usize;
         let mut count = 0usize;
@@ -109,7 +109,7 @@ impl PackBackend {
         taken
     }
 
-    async fn store_batch(&self, batch: Vec<Waiting>) {
+    async fn store_batch(&self, batch: Vec<QueuedPut>) {
         let mut seen = HashSet::new();
         let queued = batch.iter().flat_map(|put| &put.blocks);
         let blocks: Vec<Block> = queued.filter(|block| seen.insert(block.cid)).cloned().collect();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, index_error};
+use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, Refresh, index_error};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
@@ -21,7 +21,8 @@ use crate::backends::backend::Backend;
 use crate::backends::error::{ErrorKind, Result};
 use crate::types::Block;
 
-/// With free space for fewer packs than this, replaced packs are deleted at once.
+/// If the free space would hold fewer packs than this, replaced packs are deleted without a grace
+/// period.
 const LOW_SPACE_PACKS: u64 = 16;
 /// A pack below `1 / SMALL_PACK_DIVISOR` of the target size is small. Small packs are merged in
 /// groups of at least [`MERGE_MIN`].
@@ -54,53 +55,80 @@ struct Moved {
 /// of their own.
 struct Groups {
     target: u64,
-    /// The position and the bytes of the last group of first copies, and of second ones.
-    open: [Option<(usize, u64)>; 2],
+    /// The group that packs of first copies are being added to.
+    open_first: Option<OpenGroup>,
+    /// The group that packs of second copies are being added to.
+    open_second: Option<OpenGroup>,
     /// The names of the packs in each group.
     members: Vec<Vec<String>>,
 }
 
+/// A group that may take more packs.
+struct OpenGroup {
+    /// The group's position in [`Groups::members`].
+    index: usize,
+    /// The live bytes of its packs.
+    bytes: u64,
+}
+
 impl Groups {
     fn new(target: u64) -> Self {
-        Self { target, open: [None; 2], members: Vec::new() }
+        Self { target, open_first: None, open_second: None, members: Vec::new() }
     }
 
+    /// Adds a pack with `bytes` of live data to the open group, or to a new one if that is full.
     fn add(&mut self, name: String, bytes: u64) {
-        match &mut self.open[usize::from(is_second(&name))] {
-            Some((index, sum))
-                if self.members[*index].len() < MERGE_MAX && *sum + bytes <= self.target =>
-            {
-                *sum += bytes;
-                self.members[*index].push(name);
-            }
-            open => {
-                *open = Some((self.members.len(), bytes));
-                self.members.push(vec![name]);
-            }
+        let open = if is_second(&name) { &mut self.open_second } else { &mut self.open_first };
+        if let Some(group) = open
+            && self.members[group.index].len() < MERGE_MAX
+            && group.bytes + bytes <= self.target
+        {
+            group.bytes += bytes;
+            self.members[group.index].push(name);
+        } else {
+            *open = Some(OpenGroup { index: self.members.len(), bytes });
+            self.members.push(vec![name]);
         }
     }
 }
 
+/// Whether a compaction plan includes packs whose only fault is that they are small.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SmallPacks {
+    Merge,
+    Leave,
+}
+
+/// The result of [`PackBackend::repack`]. Both numbers are zero if no pack was replaced.
+#[derive(Default)]
+pub(super) struct Repacked {
+    /// Number of old packs that were retired.
+    pub retired: usize,
+    /// Number of new packs that replace them.
+    pub written: usize,
+}
+
 impl PackBackend {
-    /// Deletes packs whose grace period has expired, then repacks one group. Returns whether more
-    /// groups remain. The steps up to the one that returns false are a run.
-    pub(super) async fn compact_some(&self) -> Result<bool> {
+    /// Deletes the packs whose grace period has expired, and then repacks one group of packs.
+    /// Returns whether more groups remain. A *run* is a series of such steps, up to the one that
+    /// returns false.
+    pub(super) async fn compact_step(&self) -> Result<bool> {
         let mut groups = std::mem::take(&mut *self.planned.lock());
         self.ready().await?;
         if groups.is_empty() {
-            self.refresh(true).await?;
+            self.refresh(Refresh::AllPacks).await?;
         }
 
         let deleted = self.delete_retired().await?;
         self.delete_replaced_if_low_on_space().await?;
         if groups.is_empty() {
-            groups = self.groups(true).await?;
+            groups = self.plan_groups(SmallPacks::Merge).await?;
         }
 
         let start = Instant::now();
         let is_encrypted = self.encoding.encryption.is_some();
         while let Some(group) = &groups.pop_front() {
-            let (retired, written) = match self.repack(group).await {
+            let Repacked { retired, written } = match self.repack(group).await {
                 Err(error)
                     if error.kind == ErrorKind::Full && self.delete_replaced().await? > 0 =>
                 {
@@ -121,7 +149,7 @@ impl PackBackend {
                 if groups.is_empty() {
                     // Small packs are left to the next run: a busy volume writes them faster than
                     // they are merged.
-                    groups = self.groups(false).await?;
+                    groups = self.plan_groups(SmallPacks::Leave).await?;
                 }
 
                 if !is_encrypted || start.elapsed() >= STEP_TIME {
@@ -169,6 +197,8 @@ impl PackBackend {
         Ok(())
     }
 
+    /// Deletes the retired packs that `is_due` selects by name and time of retirement. Returns
+    /// their number.
     async fn delete_retired_where(&self, is_due: impl Fn(&str, i64) -> bool) -> Result<u64> {
         let head = &self.refresh_head().await?.head;
         self.replaced.lock().retain(|name| head.retired.contains_key(name));
@@ -199,7 +229,7 @@ impl PackBackend {
 
     /// Returns the groups worth repacking: dead packs first, which need no free space, then mostly
     /// dead and outdated ones, then small ones.
-    async fn groups(&self, merges_small: bool) -> Result<VecDeque<Vec<String>>> {
+    async fn plan_groups(&self, small_packs: SmallPacks) -> Result<VecDeque<Vec<String>>> {
         let CachedHead { head, dead, .. } = &*self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
             return Ok(VecDeque::new());
@@ -231,7 +261,7 @@ impl PackBackend {
                 to_rewrite.add(name, bytes.saturating_sub(dead_bytes));
             } else if bytes < target / SMALL_PACK_DIVISOR
                 && rows * 2 < BLOCKS_MAX as u64
-                && merges_small
+                && small_packs == SmallPacks::Merge
             {
                 small.add(name, bytes);
             }
@@ -301,12 +331,12 @@ impl PackBackend {
         Ok(Some(moved))
     }
 
-    /// Replaces these packs with new ones that hold their live blocks. Returns the numbers of packs
-    /// that were retired and written.
-    pub(super) async fn repack(&self, group: &[String]) -> Result<(usize, usize)> {
+    /// Replaces the packs of `group` with new ones that hold their live blocks. Packs that cannot
+    /// be read are left as they are.
+    pub(super) async fn repack(&self, group: &[String]) -> Result<Repacked> {
         let CachedHead { head, dead, .. } = &*self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
-            return Ok((0, 0));
+            return Ok(Repacked::default());
         }
 
         let mut old: Vec<String> = Vec::new();
@@ -319,7 +349,7 @@ impl PackBackend {
         }
 
         if old.is_empty() {
-            return Ok((0, 0));
+            return Ok(Repacked::default());
         }
 
         // With packing disabled, keep the existing format.
@@ -336,7 +366,7 @@ impl PackBackend {
         let (packs, relocations) = self.seal_all(format, moved, are_second).await?;
         let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
         if names.iter().any(|name| old.contains(name)) {
-            return Ok((0, 0));
+            return Ok(Repacked::default());
         }
 
         // Mark the new packs retired before uploading, so that readers ignore them until the
@@ -352,23 +382,35 @@ impl PackBackend {
             self.pack_store.put(name, sealed.bytes.clone()).await?;
         }
 
+        self.activate(&old, &packs, &relocations).await
+    }
+
+    /// Activates the uploaded `packs` and retires the `old` ones, in one update of the head.
+    async fn activate(
+        &self,
+        old: &[String],
+        packs: &[(String, Sealed)],
+        relocations: &[Relocation],
+    ) -> Result<Repacked> {
+        let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
+
         for _ in 0..ATTEMPTS_MAX {
             let current = self.refresh_head().await?;
             if !names.iter().all(|name| current.head.retired.contains_key(*name)) {
                 // Another writer has cleaned them up as leftovers of a crash.
-                return Ok((0, 0));
+                return Ok(Repacked::default());
             }
 
             // A block that was deleted during the repacking must be dead in its new pack too.
             let mut newly_dead = Positions::new();
-            for Relocation { from, to } in &relocations {
+            for Relocation { from, to } in relocations {
                 if current.dead.get(&from.pack).is_some_and(|dead| dead.contains(&from.position)) {
                     newly_dead.entry(to.pack.clone()).or_default().insert(to.position);
                 }
             }
 
             // Index the new packs before activating them, so that live blocks can always be found.
-            for (name, sealed) in &packs {
+            for (name, sealed) in packs {
                 self.index_new_pack(name, sealed);
             }
 
@@ -380,7 +422,7 @@ impl PackBackend {
             };
             if self.swap_head(current, newly_dead, replace_packs).await? {
                 self.replaced.lock().extend(old.iter().cloned());
-                return Ok((old.len(), names.len()));
+                return Ok(Repacked { retired: old.len(), written: names.len() });
             }
         }
 

@@ -49,6 +49,7 @@ pub(super) struct Head {
     pub index: Vec<IndexObject>,
 }
 
+/// The head's record of one object of the index that is stored on the backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IndexObject {
     pub name: String,
@@ -61,7 +62,7 @@ pub(super) struct IndexObject {
 }
 
 impl IndexObject {
-    /// Returns a short form of the name, which is never 0.
+    /// Returns a number that is derived from the object's name, and is never 0.
     pub fn id(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(self.name.as_bytes()) | 1
     }
@@ -79,6 +80,7 @@ impl Head {
         self.retired.values().any(|retired_at| *retired_at <= cutoff)
     }
 
+    /// Removes these objects from the stored index, and retires them at the Unix time `retired_at`.
     pub fn retire_index_objects(&mut self, names: &[String], retired_at: i64) {
         let retired = self.index.extract_if(.., |object| names.contains(&object.name));
         self.retired.extend(retired.map(|object| (object.name, retired_at)));

@@ -54,8 +54,8 @@ pub(crate) struct Label {
     pub end: u64,
 }
 
-/// The distinct blocks of a new pack, in order. Their data is read as the pack needs it, so that a leaf is copied while
-/// it is in the processor's cache, and only one is in memory.
+/// The distinct blocks of a new pack, in order. Their data is read only when the encoder needs it,
+/// so that one leaf at a time is in memory, and is copied while it is in the processor's cache.
 pub(super) struct Contents<'c> {
     /// The CID and the length of each block.
     pub rows: Vec<(Cid, u32)>,

@@ -22,26 +22,32 @@ use crate::backends::pacing::is_express;
 use crate::runtime::buffers;
 use crate::types::{Block, Cid};
 
-/// Fewer bytes of leaves are stored as separate objects, which need no repacking when deleted,
-/// unless their root needs a pack anyway.
+/// Leaves with fewer bytes than this in total are stored as separate objects, which need no
+/// repacking when they are deleted. They are packed nevertheless if their root needs a pack anyway.
 const MIN_PACK_BYTES: u64 = 8 << 20;
-/// Packs that are being built or uploaded. They are held in memory.
+/// Maximum number of packs that are built or uploaded at once. Each is held in memory.
 const UPLOADS: usize = 4;
 /// How long a pack that this process uploaded to a remote store is assumed to exist.
-const FRESH: Duration = Duration::from_mins(1);
-/// Among more than `FEW` unindexed blocks, one in `SAMPLE_STEP` is looked up as a separate object.
-const FEW: usize = 8;
+const TRUSTED_FOR: Duration = Duration::from_mins(1);
+/// If more than this many blocks are not in the index, only one in [`SAMPLE_STEP`] of them is
+/// looked up as a separate object.
+const SAMPLING_THRESHOLD: usize = 8;
 const SAMPLE_STEP: usize = 32;
 
+/// The state of a backend's uploads of leaf packs.
 pub(super) struct LeafPacks {
+    /// The target size of a leaf pack's block data.
     pack_bytes: u64,
     uploads: Semaphore,
-    /// The leaves in flight. A file's regular upload starts while its streaming upload still runs.
+    /// The leaves that are being uploaded. Two calls can want the same leaf, because a file's
+    /// regular upload starts while its streaming upload still runs.
     reserved: Mutex<HashSet<Cid>>,
     released: Notify,
+    /// The packs that this process has uploaded recently, with the time of each upload.
     fresh: Mutex<HashMap<String, Instant>>,
 }
 
+/// One call's claim on the leaves that it uploads. Dropping it lets other calls have them.
 struct Reservation<'r> {
     packs: &'r LeafPacks,
     leaves: Leaves,
@@ -80,9 +86,12 @@ impl LeafPacks {
 
     /// Returns which blocks are in packs. Needs no request for fresh packs.
     async fn packed(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
-        backend.usable().await?;
+        backend.ready_for_lookups().await?;
         let is_fresh = |location: &BlockLocation| {
-            self.fresh.lock().get(&location.pack).is_some_and(|uploaded| uploaded.elapsed() < FRESH)
+            self.fresh
+                .lock()
+                .get(&location.pack)
+                .is_some_and(|uploaded| uploaded.elapsed() < TRUSTED_FOR)
         };
         let mut found = backend.find_indexed(cids)?;
         if !found.iter().flatten().all(is_fresh) {
@@ -105,7 +114,7 @@ impl LeafPacks {
             .filter(|(_, state)| **state == Presence::Absent)
             .unzip();
 
-        if unpacked.len() > FEW {
+        if unpacked.len() > SAMPLING_THRESHOLD {
             let sample: Vec<Cid> =
                 unpacked.chunks(SAMPLE_STEP).map(|run| run[run.len() / 2]).collect();
             let sampled = backend.inner.presence_for_upload(&sample).await?;
@@ -148,7 +157,8 @@ impl LeafPacks {
         Ok(())
     }
 
-    /// Returns whether it has stored `trailer` too.
+    /// Stores those of the reserved `leaves` that are in no pack. `trailer` has the blocks that the
+    /// caller would upload next, such as the files' roots. Returns whether those were stored too.
     async fn put_reserved(
         &self,
         backend: &PackBackend,
@@ -164,7 +174,7 @@ impl LeafPacks {
                 .zip(found)
                 .map(|((_, len), state)| state != Presence::Present(*len)),
         );
-        if !cids.iter().all(Index::takes) {
+        if !cids.iter().all(Index::supports) {
             return missing.put_by_parts(backend).await.map(|()| false);
         }
         if !Self::may_pack_trailer(backend, &missing, trailer)? {
@@ -279,7 +289,7 @@ impl LeafPacks {
 
         if !backend.is_directory() {
             let mut fresh = self.fresh.lock();
-            fresh.retain(|_, uploaded| uploaded.elapsed() < FRESH);
+            fresh.retain(|_, uploaded| uploaded.elapsed() < TRUSTED_FOR);
             fresh.insert(name, Instant::now());
         }
         Ok(())

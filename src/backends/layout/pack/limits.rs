@@ -5,8 +5,8 @@ use super::label::BLOCK_MAX;
 use crate::types::error::{Result, usage};
 use crate::types::{Block, ByteSize};
 
-/// Minimum blocks per pack on a disk. See [`Limits::small_files`].
-pub(super) const FEW: usize = 8;
+/// Minimum number of blocks in a pack on a disk. See [`Limits::small_files`].
+pub(super) const MIN_BLOCKS_ON_DISK: usize = 8;
 
 /// Maximum number of concurrent pack uploads.
 pub(super) const UPLOADS_MAX: usize = 4;
@@ -41,11 +41,11 @@ impl Limits {
         Self { block: Some(BLOCK_MAX), pack, form: PackFormat::Car, min_blocks: 1 }
     }
 
-    /// Like [`Self::small_blocks`], but leaves batches of fewer than [`FEW`] blocks unpacked. On a
+    /// Like [`Self::small_blocks`], but leaves batches of fewer than [`MIN_BLOCKS_ON_DISK`] blocks unpacked. On a
     /// disk, a separate file is flushed just like a pack, is deleted in one call and needs no
     /// compaction. See `src/docs/design/storage.md`.
     pub fn small_files(pack: usize) -> Self {
-        Self { min_blocks: FEW, ..Self::small_blocks(pack) }
+        Self { min_blocks: MIN_BLOCKS_ON_DISK, ..Self::small_blocks(pack) }
     }
 }
 

@@ -1,4 +1,8 @@
-//! Pack names, which sort by creation time.
+//! The names of packs, and of the other objects in a pack store.
+//!
+//! A pack is named `<milliseconds>-<digest>.<extension>`, so names sort by creation time. The
+//! extension gives the format, the compression and the encryption key. Second copies, spare starts
+//! and index objects have variants of such a name.
 
 use ::cid::multibase::Base;
 
@@ -12,7 +16,8 @@ const CLOCK_SKEW_S: i64 = 3600;
 /// Width of the timestamp in a pack name, which counts milliseconds since the Unix epoch.
 const DIGITS: usize = 15;
 
-/// Covers the largest frame table, and the first frame's root CID behind it.
+/// The length of the start of a pack that the digest in its name covers. It includes the largest
+/// frame table, and the root CID in the first frame.
 const IDENTIFYING_BYTES: usize = 256 << 10;
 
 pub(super) fn now() -> Timestamp {
@@ -70,7 +75,7 @@ pub(crate) fn is_pack(name: &str) -> bool {
     })
 }
 
-/// Replaces the start of the digest in the name of a pack of second copies.
+/// The text that replaces the start of the digest in the name of a pack of second copies.
 const SECOND: &str = "second";
 
 /// Returns the name that marks `pack` as one of second copies.

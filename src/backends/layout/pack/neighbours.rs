@@ -14,7 +14,7 @@ use crate::types::{Block, Cid};
 const WHOLE_PACK_BYTES: u64 = 1 << 20;
 /// The block data that one call reads from a larger pack.
 const WINDOW_BYTES: u64 = 4 << 20;
-/// Unwanted bytes between two blocks that cost less than another request.
+/// Two wanted blocks share a request if at most this many bytes lie between them.
 const MAX_GAP: u64 = 16 << 10;
 
 impl PackBackend {

@@ -69,6 +69,8 @@ struct Prefetched {
 }
 
 impl Prefetched {
+    /// Records a prefetch of the chunk at `start`. Returns false if it was already prefetched in
+    /// this period, or if too many chunks were.
     fn insert(&mut self, pack: &str, start: u64) -> bool {
         if self.since.is_none_or(|since| since.elapsed() >= PREFETCH_PERIOD) {
             *self = Self { since: Some(Instant::now()), chunks: HashSet::new() };

@@ -1,4 +1,8 @@
 //! Brings the local index of a [`PackBackend`] up to date with the head and the packs' labels.
+//!
+//! Other writers may add, delete and compact packs at any time. The head says which blocks are dead
+//! and which packs are retired, and the store's listing shows the packs whose labels are not
+//! indexed yet.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +13,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
-use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, encode, index_error};
+use super::backend::{
+    ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, Refresh, encode, index_error,
+};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, Positions, decode_dead};
@@ -26,9 +32,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A head that fails its checksum in this many reads is damaged in the store, and not in transit.
 const HEAD_READS: usize = 3;
 
+/// The result of reading a pack's label from the store.
 pub(super) enum StoredLabel {
     Intact(Label),
-    /// It is damaged, or of a newer format.
+    /// The label is damaged, or has a newer format.
     Unusable(Error),
     /// The pack does not exist.
     Missing,
@@ -39,7 +46,7 @@ impl PackBackend {
     /// checking a missing head costs more than revalidating a cached one.
     pub(super) async fn ready(&self) -> Result<()> {
         let open = || async {
-            self.refresh(true).await?;
+            self.refresh(Refresh::AllPacks).await?;
             let known = self.cached_head.lock().await.clone();
             let lacks_head = known.is_some_and(|known| known.tag.is_none());
             if lacks_head && self.limits.block.is_some() && !self.capabilities().read_only {
@@ -54,13 +61,13 @@ impl PackBackend {
 
     /// Like [`Self::ready`], but adds only the newest packs to a large saved index. The caller must
     /// confirm a pack that it finds, and must not conclude that a block is absent.
-    pub(super) async fn usable(&self) -> Result<()> {
+    pub(super) async fn ready_for_lookups(&self) -> Result<()> {
         let needs_listing = self.trusts_listing.load(Ordering::Relaxed);
         if let Some(resumed) = &self.resumed
             && !needs_listing
             && !self.opened.initialized()
         {
-            return resumed.get_or_try_init(|| self.refresh(false)).await.map(drop);
+            return resumed.get_or_try_init(|| self.refresh(Refresh::RecentPacks)).await.map(drop);
         }
         self.ready().await
     }
@@ -116,8 +123,9 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// Reads the dead lists that `head` adds to the one `before`, or else all. Returns `None` if one
-    /// is missing or damaged: the head may have been replaced, or the transfer may have failed.
+    /// Returns the dead positions of `head`. It reads only the dead lists that are new since the
+    /// head `before`, if it can, and otherwise all of them. Returns `None` if a list is missing or
+    /// damaged: the head may have been replaced, or the transfer may have failed.
     ///
     /// The last attempt drops such a list. Garbage collection deletes those blocks again.
     async fn read_dead(
@@ -153,12 +161,11 @@ impl PackBackend {
         }
     }
 
-    /// Updates the index from the store's listing: every pack if `is_full_scan`, otherwise only
-    /// recent ones.
+    /// Updates the index from the head and from the store's listing.
     ///
     /// The head is read first. Replacement packs are written before the head retires the originals,
     /// so the listing that follows includes them.
-    pub(super) async fn refresh(&self, is_full_scan: bool) -> Result<()> {
+    pub(super) async fn refresh(&self, scope: Refresh) -> Result<()> {
         let current = self.refresh_head().await?;
         if let Some(only) = self.only.get() {
             if let Some(name) = only
@@ -169,6 +176,7 @@ impl PackBackend {
             return Ok(());
         }
 
+        let is_full_scan = scope == Refresh::AllPacks;
         let newest = if is_full_scan { None } else { self.index.newest() };
         let mut after = newest.as_deref().map(before).unwrap_or_default();
 

@@ -15,16 +15,19 @@ use crate::runtime::progress;
 pub(super) const FILE_NAME: &str = "unpacked.json";
 const PAGE: usize = 1000;
 
+/// The count, as it is saved in [`FILE_NAME`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Count {
     bytes: u64,
-    /// Until a listing, `bytes` lacks what other machines and earlier releases have stored.
+    /// The count is based on a listing. Otherwise it lacks what other machines and earlier releases
+    /// have stored.
     is_listed: bool,
     /// Nothing has been deleted since this process listed the blocks.
     #[serde(skip)]
     is_current: bool,
 }
 
+/// A persistent count of the bytes that the inner backend holds.
 pub(super) struct UnpackedBytes {
     path: PathBuf,
     count: Mutex<Count>,
@@ -45,7 +48,8 @@ impl UnpackedBytes {
         count.bytes = count.bytes.saturating_add(bytes);
     }
 
-    /// Takes over the count of a backend that has its own. It includes `packed` bytes.
+    /// Derives the count from the backend's own `usage`, if that has a figure. The figure includes
+    /// the `packed` bytes.
     pub fn note_usage(&self, usage: &Usage, packed: u64) {
         if let Some(used) = usage.used_bytes {
             let bytes = used.saturating_sub(packed);
@@ -57,7 +61,8 @@ impl UnpackedBytes {
         self.count.lock().is_current = false;
     }
 
-    /// Returns the sum with `packed` bytes, or `estimate` if that is larger and may be right.
+    /// Returns the count plus the `packed` bytes. While the count is not based on a listing,
+    /// returns at least `estimate`.
     pub fn total(&self, packed: u64, estimate: u64) -> u64 {
         let count = *self.count.lock();
         let total = count.bytes.saturating_add(packed);

@@ -20,6 +20,7 @@ const BATCH_DATA_BYTES: u64 = 256 << 20;
 /// Keeps a request within the limit of the control socket.
 const BATCH_TEXT_BYTES: usize = 64 << 10;
 
+/// The SQL condition for the restored entries that record the CID they were imported with.
 const HAS_ORIGIN: &str =
     "kind IS NOT NULL AND instr(entry, '\"origin\"') AND path NOT IN (SELECT path FROM abandoned)";
 
@@ -42,6 +43,7 @@ fn next_batch(db: &Connection, condition: &str, after: &mut i64) -> Result<Vec<S
     Ok(batch)
 }
 
+/// The part of a restore that goes through a [`Grafter`] instead of the mount.
 pub(super) struct Grafting<'g> {
     grafter: &'g dyn Grafter,
     blocks: OrderedBlocks,
@@ -178,7 +180,7 @@ fn finish_file(
             if completed.is_ok() {
                 return Ok(());
             }
-            writer.confine(&step.path, completed)?;
+            writer.record_failure(&step.path, completed)?;
         }
     }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use super::{CachedHead, PackBackend, index_error};
+use super::{CachedHead, PackBackend, Refresh, index_error};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
 use crate::backends::check;
 use crate::backends::error::{ErrorKind, Result};
@@ -64,7 +64,7 @@ impl Backend for PackBackend {
         if self.capabilities().read_only {
             return self.inner.put_many(blocks).await;
         }
-        self.usable().await?;
+        self.ready_for_lookups().await?;
 
         // Small and large blocks are uploaded concurrently, but a DAG node must be stored after its
         // children or in the same pack.
@@ -132,7 +132,7 @@ impl Backend for PackBackend {
             }
         }
 
-        self.usable().await?;
+        self.ready_for_lookups().await?;
         if let Some(data) = self.get_small(cid, range.as_ref()).await? {
             return Ok(data);
         }
@@ -141,7 +141,7 @@ impl Backend for PackBackend {
             Err(error) if error.kind == ErrorKind::NotFound => {
                 // The block may be in another writer's pack.
                 self.ready().await?;
-                self.refresh(false).await?;
+                self.refresh(Refresh::RecentPacks).await?;
                 self.get_small(cid, range.as_ref()).await?.ok_or(error)
             }
             other => other,
@@ -149,7 +149,7 @@ impl Backend for PackBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        self.usable().await?;
+        self.ready_for_lookups().await?;
         let presence_at = |location: Option<BlockLocation>| {
             location.map_or(Presence::Absent, |location| Presence::Present(location.len.into()))
         };
@@ -177,7 +177,7 @@ impl Backend for PackBackend {
 
         // The missing blocks may be in another writer's packs.
         self.ready().await?;
-        self.refresh(false).await?;
+        self.refresh(Refresh::RecentPacks).await?;
         let requests: Vec<Cid> = absent_indices.iter().map(|index| cids[*index]).collect();
         for (index, location) in absent_indices.iter().zip(self.locate(&requests).await?) {
             found[*index] = presence_at(location);
@@ -191,7 +191,7 @@ impl Backend for PackBackend {
         // Keys that cannot delete can still release a packed copy, as a repair needs.
         if deleted.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied) {
             self.ready().await?;
-            self.refresh(false).await?;
+            self.refresh(Refresh::RecentPacks).await?;
             self.mark_dead(cids).await?;
         }
         deleted
@@ -203,7 +203,7 @@ impl Backend for PackBackend {
         if cids.iter().any(|cid| self.pack_of(cid).is_none_or(|pack| is_second(&pack))) {
             self.unpacked.note_deletion();
         }
-        self.refresh(false).await?;
+        self.refresh(Refresh::RecentPacks).await?;
         self.mark_dead(cids).await
     }
 
@@ -216,7 +216,7 @@ impl Backend for PackBackend {
         let rest = chars.as_str();
         if from.is_none() || section == Some(IN_PACKS) {
             if from.is_none() {
-                self.refresh(true).await?;
+                self.refresh(Refresh::AllPacks).await?;
             }
 
             let last: Option<Cid> = match section {
@@ -255,7 +255,7 @@ impl Backend for PackBackend {
     }
 
     async fn usage(&self) -> Result<Usage> {
-        self.usable().await?;
+        self.ready_for_lookups().await?;
         let usage = self.inner.usage().await?;
         self.unpacked.note_usage(&usage, self.index.bytes());
         self.unpacked.save();
@@ -278,7 +278,7 @@ impl Backend for PackBackend {
         let _compacting = self.compacting.lock().await;
         let has_more = match &self.encoding.encryption {
             Some(encryption) => self.compact_encrypted(encryption.as_ref()).await?,
-            None => self.compact_some().await?,
+            None => self.compact_step().await?,
         };
         if !has_more
             && let Err(error) = self.unpacked.recount(self.inner.as_ref(), self.index.bytes()).await
@@ -334,7 +334,7 @@ impl Backend for PackBackend {
         // A node lies beside the leaves of its own file, which the reader fetches one by one.
         if self.merges_reads() && cid.codec() == cid::RAW {
             if self.pack_of(cid).is_none() {
-                self.usable().await?;
+                self.ready_for_lookups().await?;
             }
 
             let found = self.index.find(cid).map_err(|error| index_error(&error))?;

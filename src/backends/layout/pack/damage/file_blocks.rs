@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 use crate::content::parse_node;
 use crate::types::{Block, Cid};
 
-/// Blocks that link to no other block of the same upload, and that no other one links to. They can
-/// therefore be stored together at any time. Files that share a leaf form one group.
+/// The blocks of one file in an upload, or of several files if they share a leaf. No link leads
+/// from one group to another, so each group can be stored on its own at any time.
 #[derive(Debug, Clone, Default)]
 pub(in crate::backends::layout::pack) struct FileBlocks {
     /// The CID and the length of each large leaf.

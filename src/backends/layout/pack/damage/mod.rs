@@ -1,5 +1,8 @@
-//! Keeps damage in a pack store local: separates the roots of files, reads around damage, stores second
-//! copies, and rewrites the packs whose structure it has hit.
+//! Limits how much a bad sector in a pack store can destroy.
+//!
+//! `file_blocks` stores each file's root beside its own leaves. `second_copies` and `spare_start`
+//! duplicate what many files depend on. `salvage` reads the intact blocks of a damaged pack, and
+//! `structure` finds and rewrites packs with a damaged label, index or header.
 
 pub(super) mod file_blocks;
 pub(super) mod salvage;

@@ -13,7 +13,7 @@ use crate::runtime::progress;
 
 /// The smallest range that is given up as unreadable.
 const SECTOR_BYTES: u64 = 4096;
-/// A failing disk takes seconds for each bad read, so a pack gets only so many.
+/// Maximum number of failed reads in one pack. A failing disk takes seconds for each.
 const FAILED_READS_MAX: usize = 256;
 /// The first bytes of a pack's index: the varint of `MultihashIndexSorted`.
 const INDEX_START: [u8; 2] = [0x81, 0x08];

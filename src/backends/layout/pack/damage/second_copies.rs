@@ -1,4 +1,6 @@
-//! Second copies, which are ordinary blocks in packs of their own.
+//! Stores, verifies and repairs the second copies of blocks that many files depend on.
+//!
+//! A second copy is an ordinary block in a separate pack.
 //!
 //! Only its name marks such a pack. Compaction never merges it with the others, so that the two
 //! copies of a block never share an object.
@@ -8,7 +10,7 @@ use bytes::Bytes;
 
 use crate::backends::error::{ErrorKind, Result};
 use crate::backends::kind_named;
-use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, index_error};
+use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, Refresh, index_error};
 use crate::backends::layout::pack::head::Positions;
 use crate::backends::layout::pack::index::{BlockLocation, Index};
 use crate::backends::layout::pack::name::{as_second, is_second};
@@ -28,41 +30,45 @@ struct Inspection {
     has_damaged_unpacked: bool,
 }
 
-enum Found {
+/// The result of reading one copy of a block.
+enum CopyState {
     Intact(Bytes),
     Damaged,
     Missing,
 }
 
 /// Reads one copy of the block `cid`.
-async fn verify<F>(cid: &Cid, read: impl Fn() -> F) -> Result<Found>
+async fn verify<F>(cid: &Cid, read: impl Fn() -> F) -> Result<CopyState>
 where
     F: Future<Output = Result<Option<Bytes>>>,
 {
     for _ in 0..READ_ATTEMPTS {
         match read().await.map(|data| data.map(|data| Block { cid: *cid, data })) {
-            Ok(Some(block)) if block.is_intact() => return Ok(Found::Intact(block.data)),
+            Ok(Some(block)) if block.is_intact() => return Ok(CopyState::Intact(block.data)),
             Ok(Some(_)) => {}
-            Ok(None) => return Ok(Found::Missing),
-            Err(error) if error.kind == ErrorKind::NotFound => return Ok(Found::Missing),
+            Ok(None) => return Ok(CopyState::Missing),
+            Err(error) if error.kind == ErrorKind::NotFound => return Ok(CopyState::Missing),
             Err(error) if error.kind == ErrorKind::Corrupt => {}
             Err(error) => return Err(error),
         }
     }
 
-    Ok(Found::Damaged)
+    Ok(CopyState::Damaged)
 }
 
 impl PackBackend {
-    /// A backend that charges for each write is left to its provider's own redundancy.
+    /// Returns whether this kind of backend has no fees of its own. A backend that charges for each
+    /// write gets no extra copies, and relies on its provider's redundancy.
     pub(in crate::backends::layout::pack) fn has_free_writes(&self) -> bool {
         kind_named(self.kind).is_none_or(|kind| kind.fees.is_none())
     }
 
-    fn keeps_twice(&self, cid: &Cid) -> bool {
-        self.limits.block.is_some() && Index::takes(cid)
+    /// Returns whether a second copy of this block can be stored in a pack.
+    fn can_store_twice(&self, cid: &Cid) -> bool {
+        self.limits.block.is_some() && Index::supports(cid)
     }
 
+    /// Reads every copy of a block. If one seems lost, refreshes the index and reads them again.
     async fn inspect(&self, cid: &Cid) -> Result<Inspection> {
         self.ready().await?;
         let inspection = self.inspect_indexed(cid).await?;
@@ -70,7 +76,7 @@ impl PackBackend {
             return Ok(inspection);
         }
         // Another writer may have moved a copy.
-        self.refresh(false).await?;
+        self.refresh(Refresh::RecentPacks).await?;
         self.inspect_indexed(cid).await
     }
 
@@ -78,13 +84,13 @@ impl PackBackend {
         let mut inspection = Inspection::default();
         for location in self.index.find_all(cid).map_err(|error| index_error(&error))? {
             match verify(cid, || self.read_at(cid, &location, None)).await? {
-                Found::Intact(data) => {
+                CopyState::Intact(data) => {
                     inspection.intact = Some(data);
                     inspection.has_second |= is_second(&location.pack);
                     inspection.has_first |= !is_second(&location.pack);
                 }
-                Found::Damaged => inspection.damaged_in_packs.push(location),
-                Found::Missing => self.forget([location.pack.as_str()]),
+                CopyState::Damaged => inspection.damaged_in_packs.push(location),
+                CopyState::Missing => self.forget([location.pack.as_str()]),
             }
         }
         if inspection.has_first {
@@ -92,21 +98,22 @@ impl PackBackend {
         }
 
         match verify(cid, || async { self.inner.get(cid, None).await.map(Some) }).await? {
-            Found::Intact(data) => {
+            CopyState::Intact(data) => {
                 inspection.intact = Some(data);
                 inspection.has_first = true;
             }
-            Found::Damaged => inspection.has_damaged_unpacked = true,
-            Found::Missing => {}
+            CopyState::Damaged => inspection.has_damaged_unpacked = true,
+            CopyState::Missing => {}
         }
         Ok(inspection)
     }
 
     fn needs_repair(&self, cid: &Cid, inspection: &Inspection) -> bool {
-        let lacks_second = !inspection.has_second && self.keeps_twice(cid);
+        let lacks_second = !inspection.has_second && self.can_store_twice(cid);
         !inspection.has_first || lacks_second || !inspection.damaged_in_packs.is_empty()
     }
 
+    /// Marks these copies as dead in the head.
     async fn release_copies(&self, copies: &[BlockLocation]) -> Result<()> {
         let mut dead = Positions::new();
         for location in copies {
@@ -131,11 +138,11 @@ impl SecondCopies for PackBackend {
         let has_second = |locations: Vec<BlockLocation>| {
             locations.iter().any(|location| is_second(&location.pack))
         };
-        self.keeps_twice(cid) && !self.index.find_all(cid).is_ok_and(has_second)
+        self.can_store_twice(cid) && !self.index.find_all(cid).is_ok_and(has_second)
     }
 
     async fn put_second_copies(&self, blocks: &[Block]) -> Result<()> {
-        self.usable().await?;
+        self.ready_for_lookups().await?;
         for part in self.split_into_packs(blocks.to_vec()) {
             let (name, sealed) = self.seal(self.limits.form, part).await?;
             self.upload(&as_second(&name), &sealed).await?;
@@ -151,7 +158,7 @@ impl SecondCopies for PackBackend {
     async fn repair_copies(&self, block: &Block) -> Result<()> {
         let inspection = self.inspect(&block.cid).await?;
         let blocks = std::slice::from_ref(block);
-        if !inspection.has_second && self.keeps_twice(&block.cid) {
+        if !inspection.has_second && self.can_store_twice(&block.cid) {
             self.put_second_copies(blocks).await?;
         }
 

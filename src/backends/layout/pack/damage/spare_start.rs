@@ -10,7 +10,7 @@ use crate::backends::error::{ErrorKind, Result};
 use crate::backends::layout::pack::backend::PackBackend;
 use crate::backends::layout::pack::name::{is_encoded, spare_name};
 
-/// A pack with no more blocks than this gets none. Few files depend on it.
+/// A pack with at most this many blocks gets no spare start, because few files depend on it.
 const FEW_BLOCKS: usize = 20;
 
 impl PackBackend {

@@ -32,7 +32,7 @@ impl PackBackend {
                     tracing::warn!(%error, "rewriting a pack");
                     // One that has also lost a live block stays until that block is repaired.
                     let _compacting = self.compacting.lock().await;
-                    let (retired, _) = self.repack(std::slice::from_ref(name)).await?;
+                    let retired = self.repack(std::slice::from_ref(name)).await?.retired;
                     repaired += retired as u64;
                 }
                 verified => verified?,
@@ -45,7 +45,8 @@ impl PackBackend {
         Ok(ScrubStep { repaired, next })
     }
 
-    /// Fails with `Corrupt` for damage. A missing pack is left to the scrub of its files.
+    /// Checks a pack's label, index and headers, and fails with `Corrupt` if one is damaged. A
+    /// missing pack is no error here, because the scrub of its files notices it.
     async fn verify_structure(&self, name: &str, len: u64) -> Result<()> {
         if is_encoded(name) {
             return match self.encoded(name, len).verify_structure().await? {
@@ -66,7 +67,7 @@ impl PackBackend {
         }
 
         match self.pack_store.read(name, Some(label.end..len)).await? {
-            Some(index) if !has_rows_of(&index, &label) => {
+            Some(index) if !index_matches_label(&index, &label) => {
                 Err(self.corrupt(name, "its index does not match its label"))
             }
             _ => Ok(()),
@@ -75,7 +76,7 @@ impl PackBackend {
 }
 
 /// Returns whether the `index` at the end of a CAR could stand in for its label.
-fn has_rows_of(mut index: &[u8], label: &Label) -> bool {
+fn index_matches_label(mut index: &[u8], label: &Label) -> bool {
     let mut starts = HashSet::new();
     let read = read_index(&mut index, &mut |row| {
         starts.insert(row.offset.saturating_add(V2_DATA_OFFSET));

@@ -26,9 +26,9 @@ pub(super) const CHUNK: u64 = 64 << 10;
 const TAG_BYTES: usize = 16;
 pub(super) const STORED_CHUNK: u64 = CHUNK + TAG_BYTES as u64;
 const NONCE_BYTES: usize = 16;
-/// More than a header with a post-quantum recipient.
+/// An upper bound on the size of a header, even with a post-quantum recipient.
 const HEADER_BYTES: usize = 4 << 10;
-/// Covers the header and the first chunk.
+/// The size of a read that covers the header and the first chunk.
 pub(super) const PREFIX_BYTES: u64 = HEADER_BYTES as u64 + STORED_CHUNK;
 const FIRST_LINE: &[u8] = b"age-encryption.org/v1\n";
 
@@ -72,7 +72,7 @@ impl age::Recipient for KeyRecorder<'_, Recipient> {
     }
 }
 
-/// The payload key of one file.
+/// Encrypts and decrypts the chunks of one file with its payload key.
 pub(super) struct ChunkCipher(aead::LessSafeKey);
 
 impl ChunkCipher {

@@ -1,4 +1,8 @@
 //! Reads ranges of the CAR inside a compressed or encrypted pack.
+//!
+//! The pack's frame table (see `frames`) maps a range of the CAR to the zstd frames that hold it,
+//! so only those are fetched, decrypted and decompressed. If the start of the pack is damaged, the
+//! header and the table are taken from their copies at its end, or from a spare object.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,11 +26,12 @@ use crate::backends::layout::pack::store::PackStore;
 use crate::runtime::buffers;
 use crate::types::error::{Result, damaged};
 
-/// Frame tables in the cache, of a few kilobytes each.
+/// Maximum number of cached frame tables. Each takes a few kilobytes.
 const CACHED_TABLES: usize = 512;
-/// How long a table is reused. Verification must notice a damaged header.
+/// How long a cached table is reused. The time is short, so that verification notices a damaged
+/// header.
 const TABLE_TTL: Duration = Duration::from_secs(10);
-/// Covers the chunks with the copies of the header and the table.
+/// The size of a read at the end of a pack that covers the copies of the header and the table.
 const SUFFIX_BYTES: u64 = 2 * STORED_CHUNK;
 
 /// The frame table of a pack, and its payload key if it is encrypted.
@@ -59,8 +64,8 @@ impl OpenPack {
         Ok(Self { frames, has_copy, payload, len })
     }
 
-    /// Returns whether a release stored the table with neither a checksum nor encryption, although
-    /// several frames of blocks depend on it.
+    /// Returns whether several frames of blocks depend on a table that has neither a checksum nor
+    /// encryption, as earlier releases wrote it.
     fn has_unchecked_table(&self) -> bool {
         // The label and the index have a frame each.
         self.payload.is_none() && !self.has_copy && self.frames.len() > 3
@@ -213,6 +218,7 @@ impl EncodedPack<'_> {
         self.fetch_readable(0..self.len.min(PREFIX_BYTES)).await
     }
 
+    /// Returns the identities that may decrypt the pack, or `None` if it is not encrypted.
     fn keys(&self) -> Option<Vec<Identity>> {
         key_of(self.name).map(|key| {
             self.encoding.encryption.as_ref().map(|keys| keys.identities(key)).unwrap_or_default()
@@ -265,6 +271,7 @@ impl EncodedPack<'_> {
         }
     }
 
+    /// Opens the pack, or reuses the result of a recent opening.
     async fn cached(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
         let key = (self.name.to_owned(), self.len);
         let known = self.tables.0.get(&key).filter(|(since, _)| since.elapsed() < TABLE_TTL);

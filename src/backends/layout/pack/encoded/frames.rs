@@ -2,6 +2,14 @@
 //!
 //! The frame table, its checksum, its copy and the padding are skippable frames, so `zstd -d` yields
 //! the CAR.
+//!
+//! The table has one row for each frame. The first frame holds the CAR's headers and label, and the
+//! last one its index. All numbers are little-endian `u32`:
+//!
+//! ```text
+//! TABLE_MAGIC, length of the rest, "CAIRNFT1", then for each frame:
+//!   stored length, length of its content, number of blocks
+//! ```
 
 use std::io;
 use std::ops::Range;
@@ -28,13 +36,16 @@ const ROW_BYTES: usize = 12;
 
 /// Small blocks share a frame up to this size. A larger block has its own. Damage costs whole frames.
 const FRAME_BYTES: u64 = 128 << 10;
-/// A smaller CAR gets no copy of its table, because damage to a single frame costs as much.
+/// Only a CAR above this size gets a copy of its table. In a smaller one, losing the table costs no
+/// more than losing a single frame.
 const COPIED_FROM_BYTES: u64 = 64 << 10;
 /// Limits on what a table may declare. The largest frame holds one block, or the label.
 const MAX_FRAME_BYTES: u64 = 4 << 20;
 const MAX_CONTENT_BYTES: u64 = 256 << 20;
 const MAX_RAW_BLOCK: usize = 128 << 10;
 const LEVEL: i32 = 3;
+/// From this size on, samples of the data are compressed first, to see whether compressing all of
+/// it is worthwhile.
 const MIN_SAMPLED_BYTES: usize = 512 << 10;
 const SAMPLES: usize = 64;
 const SAMPLE_BYTES: usize = 512;
@@ -221,11 +232,11 @@ pub(super) fn encode(
     Ok(Some(out[table_start..checksum_end].to_vec()))
 }
 
-/// The frames of one pack.
+/// The parsed frame table of one pack.
 pub(super) struct Table {
-    /// Never empty.
+    /// The frames in stored order. There is at least one.
     pub frames: Vec<Frame>,
-    /// It has a checksum, and is repeated at the end of the stream.
+    /// The table has a checksum, and is repeated at the end of the stream.
     pub has_copy: bool,
 }
 

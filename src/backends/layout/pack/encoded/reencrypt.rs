@@ -17,9 +17,11 @@ use crate::types::{Block, Cid};
 const LISTING_PAGE: usize = 512;
 const CONCURRENT_READS: usize = 16;
 
-/// The outcome of one step over the unencrypted blocks.
-enum Unpacked {
+/// Which unencrypted blocks remain after one step of moving them into packs.
+enum UnencryptedBlocks {
+    /// Every block is in a pack.
     None,
+    /// The step has run out of time, and another one will continue.
     More,
     /// Only blocks that cannot be packed are left.
     Stuck,
@@ -40,9 +42,9 @@ impl PackBackend {
         self.ready().await?;
         let unpacked = match encryption.unencrypted_blocks() {
             Some(plain) => self.pack_unencrypted(plain).await?,
-            None => Unpacked::None,
+            None => UnencryptedBlocks::None,
         };
-        if matches!(unpacked, Unpacked::More) || self.compact_some().await? {
+        if matches!(unpacked, UnencryptedBlocks::More) || self.compact_step().await? {
             return Ok(true);
         }
 
@@ -59,17 +61,17 @@ impl PackBackend {
 
         self.delete_retired().await?;
         let has_outdated = self.index.packs().iter().any(|(name, _)| is_outdated(name));
-        if matches!(unpacked, Unpacked::None) && !has_outdated {
+        if matches!(unpacked, UnencryptedBlocks::None) && !has_outdated {
             encryption.blocks_converted(&key).await?;
         }
         Ok(false)
     }
 
     /// Moves blocks that are stored as separate objects into packs.
-    async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<Unpacked> {
+    async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<UnencryptedBlocks> {
         let start = Instant::now();
         let mut from = None::<String>;
-        let mut outcome = Unpacked::None;
+        let mut outcome = UnencryptedBlocks::None;
         loop {
             let page = plain.list(from.as_deref(), LISTING_PAGE).await?;
             let mut bytes = 0;
@@ -83,10 +85,10 @@ impl PackBackend {
             for batch in batches {
                 let moved = self.move_to_pack(plain, batch).await?;
                 if moved < batch.len() {
-                    outcome = Unpacked::Stuck;
+                    outcome = UnencryptedBlocks::Stuck;
                 }
                 if moved > 0 && start.elapsed() >= STEP_TIME {
-                    return Ok(Unpacked::More);
+                    return Ok(UnencryptedBlocks::More);
                 }
             }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::runs::{Entry, Key, Run};
 use super::{Bits, Index};
 
-/// The lengths of a pack's blocks, before any compression.
+/// The total size of a pack's blocks and the size of its dead ones, before any compression.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::backends::layout::pack) struct PackBytes {
     pub total: u64,
@@ -49,7 +49,8 @@ impl Index {
 }
 
 impl DeadBlocks {
-    /// Scans whole runs, so it holds no lock of the index.
+    /// Returns the sizes for each pack that has dead blocks. This scans whole runs, which is why it
+    /// works on a snapshot and holds no lock of the index.
     pub fn count(mut self) -> io::Result<HashMap<Arc<str>, PackBytes>> {
         let on_disk = self.runs.iter().flat_map(|run| run.from(Key::FIRST));
         for entry in self.fresh.iter().copied().map(Ok).chain(on_disk) {

@@ -1,4 +1,7 @@
-//! The directory of an index: its lock, its manifest, and the copies for further handles.
+//! The directory in which a pack index keeps its files.
+//!
+//! The directory holds the sorted runs, a manifest that lists them, and a lock. Only one handle can
+//! own it, so a second handle for the same backend works on a temporary copy.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
@@ -105,7 +108,8 @@ pub(crate) fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs and manifests are never changed in place, so a link is a copy.
+/// Copies the manifest and the runs that it lists. Neither is ever changed in place, so a hard link
+/// is as good as a copy.
 fn copy_saved(from: &Path, to: &Path) -> io::Result<()> {
     let link = |name: &str, new_name: &str| {
         let source = from.join(name);
@@ -132,7 +136,7 @@ fn read_manifest<Pack: DeserializeOwned>(path: &Path) -> io::Result<Option<Manif
     }
 }
 
-/// Returns `None` if the directory is already locked.
+/// Locks the directory. Returns `None` if another handle has locked it.
 fn lock(dir: &Path) -> io::Result<Option<File>> {
     fs::create_dir_all(dir)?;
     let lock = File::options().create(true).truncate(false).write(true).open(dir.join(LOCK))?;

@@ -1,4 +1,7 @@
-//! Tracks which index object on the backend has each pack, and collects the rows for new ones.
+//! Selects and collects the rows that are written to new index objects.
+//!
+//! Index objects are the copy of the index on the backend (see `stored`). The local index records
+//! which object describes each pack, so that only the other packs need to be exported.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -9,15 +12,15 @@ use super::runs::{Entry, Key, Run};
 use super::table::IndexedPack;
 use super::{Index, State};
 
-/// An amount of packs.
+/// A number of packs, and the total number of their rows.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct PackCount {
     pub packs: u64,
     pub rows: u64,
 }
 
-/// The packs that are not retired, by the ID of their index object. An object whose packs are all
-/// retired has an empty entry.
+/// For the ID of each index object, the count of the packs in it that are not retired. An object
+/// whose packs are all retired has an empty count.
 pub(super) type Membership = HashMap<u64, PackCount>;
 
 /// The packs to export, with the parts of the index that hold their rows.
@@ -28,7 +31,8 @@ pub(super) struct Export {
 }
 
 impl State {
-    /// Returns whether a pack belongs in an index object. One with skipped rows needs its label.
+    /// Returns whether a pack belongs in an index object. A pack with rows that the index has
+    /// skipped does not, because only its label has all of them.
     fn is_exportable(&self, pack: &IndexedPack) -> bool {
         pack.skipped == 0 && !self.retired.contains(&*pack.name)
     }
@@ -81,7 +85,8 @@ impl Index {
 }
 
 impl Export {
-    /// Reads the rows. It scans whole runs, so it holds no lock of the index.
+    /// Reads the rows of the selected packs. This scans whole runs, which is why it works on a
+    /// snapshot and holds no lock of the index.
     pub fn read(self) -> io::Result<Vec<PackRows>> {
         let mut entries: HashMap<u32, Vec<Entry>> =
             self.packs.iter().map(|pack| (pack.number, Vec::new())).collect();

@@ -68,6 +68,7 @@ impl Bits {
     }
 }
 
+/// The contents of the index, which one lock protects.
 #[derive(Debug, Default)]
 struct State {
     packs: PackTable,
@@ -158,7 +159,7 @@ impl Index {
     }
 
     /// Returns whether the index supports this CID's hash function and codec.
-    pub fn takes(id: &Cid) -> bool {
+    pub fn supports(id: &Cid) -> bool {
         Key::of(id).is_some()
     }
 
@@ -280,7 +281,7 @@ impl Index {
         Ok(())
     }
 
-    /// Persists the index, so that the next open downloads fewer labels.
+    /// Saves the index to its directory, so that the next open downloads fewer labels.
     ///
     /// # Errors
     /// Fails on a disk error. The index remains usable in memory.
@@ -394,8 +395,9 @@ impl Index {
         self.state.read().dead.get(pack).is_some_and(|dead| dead.has(position))
     }
 
-    /// Returns the packs that a `page` of a listing omits, or shows with another length. It lists the
-    /// names after `after`, up to its last one unless it `is_last`.
+    /// Returns the indexed packs that a `page` of the store's listing omits, or shows with another
+    /// length. The page covers the names after `after`: up to its own last name, or to the end if
+    /// `is_last`.
     pub fn unconfirmed(&self, after: &str, page: &[(String, u64)], is_last: bool) -> Vec<String> {
         let listed: HashMap<&str, u64> = page.iter().map(|(name, len)| (&**name, *len)).collect();
         let end = page.last().map_or("", |(name, _)| name.as_str());

@@ -17,6 +17,7 @@ use crate::types::error::{Result, damaged};
 const TITLE: &[u8] = b"cairn index 1\n";
 const ROW_BYTES: usize = Key::LEN + 8;
 
+/// A block's lookup key, with its offset and length in its pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct KeyedRow {
     pub key: Key,

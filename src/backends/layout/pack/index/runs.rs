@@ -20,7 +20,10 @@ use crate::types::{Cid, cid};
 const PAGE: usize = 4096;
 /// Size of the row count and checksum at the end of a page.
 const TAIL: usize = 10;
+/// The size of an encoded [`Entry`]: key (33 bytes), pack (u32), position (u16), offset (u32) and
+/// length (u32).
 const ROW: usize = 47;
+/// Maximum number of rows in a page.
 const ROWS: usize = (PAGE - TAIL) / ROW;
 
 /// A block's lookup key: its digest, followed by one byte for the kind of CID.

@@ -19,20 +19,24 @@ use crate::backends::layout::pack::head::{Head, IndexObject};
 use crate::backends::layout::pack::name::{index_name, now};
 use crate::runtime::progress;
 
-/// Number of packs outside the stored index at which they are added to it.
+/// The stored index is extended once this many packs are missing from it.
 const MIN_NEW_PACKS: u64 = 256;
-/// For fewer unknown packs, their labels are read instead of the stored index.
+/// The stored index is read only if at least this many packs are unknown. For fewer, their labels
+/// are read.
 const MIN_UNKNOWN_PACKS: usize = 32;
 /// The rows that one step exports, at about 100 bytes of memory each.
 const STEP_ROWS: u64 = 300_000;
-/// Objects are not merged beyond this, which about fills one.
+/// Merging never makes an index object with more rows than this, which is about its capacity.
 const MERGED_ROWS: u64 = 40_000;
 const CONCURRENT_READS: usize = 4;
 
 /// The next change to the stored index.
 struct Plan {
+    /// The IDs of the index objects that stay.
     kept: HashSet<u64>,
+    /// The names of the index objects that are retired.
     dropped: Vec<String>,
+    /// Enough packs are outside the kept objects to write a new one.
     has_new_packs: bool,
 }
 

@@ -35,6 +35,7 @@ fn deserialize_name<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Arc<st
     String::deserialize(input).map(Arc::from)
 }
 
+/// The indexed packs. A *slot* is a position in `slots`, to which both lookups refer.
 #[derive(Debug, Default)]
 pub(super) struct PackTable {
     slots: Vec<IndexedPack>,
