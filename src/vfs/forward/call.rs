@@ -169,7 +169,8 @@ pub(super) enum Continuity {
     /// The leader does not know the client, so others may have taken its locks and changed its
     /// files.
     Lost,
-    /// The client has already been served in this term, so the leader has all of its changes.
+    /// The client has joined or finished a reclaim in this term, so the leader has all of its
+    /// changes.
     SameTerm,
     /// The leader has the client's durable changes, and waits for it to replay the others.
     NewTerm,

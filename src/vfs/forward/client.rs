@@ -43,7 +43,7 @@ const UNKNOWN_OUTCOME: &str =
 /// The system call for which a handle is synced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SyncKind {
-    /// A `close`, which is skipped if the handle has no unflushed changes.
+    /// A `close` or an unlock. The sync is skipped if the handle has no unflushed changes.
     Flush,
     Fsync,
 }

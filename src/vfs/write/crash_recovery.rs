@@ -568,7 +568,7 @@ impl CrashRecovery {
 /// The result of [`CrashRecovery::roll_back`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rollback {
-    /// The inode has its previous content again.
+    /// The inode has its previous content again, with any later changes that the journal still had.
     Restored,
     /// The journal had all of the lost content.
     Rebuilt,
