@@ -274,7 +274,8 @@ impl Repository {
     /// wrote. The caller must hold a lock.
     ///
     /// It examines the heads that are marked as damaged. It also examines those in `checked` or,
-    /// without that list, those that lack a copy.
+    /// without that list, those that lack a copy. A head in `checked` that lacks a copy is skipped
+    /// if its manifest is unreadable, or if release 00105881 wrote it.
     pub(super) fn repair_heads(&self, checked: Option<&[Head]>) -> Result<u64> {
         let originals = self.store.list(HEADS)?;
         let spares = self.store.list(SPARE)?;

@@ -1,8 +1,8 @@
 //! The options and the result of a restore, and the plan that its two phases share.
 //!
 //! The plan is a set of tables in the temporary database, so that its size is not limited by
-//! memory. The module `plan` fills them with one [`Step`] for each name, and `write` executes the
-//! steps.
+//! memory. The module `plan` fills them with one [`Step`] for each name to create or update, and
+//! `write` executes the steps.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

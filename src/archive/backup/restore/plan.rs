@@ -340,7 +340,7 @@ impl Planner<'_, '_> {
         has_only_zeros(file, end..entry.size, progress)
     }
 
-    /// Plans one entry of `parent`. Returns its frame if it is a directory to enter.
+    /// Plans one entry of `parent`. If it is a directory to enter, returns that directory.
     fn plan_entry(
         &mut self,
         parent: &OpenDirectory,

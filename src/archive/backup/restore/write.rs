@@ -343,7 +343,8 @@ impl Writer<'_, '_> {
         })
     }
 
-    /// Sets the immutable and append-only flags. This comes last, because they forbid other changes.
+    /// Sets the immutable and append-only flags. This comes last, because they forbid other
+    /// changes.
     fn apply_flags(&mut self, db: &Connection) -> Result<()> {
         let flagged = format!(
             "kind IS NOT NULL AND instr(entry, '{}') AND path NOT IN (SELECT path FROM abandoned)",

@@ -41,9 +41,9 @@ impl Limits {
         Self { block: Some(BLOCK_MAX), pack, form: PackFormat::Car, min_blocks: 1 }
     }
 
-    /// Like [`Self::small_blocks`], but leaves batches of fewer than [`MIN_BLOCKS_ON_DISK`] blocks unpacked. On a
-    /// disk, a separate file is flushed just like a pack, is deleted in one call and needs no
-    /// compaction. See `src/docs/design/storage.md`.
+    /// Like [`Self::small_blocks`], but leaves batches of fewer than [`MIN_BLOCKS_ON_DISK`] blocks
+    /// unpacked. On a disk, a separate file is flushed just like a pack, is deleted in one call and
+    /// needs no compaction. See `src/docs/design/storage.md`.
     pub fn small_files(pack: usize) -> Self {
         Self { min_blocks: MIN_BLOCKS_ON_DISK, ..Self::small_blocks(pack) }
     }

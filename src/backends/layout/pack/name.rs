@@ -16,8 +16,8 @@ const CLOCK_SKEW_S: i64 = 3600;
 /// Width of the timestamp in a pack name, which counts milliseconds since the Unix epoch.
 const DIGITS: usize = 15;
 
-/// The length of the start of a pack that the digest in its name covers. It includes the largest
-/// frame table, and the root CID in the first frame.
+/// The length of the start of a CAR pack or an encoded pack that the digest in its name covers. It
+/// includes the largest frame table, and the root CID in the first frame.
 const IDENTIFYING_BYTES: usize = 256 << 10;
 
 pub(super) fn now() -> Timestamp {
