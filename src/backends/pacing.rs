@@ -111,7 +111,7 @@ pub(super) async fn admit_download(bytes: usize) {
     let Ok(limit) = DOWNLOAD_RATE.try_with(Arc::clone) else { return };
     limit.paces_http.store(true, Ordering::Relaxed);
     if let Some(rate) = limit.now() {
-        rate.turn(bytes as u64).await;
+        rate.acquire(bytes as u64).await;
     }
 }
 
@@ -130,7 +130,7 @@ impl RequestRate {
     /// Waits until a call may start.
     pub async fn admit_call(&self) {
         if !self.counts_http.load(Ordering::Relaxed) {
-            self.rate.turn(1).await;
+            self.rate.acquire(1).await;
         }
     }
 }
@@ -156,7 +156,7 @@ pub(super) async fn admit_request() {
     }
     if let Some(limit) = request_rate() {
         limit.counts_http.store(true, Ordering::Relaxed);
-        limit.rate.turn(1).await;
+        limit.rate.acquire(1).await;
     }
 }
 
@@ -189,7 +189,7 @@ impl Rate {
     }
 
     /// Waits until `amount` may be consumed. Cancelling the wait consumes nothing.
-    pub(crate) async fn turn(&self, amount: u64) {
+    pub(crate) async fn acquire(&self, amount: u64) {
         let mut reserved = Reserved { rate: self, amount, is_consumed: false };
         let start = self.reserve(amount);
         restart_deadline(start);

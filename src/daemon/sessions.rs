@@ -104,7 +104,7 @@ impl Sessions {
         let intent = if options.epoch.is_some() { Intent::TakeOver } else { Intent::Inspect };
         let node = NodeOptions {
             handover: Some(old.handover()),
-            in_sync: old.registry.voting.known(),
+            in_sync: old.registry.voting.newest_set(),
             deferred,
             ..options
         };

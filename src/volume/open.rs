@@ -280,7 +280,7 @@ fn new_registry(
     }
 
     if let Some(node) = &start.node {
-        registry.voting.learn(node.in_sync.as_ref());
+        registry.voting.note_reported_set(node.in_sync.as_ref());
         if let Some(epoch) = node.epoch {
             registry.term().get_or_init(|| Term { volume, epoch, session: WriterId::random() });
         }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use self::whole::{Gaps, Wanted, Wholeness};
 use super::backend::connect::{PACK_INDEX_DIR, open_reader};
-use super::backend::keys::{self, Ask};
+use super::backend::keys::{self, CredentialPrompt};
 use super::create::write_settings;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
@@ -152,7 +152,7 @@ pub(crate) fn recover(
     dir: &Path,
     options: &RecoverOptions,
     wanted: Wanted,
-    prompt: Ask<'_>,
+    prompt: CredentialPrompt<'_>,
 ) -> Result<Recovery> {
     check_local(&options.local, LocalRole::Replica, RecoverOptions::KNOWN_BACKENDS)?;
     let dir = &super::owner::own_new_volume(dir)?;
@@ -254,7 +254,11 @@ pub(super) struct Discovered {
 }
 
 impl Discovered {
-    pub fn from(dir: &Path, options: &RecoverOptions, prompt: Ask<'_>) -> Result<Self> {
+    pub fn from(
+        dir: &Path,
+        options: &RecoverOptions,
+        prompt: CredentialPrompt<'_>,
+    ) -> Result<Self> {
         let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
         let named = unlock_source(named, dir, prompt)?;
         let backend = open_reader(&named, dir, KeyStore::of_volume(dir))?.map_err(|error| {
@@ -371,7 +375,7 @@ fn load(
     dir: &Path,
     options: &RecoverOptions,
     wanted: Wanted,
-    prompt: Ask<'_>,
+    prompt: CredentialPrompt<'_>,
 ) -> Result<LoadedVolume> {
     let mut discovered = Discovered::from(dir, options, prompt)?;
     for surveyed in &discovered.survey.backends {
@@ -578,7 +582,11 @@ fn lost_in_journal(
 }
 
 /// Obtains the keys of the backend that the user named, and adds `encrypt=1` if it needs that.
-fn unlock_source(named: BackendSpec, dir: &Path, prompt: Ask<'_>) -> Result<BackendSpec> {
+fn unlock_source(
+    named: BackendSpec,
+    dir: &Path,
+    prompt: CredentialPrompt<'_>,
+) -> Result<BackendSpec> {
     let files = match keys::key_files(&named) {
         Ok(files) if !files.is_empty() => files,
         Ok(_) if named.is_encrypted() => {
@@ -598,7 +606,11 @@ fn unlock_source(named: BackendSpec, dir: &Path, prompt: Ask<'_>) -> Result<Back
 }
 
 /// Obtains the keys of further backends. One that stays locked counts as unreachable.
-fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, prompt: Ask<'_>) -> Result<()> {
+fn unlock_others(
+    specs: &[BackendSpec],
+    keys: &KeyStore,
+    prompt: CredentialPrompt<'_>,
+) -> Result<()> {
     let encrypted: Vec<_> = specs.iter().filter(|spec| spec.is_encrypted()).cloned().collect();
     for (spec, files) in encrypted.iter().zip(in_parallel(&encrypted, keys::key_files)) {
         let Some(files) = files.ok().filter(|files| !files.is_empty()) else { continue };
@@ -621,7 +633,7 @@ fn discover(
     survey: &mut Survey,
     named: &BackendSpec,
     dir: &Path,
-    prompt: Ask<'_>,
+    prompt: CredentialPrompt<'_>,
 ) -> Result<Vec<BackendSpec>> {
     let keys = KeyStore::of_volume(dir);
     let mut addresses = vec![named.clone()];

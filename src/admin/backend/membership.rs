@@ -484,7 +484,7 @@ impl Operation for RemoveBackend {
             )));
         }
 
-        if volume.registry.voting.needs(&id) && !force {
+        if volume.registry.voting.majority_depends_on(&id) && !force {
             let problem = format!(
                 "cannot remove `{id}`: the other voting stores that are in sync would be no \
                  majority"

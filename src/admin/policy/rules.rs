@@ -96,7 +96,7 @@ fn rule_failure(error: VfsError, path: &str) -> Error {
 }
 
 fn refuse_excluded_voter(volume: &Volume, policy: &Policy) -> Result<()> {
-    let voters = volume.registry.voting.known().unwrap_or_default().voters;
+    let voters = volume.registry.voting.newest_set().unwrap_or_default().voters;
     let Some(id) = voters.values().find(|id| policy.exclude.contains(id)) else { return Ok(()) };
     Err(usage(format!("cannot exclude \"{id}\": a voting store must hold every file"))
         .with_hint(format!("`cairn backend set {id} complete=0` ends its vote")))

@@ -137,7 +137,7 @@ impl TransportFailure {
         } else {
             Self::Broken
         };
-        (failure, said(&text))
+        (failure, printable_excerpt(&text))
     }
 
     /// Returns the corresponding backend error kind.
@@ -193,7 +193,7 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
 
 /// Escapes and truncates untrusted text, such as a server's response, for use in a one-line
 /// message.
-pub(crate) fn said(text: &str) -> String {
+pub(crate) fn printable_excerpt(text: &str) -> String {
     let shown = printable(&text.trim().chars().take(EXCERPT_MAX).collect::<String>());
     // Truncate again, because escaping can lengthen the text.
     shown.chars().take(EXCERPT_MAX).collect()

@@ -3,7 +3,7 @@
 
 use reqwest::StatusCode;
 
-use super::client::{TransportFailure, causes, said};
+use super::client::{TransportFailure, causes, printable_excerpt};
 use crate::backends::error::{BackendError, ErrorKind};
 
 /// Error mapping and hints for one kind of server. Each function takes the backend's address as its
@@ -15,7 +15,7 @@ pub(crate) struct ErrorHints {
     /// Maps an error message from a response body, a streamed line or a trailer.
     pub message: fn(&str, &str) -> BackendError,
     /// Maps an unsuccessful response, given its status, retry delay in milliseconds and body.
-    pub answer: fn(&str, StatusCode, Option<u64>, &[u8]) -> BackendError,
+    pub response: fn(&str, StatusCode, Option<u64>, &[u8]) -> BackendError,
     /// Hint for a refused connection.
     pub refused: &'static str,
     /// Hint for rejected credentials (401, 403).
@@ -23,11 +23,11 @@ pub(crate) struct ErrorHints {
     /// Hint for a response from a different kind of service (404, 405).
     pub other: &'static str,
     /// Hint for a redirect (3xx).
-    pub elsewhere: &'static str,
+    pub redirected: &'static str,
     /// Hint for a request body that exceeds a proxy's limit (413).
     pub long: &'static str,
     /// Hint for a proxy that cannot reach the server (502).
-    pub away: &'static str,
+    pub bad_gateway: &'static str,
 }
 
 /// The source of an error that a response's status determined.
@@ -50,11 +50,11 @@ pub(crate) fn of_status(
     let (kind, advice) = match status.as_u16() {
         401 | 403 => (ErrorKind::Denied, hints.denied),
         404 | 405 => (ErrorKind::Invalid, hints.other),
-        300..=399 => (ErrorKind::Invalid, hints.elsewhere),
+        300..=399 => (ErrorKind::Invalid, hints.redirected),
         408 | 504 => (ErrorKind::Timeout, "the server or a proxy timed out"),
         413 => (ErrorKind::Invalid, hints.long),
         429 => (ErrorKind::Throttled, "rate limited: set requests= or parallel="),
-        502 => (ErrorKind::Unavailable, hints.away),
+        502 => (ErrorKind::Unavailable, hints.bad_gateway),
         503 => (ErrorKind::Throttled, "the server is overloaded"),
         507 => (ErrorKind::Full, "the server is out of space"),
         400..=499 => (ErrorKind::Invalid, "the server rejected the request"),
@@ -90,7 +90,7 @@ pub(crate) fn of_transport(
 
 /// Maps an error text from a server whose texts carry no usable classification.
 pub(crate) fn of_message(location: &str, text: &str) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("{location} reported: {}", said(text)))
+    BackendError::new(ErrorKind::Other, format!("{location} reported: {}", printable_excerpt(text)))
 }
 
 /// Maps the status of an IPFS gateway.

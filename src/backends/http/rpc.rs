@@ -173,7 +173,7 @@ impl Rpc {
         path: &str,
         arguments: &[(&str, &str)],
         form: Option<ChunkedBody>,
-    ) -> Result<Answer, BackendError> {
+    ) -> Result<RpcResponse, BackendError> {
         let arguments = [arguments, &[("offline", "true")]].concat();
         self.request(Method::POST, path, &arguments, form).await
     }
@@ -185,7 +185,7 @@ impl Rpc {
         path: &str,
         arguments: &[(&str, &str)],
         form: Option<ChunkedBody>,
-    ) -> Result<Answer, BackendError> {
+    ) -> Result<RpcResponse, BackendError> {
         let body = form.map(|form| (multipart::CONTENT_TYPE, Body::wrap(form)));
         self.exchange(method, path, arguments, &[], body).await
     }
@@ -195,7 +195,7 @@ impl Rpc {
         &self,
         path: &str,
         value: &T,
-    ) -> Result<Answer, BackendError> {
+    ) -> Result<RpcResponse, BackendError> {
         let text = serde_json::to_vec(value).map_err(|error| invalid(error.to_string()))?;
         let body = ("application/json", Body::from(text));
         self.exchange(Method::POST, path, &[], &[], Some(body)).await
@@ -209,7 +209,7 @@ impl Rpc {
         arguments: &[(&str, &str)],
         headers: &[(HeaderName, &str)],
         body: Option<(&'static str, Body)>,
-    ) -> Result<Answer, BackendError> {
+    ) -> Result<RpcResponse, BackendError> {
         self.transfer(0, method, path, arguments, headers, body).await
     }
 
@@ -222,7 +222,7 @@ impl Rpc {
         arguments: &[(&str, &str)],
         headers: &[(HeaderName, &str)],
         body: Option<(&'static str, Body)>,
-    ) -> Result<Answer, BackendError> {
+    ) -> Result<RpcResponse, BackendError> {
         let mut url = self.base.join(path).map_err(|error| {
             invalid(format!("{}: invalid request path {path}: {error}", self.location))
         })?;
@@ -235,7 +235,7 @@ impl Rpc {
         if login.is_some_and(Login::is_paused) {
             self.refused.store(true, Ordering::Release);
             let mut error =
-                (self.hints.answer)(&self.location, StatusCode::UNAUTHORIZED, None, b"");
+                (self.hints.response)(&self.location, StatusCode::UNAUTHORIZED, None, b"");
             error.message = format!("{} {PAUSE_NOTE}", error.message);
             return Err(error);
         }
@@ -277,7 +277,7 @@ impl Rpc {
         let headers = response.headers().clone();
         let body = response.into();
         let buffer = BytesMut::new();
-        let reply = Answer { hints, status, headers, body, location, buffer };
+        let reply = RpcResponse { hints, status, headers, body, location, buffer };
         if status.is_success() {
             return Ok(reply);
         }
@@ -288,7 +288,7 @@ impl Rpc {
 
         // Report the status even if the error body cannot be read.
         let body = reply.whole(LINE_MAX).await.unwrap_or_default();
-        Err((self.hints.answer)(&self.location, status, retry_after_ms, &body))
+        Err((self.hints.response)(&self.location, status, retry_after_ms, &body))
     }
 
     /// Returns the login whose rejections are tracked, if `secret` is a password. Tokens are not
@@ -299,7 +299,7 @@ impl Rpc {
     }
 
     /// Sends a Kubo request and parses the response as one JSON value.
-    pub async fn ask<T: DeserializeOwned>(
+    pub async fn call_json<T: DeserializeOwned>(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
@@ -321,7 +321,7 @@ fn parse<T: DeserializeOwned>(
 }
 
 /// A streaming response.
-pub(crate) struct Answer {
+pub(crate) struct RpcResponse {
     hints: &'static ErrorHints,
     pub status: StatusCode,
     headers: HeaderMap,
@@ -330,7 +330,7 @@ pub(crate) struct Answer {
     buffer: BytesMut,
 }
 
-impl Answer {
+impl RpcResponse {
     /// Returns a response header, if it is present and valid text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()

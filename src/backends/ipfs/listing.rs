@@ -17,7 +17,7 @@ use super::holder::{Holders, NamePin};
 use crate::backends::backend::ListPage;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::rpc::Answer;
+use crate::backends::http::rpc::RpcResponse;
 use crate::types::Cid;
 
 /// Maximum blocks per page, regardless of the requested limit.
@@ -89,7 +89,7 @@ pub(crate) trait Pinned: NameStore {
 }
 
 /// A stream of pins.
-pub(crate) struct Pins(pub(crate) Answer);
+pub(crate) struct Pins(pub(crate) RpcResponse);
 
 impl Pins {
     /// Returns this folder's next block pin as `(holder, block CID, length)`.

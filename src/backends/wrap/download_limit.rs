@@ -54,7 +54,7 @@ impl Around for DownloadLimit {
 
         // The reads that hold the permits have timeouts of their own.
         let _permit = progress::paused(self.reads.acquire()).await.ok();
-        rate.turn(0).await;
+        rate.acquire(0).await;
         call().await
     }
 

@@ -70,7 +70,7 @@ impl Around for Limit {
         if let Some(rate) = &self.bytes {
             // Reads are charged in `received`, once their size is known.
             let sent_bytes = if operation == Operation::Get { 0 } else { bytes };
-            rate.turn(sent_bytes).await;
+            rate.acquire(sent_bytes).await;
         }
 
         let priority = Priority::of(operation);

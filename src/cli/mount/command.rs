@@ -423,7 +423,7 @@ fn prepare_volume(
     warn_of_plaintext(dir, backends)?;
     if !Identity::exists(dir) {
         let options = create_options(backends, "", "unixfs-v1-2025", local)?;
-        warn_of_existing(dir, backends, AfterWarning::Ask)?;
+        warn_of_existing(dir, backends, AfterWarning::CredentialPrompt)?;
         ensure_keys(dir, backends)?;
         Volume::create(dir, &options)?;
         print_stderr(format_args!("cairn: created a new, empty volume in {}", shown(dir)));

@@ -13,7 +13,7 @@ pub(crate) enum AfterWarning {
     /// The command goes on.
     Continue,
     /// A user at a terminal must agree before the command goes on.
-    Ask,
+    CredentialPrompt,
 }
 
 /// Warns if `backends` already hold a volume, which the user may rather want to recover.
@@ -37,7 +37,8 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], next: AfterWarni
         ));
     }
 
-    let needs_consent = next == AfterWarning::Ask && !existing.is_empty() && is_interactive();
+    let needs_consent =
+        next == AfterWarning::CredentialPrompt && !existing.is_empty() && is_interactive();
     if needs_consent && !output::ask("Create a new, empty volume anyway?").map_err(failed)? {
         return Err(failed("no volume was created"));
     }

@@ -202,7 +202,7 @@ impl Elector {
         if let Some(list) = registered_backends(&view, &volume) {
             volume.learn_backends(list)?;
         }
-        volume.registry.voting.learn(view.in_sync.as_ref());
+        volume.registry.voting.note_reported_set(view.in_sync.as_ref());
 
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
         progress.vacancy = match progress.vacancy {

@@ -126,7 +126,7 @@ async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
         return Err(EtcdError::Unreachable(NO_GATEWAY.to_owned()));
     }
 
-    let text = http_client::said(message.unwrap_or(&String::from_utf8_lossy(&body)));
+    let text = http_client::printable_excerpt(message.unwrap_or(&String::from_utf8_lossy(&body)));
     // Some versions report an outdated token as a server error.
     let is_refusal = (status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT)
         || text.contains("auth");

@@ -22,7 +22,7 @@ use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Bridge, Shutdown};
 use crate::types::Suggestion;
 use crate::types::error::{Result, busy, failed, usage};
-use crate::volume::backend::keys::{Ask, key_files};
+use crate::volume::backend::keys::{CredentialPrompt, key_files};
 use crate::volume::follow::cluster::{NODE_FOLDER, RememberedCluster};
 use crate::volume::follow::create::{create_follower, set_credentials};
 use crate::volume::follow::settings::listed_backends;
@@ -75,7 +75,7 @@ pub(crate) struct Joining<'j> {
     /// The backends of a new volume, or else this node's credentials for the volume's.
     pub backends: &'j [String],
     pub local: LocalChange,
-    pub ask: Ask<'j>,
+    pub ask: CredentialPrompt<'j>,
     pub start: &'j StartOptions,
 }
 

@@ -191,7 +191,7 @@ impl ClusterService {
             return Err(failure);
         }
 
-        volume.registry.voting.learn(node.view().in_sync.as_ref());
+        volume.registry.voting.note_reported_set(node.view().in_sync.as_ref());
         volume.registry.set_peers(Workers::new(&node));
         node.keep_lease();
 

@@ -68,7 +68,7 @@ pub(super) fn remove(node: &Node, id: &str) -> Result<bool> {
 /// Describes the voters, and the stores that are being filled to become voters.
 pub(super) fn describe(volume: &Volume) -> Vec<ClusterStore> {
     let voting = &volume.registry.voting;
-    let set = voting.known().unwrap_or_default();
+    let set = voting.newest_set().unwrap_or_default();
     let filling = voting.filling();
     let markers = volume.registry.markers();
     let absent = volume.dispensable_backends(false);

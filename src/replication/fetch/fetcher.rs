@@ -501,7 +501,7 @@ impl Fetcher {
     /// Returns whether this node knows no leader and reaches no majority of the voters. Nothing that
     /// its backends lack can arrive then.
     pub fn is_cut_off(&self) -> bool {
-        let Some(set) = self.registry.voting.known() else { return false };
+        let Some(set) = self.registry.voting.newest_set() else { return false };
         let reachable = set.voters.values().filter(|id| self.registry.get(id).is_some()).count();
 
         reachable < set.majority()

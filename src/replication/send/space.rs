@@ -105,7 +105,7 @@ impl VoterSpace {
         if !voting.is_enforced() {
             return None;
         }
-        let set = voting.known()?;
+        let set = voting.newest_set()?;
         let locations = self.registry.locations();
 
         let uploads = self.uploads.lock();
@@ -158,7 +158,7 @@ impl VoterSpace {
         } else {
             let locations = self.registry.locations();
             let no_domains = DomainSet::default();
-            let with_full_ones = locations.with(&no_domains, policy, |location| {
+            let with_full_ones = locations.count_domains(&no_domains, policy, |location| {
                 !location.paused && (location.available || location.state == BackendState::Full)
             });
             locations.reachable(&no_domains, bytes, policy) < *want && with_full_ones >= *want

@@ -62,7 +62,7 @@ impl UploadLimit {
             };
             tokio::select! {
                 biased;
-                () = rate.turn(bytes) => return,
+                () = rate.acquire(bytes) => return,
                 () = changed => {}
             }
         }

@@ -67,7 +67,7 @@ impl Ballot {
         for (surveyed, response) in responses {
             match response {
                 Ok(vote) => {
-                    voting.learn(vote.in_sync.as_ref());
+                    voting.note_reported_set(vote.in_sync.as_ref());
                     ballot.highest_epoch = ballot.highest_epoch.max(vote.epoch());
                     if let Some(store) = surveyed.backend.id() {
                         ballot.responding.insert(store, surveyed.id.clone());
@@ -79,7 +79,7 @@ impl Ballot {
             }
         }
 
-        ballot.newest = voting.known();
+        ballot.newest = voting.newest_set();
         if let Some(set) = &ballot.newest {
             ballot.highest_epoch = ballot.highest_epoch.max(set.epoch);
         }

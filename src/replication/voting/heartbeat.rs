@@ -97,7 +97,7 @@ impl Heartbeat {
         };
 
         voting.liveness.answered(&self.id, sent);
-        voting.learn(vote.in_sync.as_ref());
+        voting.note_reported_set(vote.in_sync.as_ref());
         if voting.roster().is_some_and(|roster| !vote.admits(&roster.term)) {
             let reason = format!(
                 "store \"{}\" has voted for another leader, in epoch {}",

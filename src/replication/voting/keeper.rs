@@ -114,8 +114,8 @@ impl Keeper {
         nodes.retain(BackendSpec::is_storage_node);
         self.start_heartbeats(&nodes)?;
 
-        voting.learn(registry.peers().and_then(|peers| peers.in_sync_set()).as_ref());
-        let voters = voting.known().unwrap_or_default().voters;
+        voting.note_reported_set(registry.peers().and_then(|peers| peers.in_sync_set()).as_ref());
+        let voters = voting.newest_set().unwrap_or_default().voters;
         self.replicator.shared.namespace.db.set_voters(voters.into_values().collect());
 
         let Some(roster) = voting.roster() else { return Ok(()) };
@@ -313,7 +313,7 @@ impl Keeper {
         };
 
         self.replicator.shared.calls.wait(try_join_all(members().map(store)))?;
-        registry.voting.learn(Some(set));
+        registry.voting.note_reported_set(Some(set));
         registry.voting.update_roster(Roster::commit);
 
         for (_, id) in before.in_sync.iter().filter(|(store, _)| !set.members.contains(store)) {

@@ -58,14 +58,14 @@ impl Voting {
     }
 
     /// Remembers an in-sync set that etcd or a store has reported, unless a newer one is known.
-    pub fn learn(&self, set: Option<&InSyncSet>) {
+    pub fn note_reported_set(&self, set: Option<&InSyncSet>) {
         if let Some(set) = set {
             set.update(&mut self.newest_set.lock());
         }
     }
 
     /// Returns the newest in-sync set that this session has heard of.
-    pub fn known(&self) -> Option<InSyncSet> {
+    pub fn newest_set(&self) -> Option<InSyncSet> {
         self.newest_set.lock().clone()
     }
 
@@ -86,7 +86,7 @@ impl Voting {
         let roster = Roster::new(term, inherited);
         let set = roster.set.clone();
         if inherited.is_some() {
-            self.learn(Some(&set));
+            self.note_reported_set(Some(&set));
         }
         self.roster.send_replace(Some(Arc::new(roster)));
         set
@@ -146,7 +146,7 @@ impl Voting {
 
     /// Returns whether the in-sync set depends on backend `id`: without it, the remaining members
     /// would not be a majority of the remaining voters. Always false unless this session leads.
-    pub fn needs(&self, id: &BackendId) -> bool {
+    pub fn majority_depends_on(&self, id: &BackendId) -> bool {
         self.roster().is_some_and(|roster| {
             let mut set = roster.set.clone();
             set.voters.retain(|_, other| other != id);

@@ -23,7 +23,7 @@ use crate::types::error::{Error, ErrorCode, Result, usage};
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// A function that asks for a passphrase or a key. It returns `None` if the user has none to give.
-pub(crate) type Ask<'a> = &'a dyn Fn() -> Result<Option<Credential>>;
+pub(crate) type CredentialPrompt<'a> = &'a dyn Fn() -> Result<Option<Credential>>;
 
 /// Takes the credential from the environment.
 pub(crate) fn from_environment() -> Result<Option<Credential>> {
@@ -87,7 +87,7 @@ pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<()
 pub(crate) fn unlock(
     files: &KeyFiles,
     keys: &KeyStore,
-    prompt: Ask<'_>,
+    prompt: CredentialPrompt<'_>,
     fingerprint: Option<&str>,
 ) -> Result<Option<Vec<Slot>>> {
     if keys.load().map_err(key_failure)?.is_some_and(|keyring| files.are_known_to(&keyring)) {

@@ -10,7 +10,7 @@ use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::replication::{Follower, PATCH_FILE, load_head};
 use crate::runtime::{Clock, SystemClock, if_exists};
 use crate::types::error::{Result, failed, not_found, usage};
-use crate::volume::backend::keys::Ask;
+use crate::volume::backend::keys::CredentialPrompt;
 use crate::volume::create::{prepare_folder, write_settings};
 use crate::volume::identity::{Identity, Lock};
 use crate::volume::options::{RecoverOptions, check_local};
@@ -22,7 +22,11 @@ use crate::volume::recovery::unfinished::empty_on_failure;
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no checkpoint.
-pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, prompt: Ask<'_>) -> Result<()> {
+pub(crate) fn create_follower(
+    dir: &Path,
+    options: &RecoverOptions,
+    prompt: CredentialPrompt<'_>,
+) -> Result<()> {
     let local =
         LocalChange { role: options.local.role.or(Some(LocalRole::Cache)), ..options.local };
     check_local(&local, LocalRole::Replica, RecoverOptions::KNOWN_BACKENDS)?;
@@ -39,7 +43,7 @@ fn load_follower(
     dir: &Path,
     options: &RecoverOptions,
     local: &LocalChange,
-    prompt: Ask<'_>,
+    prompt: CredentialPrompt<'_>,
 ) -> Result<Identity> {
     let discovered = Discovered::from(dir, options, prompt)?;
     let Some(head) = discovered.survey.heads().into_iter().next() else {

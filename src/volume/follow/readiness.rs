@@ -55,7 +55,8 @@ impl Volume {
     pub(crate) fn policy_obstacle(&self) -> Option<String> {
         let policy = self.policy_in_effect();
         let is_writable = |location: &Candidate| self.may_write_to(&location.id);
-        let copies = self.registry.locations().with(&DomainSet::default(), &policy, is_writable);
+        let copies =
+            self.registry.locations().count_domains(&DomainSet::default(), &policy, is_writable);
         if copies >= usize::from(policy.min) {
             return None;
         }
@@ -83,7 +84,7 @@ impl Volume {
             .filter(|(id, _)| !absent.contains(id) && Some(id) != lost_store);
 
         Election::new(
-            &self.registry.voting.known()?,
+            &self.registry.voting.newest_set()?,
             &present.map(|(id, store)| (store, id)).collect(),
         )
     }

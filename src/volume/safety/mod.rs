@@ -249,7 +249,7 @@ impl Assessor {
         let check = check.unwrap_or_else(|error| CheckRecord::unreadable(&error));
 
         // Without a leader, nothing updates the records of a voter that was wiped or is behind.
-        let set = self.registry.voting.known().unwrap_or_default();
+        let set = self.registry.voting.newest_set().unwrap_or_default();
         let voter = set.voters.iter().find(|(_, voter)| *voter == id).map(|(store, _)| store);
         let markers = self.registry.markers();
         let is_wiped = match (voter, markers.get(id)) {

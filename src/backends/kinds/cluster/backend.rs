@@ -75,7 +75,7 @@ impl KuboNode {
 
     async fn identify(&self) -> Result<()> {
         if self.id().is_none() {
-            let KuboIdentity { id } = self.rpc.ask("id", &[]).await?;
+            let KuboIdentity { id } = self.rpc.call_json("id", &[]).await?;
             *self.id.lock() = Some(id);
         }
         Ok(())
@@ -135,7 +135,7 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Disc
     }
 
     let requests = kubos.iter().map(|kubo| async move {
-        let KuboIdentity { id } = kubo.ask("id", &[]).await?;
+        let KuboIdentity { id } = kubo.call_json("id", &[]).await?;
         Ok((id, flushes(kubo).await))
     });
     let peers = reported.cluster_peers.unwrap_or_default().len();
@@ -458,7 +458,7 @@ impl Backend for ClusterBackend {
         let mut failed = None;
         for node in &self.nodes {
             node.rpc.renew().await?;
-            match node.rpc.ask::<KuboIdentity>("id", &[]).await {
+            match node.rpc.call_json::<KuboIdentity>("id", &[]).await {
                 Ok(KuboIdentity { id }) => *node.id.lock() = Some(id),
                 Err(error) => failed = Some(error),
             }

@@ -8,21 +8,21 @@ use reqwest::StatusCode;
 use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::{ErrorHints, of_status};
 
 pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "an IPFS Cluster",
     message: of_message,
-    answer: of_response,
+    response: of_response,
     refused: "nothing is listening: start `ipfs-cluster-service daemon`, or use the address in its \
          restapi.http_listen_multiaddress",
     denied: "access denied: supply a user from its restapi.basic_auth_credentials, or a token from \
          its /token, with auth=file:/path",
     other: "not an IPFS Cluster REST API: use the port of restapi.http_listen_multiaddress (9094)",
-    elsewhere: "unexpected redirect: use the final address (ipfs-cluster+https:// for TLS)",
+    redirected: "unexpected redirect: use the final address (ipfs-cluster+https:// for TLS)",
     long: "a proxy rejects request bodies of 3 MiB: raise its limit (client_max_body_size)",
-    away: "a proxy cannot reach it: start `ipfs-cluster-service daemon`",
+    bad_gateway: "a proxy cannot reach it: start `ipfs-cluster-service daemon`",
 };
 
 #[derive(Debug, Deserialize)]
@@ -74,7 +74,7 @@ pub(super) fn of_message(at: &str, text: &str) -> BackendError {
     } else {
         (ErrorKind::Other, "")
     };
-    BackendError::new(kind, format!("{at} reported: {}{advice}", said(text)))
+    BackendError::new(kind, format!("{at} reported: {}{advice}", printable_excerpt(text)))
 }
 
 /// Converts an unsuccessful response to an error.

@@ -10,7 +10,7 @@ use tokio::sync::OnceCell;
 use super::signer::Permission;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::{Address, Scheme};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::{self, ErrorHints};
 use crate::backends::http::rpc::Rpc;
 use crate::runtime::progress::restart_deadline;
@@ -42,13 +42,13 @@ pub(super) static SCHEME: Scheme = Scheme {
 static HINTS: ErrorHints = ErrorHints {
     server: "a Filecoin node",
     message: error::of_message,
-    answer: |at, status, wait, _| error::of_status(&HINTS, at, status, wait),
+    response: |at, status, wait, _| error::of_status(&HINTS, at, status, wait),
     refused: "nothing is listening: check rpc=",
     denied: "the node rejected the request: check rpc_auth=",
     other: "this is not a JSON-RPC API: check the path in rpc=",
-    elsewhere: "unexpected redirect: set rpc= to the final address",
+    redirected: "unexpected redirect: set rpc= to the final address",
     long: "the request is too large",
-    away: "the proxy cannot reach the node",
+    bad_gateway: "the proxy cannot reach the node",
 };
 
 mod abi {
@@ -133,7 +133,7 @@ impl Chain {
         let response = self.rpc.post_json(&self.path, &request).await?;
         let Response { result, error } = response.json_of(RESPONSE_MAX).await?;
         result.ok_or_else(|| {
-            let cause = said(error["message"].as_str().unwrap_or("no result"));
+            let cause = printable_excerpt(error["message"].as_str().unwrap_or("no result"));
             BackendError::new(ErrorKind::Other, format!("{method} at {}: {cause}", self.rpc.at()))
         })
     }

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::{Address, Scheme};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::{self, ErrorHints, is_absent};
-use crate::backends::http::rpc::{Answer, Rpc};
+use crate::backends::http::rpc::{Rpc, RpcResponse};
 use crate::runtime::progress::restart_deadline;
 use crate::types::{Backoff, Cid};
 
@@ -41,13 +41,13 @@ pub(super) static SCHEME: Scheme = Scheme {
 static HINTS: ErrorHints = ErrorHints {
     server: "a PDP provider",
     message: error::of_message,
-    answer: of_response,
+    response: of_response,
     refused: "nothing is listening: check the provider's address",
     denied: "the provider refuses this client",
     other: "this is not a PDP service: check the provider's address",
-    elsewhere: "unexpected redirect: use the provider's final address",
+    redirected: "unexpected redirect: use the provider's final address",
     long: "the piece is too large for the provider: lower pack_size=",
-    away: "the provider's proxy cannot reach its server",
+    bad_gateway: "the provider's proxy cannot reach its server",
 };
 
 /// Converts an unsuccessful response to an error. Its body holds the cause, such as the contract's
@@ -63,7 +63,7 @@ fn of_response(
         failed.kind = ErrorKind::NotFound;
     }
     if !body.is_empty() {
-        failed.message = format!("{failed}: {}", said(&String::from_utf8_lossy(body)));
+        failed.message = format!("{failed}: {}", printable_excerpt(&String::from_utf8_lossy(body)));
     }
     failed
 }
@@ -107,7 +107,7 @@ impl Provider {
 
     /// Returns the ID that ends the `Location` header. The rest is ignored, so that no response can
     /// send a request to another host.
-    fn id_in(&self, response: &Answer) -> Result<String> {
+    fn id_in(&self, response: &RpcResponse) -> Result<String> {
         let id = response.header("location").and_then(|location| location.rsplit('/').next());
         let id = id.filter(|id| {
             !id.is_empty() && id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')

@@ -113,7 +113,7 @@ pub(super) fn is_durable(spec: &Value) -> bool {
 /// Checks the node's version and privacy, and returns the version and whether its blocks survive a
 /// crash.
 async fn handshake(rpc: &Rpc) -> Result<(String, bool)> {
-    let Version { version } = rpc.ask("version", &[]).await?;
+    let Version { version } = rpc.call_json("version", &[]).await?;
     if is_too_old(&version, MIN_VERSION) {
         let message = format!(
             "{} is Kubo {version}: {}.{} or newer is needed",
@@ -131,7 +131,7 @@ async fn handshake(rpc: &Rpc) -> Result<(String, bool)> {
 /// Returns whether the node's datastore is configured so that blocks survive a crash. Assumes so if
 /// the configuration cannot be read, for example because the token does not allow it.
 pub(crate) async fn flushes(rpc: &Rpc) -> bool {
-    match rpc.ask::<Setting>("config", &[("arg", "Datastore.Spec")]).await {
+    match rpc.call_json::<Setting>("config", &[("arg", "Datastore.Spec")]).await {
         Ok(setting) => is_durable(&setting.value),
         Err(error) => {
             tracing::debug!(%error, "cannot read Kubo's datastore settings; assuming durable");
@@ -239,7 +239,7 @@ impl KuboBackend {
     }
 
     async fn space(&self) -> Result<Usage> {
-        let size: Size = self.rpc.ask("repo/stat", &[("size-only", "true")]).await?;
+        let size: Size = self.rpc.call_json("repo/stat", &[("size-only", "true")]).await?;
         let max = self.options.capacity.unwrap_or(size.storage_max);
         let capacity = (max < NO_LIMIT).then_some(max);
         let available = capacity.map(|capacity| capacity.saturating_sub(size.repo_size));
@@ -443,7 +443,7 @@ impl Backend for KuboBackend {
     async fn probe(&self) -> Result<()> {
         self.listings.forget_old();
         self.rpc.renew().await?;
-        self.rpc.ask::<Version>("version", &[]).await?;
+        self.rpc.call_json::<Version>("version", &[]).await?;
         super::privacy::check(&self.rpc).await;
         Ok(())
     }

@@ -29,7 +29,7 @@ struct Removed {
 impl Rpc {
     /// Returns the length of a block, or `None` if Kubo does not store it.
     pub async fn length(&self, id: &Cid) -> Result<Option<u64>> {
-        match self.ask::<Stat>("block/stat", &[("arg", &raw(id).to_string())]).await {
+        match self.call_json::<Stat>("block/stat", &[("arg", &raw(id).to_string())]).await {
             Ok(stat) => Ok(Some(stat.size)),
             Err(error) if is_absent(&error) => Ok(None),
             Err(error) => Err(error),

@@ -8,21 +8,21 @@ use reqwest::StatusCode;
 use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::{ErrorHints, of_status};
 
 /// Error hints for the Kubo RPC.
 pub(crate) static HINTS: ErrorHints = ErrorHints {
     server: "a Kubo",
     message: of_message,
-    answer: of_answer,
+    response: of_answer,
     refused: "nothing is listening: start `ipfs daemon`, or use the address in its Addresses.API",
     denied: "access denied: use auth=file:/path to supply the secret of an API.Authorizations \
          entry whose AllowedPaths include /api/v0, or version, block, dag, pin and repo/stat",
     other: "not a Kubo RPC API: use the port of Addresses.API (5001), not the gateway port",
-    elsewhere: "unexpected redirect: use the final address (ipfs+https:// for TLS)",
+    redirected: "unexpected redirect: use the final address (ipfs+https:// for TLS)",
     long: "a proxy rejects request bodies of 8 MiB: raise its limit (client_max_body_size)",
-    away: "a proxy cannot reach Kubo: start `ipfs daemon`",
+    bad_gateway: "a proxy cannot reach Kubo: start `ipfs daemon`",
 };
 
 /// The body of a Kubo error response.
@@ -67,7 +67,7 @@ pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
     } else {
         (ErrorKind::Other, "")
     };
-    BackendError::new(kind, format!("{at} reported: {}{advice}", said(text)))
+    BackendError::new(kind, format!("{at} reported: {}{advice}", printable_excerpt(text)))
 }
 
 /// Converts a non-200 response to an error.

@@ -43,14 +43,14 @@ pub(crate) async fn check(rpc: &Rpc) {
 }
 
 async fn query_privacy(rpc: &Rpc) -> Result<bool, BackendError> {
-    let config: Value = rpc.ask("config/show", &[]).await?;
+    let config: Value = rpc.call_json("config/show", &[]).await?;
     if !has_local_gateway(&config) {
         return Ok(false);
     }
     if is_silent(&config) {
         return Ok(true);
     }
-    let system: Value = rpc.ask("diag/sys", &[]).await?;
+    let system: Value = rpc.call_json("diag/sys", &[]).await?;
     Ok(system["net"]["online"] == false)
 }
 

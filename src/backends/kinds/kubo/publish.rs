@@ -237,7 +237,7 @@ impl Publisher {
             )));
         }
 
-        match self.rpc.ask::<Stat>("files/stat", &[("arg", path)]).await {
+        match self.rpc.call_json::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
                 let pinned = self.pinned_roots().await?;
                 let is_pinned = |id: Cid| pinned.iter().any(|(_, root)| root.hash() == id.hash());
@@ -281,7 +281,7 @@ impl Publisher {
             name: String,
         }
 
-        let Keys { keys } = self.rpc.ask("key/list", &[]).await?;
+        let Keys { keys } = self.rpc.call_json("key/list", &[]).await?;
         if !keys.iter().any(|known| known.name == key) {
             let response = self.rpc.send("key/gen", &[("arg", key)], None).await?;
             response.whole(1 << 16).await?;

@@ -52,7 +52,7 @@ impl Retriever {
     /// # Errors
     /// Fails if the Kubo request fails.
     pub async fn addresses(&self) -> Result<Vec<String>> {
-        let reported: Identity = self.rpc.ask("id", &[]).await?;
+        let reported: Identity = self.rpc.call_json("id", &[]).await?;
         let mut addresses = reported.addresses.unwrap_or_default();
         addresses.sort_by_key(|address| {
             address.starts_with("/ip4/127.") || address.starts_with("/ip6/::1/")

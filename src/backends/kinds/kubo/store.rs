@@ -16,7 +16,7 @@ use crate::backends::backend::Presence;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
-use crate::backends::http::rpc::Answer;
+use crate::backends::http::rpc::RpcResponse;
 use crate::backends::ipfs::car::{form, generations};
 use crate::backends::ipfs::listing::{NameStore, Pinned};
 use crate::types::{Block, Cid, cid};
@@ -48,7 +48,7 @@ pub(crate) struct Link {
 }
 
 /// Reads a `dag/import` response and fails unless it confirms a pin for every holder.
-pub(crate) async fn all_pinned(at: &str, mut response: Answer, holders: &[Cid]) -> Result<()> {
+pub(crate) async fn all_pinned(at: &str, mut response: RpcResponse, holders: &[Cid]) -> Result<()> {
     let mut unconfirmed: HashSet<Cid> = holders.iter().copied().collect();
     while let Some(line) = response.line::<Imported>().await? {
         let Some(root) = line.root else { continue };

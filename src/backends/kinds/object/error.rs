@@ -9,7 +9,7 @@ use reqwest::header::HeaderMap;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
-use crate::backends::http::client::{TransportFailure, said};
+use crate::backends::http::client::{TransportFailure, printable_excerpt};
 
 /// S3's error code for an object that must be restored before it can be read.
 pub(super) const ARCHIVED: &str = "InvalidObjectState";
@@ -50,7 +50,7 @@ fn causes<'e>(
 
 impl Failure {
     pub fn new(cause: Cause, text: &str) -> Self {
-        Self { cause, text: said(text), retry_after_ms: None }
+        Self { cause, text: printable_excerpt(text), retry_after_ms: None }
     }
 
     /// Converts an error from sending the request or receiving the response headers.
@@ -93,7 +93,7 @@ impl Failure {
 
         // Keep the first line only: Azure appends details that are meant for its support staff.
         let first = text.trim().lines().next().unwrap_or_default();
-        let mut failure = Self::new(Cause::Status(status, said(&code)), first);
+        let mut failure = Self::new(Cause::Status(status, printable_excerpt(&code)), first);
         failure.retry_after_ms =
             client::retry_after_ms(headers).or((status == 429).then_some(THROTTLED_DELAY_MS));
         failure
@@ -376,7 +376,7 @@ pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> Ba
     let failure = failure_of(&error);
     let (text, (kind, hint)) = match failure {
         Some(failure) => (failure.describe(), failure.classify(location)),
-        None => (said(error.message()), classify_library_error(location, &error)),
+        None => (printable_excerpt(error.message()), classify_library_error(location, &error)),
     };
 
     let mut explained =

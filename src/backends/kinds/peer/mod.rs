@@ -219,7 +219,7 @@ impl NodeClient {
     /// Converts an error response to a [`BackendError`].
     fn parse_error(&self, status: StatusCode, body: &[u8]) -> BackendError {
         if let Ok(ErrorBody { kind, message }) = serde_json::from_slice(body) {
-            let message = format!("{} reported: {}", self.at, client::said(&message));
+            let message = format!("{} reported: {}", self.at, client::printable_excerpt(&message));
             return BackendError::new(wire::kind_of(&kind), message);
         }
 
@@ -527,7 +527,11 @@ impl Backend for PeerBackend {
         let mut blocks = Vec::with_capacity(page.blocks.len());
         for (text, len) in page.blocks {
             let cid = text.parse().map_err(|error| {
-                let message = format!("{} lists `{}`: {error}", self.node.at, client::said(&text));
+                let message = format!(
+                    "{} lists `{}`: {error}",
+                    self.node.at,
+                    client::printable_excerpt(&text)
+                );
                 BackendError::new(ErrorKind::Other, message)
             })?;
             blocks.push((cid, len));
@@ -550,8 +554,11 @@ impl Backend for PeerBackend {
         let mut names = Vec::with_capacity(listed.len());
         for (name, text) in listed {
             let cid = text.parse().map_err(|error| {
-                let message =
-                    format!("{}: the name {}: {error}", self.node.at, client::said(&name));
+                let message = format!(
+                    "{}: the name {}: {error}",
+                    self.node.at,
+                    client::printable_excerpt(&name)
+                );
                 BackendError::new(ErrorKind::Corrupt, message)
             })?;
             names.push((name, cid));

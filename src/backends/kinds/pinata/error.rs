@@ -9,7 +9,7 @@ use reqwest::StatusCode;
 use serde_json::Value;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::{
     ErrorHints, HttpStatus, of_gateway_status, of_message, of_status,
 };
@@ -18,14 +18,14 @@ use crate::backends::http::error::{
 pub(super) static API_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's API",
     message: of_message,
-    answer: of_response,
+    response: of_response,
     refused: "nothing is listening: check api=",
     denied: "access denied: supply an API key that can read and write files (org:files:read, \
          org:files:write) with auth=file:/path",
     other: "not a Files API: set api= to the base URL of the `files` endpoint",
-    elsewhere: "unexpected redirect: set api= to the final address",
+    redirected: "unexpected redirect: set api= to the final address",
     long: "the request was rejected as too large: check for a proxy",
-    away: "a proxy cannot reach it",
+    bad_gateway: "a proxy cannot reach it",
 };
 
 /// Error hints for the upload API.
@@ -33,7 +33,7 @@ pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's uploads",
     refused: "nothing is listening: check uploads=",
     other: "not an upload API: set uploads= to the base URL of the `files` endpoint",
-    elsewhere: "unexpected redirect: set uploads= to the final address",
+    redirected: "unexpected redirect: set uploads= to the final address",
     long: "the archive is too large: check that this is Pinata's upload API and that no proxy \
          limits it",
     ..API_HINTS
@@ -43,14 +43,14 @@ pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
-    answer: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
+    response: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
     refused: "nothing is listening: check gateway=",
     denied: "the gateway denied access: check that it belongs to the account; if it has a gateway \
          key, set gateway_auth=file:/path",
     other: "not a gateway: set gateway= to one that serves /ipfs/",
-    elsewhere: "unexpected redirect from the gateway: set gateway= to the final address",
+    redirected: "unexpected redirect from the gateway: set gateway= to the final address",
     long: "a proxy rejected the request as too large",
-    away: "a proxy cannot reach the gateway",
+    bad_gateway: "a proxy cannot reach the gateway",
 };
 
 /// Returns whether the gateway rejected the requested content, as opposed to the credentials (401).
@@ -101,7 +101,7 @@ fn of_response(
         401 | 403 => "; supply an API key that can read and write files with auth=file:/path",
         _ => "",
     };
-    error.message = format!("{at} answered {status}: {}{advice}", said(&text));
+    error.message = format!("{at} answered {status}: {}{advice}", printable_excerpt(&text));
     error
 }
 
@@ -136,8 +136,9 @@ mod tests {
             assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
 
-        let gone =
-            |status| (GATEWAY_HINTS.answer)("h", StatusCode::from_u16(status).unwrap(), None, b"");
+        let gone = |status| {
+            (GATEWAY_HINTS.response)("h", StatusCode::from_u16(status).unwrap(), None, b"")
+        };
         assert!([404, 410, 412].iter().all(|status| gone(*status).kind == ErrorKind::NotFound));
         assert!(gone(403).message.contains("gateway_auth="));
         assert!(is_refused(&gone(403)) && !is_refused(&gone(401)) && !is_refused(&gone(404)));

@@ -8,34 +8,34 @@ use reqwest::StatusCode;
 use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::{ErrorHints, of_gateway_status, of_message, of_status};
 
 /// Error hints for the Pinning Service API.
 pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "a pinning service",
     message: of_message,
-    answer: of_response,
+    response: of_response,
     refused: "nothing is listening: check the host and port",
     denied: "access denied: supply your account's token with auth=file:/path",
     other: "not a Pinning Service API: use the base URL of the `pins` endpoint",
-    elsewhere: "unexpected redirect: use the final address (pinning+https:// for TLS)",
+    redirected: "unexpected redirect: use the final address (pinning+https:// for TLS)",
     long: "a proxy rejected the request body as too large: raise its limit",
-    away: "a proxy cannot reach it",
+    bad_gateway: "a proxy cannot reach it",
 };
 
 /// Error hints for the gateway.
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
-    answer: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
+    response: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
     refused: "nothing is listening: check gateway=",
     denied: "the gateway denied access: set gateway= to one that serves blocks without \
          authentication",
     other: "not a gateway: set gateway= to one that serves /ipfs/",
-    elsewhere: "unexpected redirect from the gateway: set gateway= to the final address",
+    redirected: "unexpected redirect from the gateway: set gateway= to the final address",
     long: "a proxy rejected the request body as too large: raise its limit",
-    away: "a proxy cannot reach the gateway",
+    bad_gateway: "a proxy cannot reach the gateway",
 };
 
 #[derive(Debug, Deserialize)]
@@ -80,7 +80,7 @@ fn of_response(
     } else {
         ""
     };
-    error.message = format!("{at} answered {status}: {}{advice}", said(&reported));
+    error.message = format!("{at} answered {status}: {}{advice}", printable_excerpt(&reported));
     error
 }
 
@@ -134,7 +134,7 @@ mod tests {
         }
 
         let gone = |status| {
-            (GATEWAY_HINTS.answer)("h", StatusCode::from_u16(status).unwrap(), None, b"").kind
+            (GATEWAY_HINTS.response)("h", StatusCode::from_u16(status).unwrap(), None, b"").kind
         };
         assert!([404, 410, 412].iter().all(|status| gone(*status) == ErrorKind::NotFound));
         assert_eq!(gone(403), ErrorKind::Denied);

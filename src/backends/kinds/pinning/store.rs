@@ -244,7 +244,7 @@ impl PinningBackend {
                         "{} could not pin a block: {}; check that it can reach the staging Kubo \
                          node",
                         self.at(),
-                        crate::backends::http::client::said(&request.details())
+                        crate::backends::http::client::printable_excerpt(&request.details())
                     );
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }

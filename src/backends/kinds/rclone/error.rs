@@ -1,7 +1,7 @@
 //! Classifies rclone's errors. Its API reports every fault as status 500 with the remote's text.
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 
 /// How long to wait after a daily limit of Google Drive before the next attempt.
 pub(super) const DAILY_LIMIT_DELAY_MS: u64 = 3600 * 1000;
@@ -87,7 +87,9 @@ pub(super) enum CallKind {
 
 /// Converts the error text of a call to a backend error with a hint.
 pub(super) fn of_text(text: &str, call: CallKind) -> BackendError {
-    let failed = |kind, hint| BackendError::new(kind, format!("rclone: {}; {hint}", said(text)));
+    let failed = |kind, hint| {
+        BackendError::new(kind, format!("rclone: {}; {hint}", printable_excerpt(text)))
+    };
     // Drive tells its daily limit from its rate limit only by the case of this sentence.
     let daily = if call == CallKind::Upload && text.contains("User rate limit exceeded.") {
         Some(failed(ErrorKind::Full, "Drive accepts 750 GB a day; uploads resume by themselves"))

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::client::{self, said};
+use crate::backends::http::client::{self, printable_excerpt};
 use crate::backends::kinds::kubo::is_too_old;
 use crate::runtime::Worker;
 use crate::types::Secret;
@@ -100,7 +100,7 @@ impl Launcher {
                 let message = format!(
                     "rclone {} is too old: install {}.{} or newer from rclone.org or conda-forge, \
                      and set program= if it is not first in the PATH",
-                    said(version),
+                    printable_excerpt(version),
                     MIN_VERSION.0,
                     MIN_VERSION.1
                 );
@@ -196,7 +196,7 @@ fn forward_log(log: ChildStderr, last: &Mutex<String>) {
     let mut log = BufReader::new(log);
     let mut line = Vec::new();
     while log.by_ref().take(LOG_LINE_MAX).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
-        let text = said(&String::from_utf8_lossy(&line));
+        let text = printable_excerpt(&String::from_utf8_lossy(&line));
         tracing::debug!(text, "rclone");
         *last.lock() = text;
         line.clear();

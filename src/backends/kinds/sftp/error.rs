@@ -3,7 +3,7 @@
 use russh_sftp::protocol::StatusCode;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::said;
+use crate::backends::http::client::printable_excerpt;
 
 /// The reason an SFTP operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -142,8 +142,10 @@ impl From<Failure> for BackendError {
         let (kind, hint) = failure.kind_and_hint();
         let text = match &failure {
             // OpenSSH's message is just the name of the status, so do not print it twice.
-            Failure::Status(code, message) if code.to_string() == *message => said(message),
-            other => said(&other.to_string()),
+            Failure::Status(code, message) if code.to_string() == *message => {
+                printable_excerpt(message)
+            }
+            other => printable_excerpt(&other.to_string()),
         };
         Self::new(kind, format!("{text}; {hint}")).caused_by(failure)
     }

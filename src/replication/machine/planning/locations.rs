@@ -299,21 +299,21 @@ impl Locations {
     /// Counts the domains that hold the content or can accept `size` more bytes now.
     #[must_use]
     pub fn reachable(&self, held: &DomainSet, size: u64, policy: &Policy) -> usize {
-        self.with(held, policy, |location| location.id.is_local() || location.takes(size))
+        self.count_domains(held, policy, |location| location.id.is_local() || location.takes(size))
     }
 
     /// Counts the domains that hold the content or could eventually. Unreachable backends count;
     /// read-only and draining ones do not.
     #[must_use]
     pub fn configured(&self, held: &DomainSet, policy: &Policy) -> usize {
-        self.with(held, policy, |location| {
+        self.count_domains(held, policy, |location| {
             location.id.is_local()
                 || (location.state != BackendState::ReadOnly && !location.draining)
         })
     }
 
     /// Counts the failure domains of `held` and of the locations that the policy and `counts` allow.
-    pub(crate) fn with(
+    pub(crate) fn count_domains(
         &self,
         held: &DomainSet,
         policy: &Policy,
