@@ -59,12 +59,12 @@ impl SftpSettings {
     /// Parses the user, host, port and directory.
     pub(crate) fn of(url: &Url) -> Result<Self> {
         if url.password().is_some() {
-            return Err(usage(format!(
+            return Err(usage(
                 "passwords are not allowed in a URL, because process lists, logs and the \
-                 volume's metadata expose it, and SSH accepts them only interactively: supply \
-                 {}; change the exposed password",
-                AUTH_HELP.trim_start_matches("nothing: ")
-            )));
+                 volume's metadata expose it, and SSH accepts them only interactively: use a key, \
+                 which SSH finds by itself or from identity=/path/of/key; change the exposed \
+                 password",
+            ));
         }
 
         let user = Some(url.username()).filter(|user| !user.is_empty());

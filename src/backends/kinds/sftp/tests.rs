@@ -48,7 +48,7 @@ fn invalid_sftp_url_gives_hint() {
         ("sftp://nas/a%0ab", "a dedicated folder"),
         ("sftp://-oProxyCommand=x/y", "write sftp://USER@HOST/folder"),
         ("sftp://-l@nas/y", "not a valid user name"),
-        ("sftp://me:hidden@nas/y", "identity="),
+        ("sftp://me:hidden@nas/y", "use a key, which SSH finds by itself or from identity="),
         ("sftp://nas/x?identity=key", "use an absolute path"),
         ("sftp://nas/x?identity=/a%22b", "use an absolute path"),
         ("sftp://nas/x?password=hidden", "identity="),
