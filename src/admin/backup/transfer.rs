@@ -197,7 +197,7 @@ impl Operation for ExportPieces {
         let dir = client_path(client, self.fd);
         let interruption = Interruption::new(volume, Some(client_path(client, self.fd)));
         let mut load = |id: &Cid| {
-            interruption.check_import()?;
+            interruption.check("the export").map_err(|e| archive::io_error(&e))?;
             blocks::fetch(volume, id).map_err(|e| archive::io_error(&e))
         };
         let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
