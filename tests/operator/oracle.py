@@ -29,6 +29,7 @@ def drill_alone(site, floors, store):
 
 
 def recover_elsewhere(site, stores, floors, task, failure):
+    task["has_damage"] = site.has_destroyed_data
     copy = site.work / "drill"
     (copy / "disks").mkdir(parents=True)
     daemon = site.machine.pid()
@@ -117,7 +118,10 @@ def plain_copy(store, copy, task):
         return folder
 
     identity = ["--identity", task["config"]["identity"]] if task["config"]["encrypt"] else []
-    run(task["python"], EXAMPLES / "decrypt_backend.py", folder, copy / f"{store.name}.plain", *identity)
+    done = attempt(task["python"], EXAMPLES / "decrypt_backend.py", folder, copy / f"{store.name}.plain", *identity)
+    # A repair stores the blocks again, and can leave the damaged pack. The script then names it and exits with 6.
+    expected = (0, 6) if task["has_damage"] else (0,)
+    require(done.returncode in expected, f"decrypt_backend.py exits with {done.returncode}: {done.stderr}")
     return copy / f"{store.name}.plain"
 
 
