@@ -46,7 +46,7 @@ impl Display for Findings {
     }
 }
 
-/// What the user should know about a finished move.
+/// The report of a finished move, which is shown to the user.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Moved {
     /// Entries that got a conflict name, because their name existed on both sides.

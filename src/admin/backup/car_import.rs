@@ -40,7 +40,7 @@ pub(crate) enum Unpacking {
     Car,
 }
 
-/// Who has supplied the archive: the volume's owner, or a remote client, which is trusted less.
+/// The source of the archive: the volume's owner, or a less trusted remote client.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sender {
     Owner,

@@ -1,7 +1,7 @@
 //! The daemon's part of restoring a backup into a mount.
 //!
-//! Writing a file through the mount would chunk it anew, which can change its CID. So the client
-//! asks for a *graft* instead: the daemon creates the file from its original blocks, which the
+//! Writing a file through the mount would chunk it again, which can change its CID. So the client
+//! requests a *graft* instead: the daemon creates the file from its original blocks, which the
 //! client supplies through a pair of pipes. A graft can also restore an inode's *origin*, the
 //! record of the DAG that it was imported from.
 

@@ -146,7 +146,7 @@ struct StoredTree {
     summary: TreeSummary,
 }
 
-/// What the walk of the directory tree has counted and noticed.
+/// The counts and findings of the walk of the directory tree.
 #[derive(Default)]
 struct TreeSummary {
     /// Number of names other than directories.
@@ -553,7 +553,7 @@ struct NewLeaves<'a, 's, 't, R> {
     path: String,
     /// The CID and content size of each subtree of the current file that is still to be visited.
     stack: Vec<(Cid, u64)>,
-    /// Bytes of file content that are stored or have been given up, for the progress report.
+    /// Bytes of file content that were stored or skipped, for the progress report.
     done_bytes: u64,
     unreadable: Problems,
 }

@@ -11,7 +11,7 @@ use crate::types::printable;
 
 pub(crate) type Result<T, E = BackupError> = std::result::Result<T, E>;
 
-/// What went wrong, and the user's next step if there is one.
+/// The description of a failure, and an optional hint with the user's next step.
 #[derive(Debug, Clone)]
 pub(crate) struct Message {
     problem: String,

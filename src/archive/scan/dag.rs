@@ -275,7 +275,7 @@ impl<'a> DagScan<'a> {
     }
 }
 
-/// What the walk needs to know about a decoded block.
+/// The parts of a decoded block that the walk uses.
 struct Decoded {
     children: Vec<(Cid, Edge)>,
     is_file: bool,

@@ -25,7 +25,7 @@ pub(crate) struct Graft {
     pub change: GraftChange,
 }
 
-/// What a [`Graft`] does at its path.
+/// The change that a [`Graft`] makes at its path.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum GraftChange {

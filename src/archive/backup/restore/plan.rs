@@ -41,7 +41,7 @@ struct OpenDirectory {
     listing: Listing,
 }
 
-/// What the destination has at the path of an entry.
+/// The state of an entry's path in the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExistingName {
     Nothing,

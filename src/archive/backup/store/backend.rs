@@ -63,7 +63,7 @@ impl ListedBlocks {
     }
 }
 
-/// What a download does about a leaf that is missing or damaged.
+/// A download's handling of a leaf that is missing or damaged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DamagedLeaf {
     Fail,
