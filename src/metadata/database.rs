@@ -35,16 +35,23 @@ const MARK_CACHE_SLOTS: usize = 4096;
 /// Optimistic attempts before a transaction runs exclusively.
 const OPTIMISTIC_ATTEMPTS: usize = 8;
 
+/// An inode that has a dirty mark in an epoch.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct MarkedInode {
+    ino: u64,
+    epoch: u64,
+}
+
 /// State that is protected by the commit lock.
 pub(crate) struct CommitState {
     coverage: Coverage,
     stats: Stats,
     /// The epoch in the key of each new dirty mark. Incremented by each checkpoint snapshot.
     epoch: u64,
-    /// Recently marked `(inode, epoch)` pairs, indexed by inode number modulo the length. This
-    /// avoids rewriting marks: a file typically changes several times in a row, and its directory
-    /// changes with each file.
-    marked: Vec<(u64, u64)>,
+    /// Recently marked inodes, indexed by inode number modulo the length. This avoids rewriting
+    /// marks: a file typically changes several times in a row, and its directory changes with each
+    /// file.
+    mark_cache: Vec<MarkedInode>,
     /// Bytes of content that lost its last reference since the volume was opened.
     released: u64,
     /// Whether a commit has queued an unreferenced content since [`Database::take_requeued`].
@@ -78,7 +85,8 @@ impl CommitState {
         let prefix_len = mark.len();
         for key in rows {
             if let Some(ino) = ino_in(key)
-                && self.marked[ino as usize % MARK_CACHE_SLOTS] == (ino, self.epoch)
+                && self.mark_cache[ino as usize % MARK_CACHE_SLOTS]
+                    == (MarkedInode { ino, epoch: self.epoch })
             {
                 continue;
             }
@@ -91,7 +99,8 @@ impl CommitState {
     /// Remembers the inodes among the `rows`, whose marks have been committed.
     fn cache_marks(&mut self, rows: &[Vec<u8>]) {
         for ino in rows.iter().filter_map(|key| ino_in(key)) {
-            self.marked[ino as usize % MARK_CACHE_SLOTS] = (ino, self.epoch);
+            self.mark_cache[ino as usize % MARK_CACHE_SLOTS] =
+                MarkedInode { ino, epoch: self.epoch };
         }
     }
 }
@@ -113,13 +122,13 @@ pub(crate) struct Database {
     /// Incremented after each commit is reflected in [`Database::stats`].
     commits: AtomicU64,
     /// The inode numbers that are reserved in the engine and not allocated yet.
-    numbers: Mutex<std::ops::Range<u64>>,
+    reserved_inos: Mutex<std::ops::Range<u64>>,
     quotas: Quotas,
     /// Replaced under the commit lock whenever a restore point changes.
     points: RwLock<Arc<Points>>,
     add_derived_rows: AddDerivedRows,
     /// Set by the layer that interprets policies.
-    strictest: RwLock<Option<KeepStrictest>>,
+    policy_pruner: RwLock<Option<KeepStrictest>>,
     /// The voting stores of the volume's cluster.
     voters: RwLock<Vec<BackendId>>,
 }
@@ -200,7 +209,7 @@ impl Database {
             coverage: Coverage::default(),
             stats: read_row(engine.as_ref(), keys::STATS)?.unwrap_or_default(),
             epoch,
-            marked: vec![(0, 0); MARK_CACHE_SLOTS],
+            mark_cache: vec![MarkedInode::default(); MARK_CACHE_SLOTS],
             released: 0,
             has_requeued: false,
         };
@@ -210,11 +219,11 @@ impl Database {
             commit_state: Mutex::new(commit_state),
             journal: Mutex::default(),
             commits: AtomicU64::new(0),
-            numbers: Mutex::new(next..next),
+            reserved_inos: Mutex::new(next..next),
             quotas: Quotas::default(),
             points: RwLock::default(),
             add_derived_rows,
-            strictest: RwLock::default(),
+            policy_pruner: RwLock::default(),
             voters: RwLock::default(),
         }))
     }
@@ -299,7 +308,7 @@ impl Database {
         for _ in 0..OPTIMISTIC_ATTEMPTS {
             self.engine.admit()?;
             let mut transaction = self.begin()?;
-            let (value, effects) = self.attempt(&mut transaction, &mut body)?;
+            let Attempt { value, effects } = self.attempt(&mut transaction, &mut body)?;
             if self.commit(&mut self.commit_state.lock(), transaction, &effects)? == Commit::Done {
                 return Ok(value);
             }
@@ -318,7 +327,7 @@ impl Database {
         mut body: impl FnMut(&mut Tx<'_>) -> Result<T>,
     ) -> Result<T> {
         debug_assert!(self.commit_state.is_locked(), "the caller does not hold the commit lock");
-        let (value, effects) = self.attempt(&mut transaction, &mut body)?;
+        let Attempt { value, effects } = self.attempt(&mut transaction, &mut body)?;
         // No commit can race with this attempt, so the directory was already missing.
         if let Some(directory) = effects.charges.stale {
             return Err(detached_directory_error(directory));
@@ -331,7 +340,7 @@ impl Database {
     /// so that the commit lock stays free for other bulk loads.
     pub(super) fn run_bulk(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<()>) -> Result<()> {
         let mut transaction = self.begin_bulk()?;
-        let ((), effects) = self.attempt(&mut transaction, &mut body)?;
+        let Attempt { effects, .. } = self.attempt(&mut transaction, &mut body)?;
         transaction.inner.commit()?.require()?;
         self.run(|tx| {
             tx.delta.clone_from(&effects.delta);
@@ -356,7 +365,7 @@ impl Database {
         &self,
         transaction: &mut OpenTransaction<'_>,
         body: &mut impl FnMut(&mut Tx<'_>) -> Result<T>,
-    ) -> Result<(T, SideEffects)> {
+    ) -> Result<Attempt<T>> {
         let mut tx = Tx {
             db: self,
             inner: transaction.inner.as_mut(),
@@ -374,7 +383,7 @@ impl Database {
         }
 
         let Tx { delta, charges, marked, journal, .. } = tx;
-        Ok((value, SideEffects { delta, charges, marked, journal }))
+        Ok(Attempt { value, effects: SideEffects { delta, charges, marked, journal } })
     }
 
     /// Adds the dirty marks, quota usage and counters to `transaction`, and commits it. The state
@@ -397,7 +406,7 @@ impl Database {
 
         // The counters row is written but never read in the transaction, so that updates to it do
         // not conflict.
-        let stats = (!delta.is_empty()).then(|| commit_state.stats.plus(delta));
+        let stats = if delta.is_empty() { None } else { Some(commit_state.stats.plus(delta)) };
         if let Some(stats) = &stats {
             inner.put(keys::STATS, &encode(stats));
         }
@@ -419,7 +428,7 @@ impl Database {
             }
 
             if let Some(pending) = pending {
-                pending.done(charges);
+                pending.apply(charges);
             }
             self.commits.fetch_add(1, Ordering::Release);
         }
@@ -429,35 +438,35 @@ impl Database {
 
     /// Returns the next inode number that will be allocated.
     pub fn numbers_from(&self) -> Ino {
-        Ino(self.numbers.lock().start)
+        Ino(self.reserved_inos.lock().start)
     }
 
     /// Continues the inode numbers at `next`, which the caller has stored.
     pub(super) fn restart_numbers(&self, next: u64) {
-        *self.numbers.lock() = next..next;
+        *self.reserved_inos.lock() = next..next;
     }
 
     /// Returns the end of the reserved inode numbers.
     pub(super) fn numbers_end(&self) -> u64 {
-        self.numbers.lock().end
+        self.reserved_inos.lock().end
     }
 
     /// Allocates an inode number that this volume has never used.
     pub fn next_ino(&self) -> Result<Ino> {
-        let mut numbers = self.numbers.lock();
-        if numbers.is_empty() {
-            let end = numbers.end + INO_BATCH;
+        let mut reserved_inos = self.reserved_inos.lock();
+        if reserved_inos.is_empty() {
+            let end = reserved_inos.end + INO_BATCH;
             if Ino(end).is_frozen() {
                 return Err(MetadataError::Invalid("inode numbers are exhausted"));
             }
             let mut inner = self.engine.begin()?;
             inner.put(keys::NEXT_INO, &encode(&end));
             inner.commit()?.require()?;
-            *numbers = numbers.end..end;
+            *reserved_inos = reserved_inos.end..end;
         }
 
-        let number = numbers.start;
-        numbers.start += 1;
+        let number = reserved_inos.start;
+        reserved_inos.start += 1;
         Ok(Ino(number))
     }
 
@@ -466,16 +475,16 @@ impl Database {
         if ino.is_frozen() {
             return Err(MetadataError::Invalid("the inode number is reserved"));
         }
-        let mut numbers = self.numbers.lock();
-        if ino.0 < numbers.start {
+        let mut reserved_inos = self.reserved_inos.lock();
+        if ino.0 < reserved_inos.start {
             return Ok(());
         }
 
-        let end = numbers.end.max(ino.0 + 1);
+        let end = reserved_inos.end.max(ino.0 + 1);
         let mut inner = self.engine.begin()?;
         inner.put(keys::NEXT_INO, &encode(&end));
         inner.commit()?.require()?;
-        *numbers = ino.0 + 1..end;
+        *reserved_inos = ino.0 + 1..end;
         Ok(())
     }
 
@@ -483,16 +492,16 @@ impl Database {
     /// call has an effect.
     pub fn keep_strictest_by(&self, keep: KeepStrictest) {
         // Later callers pass an equivalent function.
-        self.strictest.write().get_or_insert(keep);
+        self.policy_pruner.write().get_or_insert(keep);
     }
 
     /// Undoes [`Self::keep_strictest_by`], for a new session on an open tree.
     pub fn forget_strictest(&self) {
-        self.strictest.write().take();
+        self.policy_pruner.write().take();
     }
 
     pub(super) fn prune_policies(&self, policies: &mut Vec<u32>) {
-        if let Some(keep) = self.strictest.read().as_ref() {
+        if let Some(keep) = self.policy_pruner.read().as_ref() {
             keep(policies);
         }
     }
@@ -533,6 +542,13 @@ pub(crate) struct OpenTransaction<'e> {
     inner: Box<dyn Transaction + 'e>,
     generation: u64,
     points: Arc<Points>,
+}
+
+/// The outcome of running a transaction's body once, before the commit.
+pub(super) struct Attempt<T> {
+    /// The value that the body returned.
+    pub value: T,
+    pub effects: SideEffects,
 }
 
 /// The changes that a transaction makes in addition to its rows.

@@ -140,6 +140,11 @@ pub(crate) fn end_of(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
+/// Returns the smallest key greater than `key`, at which a scan resumes after that key.
+pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
 /// Returns the number that follows the table byte.
 pub(crate) fn number_in(key: &[u8]) -> Option<u64> {
     key.get(TABLE_LEN..NUMBERED_PREFIX_LEN)?.try_into().ok().map(u64::from_be_bytes)

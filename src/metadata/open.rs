@@ -50,6 +50,13 @@ use super::restore_points::sweep::Versions;
 use super::restore_points::whole::WholeRows;
 use crate::types::{FileKind, Ino, Timestamp};
 
+/// The first format whose counters include the pins with a corrupt or lost replica.
+const FORMAT_WITH_DAMAGE_COUNTERS: u32 = 5;
+/// The first format whose counters include each backend's trusted replicas and latest check.
+const FORMAT_WITH_TRUST_COUNTERS: u32 = 7;
+/// The first format whose pin indexes need no rebuilding.
+const FORMAT_WITH_ALL_PIN_INDEXES: u32 = 10;
+
 /// A volume's POSIX tree and catalog, stored in an [`Engine`].
 ///
 /// Beside the errors that a method names, any read can fail with `Storage` or `Damaged`, and any
@@ -186,16 +193,19 @@ impl Namespace {
     /// Builds the indexes and counters that a volume of the older `format` lacks.
     fn upgrade(&self, format: u32, events_sealed: u64) -> Result<(), MetadataError> {
         // This can be slow with a million pins.
-        let counted =
-            if format < 10 { self.pins.build_pin_indexes()? } else { StatsDelta::default() };
+        let counted = if format < FORMAT_WITH_ALL_PIN_INDEXES {
+            self.pins.build_pin_indexes()?
+        } else {
+            StatsDelta::default()
+        };
 
         // Raise the format, so that older versions never encounter rows that they cannot read.
         self.db.run(|tx| {
-            if format < 5 {
+            if format < FORMAT_WITH_DAMAGE_COUNTERS {
                 tx.delta.corrupt = counted.corrupt;
                 tx.delta.lost = counted.lost;
             }
-            if format < 7 {
+            if format < FORMAT_WITH_TRUST_COUNTERS {
                 tx.delta.adopt_recount(&counted);
             }
 

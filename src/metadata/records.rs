@@ -491,16 +491,12 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
         return Err(MetadataError::TooNew { found: version.into(), supported: T::VERSION.into() });
     }
 
-    let completed;
+    let upgraded;
     let rest = if version == T::VERSION {
         rest
     } else {
-        let missing_fields = usize::from(version).checked_sub(1).and_then(|n| T::ADDED.get(n..));
-        let Some(missing_fields @ [_, ..]) = missing_fields else {
-            return Err(damaged(key, format!("unknown record version {version}")));
-        };
-        completed = [rest, &missing_fields.concat()].concat();
-        &completed
+        upgraded = add_missing_fields::<T>(key, version, rest)?;
+        &upgraded
     };
 
     match postcard::take_from_bytes(rest) {
@@ -508,6 +504,19 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
         Ok((_, trailing)) => Err(damaged(key, format!("{} trailing bytes", trailing.len()))),
         Err(error) => Err(damaged(key, error.to_string())),
     }
+}
+
+/// Upgrades the postcard bytes of an older `version` by appending the fields that were added since.
+fn add_missing_fields<T: Stored>(
+    key: &[u8],
+    version: u8,
+    bytes: &[u8],
+) -> Result<Vec<u8>, MetadataError> {
+    let missing_fields = usize::from(version).checked_sub(1).and_then(|n| T::ADDED.get(n..));
+    let Some(missing_fields @ [_, ..]) = missing_fields else {
+        return Err(damaged(key, format!("unknown record version {version}")));
+    };
+    Ok([bytes, &missing_fields.concat()].concat())
 }
 
 /// Returns the error for a corrupt row at `key`.

@@ -21,12 +21,18 @@ fn backend_key(id: &BackendId) -> Vec<u8> {
     [&[keys::BACKEND], id.as_str().as_bytes()].concat()
 }
 
+/// Parses the output of [`backend_key`].
+fn backend_in(key: &[u8]) -> Option<BackendId> {
+    std::str::from_utf8(keys::without_table(key)).ok()?.parse().ok()
+}
+
 /// Returns the `trusted_since` time of each backend. Rows that do not decode are skipped.
 pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince> {
     let mut since = TrustedSince::new();
     reader.each(&[keys::BACKEND], |key, value| {
-        let id = std::str::from_utf8(keys::without_table(key)).ok().and_then(|id| id.parse().ok());
-        if let (Some(id), Ok(record)) = (id, decode::<BackendRecord>(key, value)) {
+        if let Some(id) = backend_in(key)
+            && let Ok(record) = decode::<BackendRecord>(key, value)
+        {
             since.insert(id, record.trusted_since);
         }
     })?;
@@ -63,13 +69,12 @@ impl BackendRows {
     /// Returns the record of every backend that has one.
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>> {
         let rows = self.db.snapshot()?.below(&[keys::BACKEND])?;
-        let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
-            let id =
-                std::str::from_utf8(keys::without_table(key)).ok().and_then(|id| id.parse().ok());
-            let id = id.ok_or_else(|| damaged(key, "the key has no backend ID"))?;
-            Ok((id, decode(key, value)?))
-        };
-        rows.iter().map(row).collect()
+        let mut records = Vec::with_capacity(rows.len());
+        for (key, value) in &rows {
+            let id = backend_in(key).ok_or_else(|| damaged(key, "the key has no backend ID"))?;
+            records.push((id, decode(key, value)?));
+        }
+        Ok(records)
     }
 
     pub fn is_queue_paused(&self) -> Result<bool> {
@@ -77,14 +82,7 @@ impl BackendRows {
     }
 
     pub fn set_queue_paused(&self, paused: bool) -> Result<()> {
-        self.db.run(|tx| {
-            if paused {
-                tx.inner.put(keys::PAUSED, &[1]);
-            } else {
-                tx.inner.delete(keys::PAUSED);
-            }
-            Ok(())
-        })
+        self.set_flag(keys::PAUSED, paused)
     }
 
     /// Returns whether the local store was last recorded as a cache. In that mode no content record
@@ -95,11 +93,16 @@ impl BackendRows {
 
     /// Records whether the local store is a cache.
     pub fn note_cache(&self, cache: bool) -> Result<()> {
+        self.set_flag(keys::CACHE, cache)
+    }
+
+    /// Stores a flag as the presence or absence of the row `key`.
+    fn set_flag(&self, key: &[u8], is_set: bool) -> Result<()> {
         self.db.run(|tx| {
-            if cache {
-                tx.inner.put(keys::CACHE, &[1]);
+            if is_set {
+                tx.inner.put(key, &[1]);
             } else {
-                tx.inner.delete(keys::CACHE);
+                tx.inner.delete(key);
             }
             Ok(())
         })
@@ -133,12 +136,13 @@ impl BackendRows {
     /// Returns all migration jobs, ordered by number.
     pub fn move_records(&self) -> Result<Vec<(u32, MoveRecord)>, MetadataError> {
         let rows = self.db.snapshot()?.below(&[keys::MOVE])?;
-        let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        let mut records = Vec::with_capacity(rows.len());
+        for (key, value) in &rows {
             let number = key.get(keys::TABLE_LEN..).and_then(|bytes| bytes.try_into().ok());
             let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
-            Ok((u32::from_be_bytes(number), decode(key, value)?))
-        };
-        rows.iter().map(row).collect()
+            records.push((u32::from_be_bytes(number), decode(key, value)?));
+        }
+        Ok(records)
     }
 
     /// Stores a migration job, or deletes it if `record` is `None`.

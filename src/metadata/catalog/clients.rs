@@ -83,13 +83,13 @@ impl Stored for WriteMark {}
 impl Stored for Kept {}
 
 /// Builds the key of a row from its kind and the numbers that identify it.
-fn key_of(kind: u8, numbers: &[u64]) -> Vec<u8> {
+fn row_key(kind: u8, numbers: &[u64]) -> Vec<u8> {
     let mut key = [PREFIX, &[kind]].concat();
     key.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
     key
 }
 
-/// Returns the number at `index` among those that [`key_of`] was given.
+/// Returns the number at `index` among those that [`row_key`] was given.
 fn number_in(key: &[u8], index: usize) -> Option<u64> {
     let bytes = key.get(PREFIX.len() + 1 + 8 * index..)?.first_chunk()?;
     Some(u64::from_be_bytes(*bytes))
@@ -120,11 +120,11 @@ impl PendingReceipt {
             Some(name) => keys::under(keys::DENTRY, ino, name.as_bytes()),
             None => keys::inode(ino),
         };
-        Self { key: key_of(RECEIPT, &[client.0, slot.into()]), serial, changed_row }
+        Self { key: row_key(RECEIPT, &[client.0, slot.into()]), serial, changed_row }
     }
 
-    /// Runs `work`, and adds the receipt to those of its transactions that make the change.
-    pub fn during<T>(&self, work: impl FnOnce() -> T) -> T {
+    /// Runs `operation`, and adds the receipt to those of its transactions that make the change.
+    pub fn during<T>(&self, operation: impl FnOnce() -> T) -> T {
         struct Disarm;
         impl Drop for Disarm {
             fn drop(&mut self) {
@@ -134,7 +134,7 @@ impl PendingReceipt {
 
         PENDING_RECEIPT.set(Some(self.clone()));
         let _disarm = Disarm;
-        work()
+        operation()
     }
 }
 
@@ -164,7 +164,7 @@ component! {
 impl ClientRows {
     pub fn clients(&self) -> Result<Vec<(ClientId, ClientRecord)>> {
         let mut clients = Vec::new();
-        for (key, value) in self.db.snapshot()?.below(&key_of(CLIENT, &[]))? {
+        for (key, value) in self.db.snapshot()?.below(&row_key(CLIENT, &[]))? {
             let record = decode(&key, &value)?;
             clients.extend(number_in(&key, 0).map(|id| (ClientId(id), record)));
         }
@@ -172,61 +172,61 @@ impl ClientRows {
     }
 
     pub fn set_client(&self, client: ClientId, record: &ClientRecord) -> Result<()> {
-        self.put(&key_of(CLIENT, &[client.0]), record)
+        self.put(&row_key(CLIENT, &[client.0]), record)
     }
 
     /// Removes the rows of every client for which `is_wanted` is false, in one transaction.
     pub fn retain_clients(&self, is_wanted: impl Fn(ClientId) -> bool) -> Result<()> {
         let mut rows = Vec::new();
         for kind in [CLIENT, RECEIPT, MARK] {
-            rows.extend(self.keys_below(&key_of(kind, &[]))?);
+            rows.extend(self.keys_below(&row_key(kind, &[]))?);
         }
         rows.retain(|key| number_in(key, 0).is_none_or(|id| !is_wanted(ClientId(id))));
         self.remove(&rows)
     }
 
     pub fn receipt(&self, client: ClientId, slot: u16) -> Result<Option<Receipt>> {
-        self.db.row(&key_of(RECEIPT, &[client.0, slot.into()]))
+        self.db.row(&row_key(RECEIPT, &[client.0, slot.into()]))
     }
 
     pub fn set_receipt(&self, client: ClientId, slot: u16, receipt: Receipt) -> Result<()> {
-        self.put(&key_of(RECEIPT, &[client.0, slot.into()]), &receipt)
+        self.put(&row_key(RECEIPT, &[client.0, slot.into()]), &receipt)
     }
 
     /// Returns a client's mark on a file, or the default mark if none is stored.
     pub fn mark(&self, client: ClientId, ino: Ino) -> Result<WriteMark> {
-        Ok(self.db.row(&key_of(MARK, &[client.0, ino.0]))?.unwrap_or_default())
+        Ok(self.db.row(&row_key(MARK, &[client.0, ino.0]))?.unwrap_or_default())
     }
 
     pub fn set_mark(&self, client: ClientId, ino: Ino, mark: WriteMark) -> Result<()> {
-        self.put(&key_of(MARK, &[client.0, ino.0]), &mark)
+        self.put(&row_key(MARK, &[client.0, ino.0]), &mark)
     }
 
     pub fn remove_mark(&self, client: ClientId, ino: Ino) -> Result<()> {
-        self.remove_if_present(key_of(MARK, &[client.0, ino.0]))
+        self.remove_if_present(row_key(MARK, &[client.0, ino.0]))
     }
 
     /// Returns the files on which a client has a [`WriteMark`].
     pub fn marked_files(&self, client: ClientId) -> Result<Vec<Ino>> {
-        let rows = self.keys_below(&key_of(MARK, &[client.0]))?;
+        let rows = self.keys_below(&row_key(MARK, &[client.0]))?;
         Ok(rows.iter().filter_map(|key| number_in(key, 1)).map(Ino).collect())
     }
 
     pub fn is_kept(&self, ino: Ino) -> Result<bool> {
-        Ok(self.db.engine().get(&key_of(KEPT, &[ino.0]))?.is_some())
+        Ok(self.db.engine().get(&row_key(KEPT, &[ino.0]))?.is_some())
     }
 
     /// Makes an inode outlive a change of leader, even if it has no name or stored data.
     pub fn keep(&self, ino: Ino) -> Result<()> {
-        self.put(&key_of(KEPT, &[ino.0]), &Kept)
+        self.put(&row_key(KEPT, &[ino.0]), &Kept)
     }
 
     pub fn stop_keeping(&self, ino: Ino) -> Result<()> {
-        self.remove_if_present(key_of(KEPT, &[ino.0]))
+        self.remove_if_present(row_key(KEPT, &[ino.0]))
     }
 
     pub fn kept_files(&self) -> Result<Vec<Ino>> {
-        let rows = self.keys_below(&key_of(KEPT, &[]))?;
+        let rows = self.keys_below(&row_key(KEPT, &[]))?;
         Ok(rows.iter().filter_map(|key| number_in(key, 0)).map(Ino).collect())
     }
 

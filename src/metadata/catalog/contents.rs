@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::backends::BackendRows;
 use super::references::{
-    ContentChange, ContentCommit, commit_content, put_content, put_unreferenced, release_content,
-    take_content, update_content,
+    ContentChange, ContentCommit, Reference, commit_content, put_content, put_unreferenced,
+    release_content, take_content, update_content,
 };
-use crate::metadata::database::Database;
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::Result;
@@ -77,7 +77,7 @@ impl Catalog {
             }
 
             if let Some(commit @ ContentCommit { root: Some(root), .. }) = commit {
-                take_content(tx, root, commit, true)?;
+                take_content(tx, root, commit, Reference::New)?;
                 inode.content = Some(*root);
             } else {
                 remove_origin(tx, ino, &mut inode)?;
@@ -165,9 +165,7 @@ impl Catalog {
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
     ) -> Result<()> {
         self.db.snapshot()?.try_scan(&[keys::CONTENT], &[keys::CONTENT + 1], |key, value| {
-            let cid =
-                Cid::try_from(keys::without_table(key)).map_err(|e| damaged(key, e.to_string()))?;
-            Ok(visit(&cid, &decode(key, value)?))
+            Ok(visit(&cid_in(key)?, &decode(key, value)?))
         })
     }
 
@@ -182,25 +180,9 @@ impl Catalog {
             removed += self.db.run(|tx| {
                 let mut count = 0;
                 for root in page {
-                    let key = keys::of_cid(keys::CONTENT, root);
-                    let record: Option<ContentRecord> = tx.get(&key)?;
-                    let Some(record) = record.filter(|record| record.refs == 0) else { continue };
-                    let is_local = record.copies.iter().any(|copy| copy.backend.is_local());
-
-                    let is_expired = !is_local && record.accessed_s < oldest_s;
-                    if !record.is_elsewhere() || is_expired {
-                        tx.remove(key);
-                        count += 1;
-                    } else if is_local {
-                        // Drop the local replica. The content can still be restored from a backend
-                        // for a while.
-                        let mut after = record.clone();
-                        after.copies.retain(|copy| !copy.backend.is_local());
-                        after.accessed_s = now_s;
-                        put_content(tx, root, Some(&record), &after)?;
-                    }
+                    let is_deleted = remove_if_unreferenced(tx, root, now_s, oldest_s)?;
+                    count += u64::from(is_deleted);
                 }
-
                 Ok(count)
             })?;
         }
@@ -208,16 +190,16 @@ impl Catalog {
         Ok(removed)
     }
 
-    /// Records read times, in seconds, on records that are at least `apart_s` out of date. The rows
+    /// Records read times, in seconds, on records that are at least `min_lag_s` out of date. The rows
     /// are not marked dirty, because a read does not justify a checkpoint.
-    pub fn set_contents_read(&self, times: &[(Cid, i64)], apart_s: i64) -> Result<()> {
+    pub fn set_contents_read(&self, times: &[(Cid, i64)], min_lag_s: i64) -> Result<()> {
         self.db.run(|tx| {
-            for (root, at_s) in times {
+            for (root, read_s) in times {
                 let key = keys::of_cid(keys::CONTENT, root);
                 let Some(mut record) = tx.get::<ContentRecord>(&key)? else { continue };
-                let is_outdated = at_s.saturating_sub(record.accessed_s) >= apart_s;
+                let is_outdated = read_s.saturating_sub(record.accessed_s) >= min_lag_s;
                 if record.refs > 0 && is_outdated {
-                    record.accessed_s = *at_s;
+                    record.accessed_s = *read_s;
                     tx.inner.put(&key, &encode(&record));
                 }
             }
@@ -245,6 +227,36 @@ impl Catalog {
     }
 }
 
+/// Performs [`Catalog::remove_unreferenced`] for one root. Returns whether the record was deleted.
+fn remove_if_unreferenced(tx: &mut Tx<'_>, root: &Cid, now_s: i64, oldest_s: i64) -> Result<bool> {
+    let key = keys::of_cid(keys::CONTENT, root);
+    let Some(record) = tx.get::<ContentRecord>(&key)? else { return Ok(false) };
+    if record.refs > 0 {
+        return Ok(false);
+    }
+
+    let is_local = record.copies.iter().any(|copy| copy.backend.is_local());
+    let is_expired = !is_local && record.accessed_s < oldest_s;
+    if !record.is_elsewhere() || is_expired {
+        tx.remove(key);
+        return Ok(true);
+    }
+
+    if is_local {
+        // Drop the local replica. The content can still be restored from a backend for a while.
+        let mut after = record.clone();
+        after.copies.retain(|copy| !copy.backend.is_local());
+        after.accessed_s = now_s;
+        put_content(tx, root, Some(&record), &after)?;
+    }
+    Ok(false)
+}
+
+/// Parses the CID in a key of a table that is keyed by CID.
+fn cid_in(key: &[u8]) -> Result<Cid> {
+    Cid::try_from(keys::without_table(key)).map_err(|e| damaged(key, e.to_string()))
+}
+
 /// Returns up to `limit` rows after `after` from a table keyed by CID.
 fn cid_page<T: Stored>(
     reader: &dyn Reader,
@@ -252,14 +264,16 @@ fn cid_page<T: Stored>(
     after: Option<&Cid>,
     limit: usize,
 ) -> Result<Vec<(Cid, T)>> {
-    let start = after.map_or(vec![table], |cid| [keys::of_cid(table, cid), vec![0]].concat());
+    let start = match after {
+        Some(cid) => keys::successor(&keys::of_cid(table, cid)),
+        None => vec![table],
+    };
     let mut rows = Vec::new();
     reader.scan(&start, &[table + 1], &mut |key, value| {
         if rows.len() == limit {
             return ControlFlow::Break(());
         }
-        let cid = Cid::try_from(keys::without_table(key)).map_err(|e| damaged(key, e.to_string()));
-        rows.push(cid.and_then(|cid| Ok((cid, decode(key, value)?))));
+        rows.push(cid_in(key).and_then(|cid| Ok((cid, decode(key, value)?))));
         ControlFlow::Continue(())
     })?;
     rows.into_iter().collect()

@@ -6,6 +6,7 @@
 //! after a crash, so it adds no write to a transaction.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
@@ -57,10 +58,20 @@ pub(super) struct Tally {
     pub(super) hole_bytes: i64,
 }
 
+impl AddAssign for Tally {
+    fn add_assign(&mut self, other: Self) {
+        self.files += other.files;
+        self.pins += other.pins;
+        self.hole_bytes += other.hole_bytes;
+    }
+}
+
 /// The coverage table: the number of non-empty files, including those in snapshots, for each set of
 /// locations that holds their content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Coverage(pub(super) BTreeMap<Holders, Tally>);
+pub(crate) struct Coverage {
+    pub(super) rows: BTreeMap<Holders, Tally>,
+}
 
 impl Coverage {
     /// Adds (`sign` 1) or removes (`sign` -1) a referenced content record.
@@ -71,32 +82,27 @@ impl Coverage {
             pins: sign,
             hole_bytes: sign * record.holes.min(record.size).cast_signed(),
         };
-        let row = self.0.entry(Holders::of(record, since)).or_default();
-        row.files += tally.files;
-        row.pins += tally.pins;
-        row.hole_bytes += tally.hole_bytes;
+        *self.rows.entry(Holders::of(record, since)).or_default() += tally;
     }
 
     fn add(&mut self, holders: &Holders, change: Tally) {
-        let Some(row) = self.0.get_mut(holders) else {
+        let Some(row) = self.rows.get_mut(holders) else {
             if change != Tally::default() {
-                self.0.insert(holders.clone(), change);
+                self.rows.insert(holders.clone(), change);
             }
             return;
         };
 
-        row.files += change.files;
-        row.pins += change.pins;
-        row.hole_bytes += change.hole_bytes;
+        *row += change;
         if *row == Tally::default() {
-            self.0.remove(holders);
+            self.rows.remove(holders);
         }
     }
 
     /// Applies a committed transaction, which also made all copies on `distrusted` suspect.
     pub(crate) fn apply(&mut self, change: &Self, distrusted: &[BackendId]) {
         if !distrusted.is_empty() {
-            for (mut holders, tally) in std::mem::take(&mut self.0) {
+            for (mut holders, tally) in std::mem::take(&mut self.rows) {
                 for holder in &mut holders.copies {
                     holder.trusted &= !distrusted.contains(&holder.id);
                 }
@@ -104,7 +110,7 @@ impl Coverage {
             }
         }
 
-        for (holders, tally) in &change.0 {
+        for (holders, tally) in &change.rows {
             self.add(holders, *tally);
         }
     }
@@ -115,7 +121,7 @@ impl Coverage {
     }
 
     fn sum(&self, matches: impl Fn(&Holders) -> bool, field: fn(&Tally) -> i64) -> u64 {
-        let rows = self.0.iter().filter(|(holders, _)| matches(holders));
+        let rows = self.rows.iter().filter(|(holders, _)| matches(holders));
         rows.map(|(_, tally)| field(tally)).sum::<i64>().try_into().unwrap_or(0)
     }
 }

@@ -50,7 +50,7 @@ impl Holdings {
     pub fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
         let commit_state = self.db.lock();
         let mut stored = commit_state.stats().backends.clone();
-        for (holders, tally) in &commit_state.coverage().0 {
+        for (holders, tally) in &commit_state.coverage().rows {
             if tally.hole_bytes == 0 {
                 continue;
             }
@@ -68,7 +68,7 @@ impl Holdings {
     /// subtracted once, regardless of how many files share it.
     pub fn bytes_without_holes(&self) -> u64 {
         let commit_state = self.db.lock();
-        let holes: i64 = commit_state.coverage().0.values().map(|tally| tally.hole_bytes).sum();
+        let holes: i64 = commit_state.coverage().rows.values().map(|tally| tally.hole_bytes).sum();
         commit_state.stats().bytes.saturating_add_signed(-holes)
     }
 
@@ -78,7 +78,7 @@ impl Holdings {
             let commit_state = self.db.lock();
             (commit_state.stats().clone(), commit_state.coverage().clone())
         };
-        let rows = coverage.0.into_iter().collect();
+        let rows = coverage.rows.into_iter().collect();
         let saved = SavedCoverage { fingerprint: self.fingerprint(&stats)?, rows };
         self.notes.write(&Note::Coverage, &saved)
     }
@@ -89,7 +89,7 @@ impl Holdings {
         let fingerprint = self.fingerprint(&stats)?;
         let coverage = match self.notes.read::<SavedCoverage>(&Note::Coverage) {
             Ok(Some(saved)) if saved.fingerprint == fingerprint => {
-                Coverage(saved.rows.into_iter().collect())
+                Coverage { rows: saved.rows.into_iter().collect() }
             }
             Ok(_) | Err(MetadataError::Damaged { .. }) => self.count_coverage()?,
             Err(error) => return Err(error),

@@ -35,15 +35,24 @@ struct FallbackRow(Vec<Cid>);
 
 impl Stored for FallbackRow {}
 
-fn key_of(ino: Ino) -> Vec<u8> {
+/// A [`FallbackRow`] that a sweep has found to be no longer needed.
+struct ObsoleteRow {
+    key: Vec<u8>,
+    inode_key: Vec<u8>,
+    /// The file's content at the time of that finding.
+    content: Option<Cid>,
+}
+
+fn fallback_key(ino: Ino) -> Vec<u8> {
     [FALLBACKS, &ino.0.to_be_bytes()].concat()
 }
 
 /// Returns a file's fallbacks from before [`InodeRecord::former`], newest first.
 pub(in crate::metadata) fn fallbacks_in(rows: &dyn Reader, ino: Ino) -> Result<Vec<Cid>> {
-    let key = key_of(ino);
+    let key = fallback_key(ino);
     let row = rows.get(&key)?.map(|value| decode::<FallbackRow>(&key, &value)).transpose()?;
-    Ok(row.unwrap_or_default().0)
+    let FallbackRow(roots) = row.unwrap_or_default();
+    Ok(roots)
 }
 
 /// Returns the backends that have a good copy of `root`. The local store does not count.
@@ -66,23 +75,23 @@ pub(in crate::metadata) fn keep_displaced(
     earlier: &InodeRecord,
 ) -> Result<()> {
     let Some(displaced) = earlier.former else { return Ok(()) };
-    let listed: FallbackRow = tx.get(&key_of(earlier_ino))?.unwrap_or_default();
+    let FallbackRow(listed) = tx.get(&fallback_key(earlier_ino))?.unwrap_or_default();
 
     let mut served = backends_with(tx, former)?;
-    let mut kept = FallbackRow::default();
-    for root in [displaced].iter().chain(&listed.0) {
+    let mut kept = Vec::new();
+    for root in [displaced].iter().chain(&listed) {
         let holders = backends_with(tx, root)?;
         if !holders.is_subset(&served) {
-            kept.0.push(*root);
+            kept.push(*root);
             served.extend(holders);
         }
     }
 
-    if !listed.0.is_empty() && (ino != earlier_ino || kept.0.is_empty()) {
-        tx.remove(key_of(earlier_ino));
+    if !listed.is_empty() && (ino != earlier_ino || kept.is_empty()) {
+        tx.remove(fallback_key(earlier_ino));
     }
-    if !kept.0.is_empty() && (ino != earlier_ino || kept != listed) {
-        tx.put(key_of(ino), &kept);
+    if !kept.is_empty() && (ino != earlier_ino || kept != listed) {
+        tx.put(fallback_key(ino), &FallbackRow(kept));
     }
     Ok(())
 }
@@ -115,7 +124,7 @@ impl Fallbacks {
         loop {
             let page = self.db.snapshot()?.key_page(&start, &end, PAGE)?;
             let Some(last) = page.last() else { return Ok(()) };
-            start = [last.as_slice(), &[0]].concat();
+            start = keys::successor(last);
 
             // `is_waiting` belongs to another layer, so it does not run inside the transaction.
             let mut obsolete = Vec::new();
@@ -128,7 +137,7 @@ impl Fallbacks {
                     None => false,
                 };
                 if !is_needed {
-                    obsolete.push((key, inode_key, content));
+                    obsolete.push(ObsoleteRow { key, inode_key, content });
                 }
             }
             if obsolete.is_empty() {
@@ -136,7 +145,7 @@ impl Fallbacks {
             }
 
             self.db.run(|tx| {
-                for (key, inode_key, content) in &obsolete {
+                for ObsoleteRow { key, inode_key, content } in &obsolete {
                     // A file whose content has changed meanwhile may need its row again.
                     let inode = tx.get::<InodeRecord>(inode_key)?;
                     if inode.and_then(|inode| inode.content) == *content {

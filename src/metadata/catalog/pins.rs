@@ -17,13 +17,14 @@
 //! | `SORTED` `BY_SIZE` rank:8 cid | all, largest first |
 //! | `SORTED` `BY_AGE` rank:8 cid | all, oldest first |
 
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::{ControlFlow, Range, RangeInclusive};
 use std::sync::Arc;
 
 use super::backends;
 use super::stats::StatsDelta;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
+use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys::{self, NUMBER_LEN, TABLE_LEN};
 use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
@@ -150,12 +151,11 @@ impl PinOrder {
     }
 
     /// Returns the key ranges to scan, in order.
-    fn ranges(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let prefix_range = |prefix: &[u8]| (prefix.to_vec(), keys::end_of(prefix));
+    fn ranges(&self) -> Vec<Range<Vec<u8>>> {
         match self {
             Self::ByCid(from, to) => {
                 let key = |bytes: &[u8]| [&[keys::CONTENT], bytes].concat();
-                vec![(key(from), key(to))]
+                vec![key(from)..key(to)]
             }
             Self::Waiting => vec![prefix_range(&[keys::AT_RISK, QUEUED])],
             Self::ByRisk => {
@@ -181,7 +181,7 @@ impl PinOrder {
     #[must_use]
     pub fn has(&self, key: &[u8]) -> bool {
         let mut ranges = self.ranges().into_iter();
-        ranges.any(|(start, end)| start.as_slice() <= key && key < end.as_slice())
+        ranges.any(|Range { start, end }| start.as_slice() <= key && key < end.as_slice())
     }
 
     /// Returns a pin's key in the size or age index. Returns `None` for other orders and for
@@ -243,8 +243,13 @@ fn sorted_prefix(section: u8, rank: u64) -> [u8; SORTED_PREFIX_LEN] {
 }
 
 /// Returns the key range for ranks `first..=last`, which is empty if `last < first`.
-fn sorted_range(section: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
-    (sorted_prefix(section, first).into(), keys::end_of(&sorted_prefix(section, last)))
+fn sorted_range(section: u8, first: u64, last: u64) -> Range<Vec<u8>> {
+    sorted_prefix(section, first).to_vec()..keys::end_of(&sorted_prefix(section, last))
+}
+
+/// Returns the range of the keys that start with `prefix`.
+fn prefix_range(prefix: &[u8]) -> Range<Vec<u8>> {
+    prefix.to_vec()..keys::end_of(prefix)
 }
 
 /// A pin's key in one index, without the trailing CID.
@@ -317,19 +322,43 @@ pub(crate) fn all_keys(
     IndexEntry::all(record, row).into_iter().map(|entry| entry.key(&root)).collect()
 }
 
-/// The two rows from which a pin's index entries are derived: its content record and its queue row.
-/// Each is `None` if it does not exist.
-pub(crate) type Indexed<'i> = (Option<&'i ContentRecord>, Option<&'i QueueRecord>);
+/// The two rows from which a pin's index entries are derived. Each is `None` if it does not exist.
+#[derive(Clone, Copy)]
+pub(crate) struct IndexedRows<'r> {
+    pub record: Option<&'r ContentRecord>,
+    pub queue_row: Option<&'r QueueRecord>,
+}
 
-fn entries_of((record, row): Indexed<'_>) -> Vec<IndexEntry<'_>> {
-    record.map_or_else(Vec::new, |record| IndexEntry::all(record, row))
+impl<'r> IndexedRows<'r> {
+    /// The rows of a content that is not in the catalog.
+    pub const ABSENT: Self = Self { record: None, queue_row: None };
+
+    pub fn new(record: &'r ContentRecord, queue_row: Option<&'r QueueRecord>) -> Self {
+        Self { record: Some(record), queue_row }
+    }
+
+    pub fn unqueued(record: &'r ContentRecord) -> Self {
+        Self { record: Some(record), queue_row: None }
+    }
+
+    fn entries(self) -> Vec<IndexEntry<'r>> {
+        match self.record {
+            Some(record) => IndexEntry::all(record, self.queue_row),
+            None => Vec::new(),
+        }
+    }
 }
 
 /// Updates a pin's index entries after a change. Normally a pin has risk entries only while it
 /// is queued.
-pub(crate) fn index_pin(tx: &mut Tx<'_>, root: &Cid, before: Indexed<'_>, after: Indexed<'_>) {
-    let old = entries_of(before);
-    let new = entries_of(after);
+pub(crate) fn index_pin(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    before: IndexedRows<'_>,
+    after: IndexedRows<'_>,
+) {
+    let old = before.entries();
+    let new = after.entries();
 
     let root = cid::bytes(root);
     for entry in old.iter().filter(|entry| !new.contains(entry)) {
@@ -338,6 +367,30 @@ pub(crate) fn index_pin(tx: &mut Tx<'_>, root: &Cid, before: Indexed<'_>, after:
     for entry in new.iter().filter(|entry| !old.contains(entry)) {
         tx.inner.put(&entry.key(&root), &[]);
     }
+}
+
+/// Returns the pin to which a row in the key ranges of `order` refers. Returns `None` if its content
+/// record is missing or unreferenced.
+fn read_pin(
+    reader: &dyn Reader,
+    order: &PinOrder,
+    key: &[u8],
+    value: &[u8],
+) -> Result<Option<PinRow>> {
+    let root = order.root_in(key).ok_or_else(|| damaged(key, "invalid content ID"))?;
+    let record: ContentRecord = if matches!(order, PinOrder::ByCid(..)) {
+        // This order scans the content records themselves.
+        decode(key, value)?
+    } else {
+        let record_key = keys::of_cid(keys::CONTENT, &root);
+        let Some(encoded) = reader.get(&record_key)? else { return Ok(None) };
+        decode(&record_key, &encoded)?
+    };
+
+    if record.refs == 0 {
+        return Ok(None);
+    }
+    Ok(Some(PinRow { root, record, key: key.to_vec() }))
 }
 
 component! {
@@ -353,7 +406,7 @@ impl PinIndexes {
     pub fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>> {
         let order = PinOrder::Waiting;
         let first = [keys::AT_RISK, QUEUED];
-        let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
+        let start = after.map_or_else(|| first.to_vec(), keys::successor);
         let page = self.db.snapshot()?.key_page(&start, &keys::end_of(&first), PAGE)?;
         let with_root = |key: Vec<u8>| match order.root_in(&key) {
             Some(root) => Ok((key, root)),
@@ -378,29 +431,11 @@ impl PinIndexes {
         let snapshot = self.db.snapshot()?;
         let reader = snapshot.as_ref();
         let mut last: Option<Vec<u8>> = None;
-        let mut examine = |page: &mut PinPage, key: &[u8], value: &[u8]| {
-            page.examined += 1;
-            let root = order.root_in(key).ok_or_else(|| damaged(key, "invalid content ID"))?;
-            let record: Option<ContentRecord> = if matches!(order, PinOrder::ByCid(..)) {
-                Some(decode(key, value)?)
-            } else {
-                let key = keys::of_cid(keys::CONTENT, &root);
-                reader.get(&key)?.map(|value| decode(&key, &value)).transpose()?
-            };
-            if let Some(record) = record
-                && record.refs > 0
-                && wanted(&root, &record)
-            {
-                page.pins.push(PinRow { root, record, key: key.to_vec() });
-            }
-            Ok(())
-        };
-
-        for (mut start, end) in order.ranges() {
+        for Range { mut start, end } in order.ranges() {
             if let Some(after) = after
                 && *after >= *start
             {
-                start = [after, &[0]].concat();
+                start = keys::successor(after);
             }
             if start >= end {
                 continue;
@@ -413,7 +448,14 @@ impl PinIndexes {
                     return Ok(ControlFlow::Break(()));
                 }
                 last = Some(key.to_vec());
-                examine(&mut page, key, value).map(ControlFlow::Continue)
+                page.examined += 1;
+
+                if let Some(pin) = read_pin(reader, order, key, value)?
+                    && wanted(&pin.root, &pin.record)
+                {
+                    page.pins.push(pin);
+                }
+                Ok(ControlFlow::Continue(()))
             })?;
 
             if page.next.is_some() {
@@ -449,7 +491,12 @@ impl PinIndexes {
                     let Ok(Some(record)) = tx.get::<ContentRecord>(key) else { continue };
                     let Ok(root) = Cid::try_from(keys::without_table(key)) else { continue };
                     let row = tx.get(&keys::of_cid(keys::QUEUE, &root)).ok().flatten();
-                    index_pin(tx, &root, (None, None), (Some(&record), row.as_ref()));
+                    index_pin(
+                        tx,
+                        &root,
+                        IndexedRows::ABSENT,
+                        IndexedRows::new(&record, row.as_ref()),
+                    );
                     records.push(record);
                 }
 
@@ -458,7 +505,7 @@ impl PinIndexes {
             for record in &records {
                 counted.content(None, Some(record), &since);
             }
-            start = [last.as_slice(), &[0]].concat();
+            start = keys::successor(last);
         }
     }
 
@@ -472,7 +519,7 @@ impl PinIndexes {
                 page.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())
             })?;
-            start = [last.as_slice(), &[0]].concat();
+            start = keys::successor(last);
         }
     }
 }

@@ -36,18 +36,17 @@ component! {
 }
 
 impl PolicyRows {
-    fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.db.snapshot()?.below(&[table])
-    }
-
     /// Returns every policy number with its expression.
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>> {
-        let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        let rows = self.db.snapshot()?.below(&[keys::POLICY])?;
+        let mut expressions = Vec::with_capacity(rows.len());
+        for (key, value) in &rows {
             let number = key.get(keys::TABLE_LEN..).and_then(|bytes| bytes.try_into().ok());
             let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
-            Ok((u32::from_be_bytes(number), decode::<PolicyRecord>(key, value)?.expression))
-        };
-        self.rows_of(keys::POLICY)?.iter().map(row).collect()
+            let record: PolicyRecord = decode(key, value)?;
+            expressions.push((u32::from_be_bytes(number), record.expression));
+        }
+        Ok(expressions)
     }
 
     /// Assigns `expression` to a policy number.
@@ -81,11 +80,13 @@ impl PolicyRows {
 
     /// Returns the inode at which each pending walk starts, and the token for [`Self::walk_done`].
     pub fn walks_due(&self) -> Result<Vec<(Ino, u64)>> {
-        let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        let rows = self.db.snapshot()?.below(&[keys::WALK])?;
+        let mut walks = Vec::with_capacity(rows.len());
+        for (key, value) in &rows {
             let ino = keys::number_in(key).ok_or_else(|| damaged(key, "invalid inode number"))?;
-            Ok((Ino(ino), decode(key, value)?))
-        };
-        self.rows_of(keys::WALK)?.iter().map(row).collect()
+            walks.push((Ino(ino), decode(key, value)?));
+        }
+        Ok(walks)
     }
 
     /// Marks a walk as finished. It stays pending if it was requested again since `token` was read.

@@ -5,7 +5,7 @@
 
 use super::backends::count_content;
 use super::fallbacks::keep_displaced;
-use super::pins::index_pin;
+use super::pins::{IndexedRows, index_pin};
 use super::policy_set::merge_policies;
 use super::staged::remove_staged;
 use crate::metadata::database::Tx;
@@ -60,6 +60,15 @@ impl ContentCommit {
             ..before.clone()
         }
     }
+
+    /// Returns the time for a new queue row. The commit time is preferred, because users can set a
+    /// file's mtime to anything.
+    fn queued_since(&self) -> Timestamp {
+        match self.record.created_s {
+            0 => self.mtime,
+            seconds => Timestamp { seconds, nanoseconds: 0 },
+        }
+    }
 }
 
 /// Callback that edits a content record and sets, keeps or clears its queue row.
@@ -96,9 +105,9 @@ fn set_queue(
     }
 }
 
-/// Drops one reference to `root` at approximately `at_s`, and returns whether a backend holds a
+/// Drops one reference to `root` at approximately `released_s`, and returns whether a backend holds a
 /// replica. At zero references the record stays for garbage collection but is no longer a pin.
-pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, at_s: i64) -> Result<bool> {
+pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, released_s: i64) -> Result<bool> {
     let Some(before) = tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
         return Ok(false);
     };
@@ -106,14 +115,14 @@ pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, at_s: i64) -> Result<
     after.refs = after.refs.saturating_sub(1);
     if after.refs == 0 {
         // The period in which the content can be restored starts here.
-        after.accessed_s = after.accessed_s.max(at_s);
+        after.accessed_s = after.accessed_s.max(released_s);
     }
 
     put_content(tx, root, Some(&before), &after)?;
     if after.refs == 0 {
         let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
         set_queue(tx, root, row.as_ref(), None);
-        index_pin(tx, root, (Some(&before), row.as_ref()), (Some(&after), None));
+        index_pin(tx, root, IndexedRows::new(&before, row.as_ref()), IndexedRows::unqueued(&after));
     }
     Ok(tx.db.is_settled(&before))
 }
@@ -143,17 +152,11 @@ pub(crate) fn share_content(
 
     // The last reference was dropped after the snapshot. Queue the content so that its replicas
     // are checked again.
-    let record = match &before {
-        Some(record) => record.clone(),
-        None => match snapshot.get(&key)? {
-            Some(value) => decode(&key, &value)?,
-            None => {
-                return Err(damaged(
-                    &key,
-                    "a file refers to this content, but its record is missing",
-                ));
-            }
-        },
+    let record = if let Some(record) = &before {
+        record.clone()
+    } else {
+        let missing = || damaged(&key, "a file refers to this content, but its record is missing");
+        decode(&key, &snapshot.get(&key)?.ok_or_else(missing)?)?
     };
 
     let after = ContentRecord { refs: 1, ..record };
@@ -161,7 +164,8 @@ pub(crate) fn share_content(
     put_content(tx, root, before.as_ref(), &after)?;
     set_queue(tx, root, None, Some(&row));
     tx.delta.has_requeued = true;
-    index_pin(tx, root, (before.as_ref(), None), (Some(&after), Some(&row)));
+    let old_rows = IndexedRows { record: before.as_ref(), queue_row: None };
+    index_pin(tx, root, old_rows, IndexedRows::new(&after, Some(&row)));
     Ok(())
 }
 
@@ -187,51 +191,32 @@ pub(crate) fn retain_content(tx: &mut Tx<'_>, root: &Cid, now: Option<Timestamp>
         };
         set_queue(tx, root, None, row.as_ref());
         tx.delta.has_requeued |= now.is_some();
-        index_pin(tx, root, (Some(&before), None), (Some(&after), row.as_ref()));
+        index_pin(tx, root, IndexedRows::unqueued(&before), IndexedRows::new(&after, row.as_ref()));
     }
 
     Ok(true)
 }
 
-/// Attaches `root` to a file; `is_new` is true if the file had different content before. An
-/// existing record keeps its replicas and gains the new ones. While it is referenced, its
-/// replica limits only increase.
+/// Whether a file that takes a content already refers to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reference {
+    /// The file had different content before, so the reference count increases.
+    New,
+    /// The file already has this content.
+    Existing,
+}
+
+/// Attaches `root` to a file. An existing record keeps its replicas and gains the new ones. While
+/// it is referenced, its replica limits only increase.
 pub(crate) fn take_content(
     tx: &mut Tx<'_>,
     root: &Cid,
     commit: &ContentCommit,
-    is_new: bool,
+    reference: Reference,
 ) -> Result<()> {
     let before: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
-    let mut after =
-        before.clone().unwrap_or_else(|| ContentRecord { refs: 0, ..commit.record.clone() });
-    after.refs += u64::from(is_new);
-    merge_copies(&mut after.copies, &commit.record.copies);
-
-    // Unreferenced content carries no policy requirements from other files.
-    let was_unreferenced = before.as_ref().is_some_and(|record| record.refs == 0);
-    let is_raised =
-        was_unreferenced || commit.record.target > after.target || commit.record.min > after.min;
-    if was_unreferenced {
-        after.policies.clone_from(&commit.record.policies);
-        after.min = commit.record.min;
-        after.target = commit.record.target;
-        after.max = commit.record.max;
-    } else {
-        merge_policies(&mut after.policies, &commit.record.policies);
-        tx.db.prune_policies(&mut after.policies);
-        after.min = after.min.max(commit.record.min);
-        after.target = after.target.max(commit.record.target);
-        after.max = after.max.max(commit.record.max);
-    }
-
-    after.holes = after.holes.max(commit.record.holes);
-    if is_raised {
-        // This state ignores backend replicas, so at worst it is too low. The replication queue
-        // re-evaluates it.
-        after.pin = commit.record.pin;
-    }
-
+    let mut after = merge_records(tx, before.as_ref(), &commit.record);
+    after.refs += u64::from(reference == Reference::New);
     if before.as_ref() != Some(&after) {
         put_content(tx, root, before.as_ref(), &after)?;
     }
@@ -244,20 +229,55 @@ pub(crate) fn take_content(
     let lacks_replicas = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
     // Writing a file requeues a cancelled replication.
     let needs_enqueue = row.as_ref().is_none_or(|row| row.cancelled);
-
-    // Prefer the commit time, because users can set a file's mtime to anything.
-    let since = match commit.record.created_s {
-        0 => commit.mtime,
-        seconds => Timestamp { seconds, nanoseconds: 0 },
-    };
     let new_row = if commit.enqueue && lacks_replicas && needs_enqueue {
-        Some(QueueRecord::new(since))
+        Some(QueueRecord::new(commit.queued_since()))
     } else {
         row.clone()
     };
+
     set_queue(tx, root, row.as_ref(), new_row.as_ref());
-    index_pin(tx, root, (before.as_ref(), row.as_ref()), (Some(&after), new_row.as_ref()));
+    let old_rows = IndexedRows { record: before.as_ref(), queue_row: row.as_ref() };
+    index_pin(tx, root, old_rows, IndexedRows::new(&after, new_row.as_ref()));
     Ok(())
+}
+
+/// Returns the `stored` record with the replicas and requirements of the `committed` one added. The
+/// reference count is that of the stored record, or 0 if there is none.
+fn merge_records(
+    tx: &Tx<'_>,
+    stored: Option<&ContentRecord>,
+    committed: &ContentRecord,
+) -> ContentRecord {
+    let mut merged = match stored {
+        Some(record) => record.clone(),
+        None => ContentRecord { refs: 0, ..committed.clone() },
+    };
+    merge_copies(&mut merged.copies, &committed.copies);
+
+    // Unreferenced content carries no policy requirements from other files.
+    let was_unreferenced = stored.is_some_and(|record| record.refs == 0);
+    let is_raised =
+        was_unreferenced || committed.target > merged.target || committed.min > merged.min;
+    if was_unreferenced {
+        merged.policies.clone_from(&committed.policies);
+        merged.min = committed.min;
+        merged.target = committed.target;
+        merged.max = committed.max;
+    } else {
+        merge_policies(&mut merged.policies, &committed.policies);
+        tx.db.prune_policies(&mut merged.policies);
+        merged.min = merged.min.max(committed.min);
+        merged.target = merged.target.max(committed.target);
+        merged.max = merged.max.max(committed.max);
+    }
+
+    merged.holes = merged.holes.max(committed.holes);
+    if is_raised {
+        // This state ignores backend replicas, so at worst it is too low. The replication queue
+        // re-evaluates it.
+        merged.pin = committed.pin;
+    }
+    merged
 }
 
 /// Records content that is stored, and that no file refers to yet.
@@ -295,7 +315,7 @@ pub(crate) fn update_content(
     }
 
     set_queue(tx, root, row, new_row.as_ref());
-    index_pin(tx, root, (Some(before), row), (Some(&after), new_row.as_ref()));
+    index_pin(tx, root, IndexedRows::new(before, row), IndexedRows::new(&after, new_row.as_ref()));
     Ok(())
 }
 
@@ -316,7 +336,8 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
                 return Ok(false);
             }
         }
-        take_content(tx, root, commit, changed)?;
+        let reference = if changed { Reference::New } else { Reference::Existing };
+        take_content(tx, root, commit, reference)?;
     }
 
     let has_every_change =
@@ -345,16 +366,16 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
 /// is lost, corrupt or released, or if it was only claimed and is now verified.
 pub(crate) fn merge_copies(into: &mut Vec<CopyRecord>, new: &[CopyRecord]) {
     for copy in new {
-        match into.iter_mut().find(|held| held.backend == copy.backend) {
+        match into.iter_mut().find(|existing| existing.backend == copy.backend) {
             None => into.push(copy.clone()),
-            Some(held) => {
-                let is_better = match held.state {
+            Some(existing) => {
+                let is_better = match existing.state {
                     CopyState::Lost | CopyState::Corrupt | CopyState::Released => true,
                     CopyState::Claimed => copy.state == CopyState::Verified,
                     CopyState::Verified => false,
                 };
                 if is_better {
-                    held.clone_from(copy);
+                    existing.clone_from(copy);
                 }
             }
         }

@@ -15,13 +15,18 @@ use crate::metadata::records::{StagedRecord, damaged, decode, encode};
 use crate::types::Ino;
 use crate::types::macros::component;
 
+/// Returns the key of a file's [`StagedRecord`], which is also the prefix of its leaves' keys.
+fn header_key(ino: Ino) -> Vec<u8> {
+    keys::number(keys::STAGED, ino.0)
+}
+
 fn leaf_key(ino: Ino, leaf: u64) -> Vec<u8> {
     keys::under(keys::STAGED, ino, &leaf.to_be_bytes())
 }
 
 /// Removes the staged record and its bitmaps.
 pub(crate) fn remove_staged(tx: &mut Tx<'_>, ino: Ino) -> Result<()> {
-    let header = keys::number(keys::STAGED, ino.0);
+    let header = header_key(ino);
     // Most files have no staged record, and a point lookup is cheaper than a scan.
     if tx.inner.get(&header)?.is_some() {
         for (key, _) in tx.below(&header)? {
@@ -44,7 +49,7 @@ impl StagedRows {
     pub fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<()> {
         self.db.run(|tx| {
             tx.inode(ino)?;
-            let header = keys::number(keys::STAGED, ino.0);
+            let header = header_key(ino);
             let mut old: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
             // Most files have no staged record, and a point lookup is cheaper than a scan.
             if tx.inner.get(&header)?.is_some() {
@@ -69,7 +74,7 @@ impl StagedRows {
     pub fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<()> {
         self.db.run(|tx| {
             tx.inode(ino)?;
-            let header = keys::number(keys::STAGED, ino.0);
+            let header = header_key(ino);
             if tx.inner.get(&header)?.is_none() {
                 return Err(damaged(&header, "the record is missing"));
             }
@@ -97,7 +102,7 @@ impl StagedRows {
     /// the leaf has no row, and `None` if there is no staged record.
     pub fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>> {
         let snapshot = self.db.snapshot()?;
-        if snapshot.get(&keys::number(keys::STAGED, ino.0))?.is_none() {
+        if snapshot.get(&header_key(ino))?.is_none() {
             return Ok(None);
         }
         Ok(Some(snapshot.get(&leaf_key(ino, leaf))?.unwrap_or_default()))

@@ -49,6 +49,20 @@ pub struct Stats {
     pub newest: BTreeMap<BackendId, Timestamp>,
 }
 
+/// The change to the number of replicas on one backend, and to their total size.
+#[derive(Debug, Clone, Copy, Default)]
+struct UsageDelta {
+    copies: i64,
+    bytes: i64,
+}
+
+/// The change to the numbers of one backend's replicas that were checked since its `trusted_since`.
+#[derive(Debug, Clone, Copy, Default)]
+struct TrustedDelta {
+    verified: i64,
+    claimed: i64,
+}
+
 /// One transaction's change to the counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StatsDelta {
@@ -60,10 +74,10 @@ pub(crate) struct StatsDelta {
     unverified: i64,
     queued: i64,
     failed: i64,
-    backends: BTreeMap<BackendId, (i64, i64)>,
+    backends: BTreeMap<BackendId, UsageDelta>,
     pub corrupt: i64,
     pub lost: i64,
-    trusted: BTreeMap<BackendId, (i64, i64)>,
+    trusted: BTreeMap<BackendId, TrustedDelta>,
     /// Backends whose `trusted_since` moved past all their replica checks, which resets their
     /// trusted counts.
     pub distrusted: Vec<BackendId>,
@@ -114,7 +128,8 @@ impl StatsDelta {
         after: Option<&ContentRecord>,
         since: &TrustedSince,
     ) {
-        if let (Some(before), Some(after)) = (before, after)
+        if let Some(before) = before
+            && let Some(after) = after
             && before.refs > 0
             && after.refs == 0
         {
@@ -131,22 +146,29 @@ impl StatsDelta {
             self.corrupt += sign * i64::from(record.has_copy(CopyState::Corrupt));
             self.lost += sign * i64::from(record.has_copy(CopyState::Lost));
 
-            for copy in record.good_copies() {
-                let (copies, bytes) = self.backends.entry(copy.backend.clone()).or_default();
-                *copies += sign;
-                *bytes += sign * record.size.cast_signed();
-                if copy.at >= since.get(&copy.backend).copied().unwrap_or_default() {
-                    let (verified, claimed) = self.trusted.entry(copy.backend.clone()).or_default();
-                    if copy.state == CopyState::Verified {
-                        *verified += sign;
-                    } else {
-                        *claimed += sign;
-                    }
-                }
+            self.count_replicas(record, since, sign);
+        }
+    }
 
-                let newest = self.newest.entry(copy.backend.clone()).or_default();
-                *newest = copy.at.max(*newest);
+    /// Adds the good replicas of `record` to the counters of their backends, or subtracts them if
+    /// `sign` is -1.
+    fn count_replicas(&mut self, record: &ContentRecord, since: &TrustedSince, sign: i64) {
+        for copy in record.good_copies() {
+            let usage = self.backends.entry(copy.backend.clone()).or_default();
+            usage.copies += sign;
+            usage.bytes += sign * record.size.cast_signed();
+
+            if copy.at >= since.get(&copy.backend).copied().unwrap_or_default() {
+                let trusted = self.trusted.entry(copy.backend.clone()).or_default();
+                if copy.state == CopyState::Verified {
+                    trusted.verified += sign;
+                } else {
+                    trusted.claimed += sign;
+                }
             }
+
+            let newest = self.newest.entry(copy.backend.clone()).or_default();
+            *newest = copy.at.max(*newest);
         }
     }
 
@@ -166,20 +188,23 @@ impl Stats {
     /// retain content that `bytes` does not include, so the fullest location is considered too.
     #[must_use]
     pub fn blocks_estimate(&self) -> u64 {
-        let held = self.backends.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        self.pins.saturating_mul(2).saturating_add(self.bytes.max(held) >> 18)
+        /// The block size that the estimate assumes.
+        const BLOCK_BYTES: u64 = 256 << 10;
+
+        let fullest_bytes = self.backends.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        self.pins.saturating_mul(2).saturating_add(self.bytes.max(fullest_bytes) / BLOCK_BYTES)
     }
 
     /// Returns whether the counters are equal. Ignores `newest`, which may reflect deleted
     /// replicas.
-    pub(crate) fn agrees(mut self, mut other: Self) -> bool {
+    pub(crate) fn has_same_counters(mut self, mut other: Self) -> bool {
         self.newest.clear();
         other.newest.clear();
         self == other
     }
 
     /// Carries `newest` over from `before` into a recount, which cannot see deleted replicas.
-    pub(crate) fn after(mut self, before: &Self) -> Self {
+    pub(crate) fn with_newest_from(mut self, before: &Self) -> Self {
         self.merge_newest(&before.newest);
         self
     }
@@ -208,20 +233,20 @@ impl Stats {
         add(&mut sum.corrupt, delta.corrupt);
         add(&mut sum.lost, delta.lost);
 
-        for (id, (copies, bytes)) in &delta.backends {
-            let entry = sum.backends.entry(id.clone()).or_default();
-            add(&mut entry.0, *copies);
-            add(&mut entry.1, *bytes);
+        for (id, change) in &delta.backends {
+            let (copies, bytes) = sum.backends.entry(id.clone()).or_default();
+            add(copies, change.copies);
+            add(bytes, change.bytes);
         }
         sum.backends.retain(|_, (copies, bytes)| *copies > 0 || *bytes > 0);
 
         for id in &delta.distrusted {
             sum.trusted.remove(id);
         }
-        for (id, (verified, claimed)) in &delta.trusted {
-            let entry = sum.trusted.entry(id.clone()).or_default();
-            add(&mut entry.0, *verified);
-            add(&mut entry.1, *claimed);
+        for (id, change) in &delta.trusted {
+            let (verified, claimed) = sum.trusted.entry(id.clone()).or_default();
+            add(verified, change.verified);
+            add(claimed, change.claimed);
         }
         sum.trusted.retain(|_, (verified, claimed)| *verified > 0 || *claimed > 0);
 

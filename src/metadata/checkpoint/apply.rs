@@ -18,8 +18,8 @@ use super::tables::Table;
 use crate::metadata::catalog::backends::count_content;
 use crate::metadata::catalog::clients::is_client_row;
 use crate::metadata::catalog::notes::{Note, NoteRecord, Notes};
-use crate::metadata::catalog::pins::index_pin;
-use crate::metadata::database::{Database, OpenTransaction, SideEffects, Tx};
+use crate::metadata::catalog::pins::{IndexedRows, index_pin};
+use crate::metadata::database::{Attempt, Database, OpenTransaction, SideEffects, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::{MetadataError, Result};
@@ -37,7 +37,9 @@ use crate::types::{Cid, FileKind, Ino, Name};
 
 /// Larger updates use a bulk transaction, which is sorted on disk.
 const MAX_LOGGED_ROWS: usize = 32_768;
+/// Maximum number of rows deleted per transaction.
 const DELETE_PAGE: usize = 1024;
+/// The tables of a base that a follower keeps, by the first byte of their engine keys.
 const TABLES: [(u8, Table); 4] = [
     (keys::INODE, Table::Inodes),
     (keys::DENTRY, Table::Dentries),
@@ -48,26 +50,37 @@ const TABLES: [(u8, Table); 4] = [
 /// The latest change to each of a set of rows.
 #[derive(Default)]
 pub(crate) struct RowSet {
-    /// The changes by key. The flag is true if the row is in no checkpoint yet, so that it must be
-    /// marked dirty.
-    rows: BTreeMap<Vec<u8>, (Change, bool)>,
+    rows: BTreeMap<Vec<u8>, LatestChange>,
+}
+
+/// The latest change to one row, and where it was read from.
+struct LatestChange {
+    change: Change,
+    source: Source,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Checkpoint,
+    /// The row is in no checkpoint yet, so it must be marked dirty.
+    Journal,
 }
 
 impl RowSet {
     /// Adds the rows of a delta.
     pub fn add_checkpointed(&mut self, changes: Vec<Change>) {
-        self.add(changes, false);
+        self.add(changes, Source::Checkpoint);
     }
 
     /// Adds the rows of a journal record.
     pub fn add_journaled(&mut self, changes: Vec<Change>) {
-        self.add(changes, true);
+        self.add(changes, Source::Journal);
     }
 
-    fn add(&mut self, changes: Vec<Change>, is_dirty: bool) {
+    fn add(&mut self, changes: Vec<Change>, source: Source) {
         for change in changes {
             if let Some(key) = key_of(&change) {
-                self.rows.insert(key, (change, is_dirty));
+                self.rows.insert(key, LatestChange { change, source });
             }
         }
     }
@@ -121,13 +134,23 @@ fn localized(theirs: &ContentRecord, ours: Option<&ContentRecord>) -> ContentRec
     record
 }
 
-/// The rows of one table of a base, which are in key order.
-struct BaseRows(Peekable<Rows>);
+/// The rows of one table of a base, which must be in key order.
+struct BaseRows<'b> {
+    /// The folder of the base.
+    dir: &'b Path,
+    rows: Peekable<Rows>,
+    /// The key of the row that was returned last.
+    last_key: Vec<u8>,
+}
 
-impl BaseRows {
-    /// Returns the next row if its key is at most `limit`.
+impl<'b> BaseRows<'b> {
+    fn open(dir: &'b Path, table: Table) -> Result<Self> {
+        Ok(Self { dir, rows: read_table(dir, table)?.peekable(), last_key: Vec::new() })
+    }
+
+    /// Returns the next row and its key, if the key is at most `limit`.
     fn next_until(&mut self, limit: Option<&[u8]>) -> Result<Option<(Vec<u8>, Change)>> {
-        let key = self.0.peek().and_then(|row| key_of(row.as_ref().ok()?));
+        let key = self.rows.peek().and_then(|row| key_of(row.as_ref().ok()?));
         if let Some(key) = &key
             && limit.is_some_and(|limit| key.as_slice() > limit)
         {
@@ -135,8 +158,15 @@ impl BaseRows {
         }
 
         // A row that failed to decode has no key. Taking it returns its error.
-        let change = self.0.next().transpose()?;
-        Ok(key.zip(change))
+        let Some(change) = self.rows.next().transpose()? else { return Ok(None) };
+        let Some(key) = key else { return Ok(None) };
+        if key <= self.last_key {
+            let message = format!("{} is not in key order", self.dir.display());
+            return Err(MetadataError::Checkpoint(message));
+        }
+
+        self.last_key.clone_from(&key);
+        Ok(Some((key, change)))
     }
 }
 
@@ -244,7 +274,9 @@ impl RowWriter<'_, '_> {
         }
 
         count_content(self.tx, old.as_ref(), new.as_ref())?;
-        index_pin(self.tx, root, (old.as_ref(), queued.as_ref()), (new.as_ref(), None));
+        let old_rows = IndexedRows { record: old.as_ref(), queue_row: queued.as_ref() };
+        let new_rows = IndexedRows { record: new.as_ref(), queue_row: None };
+        index_pin(self.tx, root, old_rows, new_rows);
         self.set(key, new.as_ref().map(encode).as_deref());
         Ok(())
     }
@@ -263,44 +295,48 @@ impl RowWriter<'_, '_> {
     fn match_base(&mut self, base: &Path, newer: &RowSet) -> Result<()> {
         let engine = self.tx.db.engine().as_ref();
         for (prefix, table) in TABLES {
-            let mut theirs = BaseRows(read_table(base, table)?.peekable());
-            let mut last = Vec::new();
+            let mut base_rows = BaseRows::open(base, table)?;
+            scan_in_batches(engine, &[prefix], &mut |key, value| {
+                self.merge_until(key, value, &mut base_rows, newer)
+            })?;
 
-            // Takes the base's rows up to the key of one local row, or with `None` all that remain.
-            let mut merge = |ours: Option<(&[u8], &[u8])>| {
-                let mut is_matched = false;
-                while let Some((key, change)) = theirs.next_until(ours.map(|(key, _)| key))? {
-                    if key <= last {
-                        let text = format!("{} is not in key order", base.display());
-                        return Err(MetadataError::Checkpoint(text));
-                    }
-
-                    let value = ours.filter(|(own, _)| *own == key).map(|(_, value)| value);
-                    is_matched |= value.is_some();
-                    let is_same = match value {
-                        Some(value) => self.is_up_to_date(&key, value, &change)?,
-                        None => false,
-                    };
-                    if !is_same && !newer.rows.contains_key(&key) {
-                        self.write(&key, &change)?;
-                    }
-                    last = key;
+            // The remaining rows of the base sort after every local row.
+            while let Some((key, change)) = base_rows.next_until(None)? {
+                if !newer.rows.contains_key(&key) {
+                    self.write(&key, &change)?;
                 }
-
-                // Delete a local row that is neither in the base nor among the newer rows.
-                if let Some((key, _)) = ours
-                    && !is_matched
-                    && !newer.rows.contains_key(key)
-                    && let Some(deletion) = change_of(key, None)?
-                {
-                    self.write(key, &deletion)?;
-                }
-                Ok(())
-            };
-            scan_in_batches(engine, &[prefix], &mut |key, value| merge(Some((key, value))))?;
-            merge(None)?;
+            }
         }
 
+        Ok(())
+    }
+
+    /// Writes the base's rows up to and including the key of one local row, unless they are up to date.
+    /// Deletes the local row if the base lacks it. Rows in `newer` are left alone.
+    fn merge_until(
+        &mut self,
+        local_key: &[u8],
+        local_value: &[u8],
+        base_rows: &mut BaseRows<'_>,
+        newer: &RowSet,
+    ) -> Result<()> {
+        let mut is_in_base = false;
+        while let Some((key, change)) = base_rows.next_until(Some(local_key))? {
+            let is_local_row = key == local_key;
+            is_in_base |= is_local_row;
+
+            let is_same = is_local_row && self.is_up_to_date(&key, local_value, &change)?;
+            if !is_same && !newer.rows.contains_key(&key) {
+                self.write(&key, &change)?;
+            }
+        }
+
+        if !is_in_base
+            && !newer.rows.contains_key(local_key)
+            && let Some(deletion) = change_of(local_key, None)?
+        {
+            self.write(local_key, &deletion)?;
+        }
         Ok(())
     }
 
@@ -309,9 +345,9 @@ impl RowWriter<'_, '_> {
             self.match_base(base, &update.rows)?;
         }
 
-        for (key, (change, is_dirty)) in &update.rows.rows {
+        for (key, LatestChange { change, source }) in &update.rows.rows {
             self.write(key, change)?;
-            if *is_dirty {
+            if *source == Source::Journal {
                 self.tx.marked.push(key.clone());
             }
         }
@@ -356,7 +392,7 @@ impl TreeUpdater {
         let is_large = update.base.is_some() || update.rows.rows.len() > MAX_LOGGED_ROWS;
         let mut transaction = if is_large { self.db.begin_bulk()? } else { self.db.begin()? };
         let has_queue = self.db.stats().queued > 0;
-        let (changes_points, effects) = self.db.attempt(&mut transaction, &mut |tx| {
+        let attempt = self.db.attempt(&mut transaction, &mut |tx| {
             // The writer's rows include the versions that its restore points keep.
             tx.is_repair = true;
             let mut writer = RowWriter {
@@ -371,6 +407,7 @@ impl TreeUpdater {
             writer.apply(update)?;
             Ok(writer.changes_points)
         })?;
+        let Attempt { value: changes_points, effects } = attempt;
         Ok(PreparedUpdate { updater: self, transaction, effects, changes_points })
     }
 
@@ -393,9 +430,9 @@ impl TreeUpdater {
         self.quota.recount_quotas()?;
         let points = self.db.restore_points();
         let next = self.db.run(|tx| {
-            let known = tx.get::<u64>(keys::NEXT_INO)?.unwrap_or(0);
-            let known = known.max(points.newest().map_or(0, |point| point.first_new_ino));
-            let next = known.saturating_add(ino_gap);
+            let stored = tx.get::<u64>(keys::NEXT_INO)?.unwrap_or(0);
+            let after_points = points.newest().map_or(0, |point| point.first_new_ino);
+            let next = stored.max(after_points).saturating_add(ino_gap);
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             if points.last_number > 0 {
                 tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));

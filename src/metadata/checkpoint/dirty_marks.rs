@@ -97,38 +97,50 @@ fn visit_marked(
 ) -> Result<()> {
     debug_assert!(epochs.is_sorted(), "epochs are out of order");
     for (index, epoch) in epochs.iter().enumerate() {
-        let later = &epochs[index + 1..];
-        let end = keys::end_of(&keys::number(keys::MARK, *epoch));
+        let later_epochs = &epochs[index + 1..];
         let mut start = keys::number(keys::MARK, *epoch);
+        let end = keys::end_of(&start);
         loop {
-            let mut page = reader.key_page(&start, &end, PAGE)?;
+            let page = reader.key_page(&start, &end, PAGE)?;
             for mark in &page {
                 let key =
                     keys::rest_of(mark).ok_or_else(|| damaged(mark, "the key is too short"))?;
 
                 // A row that is marked several times is visited in its last epoch.
-                let mut is_marked_later = false;
-                for later_epoch in later {
-                    let later_mark = [&keys::number(keys::MARK, *later_epoch), key].concat();
-                    is_marked_later |= reader.get(&later_mark)?.is_some();
-                }
-
-                if !is_marked_later
+                if !is_marked_in(reader, later_epochs, key)?
                     && let Some(change) = change_of(key, reader.get(key)?.as_deref())?
                 {
                     visit(change)?;
                 }
             }
 
-            match page.pop() {
-                Some(last) if page.len() + 1 == PAGE => start = last,
+            match page.last() {
+                Some(last) if page.len() == PAGE => start = keys::successor(last),
                 _ => break,
             }
-            start.push(0);
         }
     }
 
     Ok(())
+}
+
+/// Returns whether the row at `key` has a mark in any of `epochs`.
+fn is_marked_in(reader: &dyn Reader, epochs: &[u64], key: &[u8]) -> Result<bool> {
+    let mut is_marked = false;
+    for epoch in epochs {
+        let mark = [&keys::number(keys::MARK, *epoch), key].concat();
+        is_marked |= reader.get(&mark)?.is_some();
+    }
+    Ok(is_marked)
+}
+
+/// The rows that a checkpoint file is to contain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// The rows that have a dirty mark, for a delta.
+    Marked,
+    /// Every row, for a base.
+    All,
 }
 
 /// Supplies the rows of checkpoints.
@@ -212,7 +224,8 @@ impl DirtyMarks {
         // A base replaces the preceding deltas, so it must include their events.
         let first_event = if only_marked { since.events } else { 0 };
         since.events = self.events.event_numbers().start.max(first_event);
-        self.take_rows(&since, only_marked, visit)
+        let selection = if only_marked { Selection::Marked } else { Selection::All };
+        self.visit_rows(&since, selection, visit)
     }
 
     /// Visits the rows changed and the events added since `since`, from one snapshot. Applied to a
@@ -222,7 +235,7 @@ impl DirtyMarks {
         since: &MarkToken,
         visit: &mut dyn FnMut(Change) -> Result<()>,
     ) -> Result<MarkToken> {
-        self.take_rows(since, true, visit)
+        self.visit_rows(since, Selection::Marked, visit)
     }
 
     /// Returns a token for [`Self::rows_since`] that also selects the rows that were already dirty
@@ -231,10 +244,11 @@ impl DirtyMarks {
         MarkToken { epoch: self.checkpointed.lock().epoch, ..*base }
     }
 
-    fn take_rows(
+    /// Starts a new epoch, and visits the selected rows and the events added after `since`.
+    fn visit_rows(
         &self,
         since: &MarkToken,
-        only_marked: bool,
+        selection: Selection,
         visit: &mut dyn FnMut(Change) -> Result<()>,
     ) -> Result<MarkToken> {
         // Read before the snapshot, which then has every event below this number.
@@ -257,21 +271,13 @@ impl DirtyMarks {
             rows += 1;
             visit(change)
         };
-        if only_marked {
+        if selection == Selection::Marked {
             let reader = snapshot.as_ref();
             visit_marked(reader, &epochs(reader, since.epoch)?, &mut count_and_visit)?;
         } else {
             // An open snapshot keeps all later writes in memory, so a base uses many short ones.
             drop(snapshot);
-            let tables = [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT];
-            scan_in_batches(
-                self.db.engine().as_ref(),
-                &tables,
-                &mut |key, value| match change_of(key, Some(value))? {
-                    Some(change) => count_and_visit(change),
-                    None => Ok(()),
-                },
-            )?;
+            self.visit_all(&mut count_and_visit)?;
             snapshot = self.db.snapshot()?;
         }
 
@@ -286,13 +292,22 @@ impl DirtyMarks {
         Ok(token)
     }
 
+    /// Visits every row of the checkpointed tables, from a series of snapshots.
+    fn visit_all(&self, visit: &mut dyn FnMut(Change) -> Result<()>) -> Result<()> {
+        let tables = [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT];
+        scan_in_batches(self.db.engine().as_ref(), &tables, &mut |key, value| {
+            let Some(change) = change_of(key, Some(value))? else { return Ok(()) };
+            visit(change)
+        })
+    }
+
     /// Records that checkpoint `sequence` is about to be written. [`Self::snapshot_rows`]
     /// makes the record durable, so the database knows the number of every existing checkpoint
     /// unless it has lost acknowledged writes.
     pub fn note_checkpoint(&self, sequence: u64) -> Result<()> {
         self.db.run(|tx| {
-            let known = tx.get::<u64>(keys::CHECKPOINT)?.unwrap_or(0);
-            tx.inner.put(keys::CHECKPOINT, &encode(&known.max(sequence)));
+            let recorded = tx.get::<u64>(keys::CHECKPOINT)?.unwrap_or(0);
+            tx.inner.put(keys::CHECKPOINT, &encode(&recorded.max(sequence)));
             Ok(())
         })
     }

@@ -473,7 +473,7 @@ fn format_doc_lists_every_column() {
     for table in Table::ALL {
         let begin = text.find(&format!("**{}** - ", table.name())).unwrap();
         let section = text[begin..].split("\n**").next().unwrap();
-        for (column, _) in table.columns() {
+        for column in table.columns().iter().map(|column| column.name) {
             let stem = column.trim_end_matches("_ns").trim_end_matches("_s");
             let named = [format!("`{column}`"), format!("`{stem}_`"), format!("`{stem}_s`")];
             assert!(named.iter().any(|name| section.contains(name)), "{}.{column}", table.name());

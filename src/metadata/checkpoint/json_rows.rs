@@ -9,15 +9,15 @@ use data_encoding::BASE64;
 use serde_json::Value;
 
 use super::change::Change;
-use super::tables::{Cell, Kind, Table, change_of, copy_of, each_row};
+use super::tables::{Cell, Column, Kind, Operation, Table, change_of, copy_of, each_row};
 use crate::metadata::error::MetadataError;
 
 /// Appends the lines of one change to `out`.
 pub(crate) fn encode_row(change: &Change, out: &mut Vec<u8>) -> Result<(), MetadataError> {
     let mut outcome = Ok(());
-    each_row(change, &mut |table, is_put, cells| {
+    each_row(change, &mut |table, operation, cells| {
         if outcome.is_ok() {
-            outcome = write_line(out, table, is_put, cells);
+            outcome = write_line(out, table, operation, cells);
         }
     });
     Ok(outcome?)
@@ -26,15 +26,15 @@ pub(crate) fn encode_row(change: &Change, out: &mut Vec<u8>) -> Result<(), Metad
 fn write_line(
     out: &mut Vec<u8>,
     table: Table,
-    is_put: bool,
+    operation: Operation,
     cells: &[Cell<'_>],
 ) -> std::io::Result<()> {
     let name = table.name();
-    let op = if is_put { "put" } else { "delete" };
+    let op = operation.as_str();
     write!(out, r#"{{"table":"{name}","op":"{op}","{name}":"#)?;
 
     let mut separator = '{';
-    for ((column, _), cell) in table.columns().iter().zip(cells) {
+    for (Column { name: column, .. }, cell) in table.columns().iter().zip(cells) {
         write!(out, r#"{separator}"{column}":"#)?;
         separator = ',';
         match cell {
@@ -62,11 +62,12 @@ pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
         let table = table.ok_or_else(|| invalid("unknown table"))?;
         let columns = table.columns().iter();
         let row = columns
-            .map(|(name, kind)| cell(&line[table.name()][name], *kind))
+            .map(|column| cell(&line[table.name()][column.name], column.kind))
             .collect::<Option<_>>();
         let row = row.ok_or_else(|| invalid("a column has the wrong type"))?;
         if table != Table::Copies {
-            changes.push(change_of(table, line["op"] == "put", row)?);
+            let operation = Operation::from_name(line["op"].as_str().unwrap_or_default());
+            changes.push(change_of(table, operation, row)?);
             continue;
         }
 

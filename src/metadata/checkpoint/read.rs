@@ -14,7 +14,7 @@ use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder};
 
 use super::change::Change;
-use super::tables::{CONTINUES_KEY, Cell, Kind, Row, Table, change_of, copy_of};
+use super::tables::{CONTINUES_KEY, Cell, Kind, Operation, Row, Table, change_of, copy_of};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::ContentRecord;
@@ -67,15 +67,16 @@ fn columns_of<'b>(
     table: Table,
     column: impl Fn(&str) -> Option<&'b ArrayRef>,
 ) -> Vec<Option<ArrayRef>> {
-    table.columns().iter().map(|(name, _)| column(name).cloned()).collect()
+    table.columns().iter().map(|schema| column(schema.name).cloned()).collect()
 }
 
+/// Returns the cells of one row, or `None` if a required column is missing or has the wrong type.
 fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<'_>> {
     let mut cells = Vec::with_capacity(columns.len());
-    for ((name, kind), column) in table.columns().iter().zip(columns) {
-        cells.push(match column {
-            Some(array) => cell(array, *kind, row)?,
-            None if table.was_added(name) => Cell::Null,
+    for (column, array) in table.columns().iter().zip(columns) {
+        cells.push(match array {
+            Some(array) => cell(array, column.kind, row)?,
+            None if table.was_added(column.name) => Cell::Null,
             None => return None,
         });
     }
@@ -108,7 +109,9 @@ fn table_rows<T, F: Fn(Row<'_>) -> Result<T>>(
 
 /// Reads the file of one table, decoding `batch_rows` rows at a time.
 pub(crate) fn read_table_in_batches(path: &Path, table: Table, batch_rows: usize) -> Result<Rows> {
-    Ok(Box::new(table_rows(path, table, batch_rows, move |row| change_of(table, true, row))?))
+    Ok(Box::new(table_rows(path, table, batch_rows, move |row| {
+        change_of(table, Operation::Put, row)
+    })?))
 }
 
 /// Reads one table of a base. `copies` cannot be read alone; it is joined into `contents`.
@@ -117,7 +120,8 @@ pub(crate) fn read_table_in_batches(path: &Path, table: Table, batch_rows: usize
 /// Fails with `Io` or `Checkpoint`.
 pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
     let path = dir.join(format!("{}.parquet", table.name()));
-    let mut rows = table_rows(&path, table, BATCH_ROWS, move |row| change_of(table, true, row))?;
+    let mut rows =
+        table_rows(&path, table, BATCH_ROWS, move |row| change_of(table, Operation::Put, row))?;
     if table != Table::Contents {
         return Ok(Box::new(rows));
     }
@@ -160,10 +164,12 @@ pub fn read_delta(path: &Path) -> Result<Vec<Change>> {
 pub(crate) fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
     let builder = ParquetRecordBatchReaderBuilder::try_new(File::open(path)?)
         .map_err(|e| damaged(path, e))?;
-    let mut pairs = builder.metadata().file_metadata().key_value_metadata().into_iter().flatten();
-    Ok(pairs
-        .find(|pair| pair.key == CONTINUES_KEY)
-        .and_then(|pair| pair.value.as_ref()?.parse().ok()))
+    let Some(pairs) = builder.metadata().file_metadata().key_value_metadata() else {
+        return Ok(None);
+    };
+
+    let pair = pairs.iter().find(|pair| pair.key == CONTINUES_KEY);
+    Ok(pair.and_then(|pair| pair.value.as_ref()?.parse().ok()))
 }
 
 fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
@@ -188,11 +194,13 @@ pub(super) fn visit_delta(
     let mut last = None;
     for batch in open(path, &|column| Table::from_name(column).is_none_or(wants), BATCH_ROWS)? {
         let batch = batch.map_err(|e| damaged(path, e))?;
-        let text =
-            |name: &str| batch.column_by_name(name).and_then(|c| c.as_string_opt::<i32>().cloned());
-        let (Some(table_names), Some(ops)) = (text("table"), text("op")) else {
-            return Err(damaged(path, "column `table` or `op` is missing"));
+        let text_column = |name: &str| {
+            let column =
+                batch.column_by_name(name).and_then(|column| column.as_string_opt::<i32>());
+            column.ok_or_else(|| damaged(path, "column `table` or `op` is missing"))
         };
+        let table_names = text_column("table")?;
+        let ops = text_column("op")?;
 
         let parts = Table::ALL.map(|table| {
             let part = batch.column_by_name(table.name())?.as_struct_opt()?;
@@ -220,7 +228,7 @@ pub(super) fn visit_delta(
                 continue;
             }
 
-            let change = change_of(table, ops.value(index) == "put", row)?;
+            let change = change_of(table, Operation::from_name(ops.value(index)), row)?;
             if let Some(complete) = last.replace(change) {
                 visit(complete)?;
             }
@@ -295,38 +303,52 @@ pub fn load_tables(base: &Path, deltas: &[PathBuf], tables: &[Table]) -> Result<
     let tables = tables.iter().map(|table| read_table(base, *table));
     let tables = tables.collect::<Result<Vec<_>, _>>()?;
 
-    // Delta rows replace base rows in place. The remaining delta rows follow at the end, inodes
-    // first, because directory entries refer to them.
-    let mut stream = tables.into_iter().flatten();
-    let mut rest: Option<std::vec::IntoIter<Change>> = None;
-    Ok(Box::new(std::iter::from_fn(move || {
+    Ok(Box::new(MergedRows { base: tables.into_iter().flatten(), newer, added: None }))
+}
+
+/// The rows of a base with its deltas applied. A delta row replaces the base row with its key in
+/// place, and the other delta rows follow at the end.
+struct MergedRows<B> {
+    base: B,
+    /// The delta rows that have not replaced a base row so far.
+    newer: HashMap<Key, Change>,
+    /// The rows that only the deltas have. Set once the base is exhausted.
+    added: Option<std::vec::IntoIter<Change>>,
+}
+
+impl<B> MergedRows<B> {
+    /// Takes the remaining delta rows. Inodes come first, because directory entries refer to them.
+    fn take_added(&mut self) -> Vec<Change> {
+        let remaining = self.newer.drain().map(|(_, change)| change);
+        let mut added: Vec<Change> = remaining.filter(|change| !is_deletion(change)).collect();
+        added.sort_by_key(|change| !matches!(change, Change::Inode(..)));
+        added
+    }
+}
+
+impl<B: Iterator<Item = Result<Change>>> Iterator for MergedRows<B> {
+    type Item = Result<Change>;
+
+    fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(rest) = &mut rest {
-                return rest.next().map(Ok);
+            if let Some(added) = &mut self.added {
+                return added.next().map(Ok);
             }
 
-            match stream.next() {
-                Some(Ok(change)) if newer.is_empty() => return Some(Ok(change)),
+            match self.base.next() {
+                Some(Ok(change)) if self.newer.is_empty() => return Some(Ok(change)),
                 Some(Ok(change)) => {
-                    let replaced = key_of(&change).and_then(|key| newer.remove(&key));
-                    let latest = replaced.unwrap_or(change);
+                    let replacement = key_of(&change).and_then(|key| self.newer.remove(&key));
+                    let latest = replacement.unwrap_or(change);
                     if !is_deletion(&latest) {
                         return Some(Ok(latest));
                     }
                 }
                 Some(Err(error)) => return Some(Err(error)),
-                None => {
-                    let mut added: Vec<Change> = newer
-                        .drain()
-                        .map(|(_, change)| change)
-                        .filter(|change| !is_deletion(change))
-                        .collect();
-                    added.sort_by_key(|change| !matches!(change, Change::Inode(..)));
-                    rest = Some(added.into_iter());
-                }
+                None => self.added = Some(self.take_added().into_iter()),
             }
         }
-    })))
+    }
 }
 
 fn is_deletion(change: &Change) -> bool {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::change::Change;
 use crate::metadata::catalog::backends::count_content;
-use crate::metadata::catalog::pins::index_pin;
+use crate::metadata::catalog::pins::{IndexedRows, index_pin};
 use crate::metadata::catalog::references::{ContentChange, update_content};
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
@@ -127,32 +127,32 @@ impl Loader {
     pub(super) fn count_links(&self) -> Result<()> {
         let mut start = vec![keys::DENTRY];
         loop {
-            let mut page = self.db.snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
-            self.db.run(|tx| {
-                for (key, value) in &page {
-                    let dentry: DentryRecord = decode(key, value)?;
-                    let Some(parent) = keys::number_in(key) else { continue };
+            let page = self.db.snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
+            self.db
+                .run(|tx| page.iter().try_for_each(|(key, value)| count_entry(tx, key, value)))?;
 
-                    // A dangling entry must not abort the recovery; `check` reports it.
-                    let inode: Option<InodeRecord> = match dentry.kind {
-                        FileKind::Directory => None,
-                        _ => tx.get(&keys::inode(dentry.ino))?,
-                    };
-                    if inode.is_some_and(|inode| inode.nlink > 1) {
-                        let key = keys::under(keys::PARENT, dentry.ino, &parent.to_be_bytes());
-                        let count = tx.get::<u32>(&key)?.unwrap_or(0);
-                        tx.inner.put(&key, &encode(&(count + 1)));
-                    }
-                }
-
-                Ok(())
-            })?;
-
-            let Some((last, _)) = page.pop() else { return Ok(()) };
-            start = last;
-            start.push(0);
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            start = keys::successor(last);
         }
     }
+}
+
+/// Counts a directory entry as a link in its parent, if its inode has several links.
+fn count_entry(tx: &mut Tx<'_>, key: &[u8], value: &[u8]) -> Result<()> {
+    let dentry: DentryRecord = decode(key, value)?;
+    let Some(parent) = keys::number_in(key) else { return Ok(()) };
+    if dentry.kind == FileKind::Directory {
+        return Ok(());
+    }
+
+    // A dangling entry must not abort the recovery; `check` reports it.
+    let inode: Option<InodeRecord> = tx.get(&keys::inode(dentry.ino))?;
+    if inode.is_some_and(|inode| inode.nlink > 1) {
+        let count_key = keys::under(keys::PARENT, dentry.ino, &parent.to_be_bytes());
+        let count = tx.get::<u32>(&count_key)?.unwrap_or(0);
+        tx.inner.put(&count_key, &encode(&(count + 1)));
+    }
+    Ok(())
 }
 
 /// Writes one row of a checkpoint, and the rows that are derived from it.
@@ -180,7 +180,7 @@ fn load_row(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
         }
         Change::Content(root, Some(record)) => {
             count_content(tx, None, Some(record))?;
-            index_pin(tx, root, (None, None), (Some(record), None));
+            index_pin(tx, root, IndexedRows::ABSENT, IndexedRows::unqueued(record));
             tx.put(keys::of_cid(keys::CONTENT, root), record);
         }
         // The reader resolves deletions, and `load_events` handles events.

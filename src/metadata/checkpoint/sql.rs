@@ -24,7 +24,7 @@ use rusqlite::{Connection, ErrorCode, ToSql};
 use serde_json::Value;
 
 use super::change::Change;
-use super::tables::{Cell, Kind, Table, each_row};
+use super::tables::{Cell, Column, Kind, Table, each_row};
 use crate::metadata::error::MetadataError;
 use crate::metadata::open::Namespace;
 use crate::metadata::records::CopyRecord;
@@ -177,6 +177,19 @@ impl ToSql for Cell<'_> {
     }
 }
 
+fn create_table_statement(table: Table) -> String {
+    let mut definitions = Vec::new();
+    for Column { name, kind } in table.columns() {
+        let kind = match kind {
+            Kind::Text => "TEXT",
+            Kind::Bytes => "BLOB",
+            Kind::U64 | Kind::U32 | Kind::I64 | Kind::Bool => "INTEGER",
+        };
+        definitions.push(format!("{name} {kind}"));
+    }
+    format!("CREATE TABLE {}({});", table.name(), definitions.join(", "))
+}
+
 /// Creates a temporary database with empty tables, and with the limits for one query.
 fn create_database(is_over: &IsOver) -> Result<Connection, SqlError> {
     // An empty path opens a temporary file that is deleted when the connection or process ends.
@@ -204,21 +217,7 @@ fn create_database(is_over: &IsOver) -> Result<Connection, SqlError> {
          PRAGMA cache_size = -{CACHE_KIB}; PRAGMA max_page_count = {MAX_PAGES};"
     );
 
-    let schema = TABLES.map(|table| {
-        let columns: Vec<String> = table
-            .columns()
-            .iter()
-            .map(|(name, kind)| {
-                let kind = match kind {
-                    Kind::Text => "TEXT",
-                    Kind::Bytes => "BLOB",
-                    Kind::U64 | Kind::U32 | Kind::I64 | Kind::Bool => "INTEGER",
-                };
-                format!("{name} {kind}")
-            })
-            .collect();
-        format!("CREATE TABLE {}({});", table.name(), columns.join(", "))
-    });
+    let schema = TABLES.map(create_table_statement);
 
     let views = DERIVED.map(|view| format!("CREATE VIEW {} AS {};", view.name, view.select));
     database
@@ -237,17 +236,16 @@ fn mentions(query: &str, name: &str) -> bool {
 }
 
 /// Returns the columns that `query` reads.
-fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlError> {
+fn columns_read_by(database: &mut Connection, query: &str) -> Result<Columns, SqlError> {
     let found: Arc<Mutex<Columns>> = Arc::default();
     let read = Arc::clone(&found);
     let record_and_authorize = move |context: AuthContext<'_>| {
         if let AuthAction::Read { table_name, column_name } = context.action
             && let Some(table) = Table::from_name(&table_name.to_ascii_lowercase())
         {
-            let names = table.columns();
+            let position = table.columns().iter().position(|column| column.name == column_name);
             // Any column is sufficient for counting rows.
-            let column = names.iter().position(|(name, _)| *name == column_name).unwrap_or(0);
-            read.lock().entry(table.name()).or_default().insert(column);
+            read.lock().entry(table.name()).or_default().insert(position.unwrap_or(0));
         }
         authorize_read_only(&context)
     };
@@ -266,24 +264,30 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
     database.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     let mut columns = std::mem::take(&mut *found.lock());
 
-    // The authorizer reports neither the columns that USING and NATURAL joins compare, nor a table of
-    // which nothing else is read.
-    let is_natural = mentions(query, "natural");
-    if is_natural || mentions(query, "using") {
-        for table in TABLES.into_iter().filter(|table| mentions(query, table.name())) {
-            let names = table.columns().iter().enumerate();
-            let compared = names.filter(|(_, (name, _))| is_natural || mentions(query, name));
-            columns
-                .entry(table.name())
-                .or_default()
-                .extend(compared.map(|(index, _)| index).chain([0]));
-        }
-    }
+    add_join_columns(&mut columns, query);
     Ok(columns)
 }
 
+/// Adds the columns that a `USING` or `NATURAL` join in `query` may compare. The authorizer reports
+/// neither those columns, nor a table of which nothing else is read.
+fn add_join_columns(columns: &mut Columns, query: &str) {
+    let is_natural = mentions(query, "natural");
+    if !is_natural && !mentions(query, "using") {
+        return;
+    }
+
+    for table in TABLES.into_iter().filter(|table| mentions(query, table.name())) {
+        let indexes = columns.entry(table.name()).or_default();
+        for (index, column) in table.columns().iter().enumerate() {
+            if index == 0 || is_natural || mentions(query, column.name) {
+                indexes.insert(index);
+            }
+        }
+    }
+}
+
 /// Copies the `wanted` columns into `database`, from one snapshot of the metadata.
-fn fill(
+fn copy_columns(
     database: &Connection,
     namespace: &Namespace,
     wanted: &Columns,
@@ -292,8 +296,8 @@ fn fill(
 ) -> Result<(), SqlError> {
     let mut inserts = BTreeMap::new();
     for (table, columns) in wanted {
-        let names = Table::from_name(table).map(Table::columns).unwrap_or_default();
-        let names: Vec<&str> = columns.iter().map(|index| names[*index].0).collect();
+        let schema = Table::from_name(table).map(Table::columns).unwrap_or_default();
+        let names: Vec<&str> = columns.iter().map(|index| schema[*index].name).collect();
         let placeholders = vec!["?"; names.len()].join(", ");
         let insert = format!("INSERT INTO {table}({}) VALUES ({placeholders})", names.join(", "));
         inserts.insert(*table, (columns, database.prepare(&insert)?));
@@ -350,14 +354,14 @@ fn create_index(database: &Connection, table: &str, column: &str) -> Result<(), 
 /// Indexes the keys that were copied, and turns the views that `query` uses into tables.
 fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result<(), SqlError> {
     for table in TABLES {
-        let names =
-            wanted.get(table.name()).into_iter().flatten().map(|index| table.columns()[*index].0);
+        let Some(copied) = wanted.get(table.name()) else { continue };
         let is_named = mentions(query, table.name());
-        let is_joined = |column: &&str| {
-            (is_named && KEYS.contains(column)) || DERIVED_KEYS.contains(&(table, *column))
-        };
-        for column in names.filter(is_joined) {
-            create_index(database, table.name(), column)?;
+        for index in copied {
+            let column = table.columns()[*index].name;
+            let is_joined = is_named && KEYS.contains(&column);
+            if is_joined || DERIVED_KEYS.contains(&(table, column)) {
+                create_index(database, table.name(), column)?;
+            }
         }
     }
 
@@ -366,9 +370,10 @@ fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result
             continue;
         }
         database.execute_batch(&format!("DROP VIEW {name}; CREATE TABLE {name} AS {select}"))?;
-        let is_used = |column: &&&str| mentions(query, column) || mentions(query, "natural");
-        for column in indexed.iter().filter(is_used) {
-            create_index(database, name, column)?;
+        for column in *indexed {
+            if mentions(query, column) || mentions(query, "natural") {
+                create_index(database, name, column)?;
+            }
         }
     }
 
@@ -413,8 +418,8 @@ impl<'q> LoadedQuery<'q> {
         is_over: &IsOver,
     ) -> Result<Self, SqlError> {
         let mut database = create_database(is_over)?;
-        let wanted = columns_of(&mut database, query)?;
-        fill(&database, namespace, &wanted, state_of, is_over)?;
+        let wanted = columns_read_by(&mut database, query)?;
+        copy_columns(&database, namespace, &wanted, state_of, is_over)?;
         prepare_joins(&database, &wanted, query)?;
         database.authorizer(Some(|context: AuthContext<'_>| authorize_read_only(&context)))?;
         Ok(Self { database, query })
@@ -453,13 +458,13 @@ mod tests {
 
     #[test]
     fn state_column_is_the_state() {
-        assert_eq!(Table::Copies.columns()[STATE_COLUMN].0, "state");
+        assert_eq!(Table::Copies.columns()[STATE_COLUMN].name, "state");
     }
 
     /// Returns the steps of the virtual machine that a query takes on a volume of `files` files.
     fn steps(query: &str, files: u32) -> i32 {
         let mut database = create_database(&(Arc::new(|| false) as IsOver)).unwrap();
-        let wanted = columns_of(&mut database, query).unwrap();
+        let wanted = columns_read_by(&mut database, query).unwrap();
         let numbers = format!(
             "WITH RECURSIVE n(i) AS (VALUES (2) UNION ALL SELECT i + 1 FROM n WHERE i <= {files})"
         );

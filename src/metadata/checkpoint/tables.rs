@@ -1,5 +1,8 @@
 //! Column schemas of the checkpoint tables, and conversion between rows and records.
 //!
+//! Each [`Table`] has a fixed list of columns. [`each_row`] encodes a record as cells in that order,
+//! and [`change_of`] and [`copy_of`] decode them in the same order, so the three must change together.
+//!
 //! A timestamp is stored in two columns, `_s` (Unix seconds, may be negative) and `_ns` (0 to
 //! 999,999,999), because Parquet's nanosecond timestamp overflows in the year 2262.
 
@@ -60,80 +63,122 @@ pub(super) enum Cell<'r> {
 /// A decoded row.
 pub(super) type Row<'r> = Vec<Cell<'r>>;
 
+/// The name and type of a column.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Column {
+    pub name: &'static str,
+    pub kind: Kind,
+}
+
+const fn column(name: &'static str, kind: Kind) -> Column {
+    Column { name, kind }
+}
+
+/// The effect of a row on the earlier row with the same key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operation {
+    Put,
+    /// The row has only its key cells.
+    Delete,
+}
+
+impl Operation {
+    /// Returns the operation that leaves a row with `value`, where `None` means no row.
+    fn resulting_in<T>(value: Option<&T>) -> Self {
+        if value.is_some() { Self::Put } else { Self::Delete }
+    }
+
+    /// Returns the text in the `op` column of a delta.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Delete => "delete",
+        }
+    }
+
+    /// Parses the `op` column of a delta. Anything but a put counts as a deletion.
+    pub fn from_name(name: &str) -> Self {
+        if name == Self::Put.as_str() { Self::Put } else { Self::Delete }
+    }
+}
+
+/// A callback that receives the cells of one encoded row.
+type RowVisitor<'v> = dyn FnMut(Table, Operation, &[Cell<'_>]) + 'v;
+
 use Kind::{Bool, Bytes, I64, Text, U32, U64};
 
-const INODES: &[(&str, Kind)] = &[
-    ("ino", U64),
-    ("kind", Text),
-    ("mode", U32),
-    ("uid", U32),
-    ("gid", U32),
-    ("rdev", U32),
-    ("nlink", U32),
-    ("size", U64),
-    ("atime_s", I64),
-    ("atime_ns", U32),
-    ("mtime_s", I64),
-    ("mtime_ns", U32),
-    ("ctime_s", I64),
-    ("ctime_ns", U32),
-    ("btime_s", I64),
-    ("btime_ns", U32),
-    ("content", Text),
-    ("profile", Text),
-    ("target", Bytes),
-    ("parent", U64),
-    ("has_xattrs", Bool),
-    ("policy", Text),
-    ("entries", U64),
-    ("next_cookie", U64),
-    ("version", U64),
-    ("holes", U64),
-    ("former", Text),
+const INODES: &[Column] = &[
+    column("ino", U64),
+    column("kind", Text),
+    column("mode", U32),
+    column("uid", U32),
+    column("gid", U32),
+    column("rdev", U32),
+    column("nlink", U32),
+    column("size", U64),
+    column("atime_s", I64),
+    column("atime_ns", U32),
+    column("mtime_s", I64),
+    column("mtime_ns", U32),
+    column("ctime_s", I64),
+    column("ctime_ns", U32),
+    column("btime_s", I64),
+    column("btime_ns", U32),
+    column("content", Text),
+    column("profile", Text),
+    column("target", Bytes),
+    column("parent", U64),
+    column("has_xattrs", Bool),
+    column("policy", Text),
+    column("entries", U64),
+    column("next_cookie", U64),
+    column("version", U64),
+    column("holes", U64),
+    column("former", Text),
 ];
-const DENTRIES: &[(&str, Kind)] = &[
-    ("parent", U64),
-    ("name", Bytes),
-    ("name_text", Text),
-    ("ino", U64),
-    ("kind", Text),
-    ("cookie", U64),
+const DENTRIES: &[Column] = &[
+    column("parent", U64),
+    column("name", Bytes),
+    column("name_text", Text),
+    column("ino", U64),
+    column("kind", Text),
+    column("cookie", U64),
 ];
-const XATTRS: &[(&str, Kind)] =
-    &[("ino", U64), ("name", Bytes), ("name_text", Text), ("value", Bytes)];
-const CONTENTS: &[(&str, Kind)] = &[
-    ("cid", Text),
-    ("size", U64),
-    ("tsize", U64),
-    ("blocks", U64),
-    ("refs", U64),
-    ("profile", Text),
-    ("min", U32),
-    ("target", U32),
-    ("max", U32),
-    ("pin", Text),
-    ("holes", U64),
-    ("created_s", I64),
-    ("accessed_s", I64),
+const XATTRS: &[Column] =
+    &[column("ino", U64), column("name", Bytes), column("name_text", Text), column("value", Bytes)];
+const CONTENTS: &[Column] = &[
+    column("cid", Text),
+    column("size", U64),
+    column("tsize", U64),
+    column("blocks", U64),
+    column("refs", U64),
+    column("profile", Text),
+    column("min", U32),
+    column("target", U32),
+    column("max", U32),
+    column("pin", Text),
+    column("holes", U64),
+    column("created_s", I64),
+    column("accessed_s", I64),
 ];
-const COPIES: &[(&str, Kind)] = &[
-    ("cid", Text),
-    ("backend", Text),
-    ("state", Text),
-    ("at_s", I64),
-    ("at_ns", U32),
-    ("method", Text),
+const COPIES: &[Column] = &[
+    column("cid", Text),
+    column("backend", Text),
+    column("state", Text),
+    column("at_s", I64),
+    column("at_ns", U32),
+    column("method", Text),
 ];
-const EVENTS: &[(&str, Kind)] = &[
-    ("number", U64),
-    ("at_s", I64),
-    ("at_ns", U32),
-    ("kind", Text),
-    ("subject", Text),
-    ("detail", Text),
-    ("severity", Text),
-    ("backend", Text),
-    ("count", U64),
+const EVENTS: &[Column] = &[
+    column("number", U64),
+    column("at_s", I64),
+    column("at_ns", U32),
+    column("kind", Text),
+    column("subject", Text),
+    column("detail", Text),
+    column("severity", Text),
+    column("backend", Text),
+    column("count", U64),
 ];
 
 impl Table {
@@ -171,7 +216,7 @@ impl Table {
         )
     }
 
-    pub(super) fn columns(self) -> &'static [(&'static str, Kind)] {
+    pub(super) fn columns(self) -> &'static [Column] {
         match self {
             Self::Inodes => INODES,
             Self::Dentries => DENTRIES,
@@ -195,14 +240,12 @@ fn escaped(bytes: &[u8]) -> Cell<'_> {
     Cell::Text(name_text(bytes))
 }
 
-/// Calls `visit` for the row of `change`, then for each replica of a content record. The arguments
-/// are the table, true for a put or false for a delete, and the cells. A delete has only its key
-/// cells.
-pub(super) fn each_row(change: &Change, visit: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
+/// Calls `visit` for the row of `change`, then for each replica of a content record.
+pub(super) fn each_row(change: &Change, visit: &mut RowVisitor<'_>) {
     use Cell::{Null, U32, U64};
 
     match change {
-        Change::Inode(ino, None) => visit(Table::Inodes, false, &[U64(ino.0)]),
+        Change::Inode(ino, None) => visit(Table::Inodes, Operation::Delete, &[U64(ino.0)]),
         Change::Inode(ino, Some(inode)) => inode_row(*ino, inode, visit),
         Change::Dentry(parent, name, dentry) => {
             let name = name.as_bytes();
@@ -210,17 +253,17 @@ pub(super) fn each_row(change: &Change, visit: &mut dyn FnMut(Table, bool, &[Cel
                 [U64(dentry.ino.0), text(dentry.kind.as_str()), U64(dentry.cookie)]
             });
             let row = [U64(parent.0), bytes(name), escaped(name), ino, kind, cookie];
-            visit(Table::Dentries, dentry.is_some(), &row);
+            visit(Table::Dentries, Operation::resulting_in(dentry.as_ref()), &row);
         }
         Change::Xattr(ino, name, value) => {
             let cell = value.as_deref().map_or(Null, bytes);
             let row = [U64(ino.0), bytes(name), escaped(name), cell];
-            visit(Table::Xattrs, value.is_some(), &row);
+            visit(Table::Xattrs, Operation::resulting_in(value.as_ref()), &row);
         }
         Change::Content(root, record) => {
             let root = cid::text(root);
             let Some(record) = record else {
-                return visit(Table::Contents, false, &[text(&root)]);
+                return visit(Table::Contents, Operation::Delete, &[text(&root)]);
             };
             content_row(&root, record, visit);
 
@@ -233,7 +276,7 @@ pub(super) fn each_row(change: &Change, visit: &mut dyn FnMut(Table, bool, &[Cel
                     U32(copy.at.nanoseconds),
                     text(copy.method.as_str()),
                 ];
-                visit(Table::Copies, true, &row);
+                visit(Table::Copies, Operation::Put, &row);
             }
         }
         Change::Event(number, event) => {
@@ -248,12 +291,12 @@ pub(super) fn each_row(change: &Change, visit: &mut dyn FnMut(Table, bool, &[Cel
                 text(&event.backend),
                 U64(event.count),
             ];
-            visit(Table::Events, true, &row);
+            visit(Table::Events, Operation::Put, &row);
         }
     }
 }
 
-fn inode_row(ino: Ino, inode: &InodeRecord, visit: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
+fn inode_row(ino: Ino, inode: &InodeRecord, visit: &mut RowVisitor<'_>) {
     use Cell::{I64, U32, U64};
 
     let root =
@@ -287,14 +330,10 @@ fn inode_row(ino: Ino, inode: &InodeRecord, visit: &mut dyn FnMut(Table, bool, &
         U64(inode.holes),
         root(inode.former),
     ];
-    visit(Table::Inodes, true, &row);
+    visit(Table::Inodes, Operation::Put, &row);
 }
 
-fn content_row(
-    root: &str,
-    record: &ContentRecord,
-    visit: &mut dyn FnMut(Table, bool, &[Cell<'_>]),
-) {
+fn content_row(root: &str, record: &ContentRecord, visit: &mut RowVisitor<'_>) {
     use Cell::{I64, U32, U64};
 
     let row = [
@@ -312,7 +351,7 @@ fn content_row(
         I64(record.created_s),
         I64(record.accessed_s),
     ];
-    visit(Table::Contents, true, &row);
+    visit(Table::Contents, Operation::Put, &row);
 }
 
 /// Cursor over the cells of a row.
@@ -372,7 +411,7 @@ impl<'r> Cells<'r> {
         }
     }
 
-    fn root(&mut self) -> Result<Option<Cid>> {
+    fn optional_cid(&mut self) -> Result<Option<Cid>> {
         match self.row.next() {
             Some(Cell::Null) => Ok(None),
             Some(Cell::Text(root)) => {
@@ -399,7 +438,7 @@ impl<'r> Cells<'r> {
     }
 
     fn cid(&mut self) -> Result<Cid> {
-        self.root()?.ok_or_else(|| self.undecodable())
+        self.optional_cid()?.ok_or_else(|| self.undecodable())
     }
 
     fn kind(&mut self) -> Result<FileKind> {
@@ -407,7 +446,8 @@ impl<'r> Cells<'r> {
         FileKind::from_name(&name).ok_or_else(|| self.undecodable())
     }
 
-    fn word<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
+    /// Reads the name of an enum variant, as serde spells it.
+    fn variant<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
         let name = self.str()?;
         T::deserialize(StrDeserializer::<value::Error>::new(&name)).map_err(|_| self.undecodable())
     }
@@ -418,14 +458,15 @@ pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord)> {
     let mut cells = Cells { table: Table::Copies, row: row.into_iter() };
     let root = cells.cid()?;
     let backend = cells.str()?.parse().map_err(|_| cells.undecodable())?;
-    let state: CopyState = cells.word()?;
+    let state: CopyState = cells.variant()?;
     let at = cells.time()?;
-    let method: VerifyMethod = cells.word()?;
+    let method: VerifyMethod = cells.variant()?;
     Ok((root, CopyRecord { backend, state, at, method }))
 }
 
 /// Decodes a row of any table except `copies`. Content records are returned without replicas.
-pub(super) fn change_of(table: Table, is_put: bool, row: Row<'_>) -> Result<Change> {
+pub(super) fn change_of(table: Table, operation: Operation, row: Row<'_>) -> Result<Change> {
+    let is_put = operation == Operation::Put;
     let mut cells = Cells { table, row: row.into_iter() };
     Ok(match table {
         Table::Inodes => {
@@ -436,16 +477,7 @@ pub(super) fn change_of(table: Table, is_put: bool, row: Row<'_>) -> Result<Chan
             let parent = Ino(cells.u64()?);
             let name = Name::new(cells.bytes()?).map_err(|_| cells.undecodable())?;
             cells.row.next(); // `name_text` is derived from `name`.
-            let dentry = if is_put {
-                Some(DentryRecord {
-                    ino: Ino(cells.u64()?),
-                    kind: cells.kind()?,
-                    cookie: cells.u64()?,
-                })
-            } else {
-                None
-            };
-            Change::Dentry(parent, name, dentry)
+            Change::Dentry(parent, name, if is_put { Some(dentry_of(&mut cells)?) } else { None })
         }
         Table::Xattrs => {
             let ino = Ino(cells.u64()?);
@@ -459,29 +491,7 @@ pub(super) fn change_of(table: Table, is_put: bool, row: Row<'_>) -> Result<Chan
         }
         Table::Events => {
             let number = cells.u64()?;
-            let event = EventRecord {
-                at: cells.time()?,
-                kind: cells.text()?,
-                subject: cells.text()?,
-                detail: cells.text()?,
-                // Older files lack these columns. An unknown severity from a newer version maps to
-                // `Notice`, so that it stays visible.
-                severity: match cells.row.next() {
-                    Some(Cell::Text(name)) => {
-                        Severity::from_name(&name).unwrap_or(Severity::Notice)
-                    }
-                    _ => Severity::Info,
-                },
-                backend: match cells.row.next() {
-                    Some(Cell::Text(backend)) => backend.into_owned(),
-                    _ => String::new(),
-                },
-                count: match cells.row.next() {
-                    Some(Cell::U64(count)) => count,
-                    _ => 1,
-                },
-            };
-            Change::Event(number, event)
+            Change::Event(number, event_of(&mut cells)?)
         }
         Table::Copies => return Err(cells.undecodable()),
     })
@@ -500,7 +510,7 @@ fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord> {
         mtime: cells.time()?,
         ctime: cells.time()?,
         btime: cells.time()?,
-        content: cells.root()?,
+        content: cells.optional_cid()?,
         profile: cells.text()?,
         target: cells.bytes()?,
         parent: Ino(cells.u64()?),
@@ -513,7 +523,34 @@ fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord> {
         next_cookie: cells.u64()?,
         version: cells.u64()?,
         holes: cells.u64_or_0()?,
-        former: cells.root()?,
+        former: cells.optional_cid()?,
+    })
+}
+
+fn dentry_of(cells: &mut Cells<'_>) -> Result<DentryRecord> {
+    Ok(DentryRecord { ino: Ino(cells.u64()?), kind: cells.kind()?, cookie: cells.u64()? })
+}
+
+fn event_of(cells: &mut Cells<'_>) -> Result<EventRecord> {
+    Ok(EventRecord {
+        at: cells.time()?,
+        kind: cells.text()?,
+        subject: cells.text()?,
+        detail: cells.text()?,
+        // Older files lack these columns. An unknown severity from a newer version maps to
+        // `Notice`, so that it stays visible.
+        severity: match cells.row.next() {
+            Some(Cell::Text(name)) => Severity::from_name(&name).unwrap_or(Severity::Notice),
+            _ => Severity::Info,
+        },
+        backend: match cells.row.next() {
+            Some(Cell::Text(backend)) => backend.into_owned(),
+            _ => String::new(),
+        },
+        count: match cells.row.next() {
+            Some(Cell::U64(count)) => count,
+            _ => 1,
+        },
     })
 }
 
@@ -527,7 +564,7 @@ fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord> {
         min: cells.u8()?,
         target: cells.u8()?,
         max: cells.u8()?,
-        pin: cells.word::<PinState>()?,
+        pin: cells.variant::<PinState>()?,
         copies: Vec::new(),
         holes: cells.u64_or_0()?,
         // Policy numbers are local to one database, so they are recomputed from the tree.

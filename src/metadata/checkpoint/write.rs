@@ -22,7 +22,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::schema::types::ColumnPath;
 
 use super::change::Change;
-use super::tables::{CONTINUES_KEY, Cell, Kind, Table, each_row};
+use super::tables::{CONTINUES_KEY, Cell, Column, Kind, Operation, Table, each_row};
 use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{Worker, failpoint};
 
@@ -37,6 +37,10 @@ const GROUP_BYTES: usize = 2 << 20;
 /// Size limit of a data page and of a dictionary, in bytes. Each of a delta's 60 columns buffers
 /// both.
 const PAGE_BYTES: usize = 64 << 10;
+
+/// The nullability of a column, as `Field::new` takes it.
+const NULLABLE: bool = true;
+const REQUIRED: bool = false;
 
 /// A file that was written and made durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,7 +71,8 @@ fn data_type(kind: Kind) -> DataType {
 }
 
 pub(super) fn fields(table: Table) -> Fields {
-    table.columns().iter().map(|(name, kind)| Field::new(*name, data_type(*kind), true)).collect()
+    let field = |column: &Column| Field::new(column.name, data_type(column.kind), NULLABLE);
+    table.columns().iter().map(field).collect()
 }
 
 /// The Arrow builder for one column.
@@ -138,7 +143,8 @@ struct ColumnBuffer {
 
 impl ColumnBuffer {
     fn new(table: Table) -> Self {
-        let columns = table.columns().iter().map(|(_, kind)| ColumnBuilder::new(*kind)).collect();
+        let columns =
+            table.columns().iter().map(|column| ColumnBuilder::new(column.kind)).collect();
         Self { table, columns, rows: 0 }
     }
 
@@ -179,18 +185,20 @@ fn encoding(name: &str, kind: Kind) -> Option<Encoding> {
 
 /// Applies the per-column encodings of `table`. `prefix` is the enclosing struct column, or empty.
 fn with_encodings(
-    properties: WriterPropertiesBuilder,
+    mut properties: WriterPropertiesBuilder,
     table: Table,
     prefix: &str,
 ) -> WriterPropertiesBuilder {
-    table.columns().iter().fold(properties, |properties, (name, kind)| {
-        let Some(encoding) = encoding(name, *kind) else { return properties };
-        let path = [prefix, name].into_iter().filter(|part| !part.is_empty());
-        let path = ColumnPath::new(path.map(str::to_owned).collect());
-        properties
-            .set_column_dictionary_enabled(path.clone(), false)
-            .set_column_encoding(path, encoding)
-    })
+    let uses_dictionary = false;
+    for column in table.columns() {
+        let Some(encoding) = encoding(column.name, column.kind) else { continue };
+        let parts = [prefix, column.name].into_iter().filter(|part| !part.is_empty());
+        let path = ColumnPath::new(parts.map(str::to_owned).collect());
+        properties = properties
+            .set_column_dictionary_enabled(path.clone(), uses_dictionary)
+            .set_column_encoding(path, encoding);
+    }
+    properties
 }
 
 /// Returns the writer properties for a base file of `table`, or for a delta if it is `None`.
@@ -243,7 +251,8 @@ impl OutputFile {
         Ok(())
     }
 
-    fn finish(self) -> Result<(PathBuf, u64)> {
+    /// Makes the file durable under its final name. `table` and `rows` describe its content.
+    fn finish(self, table: &str, rows: u64) -> Result<WrittenFile> {
         let file = self.writer.into_inner().map_err(failed)?;
         failpoint::reach("checkpoint.table.written");
         file.sync_all()?;
@@ -254,23 +263,29 @@ impl OutputFile {
         if let Some(dir) = self.path.parent() {
             File::open(dir)?.sync_all()?;
         }
-        Ok((self.path, bytes))
+        Ok(WrittenFile { path: self.path, table: table.to_owned(), rows, bytes })
     }
+}
+
+/// A batch that is queued for the encoder thread.
+struct QueuedBatch {
+    /// The index of the output file.
+    target: usize,
+    batch: RecordBatch,
 }
 
 /// Encodes and compresses batches on a separate thread, because that takes as long as reading the
 /// rows. Used for bases and large deltas.
 struct Encoder {
-    /// Carries each batch with the index of its output file.
-    batches: Option<SyncSender<(usize, RecordBatch)>>,
+    batches: Option<SyncSender<QueuedBatch>>,
     thread: Option<JoinHandle<Result<Vec<OutputFile>>>>,
 }
 
 impl Encoder {
     fn start(mut targets: Vec<OutputFile>) -> Result<Self> {
-        let (batches, receiver) = sync_channel::<(usize, RecordBatch)>(MAX_QUEUED_BATCHES);
+        let (batches, receiver) = sync_channel::<QueuedBatch>(MAX_QUEUED_BATCHES);
         let encode = move || {
-            for (target, batch) in receiver {
+            for QueuedBatch { target, batch } in receiver {
                 targets[target].write(&batch)?;
             }
             Ok(targets)
@@ -281,16 +296,17 @@ impl Encoder {
 
     fn send(&mut self, target: usize, batch: RecordBatch) -> Result<()> {
         if let Some(batches) = &self.batches
-            && batches.send((target, batch)).is_ok()
+            && batches.send(QueuedBatch { target, batch }).is_ok()
         {
             return Ok(());
         }
         // The channel closes when the thread fails. Join it to get the error.
-        self.end()?;
+        self.join()?;
         Err(failed("the encoder has stopped"))
     }
 
-    fn end(&mut self) -> Result<Vec<OutputFile>> {
+    /// Waits until the queued batches are written, and returns the output files.
+    fn join(&mut self) -> Result<Vec<OutputFile>> {
         self.batches = None;
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(outcome)) => outcome,
@@ -303,18 +319,46 @@ impl Drop for Encoder {
     fn drop(&mut self) {
         // Join the thread, so that nothing writes to the files after the writer is dropped.
         if self.thread.is_some()
-            && let Err(error) = self.end()
+            && let Err(error) = self.join()
         {
             tracing::debug!(%error, "the encoder of an abandoned checkpoint failed");
         }
     }
 }
 
+/// One table of a base that is being written.
+struct BaseTable {
+    buffer: ColumnBuffer,
+    /// The number of rows so far, including those that were already encoded.
+    total_rows: u64,
+}
+
+impl BaseTable {
+    fn new(table: Table) -> Self {
+        Self { buffer: ColumnBuffer::new(table), total_rows: 0 }
+    }
+
+    /// Buffers a row, and sends the batch to `encoder` once it is full.
+    fn push(&mut self, row: &[Cell<'_>], encoder: &mut Encoder) -> Result<()> {
+        self.buffer.push(row);
+        self.total_rows += 1;
+        if self.buffer.rows >= BATCH_ROWS {
+            self.flush(encoder)?;
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self, encoder: &mut Encoder) -> Result<()> {
+        let schema = Arc::new(Schema::new(fields(self.buffer.table)));
+        let batch = RecordBatch::try_new(schema, self.buffer.take()).map_err(failed)?;
+        encoder.send(self.buffer.table as usize, batch)
+    }
+}
+
 /// Writes a base, with each table in `<dir>/<table>.parquet`. Buffers a few batches and one row
 /// group per table.
 pub struct BaseWriter {
-    /// The buffer of each table, and the number of rows that the table has so far.
-    tables: Vec<(ColumnBuffer, u64)>,
+    tables: Vec<BaseTable>,
     encoder: Encoder,
 }
 
@@ -329,7 +373,7 @@ impl BaseWriter {
             OutputFile::create(path, Schema::new(fields(table)), Some(table), sequence)
         };
         let targets = Table::ALL.into_iter().map(open).collect::<Result<_, _>>()?;
-        let tables = Table::ALL.map(|table| (ColumnBuffer::new(table), 0)).into();
+        let tables = Table::ALL.map(BaseTable::new).into();
         Ok(Self { tables, encoder: Encoder::start(targets)? })
     }
 
@@ -339,14 +383,9 @@ impl BaseWriter {
     /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<()> {
         let mut outcome = Ok(());
-        each_row(change, &mut |table, is_put, row| {
-            if is_put && outcome.is_ok() {
-                let (buffered, rows) = &mut self.tables[table as usize];
-                buffered.push(row);
-                *rows += 1;
-                if buffered.rows >= BATCH_ROWS {
-                    outcome = flush(buffered, &mut self.encoder);
-                }
+        each_row(change, &mut |table, operation, row| {
+            if operation == Operation::Put && outcome.is_ok() {
+                outcome = self.tables[table as usize].push(row, &mut self.encoder);
             }
         });
         outcome
@@ -357,26 +396,47 @@ impl BaseWriter {
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
     pub fn finish(mut self) -> Result<Vec<WrittenFile>> {
-        for (buffered, _) in &mut self.tables {
-            flush(buffered, &mut self.encoder)?;
+        for table in &mut self.tables {
+            table.flush(&mut self.encoder)?;
         }
 
-        let targets = self.encoder.end()?;
+        let targets = self.encoder.join()?;
         debug_assert_eq!(targets.len(), self.tables.len(), "a table has no file");
         let mut written = Vec::with_capacity(targets.len());
-        for (target, (buffered, rows)) in targets.into_iter().zip(&self.tables) {
-            let (path, bytes) = target.finish()?;
-            let table = buffered.table.name().to_owned();
-            written.push(WrittenFile { path, table, rows: *rows, bytes });
+        for (target, BaseTable { buffer, total_rows }) in targets.into_iter().zip(&self.tables) {
+            written.push(target.finish(buffer.table.name(), *total_rows)?);
         }
         Ok(written)
     }
 }
 
-fn flush(buffered: &mut ColumnBuffer, encoder: &mut Encoder) -> Result<()> {
-    let schema = Arc::new(Schema::new(fields(buffered.table)));
-    let batch = RecordBatch::try_new(schema, buffered.take()).map_err(failed)?;
-    encoder.send(buffered.table as usize, batch)
+/// The struct column of one table in the current batch of a delta.
+struct DeltaColumn {
+    buffer: ColumnBuffer,
+    /// Marks the rows of the batch that belong to this table.
+    validity: NullBufferBuilder,
+}
+
+impl DeltaColumn {
+    fn new(table: Table) -> Self {
+        Self { buffer: ColumnBuffer::new(table), validity: NullBufferBuilder::new(BATCH_ROWS) }
+    }
+
+    /// Appends nulls, which stand for the rows of other tables, until the column has `rows` rows.
+    fn pad_to(&mut self, rows: usize) {
+        self.validity.append_n_nulls(rows - self.buffer.rows);
+        self.buffer.pad_to(rows);
+    }
+
+    fn push(&mut self, row: &[Cell<'_>]) {
+        self.validity.append_non_null();
+        self.buffer.push(row);
+    }
+
+    fn take(&mut self) -> Result<StructArray> {
+        let fields = fields(self.buffer.table);
+        StructArray::try_new(fields, self.buffer.take(), self.validity.finish()).map_err(failed)
+    }
 }
 
 /// Writes a delta. The columns are `table`, `op` (`put` or `delete`) and one struct column per
@@ -387,17 +447,19 @@ pub struct DeltaWriter {
     encoder: Option<Encoder>,
     names: StringBuilder,
     ops: StringBuilder,
-    /// The buffer of each table, and which rows of the batch belong to that table.
-    tables: Vec<(ColumnBuffer, NullBufferBuilder)>,
+    tables: Vec<DeltaColumn>,
+    /// The number of rows in the current batch.
     buffered: usize,
     rows: u64,
 }
 
 fn delta_schema() -> Schema {
-    let mut columns =
-        vec![Field::new("table", DataType::Utf8, false), Field::new("op", DataType::Utf8, false)];
+    let mut columns = vec![
+        Field::new("table", DataType::Utf8, REQUIRED),
+        Field::new("op", DataType::Utf8, REQUIRED),
+    ];
     columns.extend(
-        Table::ALL.map(|table| Field::new(table.name(), DataType::Struct(fields(table)), true)),
+        Table::ALL.map(|table| Field::new(table.name(), DataType::Struct(fields(table)), NULLABLE)),
     );
     Schema::new(columns)
 }
@@ -411,8 +473,7 @@ impl DeltaWriter {
         let target = OutputFile::create(path, delta_schema(), None, sequence)?;
         let names = StringBuilder::new();
         let ops = StringBuilder::new();
-        let table = |table| (ColumnBuffer::new(table), NullBufferBuilder::new(BATCH_ROWS));
-        let tables = Table::ALL.map(table).into();
+        let tables = Table::ALL.map(DeltaColumn::new).into();
         Ok(Self { target: Some(target), encoder: None, names, ops, tables, buffered: 0, rows: 0 })
     }
 
@@ -434,14 +495,12 @@ impl DeltaWriter {
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<()> {
-        each_row(change, &mut |table, is_put, row| {
+        each_row(change, &mut |table, operation, row| {
             self.names.append_value(table.name());
-            self.ops.append_value(if is_put { "put" } else { "delete" });
-            let (buffered, validity) = &mut self.tables[table as usize];
-            validity.append_n_nulls(self.buffered - buffered.rows);
-            validity.append_non_null();
-            buffered.pad_to(self.buffered);
-            buffered.push(row);
+            self.ops.append_value(operation.as_str());
+            let column = &mut self.tables[table as usize];
+            column.pad_to(self.buffered);
+            column.push(row);
             self.buffered += 1;
             self.rows += 1;
         });
@@ -460,13 +519,13 @@ impl DeltaWriter {
     fn flush(&mut self) -> Result<()> {
         let mut arrays: Vec<ArrayRef> =
             vec![Arc::new(self.names.finish()), Arc::new(self.ops.finish())];
-        for (buffered, validity) in &mut self.tables {
-            debug_assert!(buffered.rows <= self.buffered, "a table has more rows than its batch");
-            validity.append_n_nulls(self.buffered - buffered.rows);
-            buffered.pad_to(self.buffered);
-            let array =
-                StructArray::try_new(fields(buffered.table), buffered.take(), validity.finish());
-            arrays.push(Arc::new(array.map_err(failed)?));
+        for column in &mut self.tables {
+            debug_assert!(
+                column.buffer.rows <= self.buffered,
+                "a table has more rows than its batch"
+            );
+            column.pad_to(self.buffered);
+            arrays.push(Arc::new(column.take()?));
         }
 
         self.buffered = 0;
@@ -485,10 +544,9 @@ impl DeltaWriter {
     pub fn finish(mut self) -> Result<WrittenFile> {
         self.flush()?;
         let target = match &mut self.encoder {
-            Some(encoder) => encoder.end()?.pop(),
+            Some(encoder) => encoder.join()?.pop(),
             None => self.target,
         };
-        let (path, bytes) = target.ok_or_else(|| failed("the encoder has stopped"))?.finish()?;
-        Ok(WrittenFile { path, table: "delta".into(), rows: self.rows, bytes })
+        target.ok_or_else(|| failed("the encoder has stopped"))?.finish("delta", self.rows)
     }
 }

@@ -34,7 +34,7 @@ use crate::telemetry::metrics;
 use self::conflicts::{ActiveTransaction, ConflictDetector, ReadSet};
 use self::errors::{open_error, storage_error};
 use self::expiry::ExpiredRange;
-use self::free_space::FreeSpace;
+use self::free_space::{CommitKind, FreeSpace};
 use self::lsm_tree::{LsmTree, View};
 use self::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 #[cfg(any(test, fuzzing))]
@@ -58,9 +58,17 @@ const TABLE_BYTES: u64 = 8 << 20;
 const BLOCK_BYTES: u32 = 8 << 10;
 /// Table files kept open, if the file descriptor limit allows.
 const CACHED_FILES: usize = 128;
+/// The open table files may use one in this many of the process's file descriptors.
+const DESCRIPTOR_DIVISOR: usize = 8;
 /// A log of at least this size is flushed to tables on close. A smaller one replays in a few
 /// milliseconds.
 const FLUSH_ON_CLOSE_BYTES: u64 = 1 << 20;
+
+// The initial capacity of a transaction, which is enough for a create or a rename.
+const WRITE_SET_BYTES: usize = 1000;
+const WRITE_SET_KEYS: usize = 14;
+const READ_SET_BYTES: usize = 256;
+const READ_SET_KEYS: usize = 7;
 
 /// The default engine: a write-ahead log and memtables over fjall's tables, stored in the volume's
 /// `meta` folder.
@@ -75,9 +83,9 @@ pub struct EmbeddedEngine {
     conflicts: ConflictDetector,
     expired: ExpiredRange,
     /// Whether a bulk transaction has written tables.
-    loaded: AtomicBool,
+    has_bulk_loaded: AtomicBool,
     /// End position of the log when the engine was opened.
-    opened_at: u64,
+    log_end_at_open: u64,
     space: FreeSpace,
 }
 
@@ -114,7 +122,7 @@ impl EmbeddedEngine {
             .cache_size(cache_bytes)
             .with_compaction_filter_factories(expired.filters())
             .worker_threads(1)
-            .max_cached_files(Some(descriptor_share(8, CACHED_FILES)))
+            .max_cached_files(Some(descriptor_share(DESCRIPTOR_DIVISOR, CACHED_FILES)))
             .open()
             .map_err(|e| open_error(&e))?;
 
@@ -138,12 +146,12 @@ impl EmbeddedEngine {
         let flusher = Worker::new("cairn-tables").spawn(move || shared.run_flusher())?;
         Ok(Self {
             dir: dir.to_owned(),
-            opened_at: tree.log.newest().end,
+            log_end_at_open: tree.log.newest().end,
             tree,
             flusher: Some(flusher),
             conflicts: ConflictDetector::default(),
             expired,
-            loaded: AtomicBool::new(false),
+            has_bulk_loaded: AtomicBool::new(false),
             space,
         })
     }
@@ -152,10 +160,11 @@ impl EmbeddedEngine {
     /// tables together still hold every commit.
     fn close(&self) -> Result<()> {
         let logged = self.tree.log.newest();
-        if logged.end - logged.start >= FLUSH_ON_CLOSE_BYTES && self.space.admit(false).is_ok() {
+        let is_large = logged.end - logged.start >= FLUSH_ON_CLOSE_BYTES;
+        if is_large && self.space.admit(CommitKind::Adding).is_ok() {
             return self.tree.flush_all();
         }
-        if logged.end > self.opened_at {
+        if logged.end > self.log_end_at_open {
             self.tree.log.close()?;
         }
         self.tree.wait_for_flush(0)
@@ -184,7 +193,7 @@ impl Drop for EmbeddedEngine {
 
         // A single compaction may cover all bulk-loaded data. Abort it: the next open restarts it
         // in the background.
-        if *self.loaded.get_mut() {
+        if *self.has_bulk_loaded.get_mut() {
             self.expired.abort_compactions();
         }
     }
@@ -222,9 +231,8 @@ impl Engine for EmbeddedEngine {
 
     fn begin(&self) -> Result<Box<dyn Transaction + '_>> {
         let (running, view) = self.conflicts.begin(|| self.tree.view());
-        // Sized for the writes and reads of a create or a rename.
-        let writes = VersionedRows::with_capacity(1000, 14);
-        let keys = VersionedRows::with_capacity(256, 7);
+        let writes = VersionedRows::with_capacity(WRITE_SET_BYTES, WRITE_SET_KEYS);
+        let keys = VersionedRows::with_capacity(READ_SET_BYTES, READ_SET_KEYS);
         let reads = Mutex::new(ReadSet { keys, ranges: Vec::new() });
         Ok(Box::new(EmbeddedTransaction { engine: self, running, view, writes, reads }))
     }
@@ -260,9 +268,9 @@ impl Reader for EmbeddedTransaction<'_> {
         if start >= end {
             return Ok(());
         }
-        self.reads.lock().ranges.push((start.into(), end.into()));
+        self.reads.lock().ranges.push(start.into()..end.into());
         let lower = |visit: &mut Visit<'_>| self.view.scan(start, end, visit);
-        scan_over(|| &self.writes, LATEST, (start, end), lower, visit)
+        scan_over(|| &self.writes, LATEST, start..end, lower, visit)
     }
 }
 
@@ -284,7 +292,7 @@ impl Transaction for EmbeddedTransaction<'_> {
         }
 
         let deletes_rows = writes.iter().any(|(_, value)| value.is_none());
-        engine.space.admit(deletes_rows)?;
+        engine.space.admit(if deletes_rows { CommitKind::Deleting } else { CommitKind::Adding })?;
         let write = |writes: &VersionedRows| engine.tree.commit(writes);
         if running.commit(&reads.into_inner(), writes, write)?.is_none() {
             metrics().metadata_conflicts.inc();

@@ -4,7 +4,7 @@
 //! speed, and to simulate a crash by reopening an earlier state.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -102,7 +102,7 @@ fn range<'m, V>(
 #[derive(Default)]
 struct Reads {
     keys: Vec<Vec<u8>>,
-    ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    ranges: Vec<Range<Vec<u8>>>,
 }
 
 struct MemoryTransaction<'e> {
@@ -127,7 +127,7 @@ impl Reader for MemoryTransaction<'_> {
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.reads.lock().ranges.push((start.to_vec(), end.to_vec()));
+        self.reads.lock().ranges.push(start.to_vec()..end.to_vec());
         let mut merged: BTreeMap<&[u8], &[u8]> =
             range(&self.base, start, end).map(|(k, v)| (k.as_slice(), v.as_slice())).collect();
         for (key, value) in range(&self.writes, start, end) {
@@ -160,10 +160,9 @@ impl Transaction for MemoryTransaction<'_> {
         if !Arc::ptr_eq(&rows, &self.base) {
             let reads = self.reads.into_inner();
             let same_keys = reads.keys.iter().all(|key| rows.get(key) == self.base.get(key));
-            let same_ranges = reads
-                .ranges
-                .iter()
-                .all(|(start, end)| range(&rows, start, end).eq(range(&self.base, start, end)));
+            let same_ranges = reads.ranges.iter().all(|Range { start, end }| {
+                range(&rows, start, end).eq(range(&self.base, start, end))
+            });
             if !same_keys || !same_ranges {
                 return Ok(Commit::Conflict);
             }

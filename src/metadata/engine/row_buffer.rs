@@ -17,24 +17,34 @@ pub(crate) type Row<'r> = (&'r [u8], Option<&'r [u8]>);
 /// Concatenated rows, each encoded as key length and value length (little-endian u32), key and
 /// value. Log records use the same encoding.
 #[derive(Default)]
-pub(crate) struct RowBuffer(pub Vec<u8>);
+pub(crate) struct RowBuffer {
+    pub bytes: Vec<u8>,
+}
+
+/// A row that was read from a [`RowBuffer`].
+pub(crate) struct BufferedRow<'r> {
+    pub row: Row<'r>,
+    /// The offset of the row that follows.
+    pub next: usize,
+}
 
 impl RowBuffer {
     pub fn push(&mut self, (key, value): Row<'_>) {
-        self.0.extend((key.len() as u32).to_le_bytes());
-        self.0.extend(value.map_or(TOMBSTONE, |value| value.len() as u32).to_le_bytes());
-        self.0.extend_from_slice(key);
-        self.0.extend_from_slice(value.unwrap_or_default());
+        self.bytes.extend((key.len() as u32).to_le_bytes());
+        self.bytes.extend(value.map_or(TOMBSTONE, |value| value.len() as u32).to_le_bytes());
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(value.unwrap_or_default());
     }
 
-    /// Returns the row at `offset` and the offset of the next row.
-    pub fn row_at(&self, offset: usize) -> Option<(Row<'_>, usize)> {
-        let (row, rest) = first_row(self.0.get(offset..)?)?;
-        Some((row, self.0.len() - rest.len()))
+    /// Returns the row that starts at `offset`, or `None` at the end of the buffer.
+    pub fn row_at(&self, offset: usize) -> Option<BufferedRow<'_>> {
+        let (row, rest) = split_first_row(self.bytes.get(offset..)?)?;
+        Some(BufferedRow { row, next: self.bytes.len() - rest.len() })
     }
 }
 
-fn first_row(bytes: &[u8]) -> Option<(Row<'_>, &[u8])> {
+/// Splits `bytes` into its first row and the remaining bytes.
+fn split_first_row(bytes: &[u8]) -> Option<(Row<'_>, &[u8])> {
     let (key_len, rest) = bytes.split_first_chunk()?;
     let (value_len, rest) = rest.split_first_chunk()?;
     let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key_len) as usize)?;
@@ -46,7 +56,8 @@ fn first_row(bytes: &[u8]) -> Option<(Row<'_>, &[u8])> {
 
 /// Iterates over the rows in the bytes of a [`RowBuffer`].
 pub(super) fn rows_in(bytes: &[u8]) -> impl Iterator<Item = Row<'_>> {
-    std::iter::successors(first_row(bytes), |(_, rest)| first_row(rest)).map(|(row, _)| row)
+    std::iter::successors(split_first_row(bytes), |(_, rest)| split_first_row(rest))
+        .map(|(row, _)| row)
 }
 
 /// Visits all rows of `tables` while another thread reads ahead. Each batch uses a new snapshot,
@@ -63,7 +74,7 @@ pub(crate) fn scan_in_batches(
             while let Some(from) = start.take() {
                 let mut batch = RowBuffer::default();
                 engine.snapshot()?.scan(&from, &[table + 1], &mut |key, value| {
-                    if batch.0.len() >= SCAN_BATCH_BYTES {
+                    if batch.bytes.len() >= SCAN_BATCH_BYTES {
                         start = Some(key.to_vec());
                         return ControlFlow::Break(());
                     }
@@ -82,7 +93,8 @@ pub(crate) fn scan_in_batches(
 
     let consume = move || {
         for batch in batches {
-            rows_in(&batch.0).try_for_each(|(key, value)| visit(key, value.unwrap_or_default()))?;
+            rows_in(&batch.bytes)
+                .try_for_each(|(key, value)| visit(key, value.unwrap_or_default()))?;
         }
         Ok(())
     };

@@ -1,15 +1,18 @@
 //! Sealed event files. Each is an immutable Parquet file named `events-<first>-<last>.parquet`,
 //! with 20-digit numbers. The columns are described in `src/docs/reference/formats.md`, "Event files".
+//!
+//! The footer of a file holds a [`Summary`] of its events, so that a query can skip the file without
+//! decoding any row.
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use arrow_array::builder::{StringBuilder, TimestampMicrosecondBuilder, UInt64Builder};
 use arrow_array::cast::AsArray;
 use arrow_array::types::{TimestampMicrosecondType, UInt64Type};
-use arrow_array::{Array, ArrayRef, RecordBatch, StringArray};
+use arrow_array::{Array, ArrayRef, ArrowPrimitiveType, PrimitiveArray, RecordBatch, StringArray};
 use arrow_schema::{DataType, Field, Schema, TimeUnit};
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
@@ -30,6 +33,12 @@ use crate::types::Timestamp;
 const FORMAT: u32 = 1;
 /// Rows decoded per batch.
 const BATCH_ROWS: usize = 8192;
+/// The number of digits of an event number in a file name.
+const NUMBER_DIGITS: usize = 20;
+/// The permissions of a new file, before the umask is applied.
+const FILE_MODE: u32 = 0o666;
+const MICROS_PER_SECOND: i64 = 1_000_000;
+const NANOS_PER_MICRO: u32 = 1000;
 
 /// A sealed event file, as identified by its name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +73,7 @@ impl EventFile {
     pub fn from_name(name: &str, bytes: u64) -> Option<Self> {
         let numbers = name.strip_prefix("events-")?.strip_suffix(".parquet")?;
         let (first, last) = numbers.split_once('-')?;
-        if first.len() != 20 || last.len() != 20 {
+        if first.len() != NUMBER_DIGITS || last.len() != NUMBER_DIGITS {
             return None;
         }
         let first = first.parse().ok()?;
@@ -85,33 +94,39 @@ fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
 }
 
 fn schema() -> Arc<Schema> {
-    let text = |name: &str, is_nullable| Field::new(name, DataType::Utf8, is_nullable);
+    const REQUIRED: bool = false;
+    const NULLABLE: bool = true;
+
     let time = DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into()));
     Arc::new(Schema::new(vec![
-        Field::new("number", DataType::UInt64, false),
-        Field::new("time", time, false),
-        text("kind", false),
-        text("severity", false),
-        text("subject", false),
-        text("backend", true),
-        Field::new("count", DataType::UInt64, false),
-        text("detail", false),
+        Field::new("number", DataType::UInt64, REQUIRED),
+        Field::new("time", time, REQUIRED),
+        Field::new("kind", DataType::Utf8, REQUIRED),
+        Field::new("severity", DataType::Utf8, REQUIRED),
+        Field::new("subject", DataType::Utf8, REQUIRED),
+        Field::new("backend", DataType::Utf8, NULLABLE),
+        Field::new("count", DataType::UInt64, REQUIRED),
+        Field::new("detail", DataType::Utf8, REQUIRED),
     ]))
 }
 
-fn micros(at: Timestamp) -> i64 {
-    at.seconds.saturating_mul(1_000_000).saturating_add(i64::from(at.nanoseconds / 1000))
+fn to_micros(time: Timestamp) -> i64 {
+    let fraction = i64::from(time.nanoseconds / NANOS_PER_MICRO);
+    time.seconds.saturating_mul(MICROS_PER_SECOND).saturating_add(fraction)
 }
 
-fn time_of(micros: i64) -> Timestamp {
-    let rest = u32::try_from(micros.rem_euclid(1_000_000)).unwrap_or(0);
-    Timestamp { seconds: micros.div_euclid(1_000_000), nanoseconds: rest * 1000 }
+fn from_micros(micros: i64) -> Timestamp {
+    let fraction = u32::try_from(micros.rem_euclid(MICROS_PER_SECOND)).unwrap_or(0);
+    Timestamp {
+        seconds: micros.div_euclid(MICROS_PER_SECOND),
+        nanoseconds: fraction * NANOS_PER_MICRO,
+    }
 }
 
 fn summary_of(events: &[NumberedEvent]) -> Summary {
     let records = || events.iter().map(|numbered| &numbered.event);
     // Truncate to microseconds, the precision of the stored rows.
-    let times = || records().map(|event| time_of(micros(event.at)));
+    let times = || records().map(|event| from_micros(to_micros(event.at)));
     Summary {
         kinds: records().map(|event| event.kind.clone()).collect(),
         backends: records().map(|event| event.backend.clone()).collect(),
@@ -134,7 +149,7 @@ fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
     let mut backends = StringBuilder::new();
     for NumberedEvent { number, event } in events {
         numbers.append_value(*number);
-        times.append_value(micros(event.at));
+        times.append_value(to_micros(event.at));
         counts.append_value(event.count);
         backends.append_option(Some(&event.backend).filter(|backend| !backend.is_empty()));
     }
@@ -155,12 +170,25 @@ fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
 /// Durably writes `events`, which must be sorted by number, to a new file in `dir`. Returns `None`
 /// if there are no events.
 pub(super) fn write(dir: &Path, events: &[NumberedEvent]) -> Result<Option<EventFile>> {
-    let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(None) };
+    let Some(first) = events.first() else { return Ok(None) };
+    let last = events.last().unwrap_or(first);
     let mut file = EventFile { first: first.number, last: last.number, bytes: 0 };
-    let summary = summary_of(events);
+    let properties = writer_properties(&summary_of(events));
+
+    let path = dir.join(file.name());
+    replace_file_with(&path, FILE_MODE, |out| {
+        let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
+        writer.write(&batch_of(events)?).map_err(failed)?;
+        file.bytes = writer.into_inner().map_err(failed)?.metadata()?.len();
+        Ok(Some(file))
+    })
+}
+
+/// Returns the settings of an event file, with `summary` in its footer.
+fn writer_properties(summary: &Summary) -> WriterProperties {
     let join = |set: &BTreeSet<String>| set.iter().cloned().collect::<Vec<_>>().join(",");
     let pair = |key: &str, value: String| KeyValue::new(key.to_owned(), value);
-    let properties = WriterProperties::builder()
+    WriterProperties::builder()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_key_value_metadata(Some(vec![
             pair("cairn.format", FORMAT.to_string()),
@@ -168,18 +196,10 @@ pub(super) fn write(dir: &Path, events: &[NumberedEvent]) -> Result<Option<Event
             pair("cairn.kinds", join(&summary.kinds)),
             pair("cairn.backends", join(&summary.backends)),
             pair("cairn.most_severe", summary.max_severity.as_str().into()),
-            pair("cairn.earliest_us", micros(summary.earliest).to_string()),
-            pair("cairn.latest_us", micros(summary.latest).to_string()),
+            pair("cairn.earliest_us", to_micros(summary.earliest).to_string()),
+            pair("cairn.latest_us", to_micros(summary.latest).to_string()),
         ]))
-        .build();
-
-    let path = dir.join(file.name());
-    replace_file_with(&path, 0o666, |out| {
-        let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
-        writer.write(&batch_of(events)?).map_err(failed)?;
-        file.bytes = writer.into_inner().map_err(failed)?.metadata()?.len();
-        Ok(Some(file))
-    })
+        .build()
 }
 
 /// Reads the summary from a file's footer.
@@ -199,7 +219,7 @@ pub(super) fn summary(path: &Path) -> Result<Summary> {
     }
 
     let set = |text: String| text.split(',').map(str::to_owned).collect();
-    let time = |key| value(key)?.parse().map(time_of).map_err(|e| damaged(path, e));
+    let time = |key| value(key)?.parse().map(from_micros).map_err(|e| damaged(path, e));
     Ok(Summary {
         kinds: set(value("cairn.kinds")?),
         backends: set(value("cairn.backends")?),
@@ -226,15 +246,29 @@ fn text<'b>(batch: &'b RecordBatch, name: &str) -> Option<&'b StringArray> {
     batch.column_by_name(name)?.as_string_opt::<i32>()
 }
 
+fn primitive<'b, T: ArrowPrimitiveType>(
+    batch: &'b RecordBatch,
+    name: &str,
+) -> Option<&'b PrimitiveArray<T>> {
+    batch.column_by_name(name)?.as_primitive_opt()
+}
+
+/// The columns to decode from a file.
+#[derive(Clone, Copy)]
+enum Columns {
+    All,
+    SubjectOnly,
+}
+
 fn batches(
     path: &Path,
-    only_column: Option<&str>,
+    columns: Columns,
 ) -> Result<impl Iterator<Item = Result<RecordBatch>> + use<>> {
     let file = File::open(path)?;
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(|e| damaged(path, e))?;
-    let mask = match only_column {
-        Some(column) => ProjectionMask::columns(builder.parquet_schema(), [column]),
-        None => ProjectionMask::all(),
+    let mask = match columns {
+        Columns::SubjectOnly => ProjectionMask::columns(builder.parquet_schema(), ["subject"]),
+        Columns::All => ProjectionMask::all(),
     };
     let reader = builder.with_projection(mask).with_batch_size(BATCH_ROWS).build();
     let reader = reader.map_err(|e| damaged(path, e))?;
@@ -245,14 +279,9 @@ fn batches(
 fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>> {
     let missing = || damaged(path, "a column is missing");
     let column = |name| text(batch, name).ok_or_else(missing);
-    let numbers = batch.column_by_name("number").and_then(|c| c.as_primitive_opt::<UInt64Type>());
-    let counts = batch.column_by_name("count").and_then(|c| c.as_primitive_opt::<UInt64Type>());
-    let times =
-        batch.column_by_name("time").and_then(|c| c.as_primitive_opt::<TimestampMicrosecondType>());
-    let (Some(numbers), Some(counts), Some(times)) = (numbers, counts, times) else {
-        return Err(missing());
-    };
-
+    let numbers = primitive::<UInt64Type>(batch, "number").ok_or_else(missing)?;
+    let counts = primitive::<UInt64Type>(batch, "count").ok_or_else(missing)?;
+    let times = primitive::<TimestampMicrosecondType>(batch, "time").ok_or_else(missing)?;
     let kinds = column("kind")?;
     let severities = column("severity")?;
     let subjects = column("subject")?;
@@ -261,7 +290,7 @@ fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>> {
     let event = |row: usize| NumberedEvent {
         number: numbers.value(row),
         event: EventRecord {
-            at: time_of(times.value(row)),
+            at: from_micros(times.value(row)),
             kind: kinds.value(row).to_owned(),
             subject: subjects.value(row).to_owned(),
             detail: details.value(row).to_owned(),
@@ -276,29 +305,30 @@ fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>> {
 
 /// Returns the events in a file that match `query`.
 pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>> {
-    if query.subject.is_some() {
-        // Check the subject column first, to avoid decoding the others if nothing matches.
-        let mut found = false;
-        for batch in batches(path, Some("subject"))? {
-            let batch = batch?;
-            let subjects =
-                text(&batch, "subject").ok_or_else(|| damaged(path, "a column is missing"))?;
-            found |= subjects.iter().flatten().any(|subject| query.matches_subject(subject));
-        }
-
-        if !found {
-            return Ok(Vec::new());
-        }
+    if query.subject.is_some() && !has_matching_subject(path, query)? {
+        return Ok(Vec::new());
     }
 
     let mut events = Vec::new();
-    for batch in batches(path, None)? {
+    for batch in batches(path, Columns::All)? {
         let decoded = decode(path, &batch?)?;
         events.extend(decoded.into_iter().filter(|numbered| {
             query.after.is_none_or(|after| numbered.number > after) && query.wants(&numbered.event)
         }));
     }
     Ok(events)
+}
+
+/// Returns whether the subject of any event matches `query`, without decoding the other columns.
+fn has_matching_subject(path: &Path, query: &EventQuery) -> Result<bool> {
+    let mut has_match = false;
+    for batch in batches(path, Columns::SubjectOnly)? {
+        let batch = batch?;
+        let subjects =
+            text(&batch, "subject").ok_or_else(|| damaged(path, "a column is missing"))?;
+        has_match |= subjects.iter().flatten().any(|subject| query.matches_subject(subject));
+    }
+    Ok(has_match)
 }
 
 /// Reads an entire event file and verifies that it is intact and matches its name.
@@ -331,14 +361,13 @@ pub fn check_events_of(path: &Path, file: &EventFile) -> Result<()> {
 }
 
 /// Lists the event files in `dir`, oldest first. Temporary and unrelated files are ignored.
-pub(super) fn list(dir: &Path) -> Result<Vec<(EventFile, PathBuf)>> {
-    let mut found = Vec::new();
+pub(super) fn list(dir: &Path) -> Result<Vec<EventFile>> {
+    let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let file = EventFile::from_name(&name.to_string_lossy(), entry.metadata()?.len());
-        found.extend(file.map(|file| (file, entry.path())));
+        files.extend(EventFile::from_name(&name.to_string_lossy(), entry.metadata()?.len()));
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }

@@ -1,6 +1,10 @@
-//! The event log: sealing, retention, and queries over files and unsealed rows.
+//! The event log, which is a volume's audit trail.
+//!
+//! A new event is a row in the metadata engine. Once there are many rows, or the oldest is a day old,
+//! they are *sealed*: moved into an immutable Parquet file. Retention deletes whole files, oldest
+//! first. A query reads both the rows and the files, and pages through them by event number.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -45,6 +49,14 @@ pub struct EventLog {
     sealing: Mutex<()>,
 }
 
+/// The unsealed events that match a query.
+struct UnsealedMatches {
+    events: Vec<NumberedEvent>,
+    /// The number after the last unsealed event, whether that matches or not.
+    end: u64,
+}
+
+/// The sealed files of the log.
 #[derive(Default)]
 struct Files {
     /// Oldest first.
@@ -68,7 +80,7 @@ impl EventLog {
             }
         }
 
-        let sealed: Vec<EventFile> = file::list(dir)?.into_iter().map(|(file, _)| file).collect();
+        let sealed = file::list(dir)?;
         if let Some(last) = sealed.last() {
             namespace.events_sealed(last.last.saturating_add(1))?;
         }
@@ -103,7 +115,7 @@ impl EventLog {
                 oldest = Some(event.at);
                 ControlFlow::Break(())
             })?;
-            is_due = oldest.is_some_and(|at| is_older(at, now, SEAL_AGE));
+            is_due = oldest.is_some_and(|time| is_older(time, now, SEAL_AGE));
         }
 
         if is_due { self.seal() } else { Ok(false) }
@@ -145,7 +157,8 @@ impl EventLog {
         let mut removed = 0;
         for file in files.iter().take(files.len().saturating_sub(1)) {
             // An unreadable file has no known age, so only the size limit removes it.
-            let is_expired = self.summary(file).is_ok_and(|found| is_older(found.latest, now, age));
+            let is_expired =
+                self.summary(file).is_ok_and(|summary| is_older(summary.latest, now, age));
             if !is_expired && bytes <= keep.bytes {
                 break;
             }
@@ -179,13 +192,11 @@ impl EventLog {
     pub fn query(&self, query: &EventQuery) -> Result<EventPage> {
         // Read the rows before listing the files, so that a concurrently sealed event is not
         // missed.
-        let (rows, next) = self.rows(query)?;
+        let UnsealedMatches { events: mut rows, end } = self.query_unsealed(query)?;
         let files = self.files();
-        let last_sealed = files.last().map(|file| file.last);
-        let rows: Vec<_> = rows
-            .into_iter()
-            .filter(|row| last_sealed.is_none_or(|last| row.number > last))
-            .collect();
+        if let Some(newest) = files.last() {
+            rows.retain(|row| row.number > newest.last);
+        }
 
         let mut page = PageBuilder::new(query);
         let wanted = files.iter().filter(|file| query.after.is_none_or(|after| file.last > after));
@@ -213,22 +224,22 @@ impl EventLog {
             }
         }
 
-        let end = next.checked_sub(1).max(query.after).unwrap_or(0);
+        let last_examined = end.checked_sub(1).max(query.after).unwrap_or(0);
         let more = page.more;
         let events: Vec<NumberedEvent> = page.events.into();
         let next = match events.last() {
             Some(last) if more && query.after.is_some() => last.number,
-            _ => end,
+            _ => last_examined,
         };
         Ok(EventPage { events, next, more })
     }
 
     fn read_file(&self, file: &EventFile, query: &EventQuery) -> Result<Vec<NumberedEvent>> {
         let path = self.dir.join(file.name());
-        let found = self.summary(file).and_then(|summary| {
+        let matches = self.summary(file).and_then(|summary| {
             if summary.may_match(query) { file::read(&path, query) } else { Ok(Vec::new()) }
         });
-        match found {
+        match matches {
             Ok(events) => Ok(events),
             // Retention deleted the file concurrently.
             Err(MetadataError::Io(error)) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -242,12 +253,11 @@ impl EventLog {
         }
     }
 
-    /// Returns the matching unsealed events, at most one more than the page limit, and the number
-    /// after the last row.
-    fn rows(&self, query: &EventQuery) -> Result<(Vec<NumberedEvent>, u64)> {
+    /// Returns the matching unsealed events, at most one more than the page limit.
+    fn query_unsealed(&self, query: &EventQuery) -> Result<UnsealedMatches> {
         let numbers = self.namespace.event_numbers();
         let max_rows = query.limit() + 1;
-        let mut found = std::collections::VecDeque::new();
+        let mut matches = VecDeque::new();
         let start = query.after.map_or(numbers.start, |after| after.saturating_add(1));
         let forward = query.after.is_some();
 
@@ -257,21 +267,21 @@ impl EventLog {
             if !query.wants(&event) {
                 return ControlFlow::Continue(());
             }
-            if found.len() == max_rows {
+            if matches.len() == max_rows {
                 if forward {
                     return ControlFlow::Break(());
                 }
-                found.pop_front();
+                matches.pop_front();
             }
 
-            found.push_back(NumberedEvent { number, event });
+            matches.push_back(NumberedEvent { number, event });
             ControlFlow::Continue(())
         })?;
-        Ok((found.into(), end))
+        Ok(UnsealedMatches { events: matches.into(), end })
     }
 }
 
-fn is_older(at: Timestamp, now: Timestamp, age: Duration) -> bool {
+fn is_older(time: Timestamp, now: Timestamp, age: Duration) -> bool {
     let nanos = i64::try_from(age.as_nanos()).unwrap_or(i64::MAX);
-    now.as_nanos().saturating_sub(at.as_nanos()) > nanos
+    now.as_nanos().saturating_sub(time.as_nanos()) > nanos
 }

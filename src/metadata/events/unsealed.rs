@@ -9,7 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::record::EventRecord;
-use crate::metadata::database::{Database, Tx};
+use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::Result;
@@ -25,8 +25,11 @@ const PAGE: u64 = 4096;
 /// and a client with a saved cursor would miss events that reused them.
 const RECOVERY_NUMBER_GAP: u64 = 1 << 20;
 
+/// Before this format, an event's row was deleted once it was checkpointed.
+const FORMAT_WITH_SEALED_EVENTS: u32 = 4;
+
 /// Returns the keys of the `count` oldest rows, starting at event `from`.
-fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>> {
+fn oldest_keys(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>> {
     if count == 0 {
         return Ok(Vec::new());
     }
@@ -47,17 +50,20 @@ pub(crate) fn between(
     })
 }
 
-struct Numbers {
+/// The event numbers that are in use, and the number of rows.
+struct Counters {
+    /// The number that the next event gets.
     next: u64,
     /// The first event that is not sealed into a file.
     sealed: u64,
+    /// The number of unsealed events, which may be less than `next - sealed` after a recovery.
     rows: u64,
 }
 
 /// The events that are not sealed into a file yet.
 pub(crate) struct EventRows {
     /// Lock order: before the commit lock.
-    numbers: Mutex<Numbers>,
+    counters: Mutex<Counters>,
     db: Arc<Database>,
 }
 
@@ -65,8 +71,7 @@ impl EventRows {
     /// Counts the rows. The next number is never one that a checkpoint or a file has used.
     pub fn open(db: &Arc<Database>, format: u32) -> Result<Arc<Self>> {
         let checkpointed: u64 = db.row(keys::EVENTS_TAKEN)?.unwrap_or(0);
-        // Before format 4, an event's row was deleted once it was checkpointed.
-        let legacy_sealed = if format < 4 { checkpointed } else { 0 };
+        let legacy_sealed = if format < FORMAT_WITH_SEALED_EVENTS { checkpointed } else { 0 };
         let sealed = db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(legacy_sealed).max(1);
         let mut next = checkpointed.max(sealed);
         let mut rows = 0;
@@ -77,8 +82,8 @@ impl EventRows {
             ControlFlow::Continue(())
         })?;
 
-        let numbers = Mutex::new(Numbers { next, sealed, rows });
-        Ok(Arc::new(Self { numbers, db: Arc::clone(db) }))
+        let counters = Mutex::new(Counters { next, sealed, rows });
+        Ok(Arc::new(Self { counters, db: Arc::clone(db) }))
     }
 
     pub fn append_event(&self, event: &EventRecord) -> Result<()> {
@@ -92,45 +97,48 @@ impl EventRows {
 
         // Number and commit under one lock, so that a checkpoint's snapshot contains every event
         // below the number that it records.
-        let mut numbers = self.numbers.lock();
-        let _commits = self.db.lock();
-        let mut inner = self.db.engine().begin()?;
-        let mut next = numbers.next;
+        let mut counters = self.counters.lock();
+        let _commit_lock = self.db.lock();
+        let mut transaction = self.db.engine().begin()?;
+        let mut next = counters.next;
         for event in events {
-            inner.put(&keys::number(keys::EVENT, next), &encode(event));
+            transaction.put(&keys::number(keys::EVENT, next), &encode(event));
             next += 1;
         }
 
-        let rows = numbers.rows + events.len() as u64;
-        let excess = rows.saturating_sub(MAX_UNSEALED).min(numbers.rows);
-        let dropped = oldest(self.db.snapshot()?.as_ref(), numbers.sealed, excess)?;
-        dropped.iter().for_each(|key| inner.delete(key));
+        let rows = counters.rows + events.len() as u64;
+        let excess = rows.saturating_sub(MAX_UNSEALED).min(counters.rows);
+        let dropped = oldest_keys(self.db.snapshot()?.as_ref(), counters.sealed, excess)?;
+        dropped.iter().for_each(|key| transaction.delete(key));
 
-        let mut sealed = numbers.sealed;
+        let mut sealed = counters.sealed;
         if let Some(last) = dropped.last().and_then(|key| keys::number_in(key)) {
             sealed = last.saturating_add(1);
-            inner.put(keys::EVENTS_SEALED, &encode(&sealed));
+            transaction.put(keys::EVENTS_SEALED, &encode(&sealed));
         }
 
-        inner.commit()?.require()?;
+        transaction.commit()?.require()?;
         let dropped = dropped.len() as u64;
-        numbers.next = next;
-        numbers.sealed = sealed;
-        numbers.rows = rows - dropped;
+        counters.next = next;
+        counters.sealed = sealed;
+        counters.rows = rows - dropped;
         self.db.count_commit();
         Ok(dropped)
     }
 
     /// Returns the range of numbers that the unsealed events have.
     pub fn event_numbers(&self) -> Range<u64> {
-        let numbers = self.numbers.lock();
-        debug_assert!(numbers.sealed <= numbers.next, "an event was sealed before it had a number");
-        numbers.sealed..numbers.next
+        let counters = self.counters.lock();
+        debug_assert!(
+            counters.sealed <= counters.next,
+            "an event was sealed before it had a number"
+        );
+        counters.sealed..counters.next
     }
 
     /// Returns the number of unsealed events.
     pub fn event_rows(&self) -> u64 {
-        self.numbers.lock().rows
+        self.counters.lock().rows
     }
 
     /// Visits the unsealed events from number `from` on, in one snapshot.
@@ -150,11 +158,11 @@ impl EventRows {
     /// Deletes the rows of the events below `end`, which are now in a file.
     pub fn events_sealed(&self, end: u64) -> Result<()> {
         let start = {
-            let mut numbers = self.numbers.lock();
+            let mut counters = self.counters.lock();
             // If the tree was rolled back, skip ahead so that no number is reused.
-            numbers.next = numbers.next.max(end);
-            let start = numbers.sealed;
-            numbers.sealed = start.max(end);
+            counters.next = counters.next.max(end);
+            let start = counters.sealed;
+            counters.sealed = start.max(end);
             start
         };
 
@@ -162,12 +170,12 @@ impl EventRows {
         let end_key = keys::number(keys::EVENT, end);
         let page = self.db.snapshot()?.key_page(&start_key, &end_key, usize::MAX)?;
         for keys in page.chunks(PAGE as usize) {
-            self.db.run(|tx: &mut Tx<'_>| {
+            self.db.run(|tx| {
                 keys.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())
             })?;
-            let mut numbers = self.numbers.lock();
-            numbers.rows = numbers.rows.saturating_sub(keys.len() as u64);
+            let mut counters = self.counters.lock();
+            counters.rows = counters.rows.saturating_sub(keys.len() as u64);
         }
 
         if start < end {
@@ -214,10 +222,10 @@ impl EventRows {
             Ok(())
         })?;
 
-        let mut numbers = self.numbers.lock();
-        numbers.sealed = sealed;
-        numbers.next = numbers.next.max(next);
-        numbers.rows = count;
+        let mut counters = self.counters.lock();
+        counters.sealed = sealed;
+        counters.next = counters.next.max(next);
+        counters.rows = count;
         Ok(count)
     }
 }

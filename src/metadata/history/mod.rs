@@ -26,6 +26,8 @@ const RESOLUTIONS: [Resolution; 3] = [
     Resolution { step: 900, max_points: 1344 },
     Resolution { step: 43_200, max_points: 1460 },
 ];
+/// The index of the finest of the [`RESOLUTIONS`].
+const FINEST: usize = 0;
 /// Maximum number of series, each about 70 kB after two years. Further series are dropped.
 const MAX_SERIES: usize = 128;
 
@@ -58,9 +60,9 @@ impl Point {
 /// The points of one series at each resolution, oldest first.
 type Series = [VecDeque<Point>; RESOLUTIONS.len()];
 
-fn add_sample(points: &mut VecDeque<Point>, resolution: Resolution, at: i64, value: f64) {
+fn add_sample(points: &mut VecDeque<Point>, resolution: Resolution, time_s: i64, value: f64) {
     let Resolution { step, max_points } = resolution;
-    let start = at - at.rem_euclid(step);
+    let start = time_s - time_s.rem_euclid(step);
     // If the clock was set back, discard the points that are now in the future.
     while points.back().is_some_and(|last| last.start > start) {
         points.pop_back();
@@ -93,6 +95,36 @@ fn downsample<'p>(points: impl Iterator<Item = &'p Point>, step: i64) -> Vec<Poi
         }
     }
     merged
+}
+
+/// Returns the index of the finest resolution that reaches back to the start of `query`, or of the
+/// coarsest if none does.
+fn finest_level(series_by_key: &BTreeMap<SeriesKey, Series>, query: &HistoryQuery) -> usize {
+    let newest_points = series_by_key.values().filter_map(|series| series[FINEST].back());
+    let now = newest_points.map(|point| point.start).max().unwrap_or(query.to);
+    let covers_range = |resolution: &Resolution| {
+        let kept = i64::try_from(resolution.max_points).unwrap_or(i64::MAX);
+        query.from >= now - resolution.step * kept
+    };
+    RESOLUTIONS.iter().position(covers_range).unwrap_or(RESOLUTIONS.len() - 1)
+}
+
+/// Returns the multiple of the interval at `level` that keeps a series within the point limit of
+/// `query`.
+fn merged_step(
+    series_by_key: &BTreeMap<SeriesKey, Series>,
+    level: usize,
+    query: &HistoryQuery,
+) -> i64 {
+    // Measure the span from the first sample, so that a young volume is not downsampled needlessly.
+    let oldest_points = series_by_key.values().filter_map(|series| series[level].front());
+    let first = oldest_points.map(|point| point.start).min();
+    let span = query.to - first.map_or(query.from, |first| first.max(query.from));
+
+    let step = RESOLUTIONS[level].step;
+    let max_points = i64::try_from(query.points.max(1)).unwrap_or(i64::MAX);
+    let merge_factor = span.max(1) / step.saturating_mul(max_points) + 1;
+    step * merge_factor
 }
 
 /// The time range and resolution of a history query.
@@ -142,11 +174,11 @@ impl History {
     pub fn add(&self, now: Timestamp, measured: &[(Metric, &str, f64)]) {
         let mut series_by_key = self.series.lock();
         for (metric, backend, value) in measured {
-            let name = (*metric, (*backend).to_owned());
-            if series_by_key.len() >= MAX_SERIES && !series_by_key.contains_key(&name) {
+            let key: SeriesKey = (*metric, (*backend).to_owned());
+            if series_by_key.len() >= MAX_SERIES && !series_by_key.contains_key(&key) {
                 continue;
             }
-            let series = series_by_key.entry(name).or_default();
+            let series = series_by_key.entry(key).or_default();
             for (points, resolution) in series.iter_mut().zip(RESOLUTIONS) {
                 add_sample(points, resolution, now.seconds, *value);
             }
@@ -167,43 +199,29 @@ impl History {
     /// empty. Uses the finest interval that covers the range within the point limit.
     #[must_use]
     pub fn ask(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
-        let HistoryQuery { from, to, points: max_points } = *query;
         let series_by_key = self.series.lock();
-        let now = series_by_key
-            .values()
-            .filter_map(|series| series[0].back())
-            .map(|last| last.start)
-            .max();
-        let covers_range = |resolution: &Resolution| {
-            let kept = i64::try_from(resolution.max_points).unwrap_or(i64::MAX);
-            from >= now.unwrap_or(to) - resolution.step * kept
-        };
-        let level = RESOLUTIONS.iter().position(covers_range).unwrap_or(RESOLUTIONS.len() - 1);
-        let step = RESOLUTIONS[level].step;
-        let max_points = i64::try_from(max_points.max(1)).unwrap_or(i64::MAX);
+        let level = finest_level(&series_by_key, query);
+        let step = merged_step(&series_by_key, level, query);
 
-        // Measure the span from the first sample, so that a young volume is not downsampled
-        // needlessly.
-        let first = series_by_key
-            .values()
-            .filter_map(|series| series[level].front())
-            .map(|point| point.start)
-            .min();
-        let span = to - first.map_or(from, |first| first.max(from));
-        let merge_factor = span.max(1) / step.saturating_mul(max_points) + 1;
-        let step = step * merge_factor;
+        let in_range = |point: &&Point| point.start > query.from - step && point.start <= query.to;
+        let mut selected = Vec::new();
+        for ((metric, backend), series) in series_by_key.iter() {
+            if !metrics.is_empty() && !metrics.contains(metric) {
+                continue;
+            }
+            let merged = downsample(series[level].iter().filter(in_range), step);
+            if merged.is_empty() {
+                continue;
+            }
 
-        let series = series_by_key
-            .iter()
-            .filter(|((metric, _), _)| metrics.is_empty() || metrics.contains(metric))
-            .map(|((metric, backend), series)| {
-                let in_range = |point: &&Point| point.start > from - step && point.start <= to;
-                let points = downsample(series[level].iter().filter(in_range), step);
-                let points = points.iter().map(|point| (point.start, point.mean())).collect();
-                let newest = series[0].back().map_or(0.0, Point::mean);
-                HistorySeries { metric: *metric, backend: backend.clone(), newest, points }
+            selected.push(HistorySeries {
+                metric: *metric,
+                backend: backend.clone(),
+                newest: series[FINEST].back().map_or(0.0, Point::mean),
+                points: merged.iter().map(|point| (point.start, point.mean())).collect(),
             });
-        (step, series.filter(|series| !series.points.is_empty()).collect())
+        }
+        (step, selected)
     }
 }
 

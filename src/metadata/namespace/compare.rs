@@ -46,7 +46,9 @@ impl TreeNode {
     pub fn has_content_of(&self, other: &Self) -> bool {
         let ours = &self.inode;
         let theirs = &other.inode;
-        (ours.kind, &ours.target, ours.rdev) == (theirs.kind, &theirs.target, theirs.rdev)
+        ours.kind == theirs.kind
+            && ours.target == theirs.target
+            && ours.rdev == theirs.rdev
             && (self.is_directory() || ours.content == theirs.content)
     }
 
@@ -55,8 +57,10 @@ impl TreeNode {
     pub fn has_attributes_of(&self, other: &Self) -> bool {
         let ours = &self.inode;
         let theirs = &other.inode;
-        (ours.mode, ours.uid, ours.gid, &self.xattrs)
-            == (theirs.mode, theirs.uid, theirs.gid, &other.xattrs)
+        ours.mode == theirs.mode
+            && ours.uid == theirs.uid
+            && ours.gid == theirs.gid
+            && self.xattrs == other.xattrs
             && ours.policy == theirs.policy
             && (self.is_directory() || ours.mtime == theirs.mtime)
     }
@@ -119,7 +123,9 @@ struct OpenDirectory {
 pub(crate) struct Comparison<'v> {
     old: &'v TreeView<'v>,
     new: &'v TreeView<'v>,
+    /// The two tops, until the first step has returned them.
     first: Option<Pair>,
+    /// The directories that were entered and not yet left, outermost first.
     open: Vec<OpenDirectory>,
     names: Vec<Name>,
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::entries::{dentry_key, order_key};
 use super::flags::{InodeFlags, flags_key};
-use super::limits::MAX_DEPTH;
+use super::limits::{MAX_DEPTH, SNAPSHOTS_FOLDER};
 use super::origin::{ATTRIBUTE, Origin};
 use super::xattrs::is_internal;
 use crate::metadata::database::Database;
@@ -62,6 +62,28 @@ pub(super) fn page(
     Ok(page)
 }
 
+/// Scans the directory `parent` for a name of `child`. Each other entry costs one unit of `budget`,
+/// and the scan gives up once that is spent.
+fn find_name(
+    reader: &dyn Reader,
+    parent: Ino,
+    child: Ino,
+    budget: &mut u64,
+) -> Result<Option<Vec<u8>>> {
+    let prefix = keys::number(keys::DENTRY, parent.0);
+    let mut name = None;
+    reader.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
+        if decode::<DentryRecord>(key, value).is_ok_and(|dentry| dentry.ino == child) {
+            name = keys::rest_of(key).map(<[u8]>::to_vec);
+            return ControlFlow::Break(());
+        }
+        let has_budget = *budget > 0;
+        *budget = budget.saturating_sub(1);
+        continue_if(has_budget)
+    })?;
+    Ok(name)
+}
+
 component! {
     /// Reads the current inodes, entries and extended attributes. It changes nothing.
     pub(crate) struct Tree(db: &Arc<Database>, views: &Arc<Views>) {
@@ -104,9 +126,9 @@ impl Tree {
         self.path_within(ino, u64::MAX)
     }
 
-    /// Like [`Self::path_of`], but also returns `None` if more than `names` entries would have
+    /// Like [`Self::path_of`], but also returns `None` if more than `budget` entries would have
     /// to be scanned. For callers that cannot wait for a large directory.
-    pub fn path_within(&self, ino: Ino, names: u64) -> Result<Option<Vec<u8>>> {
+    pub fn path_within(&self, ino: Ino, mut budget: u64) -> Result<Option<Vec<u8>>> {
         if ino.is_in_restore_points() {
             return Ok(None);
         }
@@ -114,13 +136,12 @@ impl Tree {
         let snapshot = self.db.snapshot()?;
         let mut current = ino;
         let mut parts = Vec::new();
-        let mut budget = names;
         while current != Ino::ROOT {
             if parts.len() == MAX_DEPTH {
                 return Err(damaged(&keys::inode(ino), "its parents form a cycle"));
             }
             if current == Ino::SNAPSHOTS {
-                parts.push(super::limits::SNAPSHOTS_FOLDER.to_vec());
+                parts.push(SNAPSHOTS_FOLDER.to_vec());
                 break;
             }
 
@@ -129,19 +150,10 @@ impl Tree {
                 return Ok(None);
             }
 
-            let prefix = keys::number(keys::DENTRY, inode.parent.0);
-            let mut found = None;
-            snapshot.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
-                if decode::<DentryRecord>(key, value).is_ok_and(|dentry| dentry.ino == current) {
-                    found = keys::rest_of(key).map(<[u8]>::to_vec);
-                    return ControlFlow::Break(());
-                }
-                let has_budget = budget > 0;
-                budget = budget.saturating_sub(1);
-                continue_if(has_budget)
-            })?;
-
-            let Some(name) = found else { return Ok(None) };
+            let Some(name) = find_name(snapshot.as_ref(), inode.parent, current, &mut budget)?
+            else {
+                return Ok(None);
+            };
             parts.push(name);
             current = inode.parent;
         }
@@ -226,24 +238,29 @@ impl Tree {
     /// Returns the entry `name` of the directory `parent`, or fails with `NotFound`.
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord> {
         let key = dentry_key(parent, name);
-        match self.views.tree_row(&key)? {
-            Some(value) => decode(&key, &value),
-            // The snapshots directory resolves by name but is not listed, so that tools that copy a
-            // tree skip it.
-            None if parent == Ino::ROOT
-                && name.as_bytes() == super::limits::SNAPSHOTS_FOLDER
-                && self.has_snapshots()? =>
-            {
-                Ok(DentryRecord { ino: Ino::SNAPSHOTS, kind: FileKind::Directory, cookie: 0 })
-            }
-            None if parent == Ino::ROOT
-                && name.as_bytes() == RESTORE_POINTS_FOLDER
-                && !self.db.restore_points().all.is_empty() =>
-            {
-                Ok(DentryRecord { ino: Ino::RESTORE_POINTS, kind: FileKind::Directory, cookie: 0 })
-            }
-            None => Err(MetadataError::NotFound),
+        if let Some(value) = self.views.tree_row(&key)? {
+            return decode(&key, &value);
         }
+
+        let ino = self.hidden_folder(parent, name)?.ok_or(MetadataError::NotFound)?;
+        Ok(DentryRecord { ino, kind: FileKind::Directory, cookie: 0 })
+    }
+
+    /// Resolves the folders of the snapshots and of the restore points. They have no entries, so that
+    /// tools that copy a tree skip them.
+    fn hidden_folder(&self, parent: Ino, name: &Name) -> Result<Option<Ino>> {
+        if parent != Ino::ROOT {
+            return Ok(None);
+        }
+
+        let name = name.as_bytes();
+        if name == SNAPSHOTS_FOLDER && self.has_snapshots()? {
+            return Ok(Some(Ino::SNAPSHOTS));
+        }
+        if name == RESTORE_POINTS_FOLDER && !self.db.restore_points().all.is_empty() {
+            return Ok(Some(Ino::RESTORE_POINTS));
+        }
+        Ok(None)
     }
 
     pub fn flags(&self, ino: Ino) -> Result<InodeFlags> {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::flags::{flags_of, overriding_flags};
 use super::inodes::reap;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
-use super::quota::charge::{charge_move, charge_new, charge_orphan, quotas_in, quotas_of};
+use super::quota::charge::{Limits, charge_move, charge_new, charge_orphan, quotas_in, quotas_of};
 use super::quota::ledger::QuotaChain;
 use super::quota::records::orphan_row;
 use crate::metadata::database::{Database, Tx};
@@ -65,13 +65,15 @@ pub struct Removed {
 }
 
 pub(super) const SETGID: u32 = 0o2000;
+/// The bits of a mode that an inode stores: all but the file type.
+const PERMISSION_BITS: u32 = 0o7777;
 
 /// Builds the record of an inode with the attributes of `node`.
 pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
     let is_directory = node.kind == FileKind::Directory;
     InodeRecord {
         kind: node.kind,
-        mode: node.mode & 0o7777,
+        mode: node.mode & PERMISSION_BITS,
         uid: node.uid,
         gid: node.gid,
         rdev: node.rdev,
@@ -231,7 +233,7 @@ pub(super) fn unlink_inode(
     if inode.parent != stored.parent && tx.db.has_quotas() {
         // The links can be under different quotas if they predate those quotas.
         let chain = quotas_in(tx, inode.parent)?;
-        charge_move(tx, ino, &stored, chain, true)?;
+        charge_move(tx, ino, &stored, chain, Limits::Ignore)?;
     }
     tx.put_inode(ino, &inode);
     Ok(Removed { ino, inode })
@@ -300,7 +302,7 @@ impl Entries {
             if tx.db.has_quotas() {
                 let chain = quotas_in(tx, parent)?;
                 if inode.nlink == 0 {
-                    charge_move(tx, ino, &inode, chain, false)?;
+                    charge_move(tx, ino, &inode, chain, Limits::Enforce)?;
                 } else if chain != quotas_of(tx, ino, &inode)? {
                     return Err(MetadataError::CrossesQuota(ino));
                 }
@@ -423,21 +425,23 @@ impl Entries {
             // Read, so that a concurrent change of the charge conflicts with this one.
             tx.inner.get(&key)?;
 
-            let chain = if charged {
-                match tx.inode(inode.parent) {
-                    Ok(parent) if parent.kind == FileKind::Directory && parent.nlink > 0 => {
-                        quotas_in(tx, inode.parent)?
-                    }
-                    Ok(_) | Err(MetadataError::NotFound) => quotas_in(tx, Ino::ROOT)?,
-                    Err(error) => return Err(error),
-                }
-            } else {
-                QuotaChain::default()
-            };
+            let chain =
+                if charged { quotas_of_last_parent(tx, &inode)? } else { QuotaChain::default() };
             tx.inner.put(&key, &orphan_row(&chain));
-            charge_move(tx, ino, &inode, chain, true)
+            charge_move(tx, ino, &inode, chain, Limits::Ignore)
         })
     }
+}
+
+/// Returns the quotas in the directory that last held an orphan, or those of the root if that
+/// directory has been removed.
+fn quotas_of_last_parent(tx: &mut Tx<'_>, orphan: &InodeRecord) -> Result<QuotaChain> {
+    let directory = match tx.inode(orphan.parent) {
+        Ok(parent) if parent.kind == FileKind::Directory && parent.nlink > 0 => orphan.parent,
+        Ok(_) | Err(MetadataError::NotFound) => Ino::ROOT,
+        Err(error) => return Err(error),
+    };
+    quotas_in(tx, directory)
 }
 
 /// Returns the record of the directory `parent`, after checking that `name` can be created in it.

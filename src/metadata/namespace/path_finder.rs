@@ -4,7 +4,6 @@
 //! bounded, and its results are cached.
 
 use std::collections::{HashMap, hash_map};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +11,7 @@ use quick_cache::sync::Cache;
 
 use crate::metadata::checkpoint::change::Change;
 use crate::metadata::checkpoint::tables::Table;
+use crate::metadata::engine::scan::continue_if;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::namespace::limits::SNAPSHOTS_FOLDER;
 use crate::metadata::open::Namespace;
@@ -24,17 +24,29 @@ const SCAN_LIMIT: usize = 2_000_000;
 const SHARED_SCAN_LIMIT: usize = 100_000;
 const PAGE: usize = 1024;
 const CACHE_ENTRIES: usize = 4096;
-/// How long a failed lookup is cached.
+/// The time for which a failed lookup is cached.
 const RETRY_MISS: Duration = Duration::from_mins(1);
 
-/// A parent directory and an entry name.
-type Entry = (Ino, Name);
+/// A name in a directory of a file that has the content `root`.
+struct Entry {
+    root: Cid,
+    directory: Ino,
+    name: Name,
+}
+
+impl Entry {
+    /// Returns the printable path of the entry, given the path of its directory.
+    fn path_in(&self, directory_path: &[u8]) -> String {
+        let parent = directory_path.strip_suffix(b"/").unwrap_or(directory_path);
+        printable_path(&[parent, b"/", self.name.as_bytes()].concat())
+    }
+}
 
 /// The cached result of a lookup: the entry of a file with the content, or the time at which none
 /// was found.
 #[derive(Clone)]
 enum Cached {
-    Found(Entry),
+    Found { directory: Ino, name: Name },
     Missed(Instant),
 }
 
@@ -56,8 +68,10 @@ impl PathFinder {
         let mut wanted = HashMap::new();
         for root in roots {
             match self.cache.get(&root) {
-                Some(Cached::Found(entry)) if self.content_of(&entry)? == Some(root) => {
-                    entries.push((root, entry));
+                Some(Cached::Found { directory, name })
+                    if self.content_of(directory, &name)? == Some(root) =>
+                {
+                    entries.push(Entry { root, directory, name });
                 }
                 Some(Cached::Missed(missed_at)) if missed_at.elapsed() < RETRY_MISS => {}
                 _ if self.namespace.content(&root)?.is_some_and(|record| record.refs > 0) => {
@@ -74,18 +88,17 @@ impl PathFinder {
 
         let mut directories = HashMap::new();
         let mut paths = HashMap::new();
-        for (root, (directory, name)) in entries {
-            let parent = match directories.entry(directory) {
-                hash_map::Entry::Occupied(known) => known.into_mut(),
-                hash_map::Entry::Vacant(new) => {
-                    new.insert(unless_removed(self.namespace.path_of(directory))?.flatten())
-                }
+        for entry in entries {
+            let parent = match directories.entry(entry.directory) {
+                hash_map::Entry::Occupied(cached) => cached.into_mut(),
+                hash_map::Entry::Vacant(slot) => slot.insert(self.directory_path(entry.directory)?),
             };
             if let Some(parent) = parent {
-                let parent = parent.strip_suffix(b"/").unwrap_or(parent);
-                paths.insert(root, printable_path(&[parent, b"/", name.as_bytes()].concat()));
+                paths.insert(entry.root, entry.path_in(parent));
             }
-            self.cache.insert(root, Cached::Found((directory, name)));
+
+            let Entry { root, directory, name } = entry;
+            self.cache.insert(root, Cached::Found { directory, name });
         }
 
         Ok(paths)
@@ -105,13 +118,10 @@ impl PathFinder {
         let shared = roots.iter().filter(|(_, files)| *files > 1);
         let wanted = shared.map(|(root, files)| (*root, limit.min(*files))).collect();
         for (directory, files) in self.scan(wanted, SHARED_SCAN_LIMIT)? {
-            let Some(parent) = unless_removed(self.namespace.path_of(directory))?.flatten() else {
-                continue;
-            };
-            let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
-            for (root, (_, name)) in self.names_in(directory, files)? {
-                let path = printable_path(&[parent, b"/", name.as_bytes()].concat());
-                let root_paths = paths.entry(root).or_default();
+            let Some(parent) = self.directory_path(directory)? else { continue };
+            for entry in self.names_in(directory, files)? {
+                let path = entry.path_in(&parent);
+                let root_paths = paths.entry(entry.root).or_default();
                 if (root_paths.len() as u64) < limit && !root_paths.contains(&path) {
                     root_paths.push(path);
                 }
@@ -139,8 +149,14 @@ impl PathFinder {
         Ok(roots)
     }
 
-    fn content_of(&self, (directory, name): &Entry) -> Result<Option<Cid>> {
-        let entry = self.namespace.lookup(*directory, name);
+    /// Returns the path of a directory, or `None` if it has been removed.
+    fn directory_path(&self, directory: Ino) -> Result<Option<Vec<u8>>> {
+        Ok(unless_removed(self.namespace.path_of(directory))?.flatten())
+    }
+
+    /// Returns the current content of the file `name` in `directory`, if there is one.
+    fn content_of(&self, directory: Ino, name: &Name) -> Result<Option<Cid>> {
+        let entry = self.namespace.lookup(directory, name);
         let inode = unless_removed(entry.and_then(|entry| self.namespace.inode(entry.ino)))?;
         Ok(inode.and_then(|inode| inode.content))
     }
@@ -171,17 +187,13 @@ impl PathFinder {
             }
 
             scanned += 1;
-            if wanted.is_empty() || scanned == limit {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
+            continue_if(!wanted.is_empty() && scanned != limit)
         })?;
         Ok(found)
     }
 
     /// Lists a directory once to find the names of `files`.
-    fn names_in(&self, directory: Ino, mut files: HashMap<Ino, Cid>) -> Result<Vec<(Cid, Entry)>> {
+    fn names_in(&self, directory: Ino, mut files: HashMap<Ino, Cid>) -> Result<Vec<Entry>> {
         let mut found = Vec::new();
         let mut after = 0;
         while let Some(page) =
@@ -190,7 +202,7 @@ impl PathFinder {
             for (name, entry) in page.entries {
                 after = entry.cookie;
                 if let Some(root) = files.remove(&entry.ino) {
-                    found.push((root, (directory, name)));
+                    found.push(Entry { root, directory, name });
                 }
             }
             if page.last || files.is_empty() {

@@ -1,5 +1,8 @@
 //! Evaluates modes and ACLs for requests that the kernel does not check: HTTP, and anything that
 //! reveals a whole tree at once.
+//!
+//! A [`Principal`] names the user, and checks one inode. A [`TreeCheck`] extends that to everything
+//! below a directory, one page of entries at a time.
 
 use std::sync::Arc;
 
@@ -13,6 +16,12 @@ use crate::types::{Acl, FileKind, Ino, acl};
 
 /// Directory entries that one step of a [`TreeCheck`] examines.
 const PAGE: usize = 1024;
+
+// The permission bits of a mode, by class.
+const OWNER_BITS: u32 = 0o700;
+const GROUP_BITS: u32 = 0o070;
+const OTHER_BITS: u32 = 0o007;
+const GROUP_SEARCH: u32 = 0o010;
 
 /// The identity that permissions are evaluated for.
 pub(crate) enum Principal {
@@ -54,11 +63,17 @@ impl Principal {
     }
 }
 
+/// A directory that has passed the check, and whose entries are still to be listed.
+struct PendingListing {
+    directory: Ino,
+    /// The cookie after which the listing continues.
+    after: u64,
+}
+
 /// [`Principal::may_read_all`] in short steps, for callers that must stay interruptible.
 pub(crate) struct TreeCheck {
     unchecked: Vec<Ino>,
-    /// Directories that passed, each with the cookie after which its listing continues.
-    unlisted: Vec<(Ino, u64)>,
+    unlisted: Vec<PendingListing>,
 }
 
 impl TreeCheck {
@@ -90,16 +105,18 @@ impl TreeCheck {
             }
 
             if record.kind == FileKind::Directory {
-                self.unlisted.push((ino, 0));
+                self.unlisted.push(PendingListing { directory: ino, after: 0 });
             }
         }
 
-        let Some((directory, after)) = self.unlisted.pop() else { return Ok(Some(true)) };
+        let Some(PendingListing { directory, after }) = self.unlisted.pop() else {
+            return Ok(Some(true));
+        };
         let page = tree.read_directory(directory, after, PAGE)?;
         if !page.last
             && let Some((_, last)) = page.entries.last()
         {
-            self.unlisted.push((directory, last.cookie));
+            self.unlisted.push(PendingListing { directory, after: last.cookie });
         }
         self.unchecked.extend(page.entries.iter().map(|(_, entry)| entry.ino));
         Ok(None)
@@ -151,13 +168,14 @@ impl Tree {
             let list = self.access_list(ancestor_ino, &ancestor)?;
             if !list.allows_anyone(Principal::SEARCH) {
                 let same_group = ancestor.gid == copy.gid && !has_named_entries;
-                let group_enters = same_group && list.is_minimal() && ancestor.mode & 0o010 != 0;
-                copy.mode &= if group_enters { !0o007 } else { !0o077 };
+                let group_enters =
+                    same_group && list.is_minimal() && ancestor.mode & GROUP_SEARCH != 0;
+                copy.mode &= if group_enters { !OTHER_BITS } else { !(GROUP_BITS | OTHER_BITS) };
                 // An owner without an account is in no group.
                 let owner = User::find(&copy.uid.to_string())
                     .unwrap_or_else(|_| Arc::new(User { uid: copy.uid, groups: Vec::new() }));
                 if !Principal::User(owner).may(self, ancestor_ino, &ancestor, Principal::SEARCH)? {
-                    copy.mode &= !0o700;
+                    copy.mode &= !OWNER_BITS;
                 }
             }
             ancestor_ino = ancestor.parent;

@@ -14,7 +14,7 @@ use super::entries::{
 };
 use super::flags::flags_of;
 use super::limits::{MAX_DEPTH, MAX_LINKS};
-use super::quota::charge::{charge_move, charge_new, quotas_in};
+use super::quota::charge::{Limits, charge_move, charge_new, quotas_in};
 use crate::metadata::catalog::fallbacks::keep_displaced;
 use crate::metadata::catalog::policies::request_walk;
 use crate::metadata::catalog::references::settled_content;
@@ -68,7 +68,8 @@ impl Renamer {
         mode: RenameMode,
         now: Timestamp,
     ) -> Result<Option<Removed>> {
-        self.rename_and_walk(from, to, mode, now, false)
+        let walk = false;
+        self.rename_and_walk(from, to, mode, now, walk)
     }
 
     /// Like [`Self::rename`]. If `walk` is true, also requests a policy walk, so that the
@@ -81,15 +82,14 @@ impl Renamer {
         now: Timestamp,
         walk: bool,
     ) -> Result<Option<Removed>> {
+        let from = EntryName::from(from);
+        let to = EntryName::from(to);
         let whiteout = match mode {
             RenameMode::Whiteout { uid, gid } => {
-                Some((self.db.next_ino()?, whiteout(uid, gid, now)))
+                Some(Whiteout::new(self.db.next_ino()?, uid, gid, now))
             }
             _ => None,
         };
-
-        let from = EntryName { parent: from.0, name: from.1 };
-        let to = EntryName { parent: to.0, name: to.1 };
 
         self.db.run(|tx| {
             let Some(mut rename) = Rename::load(tx, from, to, mode, now)? else { return Ok(None) };
@@ -101,8 +101,8 @@ impl Renamer {
 
             rename.move_entry(tx);
             let removed = rename.displace_target(tx)?;
-            if let Some((ino, node)) = &whiteout {
-                rename.add_whiteout(tx, *ino, node)?;
+            if let Some(whiteout) = &whiteout {
+                rename.add_whiteout(tx, whiteout)?;
             }
             rename.put_directories(tx);
 
@@ -129,6 +129,27 @@ impl Renamer {
 struct EntryName<'n> {
     parent: Ino,
     name: &'n Name,
+}
+
+impl<'n> From<(Ino, &'n Name)> for EntryName<'n> {
+    fn from((parent, name): (Ino, &'n Name)) -> Self {
+        Self { parent, name }
+    }
+}
+
+/// The device node that [`RenameMode::Whiteout`] leaves at the old name.
+struct Whiteout {
+    ino: Ino,
+    node: NewNode,
+}
+
+impl Whiteout {
+    fn new(ino: Ino, uid: u32, gid: u32, now: Timestamp) -> Self {
+        let kind = FileKind::CharDevice;
+        let node =
+            NewNode { kind, mode: 0, umask: None, uid, gid, rdev: 0, target: Vec::new(), now };
+        Self { ino, node }
+    }
 }
 
 /// One attempt at a rename, with the rows that its transaction has read.
@@ -295,12 +316,14 @@ impl<'n> Rename<'n> {
 
         let entry = DentryRecord { cookie: self.source.cookie, ..target };
         add_entry_at(tx, from.parent, &mut self.old_directory, from.name, entry, now);
-        move_inode(tx, target.ino, to.parent, from.parent, now, None)?;
+        let replaced = None;
+        move_inode(tx, target.ino, to.parent, from.parent, now, replaced)?;
         Ok(None)
     }
 
-    /// Creates the whiteout `node` under the old name.
-    fn add_whiteout(&mut self, tx: &mut Tx<'_>, ino: Ino, node: &NewNode) -> Result<()> {
+    /// Creates the whiteout under the old name.
+    fn add_whiteout(&mut self, tx: &mut Tx<'_>, whiteout: &Whiteout) -> Result<()> {
+        let Whiteout { ino, ref node } = *whiteout;
         let EntryName { parent, name } = self.from;
         let directory = &mut self.old_directory;
         let gid = if directory.mode & SETGID == 0 { node.gid } else { directory.gid };
@@ -332,12 +355,6 @@ fn inherit_history(tx: &mut Tx<'_>, ino: Ino, replaced: &Removed) -> Result<Opti
     Ok(former)
 }
 
-fn whiteout(uid: u32, gid: u32, now: Timestamp) -> NewNode {
-    let kind = FileKind::CharDevice;
-    let target = Vec::new();
-    NewNode { kind, mode: 0, umask: None, uid, gid, rdev: 0, target, now }
-}
-
 /// Fails if moving `moved` into `into` would make a directory its own ancestor.
 fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<()> {
     let mut ancestor = into;
@@ -366,7 +383,7 @@ fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<()> {
     if inode.kind == FileKind::Directory || inode.nlink > 1 {
         return Err(MetadataError::CrossesQuota(ino));
     }
-    charge_move(tx, ino, &inode, new, false)
+    charge_move(tx, ino, &inode, new, Limits::Enforce)
 }
 
 /// Updates the ctime and parent of a renamed inode. If it has no recovery fallback of its own, it

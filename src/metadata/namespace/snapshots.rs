@@ -17,7 +17,8 @@ use super::entries::{NewNode, dentry_key, directory_without, new_inode, order_ke
 use super::flags::flags_of;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::tree_copy::{
-    CopyProgress, CopyRows, EntrySlot, InodeNumbering, Restoration, TreeCopier, TreeCounts,
+    CopiedTree, CopyProgress, CopyRows, EntrySlot, InodeNumbering, Restoration, TreeCopier,
+    TreeCounts,
 };
 use super::view::TreeView;
 use crate::metadata::catalog::references::release_content;
@@ -84,6 +85,10 @@ fn hidden_name(name: &Name) -> Result<Name> {
     Name::new(bytes).map_err(|_| MetadataError::Invalid("the snapshot name is too long"))
 }
 
+fn is_hidden(name: &Name) -> bool {
+    name.as_bytes().starts_with(b".")
+}
+
 /// Renames an entry of the snapshots directory, keeping its cookie.
 fn rename(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()> {
     let folder = Ino::SNAPSHOTS;
@@ -100,6 +105,23 @@ fn rename(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()>
     let order = OrderRecord { name: to.clone(), ino: dentry.ino, kind: dentry.kind };
     tx.inner.put(&order_key(folder, dentry.cookie), &encode(&order));
     tx.put_inode(folder, &directory);
+    Ok(())
+}
+
+/// Deletes one row of a snapshot, and releases the content if the row is an inode.
+fn delete_row(tx: &mut Tx<'_>, key: &[u8], value: &[u8], now: Timestamp) -> Result<()> {
+    // A damaged inode row leaks its content reference, which `check` recounts.
+    if key.first() == Some(&keys::INODE)
+        && let Ok(InodeRecord { content: Some(root), .. }) = decode(key, value)
+    {
+        release_content(tx, &root, now.seconds)?;
+    }
+
+    if keys::is_checkpointed(key) {
+        tx.remove(key.to_vec());
+    } else {
+        tx.inner.delete(key);
+    }
     Ok(())
 }
 
@@ -127,19 +149,23 @@ impl SnapshotTrees {
 
     /// Returns the name, root inode and note of every snapshot, oldest first.
     pub fn snapshots(&self) -> Result<Vec<(Name, Ino, SnapshotNote)>> {
-        let mut found = Vec::new();
-        for (name, dentry) in
-            self.tree.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries
-        {
-            if name.as_bytes().starts_with(b".") {
+        let mut snapshots = Vec::new();
+        for (name, dentry) in self.entries()? {
+            if is_hidden(&name) {
                 continue;
             }
             let key = keys::under(keys::XATTR, dentry.ino, NOTE_XATTR);
             let value = self.db.engine().get(&key)?.unwrap_or_default();
-            found.push((name, dentry.ino, SnapshotNote::decode(&value)?));
+            snapshots.push((name, dentry.ino, SnapshotNote::decode(&value)?));
         }
 
-        Ok(found)
+        Ok(snapshots)
+    }
+
+    /// Returns all entries of the snapshots directory, including the hidden ones.
+    fn entries(&self) -> Result<Vec<(Name, DentryRecord)>> {
+        let after = 0;
+        Ok(self.tree.read_directory(Ino::SNAPSHOTS, after, MAX_LINKS as usize)?.entries)
     }
 
     /// Creates a snapshot of the live directory `top` and everything below it. Uncommitted writes
@@ -168,7 +194,7 @@ impl SnapshotTrees {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote> {
-        if name.as_bytes().starts_with(b".") {
+        if is_hidden(name) {
             return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
 
@@ -183,10 +209,10 @@ impl SnapshotTrees {
 
         let hidden = hidden_name(name)?;
         let number = self.reserve_snapshot(now)?;
-        let numbers = InodeNumbering::Snapshot(number);
-        let copier = TreeCopier::new(self.copy_rows(), view, numbers, now, progress);
+        let numbering = InodeNumbering::Snapshot(number);
+        let copier = TreeCopier::new(self.copy_rows(), view, numbering, now, progress);
         let slot = EntrySlot { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
-        let created = copier.copy(top, slot).and_then(|(copied, counts)| {
+        let created = copier.copy(top, slot).and_then(|CopiedTree { top: copied, counts }| {
             let TreeCounts { files, directories, bytes } = counts;
             let path = path.to_owned();
             let note =
@@ -225,7 +251,7 @@ impl SnapshotTrees {
     pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<()> {
         let _changing = self.lock();
         self.clear_unfinished()?;
-        if name.as_bytes().starts_with(b".") || !self.tree.has_snapshots()? {
+        if is_hidden(name) || !self.tree.has_snapshots()? {
             return Err(MetadataError::NotFound);
         }
         let hidden = hidden_name(name)?;
@@ -271,9 +297,11 @@ impl SnapshotTrees {
             Ok(cookie)
         })?;
 
-        let numbers = InodeNumbering::Live(parent, restoration);
+        let numbering = InodeNumbering::Live { below: parent, restoration };
         let slot = EntrySlot { parent, name: name.clone(), cookie };
-        TreeCopier::new(self.copy_rows(), view, numbers, now, progress).copy(top, slot)
+        let copied =
+            TreeCopier::new(self.copy_rows(), view, numbering, now, progress).copy(top, slot)?;
+        Ok((copied.top, copied.counts))
     }
 
     fn copy_rows(&self) -> CopyRows<'_> {
@@ -325,22 +353,21 @@ impl SnapshotTrees {
         }
 
         let now = self.tree.inode(Ino::SNAPSHOTS)?.ctime;
-        for (name, dentry) in
-            self.tree.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries
-        {
-            if name.as_bytes().starts_with(b".") {
-                // Delete inodes last, so that each content reference lasts as long as its inode.
-                for table in [keys::ORDER, keys::PARENT, keys::DENTRY, keys::XATTR, keys::INODE] {
-                    self.clear_rows(table, dentry.cookie, now)?;
-                }
-
-                self.db.run(|tx| {
-                    let mut directory = tx.directory(Ino::SNAPSHOTS)?;
-                    remove_entry(tx, Ino::SNAPSHOTS, &mut directory, &name, &dentry, now);
-                    tx.put_inode(Ino::SNAPSHOTS, &directory);
-                    Ok(())
-                })?;
+        for (name, dentry) in self.entries()? {
+            if !is_hidden(&name) {
+                continue;
             }
+
+            // Delete inodes last, so that each content reference lasts as long as its inode.
+            for table in [keys::ORDER, keys::PARENT, keys::DENTRY, keys::XATTR, keys::INODE] {
+                self.clear_rows(table, dentry.cookie, now)?;
+            }
+            self.db.run(|tx| {
+                let mut directory = tx.directory(Ino::SNAPSHOTS)?;
+                remove_entry(tx, Ino::SNAPSHOTS, &mut directory, &name, &dentry, now);
+                tx.put_inode(Ino::SNAPSHOTS, &directory);
+                Ok(())
+            })?;
         }
 
         Ok(())
@@ -352,31 +379,15 @@ impl SnapshotTrees {
         let mut start = first(snapshot);
         let end = first(snapshot + 1);
         loop {
-            let mut page = self.db.snapshot()?.page(&start, &end, PAGE)?;
+            let page = self.db.snapshot()?.page(&start, &end, PAGE)?;
             self.db.run(|tx| {
-                for (key, value) in &page {
-                    // A damaged inode row leaks its content reference, which `check` recounts.
-                    if table == keys::INODE
-                        && let Ok(InodeRecord { content: Some(root), .. }) = decode(key, value)
-                    {
-                        release_content(tx, &root, now.seconds)?;
-                    }
-
-                    if keys::is_checkpointed(key) {
-                        tx.remove(key.clone());
-                    } else {
-                        tx.inner.delete(key);
-                    }
-                }
-
-                Ok(())
+                page.iter().try_for_each(|(key, value)| delete_row(tx, key, value, now))
             })?;
 
-            match page.pop() {
-                Some((last, _)) if page.len() + 1 == PAGE => start = last,
+            match page.last() {
+                Some((last, _)) if page.len() == PAGE => start = keys::successor(last),
                 _ => return Ok(()),
             }
-            start.push(0);
         }
     }
 }

@@ -92,12 +92,12 @@ impl Restoration {
     }
 }
 
-/// How inode numbers are assigned to the copies.
+/// The source of the inode numbers that the copies get.
 pub(crate) enum InodeNumbering<'r> {
     /// Numbers in the range of this snapshot.
     Snapshot(u64),
-    /// Fresh numbers in the live tree below this directory.
-    Live(Ino, &'r mut Restoration),
+    /// Fresh numbers in the live tree, for a copy that goes into the directory `below`.
+    Live { below: Ino, restoration: &'r mut Restoration },
 }
 
 /// A name and a reserved cookie in a parent directory.
@@ -124,15 +124,27 @@ pub(super) struct CopyRows<'c> {
     pub deltas: &'c DeltaRows,
 }
 
+/// A directory that has been copied without its entries so far.
+struct PendingDirectory {
+    source: Ino,
+    copy: Ino,
+}
+
+/// The result of a complete copy.
+pub(crate) struct CopiedTree {
+    /// The inode number of the copy of the top.
+    pub top: Ino,
+    pub counts: TreeCounts,
+}
+
 /// One copy of a subtree in progress, for a snapshot or a restore.
 pub(crate) struct TreeCopier<'c, 'p> {
     rows: CopyRows<'c>,
-    from: &'c TreeView<'c>,
-    numbers: InodeNumbering<'c>,
+    source: &'c TreeView<'c>,
+    numbering: InodeNumbering<'c>,
     now: Timestamp,
     entries: Vec<Entry>,
-    /// Source and destination of each directory whose entries are still to be copied.
-    stack: Vec<(Ino, Ino)>,
+    stack: Vec<PendingDirectory>,
     counts: TreeCounts,
     progress: CopyProgress<'p>,
 }
@@ -140,66 +152,85 @@ pub(crate) struct TreeCopier<'c, 'p> {
 impl<'c, 'p> TreeCopier<'c, 'p> {
     pub(super) fn new(
         rows: CopyRows<'c>,
-        from: &'c TreeView<'c>,
-        numbers: InodeNumbering<'c>,
+        source: &'c TreeView<'c>,
+        numbering: InodeNumbering<'c>,
         now: Timestamp,
         progress: CopyProgress<'p>,
     ) -> Self {
         let entries = Vec::new();
         let stack = Vec::new();
-        Self { rows, from, numbers, now, entries, stack, counts: TreeCounts::default(), progress }
+        Self {
+            rows,
+            source,
+            numbering,
+            now,
+            entries,
+            stack,
+            counts: TreeCounts::default(),
+            progress,
+        }
     }
 
-    /// Copies `top` and everything below it to `slot`. Returns the copy's inode number and totals.
-    pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<(Ino, TreeCounts)> {
-        let copied = self.add(top, self.from.inode(top)?, slot)?;
-        if let Some(entry) = self.entries.first_mut() {
-            match &mut self.numbers {
-                InodeNumbering::Snapshot(_) => {
-                    self.rows.tree.restrict_to_ancestors(
-                        top,
-                        &mut entry.inode,
-                        &mut entry.xattrs,
-                    )?;
-                }
-                InodeNumbering::Live(_, restoration) => {
-                    if let Some(rule) = restoration.top_rule.take() {
-                        entry.inode.policy = rule;
-                    }
-                }
-            }
-        }
-
-        while let Some((from, to)) = self.stack.pop() {
-            let mut page = self.from.dentries_after(from, None)?;
-            while let Some(last) = page.last().map(|(name, _)| name.clone()) {
-                for (name, DentryRecord { ino, cookie, .. }) in page {
-                    let row = self.from.inode(ino)?;
-                    if let InodeNumbering::Live(_, restoration) = &mut self.numbers
-                        && restoration.skips(self.rows.deltas, ino, &row)?
-                    {
-                        continue;
-                    }
-                    self.add(ino, row, EntrySlot { parent: to, name, cookie })?;
-                }
-                page = self.from.dentries_after(from, Some(&last))?;
-            }
+    /// Copies `top` and everything below it to `slot`.
+    pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<CopiedTree> {
+        let copied_top = self.add(top, self.source.inode(top)?, slot)?;
+        self.adjust_top(top)?;
+        while let Some(directory) = self.stack.pop() {
+            self.add_children(&directory)?;
         }
 
         self.write()?;
-        Ok((copied, self.counts))
+        Ok(CopiedTree { top: copied_top, counts: self.counts })
     }
 
+    /// Edits the queued copy of `top`. In a snapshot it is restricted by the permissions of its
+    /// ancestors, and in a restore it may get another policy rule.
+    fn adjust_top(&mut self, top: Ino) -> Result<()> {
+        let Some(entry) = self.entries.first_mut() else { return Ok(()) };
+        match &mut self.numbering {
+            InodeNumbering::Snapshot(_) => {
+                self.rows.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
+            }
+            InodeNumbering::Live { restoration, .. } => {
+                if let Some(rule) = restoration.top_rule.take() {
+                    entry.inode.policy = rule;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues the copies of a directory's entries, except for files that a restore leaves out.
+    fn add_children(&mut self, directory: &PendingDirectory) -> Result<()> {
+        let mut after = None;
+        loop {
+            let page = self.source.dentries_after(directory.source, after.as_ref())?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(last.clone());
+
+            for (name, DentryRecord { ino, cookie, .. }) in page {
+                let inode = self.source.inode(ino)?;
+                if let InodeNumbering::Live { restoration, .. } = &mut self.numbering
+                    && restoration.skips(self.rows.deltas, ino, &inode)?
+                {
+                    continue;
+                }
+                self.add(ino, inode, EntrySlot { parent: directory.copy, name, cookie })?;
+            }
+        }
+    }
+
+    /// Returns the inode number for the copy of `ino`. All links to one inode get the same number.
     fn number_of(&mut self, ino: Ino, is_hard_linked: bool) -> Result<Ino> {
-        match &mut self.numbers {
+        match &mut self.numbering {
             InodeNumbering::Snapshot(number) => Ok(ino.in_snapshot(*number)),
-            InodeNumbering::Live(_, Restoration { links: copied_links, .. }) => {
-                if let Some(copied) = copied_links.get(&ino) {
+            InodeNumbering::Live { restoration, .. } => {
+                if let Some(copied) = restoration.links.get(&ino) {
                     return Ok(*copied);
                 }
                 let new = self.rows.db.next_ino()?;
                 if is_hard_linked {
-                    copied_links.insert(ino, new);
+                    restoration.links.insert(ino, new);
                 }
                 Ok(new)
             }
@@ -213,8 +244,8 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         let new = self.number_of(ino, is_hard_linked)?;
         let mut xattrs = Vec::new();
         if row.has_xattrs {
-            xattrs = self.from.xattrs(ino)?;
-            let origin = self.from.rows.get(&keys::under(keys::XATTR, ino, ORIGIN))?;
+            xattrs = self.source.xattrs(ino)?;
+            let origin = self.source.rows.get(&keys::under(keys::XATTR, ino, ORIGIN))?;
             xattrs.extend(origin.map(|value| (ORIGIN.to_vec(), value)));
         }
 
@@ -237,10 +268,10 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             inode.entries = 0;
             inode.size = 0;
             inode.next_cookie = FIRST_COOKIE;
-            self.stack.push((ino, new));
+            self.stack.push(PendingDirectory { source: ino, copy: new });
         }
 
-        if matches!(self.numbers, InodeNumbering::Live(..)) {
+        if matches!(self.numbering, InodeNumbering::Live { .. }) {
             inode.ctime = self.now;
         }
 
@@ -251,17 +282,18 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         Ok(new)
     }
 
+    /// Writes the queued entries in one transaction, and reports the progress.
     fn write(&mut self) -> Result<()> {
         let entries = std::mem::take(&mut self.entries);
         debug_assert!(entries.len() <= PAGE, "a page of copies is too large");
-        let below = match self.numbers {
+        let below = match self.numbering {
             InodeNumbering::Snapshot(_) => None,
-            InodeNumbering::Live(below, _) => Some(below),
+            InodeNumbering::Live { below, .. } => Some(below),
         };
 
-        let from = self.from.rows.as_ref();
+        let source = self.source.rows.as_ref();
         let now = self.now;
-        let written = self.rows.db.run(|tx| put_all(tx, &entries, from, now, below))?;
+        let written = self.rows.db.run(|tx| put_all(tx, &entries, source, now, below))?;
         self.counts.files += written.files;
         self.counts.directories += written.directories;
         self.counts.bytes += written.bytes;
@@ -274,39 +306,31 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 fn put_all(
     tx: &mut Tx<'_>,
     entries: &[Entry],
-    from: &dyn Reader,
+    source: &dyn Reader,
     now: Timestamp,
     below: Option<Ino>,
 ) -> Result<TreeCounts> {
     let mut counts = TreeCounts::default();
-    // The record of the previous entry's parent directory.
-    let mut last: Option<(Ino, InodeRecord)> = None;
-    for entry in entries {
-        let parent = entry.slot.parent;
-        if last.as_ref().is_none_or(|(ino, _)| *ino != parent) {
-            if let Some((ino, row)) = last.take() {
-                tx.put_inode(ino, &row);
+    let same_parent = |a: &Entry, b: &Entry| a.slot.parent == b.slot.parent;
+    for siblings in entries.chunk_by(same_parent) {
+        let parent = siblings[0].slot.parent;
+        let mut directory = tx.directory(parent)?;
+        for entry in siblings {
+            put_name(tx, &mut directory, entry);
+
+            let copied = if entry.is_hard_linked { tx.get(&keys::inode(entry.ino))? } else { None };
+            match copied {
+                Some(copied) => put_link(tx, entry, copied)?,
+                None => put_node(tx, entry, source, now, below, &mut counts)?,
             }
-            last = Some((parent, tx.directory(parent)?));
         }
-
-        if let Some((_, directory)) = &mut last {
-            put_name(tx, directory, entry);
-        }
-
-        let copied = if entry.is_hard_linked { tx.get(&keys::inode(entry.ino))? } else { None };
-        match copied {
-            Some(copied) => put_link(tx, entry, copied)?,
-            None => put_node(tx, entry, from, now, below, &mut counts)?,
-        }
+        tx.put_inode(parent, &directory);
     }
 
-    if let Some((ino, row)) = last {
-        tx.put_inode(ino, &row);
-    }
     Ok(counts)
 }
 
+/// Writes the two rows of an entry and updates `directory`. The caller must store that record.
 fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
     let EntrySlot { parent, name, cookie } = &entry.slot;
     let ino = entry.ino;
@@ -331,10 +355,11 @@ fn put_link(tx: &mut Tx<'_>, entry: &Entry, copied: InodeRecord) -> Result<()> {
     Ok(())
 }
 
+/// Writes a new inode with its extended attributes, shares its content and adds it to `counts`.
 fn put_node(
     tx: &mut Tx<'_>,
     entry: &Entry,
-    from: &dyn Reader,
+    source: &dyn Reader,
     now: Timestamp,
     below: Option<Ino>,
     counts: &mut TreeCounts,
@@ -350,7 +375,7 @@ fn put_node(
     }
 
     if let Some(root) = &inode.content {
-        share_content(tx, root, from, now)?;
+        share_content(tx, root, source, now)?;
     }
 
     for (name, value) in &entry.xattrs {

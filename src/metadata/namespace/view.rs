@@ -1,4 +1,7 @@
 //! A read-only view of the tree at one moment, for walks that must be consistent.
+//!
+//! A [`TreeView`] wraps one reader of rows: a snapshot of the engine, or the rows as of a restore
+//! point. It lists directories in name order, so that two views can be walked side by side.
 
 use std::ops::ControlFlow;
 
@@ -163,10 +166,11 @@ impl<'n> TreeView<'n> {
         let prefix = keys::number(keys::DENTRY, directory.0);
         let start = [prefix.as_slice(), after.map_or(&[][..], Name::as_bytes), &[0]].concat();
         let rows = self.rows.page(&start, &keys::end_of(&prefix), PAGE)?;
-        let entry = |(key, value): (Vec<u8>, Vec<u8>)| {
-            let name = Name::new(&key[prefix.len()..]).map_err(|e| damaged(&key, e.to_string()))?;
-            Ok((name, decode(&key, &value)?))
-        };
-        rows.into_iter().map(entry).collect()
+        let mut entries = Vec::with_capacity(rows.len());
+        for (key, value) in &rows {
+            let name = Name::new(&key[prefix.len()..]).map_err(|e| damaged(key, e.to_string()))?;
+            entries.push((name, decode(key, value)?));
+        }
+        Ok(entries)
     }
 }

@@ -1,4 +1,8 @@
-//! The public methods for the catalog, events and checkpoints.
+//! The public methods of [`Namespace`] for the catalog, events and checkpoints.
+//!
+//! The components of a namespace are private to the crate. Each `forward!` block exposes the methods
+//! of one component under the same names, and documents their contracts. A method whose public
+//! signature differs from its component's is written out at the end.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;

@@ -26,6 +26,9 @@ use crate::metadata::records::{DentryRecord, InodeRecord, decode, encode};
 use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name};
 
+/// The snapshot number that stands for the inode numbers of the live tree.
+const LIVE_TREE: u64 = 0;
+
 /// An engine snapshot that also has the rows of the browsed points.
 struct BrowsingReader<'n> {
     views: &'n Views,
@@ -65,31 +68,41 @@ fn points_in(folder: Ino, points: &Points) -> impl Iterator<Item = &RestorePoint
         .filter(|point| !point.is_incomplete)
 }
 
-/// Moves the inode numbers in the value of the live row `key` into `slot`, below `folder`.
-fn translated(key: &[u8], value: &[u8], slot: u64, folder: Ino) -> Result<Vec<u8>> {
-    Ok(match key[0] {
-        keys::INODE => {
-            let inode: InodeRecord = decode(key, value)?;
-            let is_root = keys::number_in(key) == Some(Ino::ROOT.0);
-            let parent = if is_root { folder } else { inode.parent.in_point(slot) };
-            encode(&InodeRecord { parent, ..inode })
-        }
-        keys::DENTRY => {
-            let dentry: DentryRecord = decode(key, value)?;
-            encode(&DentryRecord { ino: dentry.ino.in_point(slot), ..dentry })
-        }
-        _ => value.to_vec(),
-    })
+/// A restore point as it appears in one slot.
+struct BrowsedPoint<'r> {
+    slot: u64,
+    /// The directory through which the point was entered.
+    folder: Ino,
+    rows: PointReader<&'r dyn Reader>,
+}
+
+impl BrowsedPoint<'_> {
+    /// Moves the inode numbers in the value of the live row `key` into the slot.
+    fn translate(&self, key: &[u8], value: &[u8]) -> Result<Vec<u8>> {
+        Ok(match key[0] {
+            keys::INODE => {
+                let inode: InodeRecord = decode(key, value)?;
+                let is_root = keys::number_in(key).map(Ino) == Some(Ino::ROOT);
+                let parent = if is_root { self.folder } else { inode.parent.in_point(self.slot) };
+                encode(&InodeRecord { parent, ..inode })
+            }
+            keys::DENTRY => {
+                let dentry: DentryRecord = decode(key, value)?;
+                encode(&DentryRecord { ino: dentry.ino.in_point(self.slot), ..dentry })
+            }
+            _ => value.to_vec(),
+        })
+    }
 }
 
 impl BrowsingReader<'_> {
-    /// Returns the slot, folder and rows of the point of a browsed inode, unless it was removed.
-    fn point_of(&self, ino: Ino) -> Option<(u64, Ino, PointReader<&dyn Reader>)> {
+    /// Returns the point of a browsed inode, unless it was removed.
+    fn point_of(&self, ino: Ino) -> Option<BrowsedPoint<'_>> {
         let slot = ino.point_slot()?;
         let ShownPoint { folder, number } = self.views.browsing.lock().point_in(slot)?;
         // A slot outlives its point.
         self.views.db.restore_points().get(number)?;
-        Some((slot, folder, PointReader { rows: self.rows.as_ref(), number }))
+        Some(BrowsedPoint { slot, folder, rows: PointReader { rows: self.rows.as_ref(), number } })
     }
 }
 
@@ -105,9 +118,9 @@ impl Reader for BrowsingReader<'_> {
             });
         }
 
-        let Some((slot, folder, point)) = self.point_of(ino) else { return Ok(None) };
-        let live = with_ino(key, ino.in_snapshot(0));
-        point.get(&live)?.map(|value| translated(&live, &value, slot, folder)).transpose()
+        let Some(point) = self.point_of(ino) else { return Ok(None) };
+        let live = with_ino(key, ino.in_snapshot(LIVE_TREE));
+        point.rows.get(&live)?.map(|value| point.translate(&live, &value)).transpose()
     }
 
     /// Scans a range of rows. A range of browsed rows must extend to the last row of its inode.
@@ -121,14 +134,14 @@ impl Reader for BrowsingReader<'_> {
         if ino.lists_points() && start[0] == keys::DENTRY {
             return Err(MetadataError::Invalid("name one of the restore points"));
         }
-        let Some((slot, folder, point)) = self.point_of(ino) else {
+        let Some(point) = self.point_of(ino) else {
             return if ino.lists_points() { Ok(()) } else { Err(MetadataError::NotFound) };
         };
 
-        let live = ino.in_snapshot(0);
+        let live = ino.in_snapshot(LIVE_TREE);
         let end = keys::end_of(&keys::number(start[0], live.0));
-        point.try_scan(&with_ino(start, live), &end, |key, value| {
-            Ok(visit(&with_ino(key, ino), &translated(key, value, slot, folder)?))
+        point.rows.try_scan(&with_ino(start, live), &end, |key, value| {
+            Ok(visit(&with_ino(key, ino), &point.translate(key, value)?))
         })
     }
 }
@@ -224,12 +237,16 @@ impl Views {
     fn page_of_points(&self, folder: Ino, after: u64, limit: usize) -> DirectoryPage {
         let points = self.db.restore_points();
         let later = points_in(folder, &points).filter(|point| FIRST_COOKIE + point.number > after);
-        let mut named =
-            later.filter_map(|point| Some((Name::new(name_in(folder, point)).ok()?, point)));
-        let entries = named.by_ref().take(limit);
-        let entries =
-            entries.map(|(name, point)| (name, self.entry_at(folder, point.number, &points)));
-        DirectoryPage { entries: entries.collect(), last: named.next().is_none() }
+        let mut page = DirectoryPage { entries: Vec::new(), last: true };
+        for point in later {
+            let Ok(name) = Name::new(name_in(folder, point)) else { continue };
+            if page.entries.len() == limit {
+                page.last = false;
+                break;
+            }
+            page.entries.push((name, self.entry_at(folder, point.number, &points)));
+        }
+        page
     }
 
     /// `Tree::read_directory` for a browsed directory. It never changes, so the cookie of an
@@ -244,10 +261,9 @@ impl Views {
             return Ok(self.page_of_points(ino, after, limit));
         }
 
-        let (mut cookie, mut name) = match self.browsing.lock().cursor_before(ino, after) {
-            Some((cookie, name)) => (cookie, Some(name)),
-            None => (FIRST_COOKIE, None),
-        };
+        let cursor = self.browsing.lock().cursor_before(ino, after);
+        let mut cookie = cursor.as_ref().map_or(FIRST_COOKIE, |cursor| cursor.cookie);
+        let mut name = cursor.map(|cursor| cursor.name);
 
         let view = self.now()?;
         let mut page = DirectoryPage { entries: Vec::new(), last: true };
@@ -281,7 +297,7 @@ impl Views {
 
     /// Returns the committed tree. No transaction commits between `at_cut` and the view.
     pub fn at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>> {
-        let _commits = self.db.lock();
+        let _commit_lock = self.db.lock();
         at_cut();
         self.now()
     }

@@ -24,13 +24,21 @@ pub(super) struct ShownPoint {
     pub number: u64,
 }
 
+/// An entry of a browsed directory, after which a listing can resume.
+#[derive(Clone)]
+pub(super) struct Cursor {
+    pub directory: Ino,
+    pub cookie: u64,
+    pub name: Name,
+}
+
 /// The slots and cursors that are in use. They exist only in memory.
 #[derive(Default)]
 pub(crate) struct Browsing {
     /// The point in each slot that is in use.
     slots: HashMap<u64, ShownPoint>,
-    /// A directory, and the cookie and name of one of its entries.
-    cursors: VecDeque<(Ino, u64, Name)>,
+    /// The most recent cursors, newest first.
+    cursors: VecDeque<Cursor>,
 }
 
 impl Browsing {
@@ -54,18 +62,13 @@ impl Browsing {
     }
 
     /// Returns the last known entry of `directory` up to `cookie`.
-    pub(super) fn cursor_before(&self, directory: Ino, cookie: u64) -> Option<(u64, Name)> {
-        let before = self
-            .cursors
-            .iter()
-            .filter(|(ino, entry_cookie, _)| *ino == directory && *entry_cookie <= cookie);
-        before
-            .max_by_key(|(_, entry_cookie, _)| *entry_cookie)
-            .map(|(_, entry_cookie, name)| (*entry_cookie, name.clone()))
+    pub(super) fn cursor_before(&self, directory: Ino, cookie: u64) -> Option<Cursor> {
+        let is_before = |cursor: &&Cursor| cursor.directory == directory && cursor.cookie <= cookie;
+        self.cursors.iter().filter(is_before).max_by_key(|cursor| cursor.cookie).cloned()
     }
 
     pub(super) fn add_cursor(&mut self, directory: Ino, cookie: u64, name: Name) {
         self.cursors.truncate(MAX_CURSORS - 1);
-        self.cursors.push_front((directory, cookie, name));
+        self.cursors.push_front(Cursor { directory, cookie, name });
     }
 }

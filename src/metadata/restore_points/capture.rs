@@ -3,7 +3,7 @@
 
 use super::records::{Points, RestorePoint, Version, VersionKey, versioned_ino};
 use crate::metadata::catalog::references::{
-    ContentCommit, put_unreferenced, release_content, retain_content, take_content,
+    ContentCommit, Reference, put_unreferenced, release_content, retain_content, take_content,
 };
 use crate::metadata::database::Tx;
 use crate::metadata::engine::scan::Scan;
@@ -38,7 +38,9 @@ pub(crate) fn capture_versions(tx: &mut Tx<'_>, points: &Points) -> Result<(), M
         if let Some(root) = version.content(row)
             && is_pinned(tx, points, key)?
         {
-            version.has_reference = retain_content(tx, &root, None)?;
+            // If the content is unreferenced, this transaction has released it, so it needs no new check.
+            let requeue_at = None;
+            version.has_reference = retain_content(tx, &root, requeue_at)?;
         }
 
         tx.inner.put(&encoded, &version.encode());
@@ -109,7 +111,7 @@ pub(super) fn replace_version(
     // no file ever had is replicated.
     let has_reference = commit.root.is_some() && (point.is_pinned() || commit.enqueue);
     match &commit.root {
-        Some(root) if has_reference => take_content(tx, root, commit, true)?,
+        Some(root) if has_reference => take_content(tx, root, commit, Reference::New)?,
         _ => put_unreferenced(tx, commit)?,
     }
     let new = encode(&commit.applied_to(&inode));

@@ -15,7 +15,7 @@ use super::sources::{Availability, Sources};
 use super::sweep::{Predecessor, Versions};
 use crate::metadata::catalog::contents::Catalog;
 use crate::metadata::catalog::references::{
-    ContentCommit, release_content, retain_content, take_content,
+    ContentCommit, Reference, release_content, retain_content, take_content,
 };
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
@@ -61,7 +61,7 @@ impl VersionDelta {
     }
 }
 
-fn key_of(root: &Cid) -> Vec<u8> {
+fn delta_key(root: &Cid) -> Vec<u8> {
     [DELTAS, &root.to_bytes()].concat()
 }
 
@@ -77,16 +77,29 @@ pub(crate) fn load_deltas(reader: &dyn Reader) -> Result<HashMap<Cid, VersionDel
 
 /// The deltas that restore points depend on.
 #[derive(Default)]
-struct Needed {
+struct NeededDeltas {
+    /// The roots of the deltas that any point needs.
     by_any: HashSet<Cid>,
+    /// The subset that a pinned point needs.
     by_pinned: HashSet<Cid>,
+}
+
+/// Adds `root` and the earlier roots of its chain to `roots`, if a delta rebuilds it.
+fn add_chain(roots: &mut HashSet<Cid>, root: Option<Cid>, deltas: &HashMap<Cid, VersionDelta>) {
+    let mut next = root;
+    while let Some(root) = next
+        && let Some(delta) = deltas.get(&root)
+        && roots.insert(root)
+    {
+        next = delta.previous;
+    }
 }
 
 fn remove_delta(tx: &mut Tx<'_>, root: &Cid, delta: &VersionDelta, now: Timestamp) -> Result<()> {
     for content in delta.references() {
         release_content(tx, &content, now.seconds)?;
     }
-    tx.remove(key_of(root));
+    tx.remove(delta_key(root));
     Ok(())
 }
 
@@ -105,7 +118,7 @@ fn toggle_base_reference(
     } else {
         retain_content(tx, base, Some(now))?
     };
-    tx.put(key_of(root), &VersionDelta { has_base_reference, ..delta.clone() });
+    tx.put(delta_key(root), &VersionDelta { has_base_reference, ..delta.clone() });
     Ok(())
 }
 
@@ -125,7 +138,7 @@ component! {
 impl DeltaRows {
     /// Returns the delta that rebuilds `root`, if there is one.
     pub fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>> {
-        self.db.row(&key_of(root))
+        self.db.row(&delta_key(root))
     }
 
     /// Returns all deltas, by the root that each rebuilds.
@@ -191,9 +204,9 @@ impl DeltaRows {
                 return Ok(false);
             }
 
-            take_content(tx, &delta.data, data, true)?;
+            take_content(tx, &delta.data, data, Reference::New)?;
             tx.put(
-                key_of(root),
+                delta_key(root),
                 &VersionDelta { has_base_reference: base.is_some(), ..delta.clone() },
             );
             Ok(true)
@@ -218,18 +231,14 @@ impl DeltaRows {
         }
 
         let needed = self.needed_deltas(&deltas)?;
-        let is_elsewhere = |root: &Cid| -> Result<bool> {
-            Ok(self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere()))
-        };
-
         for (root, delta) in &deltas {
             let mut is_kept = needed.by_any.contains(root);
             for content in delta.references() {
-                is_kept &= is_elsewhere(&content)? || is_local(&content)?;
+                is_kept &= self.is_on_backend(&content)? || is_local(&content)?;
             }
 
             let wants_base = match delta.own_base() {
-                Some(base) => needed.by_pinned.contains(root) || !is_elsewhere(&base)?,
+                Some(base) => needed.by_pinned.contains(root) || !self.is_on_backend(&base)?,
                 None => false,
             };
             if is_kept && wants_base == delta.has_base_reference {
@@ -252,28 +261,23 @@ impl DeltaRows {
         Ok(self.db.restore_points().last_number == before.last_number)
     }
 
+    fn is_on_backend(&self, root: &Cid) -> Result<bool> {
+        Ok(self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere()))
+    }
+
     /// Returns those of the `deltas` that are in the chain of a version that some point sees.
-    fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<Needed> {
+    fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<NeededDeltas> {
         let points = self.db.restore_points();
         let mut predecessor = Predecessor::default();
-        let mut needed = Needed::default();
-        let add_chain = |roots: &mut HashSet<Cid>, mut next: Option<Cid>| {
-            while let Some((root, delta)) = next.and_then(|root| deltas.get_key_value(&root)) {
-                if !roots.insert(*root) {
-                    break;
-                }
-                next = delta.previous;
-            }
-        };
-
+        let mut needed = NeededDeltas::default();
         let rows = self.db.snapshot()?;
         each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
             let seeing = points.seeing(key, predecessor.advance(key));
             if let Some(is_pinned) = seeing.map(RestorePoint::is_pinned).max() {
                 let root = version.content(key.row);
-                add_chain(&mut needed.by_any, root);
+                add_chain(&mut needed.by_any, root, deltas);
                 if is_pinned {
-                    add_chain(&mut needed.by_pinned, root);
+                    add_chain(&mut needed.by_pinned, root, deltas);
                 }
             }
             Ok(())

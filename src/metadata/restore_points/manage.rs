@@ -44,6 +44,25 @@ pub(super) fn remove_unused(tx: &mut Tx<'_>, points: &mut Points) {
     }
 }
 
+/// Disposes of a point that was taken out of the listed ones. It becomes unlisted if a backend still
+/// needs it.
+fn unlist_or_delete(tx: &mut Tx<'_>, points: &mut Points, point: RestorePoint) -> Result<()> {
+    if !point.serves_backend() {
+        tx.remove(point_key(point.number));
+        return Ok(());
+    }
+
+    let unlisted = RestorePoint { is_unlisted: true, schedule: None, kept_until_s: 0, ..point };
+    put_point(tx, &unlisted)?;
+    points.insert(unlisted);
+    Ok(())
+}
+
+/// Returns the listed point with this number, or fails with `NotFound`.
+fn listed_point(points: &mut Points, number: u64) -> Result<&mut RestorePoint> {
+    points.all.iter_mut().find(|point| point.number == number).ok_or(MetadataError::NotFound)
+}
+
 component! {
     /// The restore points.
     pub(crate) struct RestorePoints(db: &Arc<Database>, versions: &Arc<Versions>) {
@@ -71,7 +90,10 @@ impl RestorePoints {
     pub fn unchanged_state(&self) -> Result<Option<u64>> {
         let points = self.db.restore_points();
         let since = self.db.row::<u64>(keys::UNCHANGED_SINCE)?;
-        Ok(points.all.last().filter(|newest| since == Some(newest.number)).map(|point| point.state))
+        match points.all.last() {
+            Some(newest) if since == Some(newest.number) => Ok(Some(newest.state)),
+            _ => Ok(None),
+        }
     }
 
     /// Returns whether the committed tree has not changed since the point with this number.
@@ -94,18 +116,7 @@ impl RestorePoints {
             let count = removed.len() as u64;
 
             for point in removed {
-                if point.serves_backend() {
-                    let unlisted = RestorePoint {
-                        is_unlisted: true,
-                        schedule: None,
-                        kept_until_s: 0,
-                        ..point
-                    };
-                    put_point(tx, &unlisted)?;
-                    points.insert(unlisted);
-                } else {
-                    tx.remove(point_key(point.number));
-                }
+                unlist_or_delete(tx, points, point)?;
             }
 
             Ok(count)
@@ -119,8 +130,7 @@ impl RestorePoints {
     pub fn keep(&self, number: u64, seconds: u64, lost_files: Option<u64>) -> Result<RestorePoint> {
         self.db.edit_points(|tx, points, _| {
             let until_s = points.clock.seconds().saturating_add(seconds);
-            let point = points.all.iter_mut().find(|point| point.number == number);
-            let point = point.ok_or(MetadataError::NotFound)?;
+            let point = listed_point(points, number)?;
             point.kept_until_s = until_s;
             point.lost_files = lost_files;
             put_point(tx, point)?;
@@ -195,8 +205,7 @@ impl RestorePoints {
                 points.insert(RestorePoint { is_unlisted: false, ..unlisted });
             }
 
-            let point = points.all.iter_mut().find(|point| point.number == number);
-            let point = point.ok_or(MetadataError::NotFound)?;
+            let point = listed_point(points, number)?;
             point.held = held;
             put_point(tx, point)
         })?;

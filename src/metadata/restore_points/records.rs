@@ -1,6 +1,9 @@
 //! The rows of restore points and versions.
 //!
-//! They are stored as extended attributes of inode 0, which does not exist, so that checkpoints
+//! A [`RestorePoint`] is an earlier state of the whole tree, and a [`Version`] is the value that a row
+//! had at such a point, before it changed. [`Points`] keeps all points of a volume in memory.
+//!
+//! Both are stored as extended attributes of inode 0, which does not exist, so that checkpoints
 //! include them without a new table.
 
 use serde::{Deserialize, Serialize};
@@ -298,16 +301,24 @@ pub(crate) struct Version<'v> {
 }
 
 impl<'v> Version<'v> {
+    // The first byte of an encoded version. The row's earlier value follows it, if there is one.
+    const ABSENT: u8 = 0;
+    const PRESENT: u8 = 1;
+    const PRESENT_WITH_REFERENCE: u8 = 2;
+
     pub fn encode(self) -> Vec<u8> {
-        let Some(row) = self.row else { return vec![0] };
-        let tag: u8 = if self.has_reference { 2 } else { 1 };
+        let Some(row) = self.row else { return vec![Self::ABSENT] };
+        let tag = if self.has_reference { Self::PRESENT_WITH_REFERENCE } else { Self::PRESENT };
         [&[tag], row].concat()
     }
 
     pub fn decode(key: &[u8], value: &'v [u8]) -> Result<Self> {
         match value {
-            [0] => Ok(Self { row: None, has_reference: false }),
-            [tag @ (1 | 2), row @ ..] => Ok(Self { row: Some(row), has_reference: *tag == 2 }),
+            [Self::ABSENT] => Ok(Self { row: None, has_reference: false }),
+            [Self::PRESENT, row @ ..] => Ok(Self { row: Some(row), has_reference: false }),
+            [Self::PRESENT_WITH_REFERENCE, row @ ..] => {
+                Ok(Self { row: Some(row), has_reference: true })
+            }
             _ => Err(damaged(key, "the value is not a version")),
         }
     }

@@ -20,6 +20,8 @@ use crate::types::{Cid, Ino, Name, Timestamp};
 
 /// Versions examined per transaction.
 const PAGE: usize = 512;
+/// Versions of directory entries that are held in memory at a time.
+const FORMER_ENTRIES: usize = 1024;
 
 /// Remembers the last key of a scan of versions. The points that see a version depend on the number
 /// of the row's previous version.
@@ -39,7 +41,7 @@ impl Predecessor {
     }
 }
 
-/// Which kind of restore point sees a version. This decides whether the version is deleted, kept,
+/// The kind of restore point that sees a version. It decides whether the version is deleted, kept,
 /// or kept with a reference to its content.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SeenBy {
@@ -54,6 +56,12 @@ fn seen_by(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
         Some(false) => SeenBy::Unpinned,
         Some(true) => SeenBy::Pinned,
     }
+}
+
+/// A version that must be deleted, or must take or release a reference.
+struct OutdatedVersion<'k> {
+    key: &'k [u8],
+    seen: SeenBy,
 }
 
 /// Deletes a version, or makes its reference match the points that see it.
@@ -134,20 +142,21 @@ impl Versions {
                 if key.number <= points.last_number
                     && (seen == SeenBy::None || version.has_reference != needs_reference)
                 {
-                    outdated.push((encoded, seen));
+                    outdated.push(OutdatedVersion { key: encoded, seen });
                 }
             }
 
             if !outdated.is_empty() {
                 self.db.run(|tx| {
-                    outdated
-                        .iter()
-                        .try_for_each(|(key, seen)| reconcile_version(tx, key, *seen, now))
+                    for version in &outdated {
+                        reconcile_version(tx, version.key, version.seen, now)?;
+                    }
+                    Ok(())
                 })?;
             }
 
             let Some((last, _)) = page.last() else { return Ok(true) };
-            start = [last.as_slice(), &[0]].concat();
+            start = keys::successor(last);
         }
 
         Ok(false)
@@ -163,10 +172,10 @@ impl Versions {
             return Ok(());
         }
         // The lock makes the points as old as the rows.
-        let commits = self.db.lock();
+        let commit_lock = self.db.lock();
         let rows = self.db.snapshot()?;
         let points = self.db.restore_points();
-        drop(commits);
+        drop(commit_lock);
 
         let mut predecessor = Predecessor::default();
         let mut seeing = Vec::new();
@@ -205,28 +214,30 @@ impl Versions {
     ) -> Result<()> {
         let rows = self.db.snapshot()?;
         let points = self.db.restore_points();
-        let table = directory.map_or(vec![keys::DENTRY], |ino| keys::under(keys::DENTRY, ino, b""));
+        let table = match directory {
+            Some(ino) => keys::under(keys::DENTRY, ino, b""),
+            None => vec![keys::DENTRY],
+        };
         let mut start = [VERSIONS, table.as_slice()].concat();
         let end = keys::end_of(&start);
         loop {
-            let mut page = rows.page(&start, &end, FORMER_ENTRIES)?;
+            let page = rows.page(&start, &end, FORMER_ENTRIES)?;
             for (key, value) in &page {
                 let VersionKey { row, number } = VersionKey::decode(key)?;
                 let earlier = points.all.partition_point(|point| point.number <= number);
-                if let Some(point) = points.all[..earlier].last()
-                    && Version::decode(key, value)?.row.is_some()
-                {
-                    let name = keys::rest_of(row).and_then(|name| Name::new(name).ok());
-                    let (Some(parent), Some(name)) = (keys::number_in(row), name) else {
-                        return Err(damaged(key, "it names no entry"));
-                    };
-                    visit(point, Ino(parent), name)?;
+                let Some(point) = points.all[..earlier].last() else { continue };
+                if Version::decode(key, value)?.row.is_none() {
+                    continue;
                 }
+
+                let no_entry = || damaged(key, "it names no entry");
+                let parent = keys::number_in(row).ok_or_else(no_entry)?;
+                let name = keys::rest_of(row).and_then(|name| Name::new(name).ok());
+                visit(point, Ino(parent), name.ok_or_else(no_entry)?)?;
             }
 
-            let Some((last, _)) = page.pop() else { return Ok(()) };
-            start = last;
-            start.push(0);
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            start = keys::successor(last);
         }
     }
 }
@@ -249,6 +260,3 @@ pub(crate) struct FileVersion<'p> {
     /// The number of points that see it.
     pub points: usize,
 }
-
-/// Number of versions that are held in memory.
-const FORMER_ENTRIES: usize = 1024;

@@ -26,6 +26,12 @@ use crate::runtime::Worker;
 const BATCH_BYTES: usize = 1 << 20;
 /// Memory limit of the open row group.
 const GROUP_BYTES: usize = 16 << 20;
+/// The nullability of a column, as Arrow's `Field::new` takes it.
+const NULLABLE: bool = true;
+const REQUIRED: bool = false;
+/// The positions of the fields in an element of a list of copies.
+const BACKEND_FIELD: usize = 0;
+const STATE_FIELD: usize = 1;
 
 /// The values of one column in the current batch.
 enum Column {
@@ -37,14 +43,16 @@ enum Column {
     Copies(Box<ListBuilder<StructBuilder>>),
 }
 
+/// Appends one list of backends and states. Returns `None` if `list` has another element type.
 fn push_copies(list: &mut ListBuilder<StructBuilder>, copies: &[(&str, &str)]) -> Option<()> {
+    let is_valid = true;
     let element = list.values();
     for (backend, state) in copies {
-        element.field_builder::<StringBuilder>(0)?.append_value(backend);
-        element.field_builder::<StringBuilder>(1)?.append_value(state);
-        element.append(true);
+        element.field_builder::<StringBuilder>(BACKEND_FIELD)?.append_value(backend);
+        element.field_builder::<StringBuilder>(STATE_FIELD)?.append_value(state);
+        element.append(is_valid);
     }
-    list.append(true);
+    list.append(is_valid);
     Some(())
 }
 
@@ -57,7 +65,7 @@ impl Column {
             ColumnType::Bytes => Self::Bytes(BinaryBuilder::new()),
             ColumnType::Time => Self::Time(TimestampMicrosecondBuilder::new().with_timezone("UTC")),
             ColumnType::Copies => {
-                let text = |name| arrow_schema::Field::new(name, DataType::Utf8, false);
+                let text = |name| arrow_schema::Field::new(name, DataType::Utf8, REQUIRED);
                 let element = StructBuilder::from_fields(vec![text("backend"), text("state")], 0);
                 Self::Copies(Box::new(ListBuilder::new(element)))
             }
@@ -111,7 +119,13 @@ fn approximate_size(field: &Field<'_>) -> usize {
 /// Encodes and compresses batches on a thread of its own, while the caller produces the next.
 struct Encoder {
     /// `None` once the thread has been stopped.
-    running: Option<(SyncSender<RecordBatch>, JoinHandle<io::Result<ArrowWriter<File>>>)>,
+    running: Option<EncoderThread>,
+}
+
+/// A running encoder thread, and the channel that feeds it.
+struct EncoderThread {
+    sender: SyncSender<RecordBatch>,
+    thread: JoinHandle<io::Result<ArrowWriter<File>>>,
 }
 
 impl Encoder {
@@ -126,11 +140,11 @@ impl Encoder {
             }
             Ok(writer)
         })?;
-        Ok(Self { running: Some((sender, thread)) })
+        Ok(Self { running: Some(EncoderThread { sender, thread }) })
     }
 
     fn write(&mut self, batch: RecordBatch) -> io::Result<()> {
-        if let Some((sender, _)) = &self.running
+        if let Some(EncoderThread { sender, .. }) = &self.running
             && sender.send(batch).is_ok()
         {
             return Ok(());
@@ -143,7 +157,8 @@ impl Encoder {
     /// Stops the thread once it has encoded all batches, and returns its writer. The file has no
     /// footer yet, so no reader accepts it.
     fn stop(&mut self) -> io::Result<ArrowWriter<File>> {
-        let (sender, thread) = self.running.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        let EncoderThread { sender, thread } =
+            self.running.take().ok_or(io::ErrorKind::BrokenPipe)?;
         drop(sender);
         thread.join().map_err(|_| io::Error::other("the Parquet thread panicked"))?
     }
@@ -168,10 +183,10 @@ pub(super) struct ParquetWriter {
 }
 
 impl ParquetWriter {
-    pub fn new(out: File, described: &[(&str, ColumnType)]) -> io::Result<Self> {
-        let mut columns: Vec<_> = described.iter().map(|(_, kind)| Column::new(*kind)).collect();
-        let fields = described.iter().zip(&mut columns).map(|((name, _), column)| {
-            arrow_schema::Field::new(*name, column.take().data_type().clone(), true)
+    pub fn new(out: File, definitions: &[(&str, ColumnType)]) -> io::Result<Self> {
+        let mut columns: Vec<_> = definitions.iter().map(|(_, kind)| Column::new(*kind)).collect();
+        let fields = definitions.iter().zip(&mut columns).map(|((name, _), column)| {
+            arrow_schema::Field::new(*name, column.take().data_type().clone(), NULLABLE)
         });
         let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
 

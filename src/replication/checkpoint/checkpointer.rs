@@ -21,12 +21,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use self::peer_state::Peer;
 use self::publisher::Publisher;
+use self::write::WrittenCheckpoint;
 use super::local_manifests::{highest_local, newest_local};
 use super::remote_check::RemoteChecks;
 use super::transfer::Source;
@@ -45,6 +46,8 @@ use crate::types::{BackendId, Cid, VolumeId, WriterId};
 
 /// Interval at which waiters recheck the state of the backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a caller that waits for the periodic delta checks for shutdown.
+const REGULAR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Marker file in the checkpoint directory: the base came from another volume directory.
 pub(crate) const INHERITED: &str = "inherited";
 
@@ -85,7 +88,7 @@ pub struct CheckpointerOptions {
     pub base_bytes: u64,
     /// Number of deltas that triggers a new base.
     pub max_deltas: usize,
-    /// How long an acknowledgement waits for backends.
+    /// Maximum time that an acknowledgement waits for backends.
     pub level_deadline: Duration,
     /// The volume's named policies, which are recorded in the manifest.
     pub definitions: BTreeMap<String, String>,
@@ -109,6 +112,28 @@ pub struct CheckpointStatus {
     pub refused: Vec<String>,
 }
 
+/// The kind of checkpoint that a caller requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CheckpointKind {
+    /// Only the changes. A base is written instead if one is due.
+    Delta,
+    Base,
+}
+
+/// A checkpoint write that failed.
+struct FailedWrite {
+    /// The value of [`State::begun`] during the write.
+    number: u64,
+    reason: String,
+}
+
+/// A checkpoint, and the part of the journal that it replaces.
+#[derive(Clone, Copy)]
+struct CheckpointCover {
+    sequence: u64,
+    journal: JournalCover,
+}
+
 /// The mutable state of a [`Checkpointer`], which its writers and publishers share.
 #[derive(Default)]
 struct State {
@@ -130,22 +155,83 @@ struct State {
     local_syncs_written: u64,
     /// Backends that have a publisher thread.
     publishers: BTreeSet<BackendId>,
-    /// Group commit state: the writes begun and ended, and whether one is running.
+    /// The number of writes that have begun, which also numbers them.
     begun: u64,
+    /// The number of the last write that succeeded.
     ended: u64,
+    /// Whether a write is in progress.
     running: bool,
     policy: Policy,
     definitions: BTreeMap<String, String>,
     /// Sequence numbers up to this one are in use, locally or on a backend.
     floor: u64,
-    /// The number and error of the last failed write, for the callers that shared it.
-    failed: Option<(u64, String)>,
+    /// The last failed write, for the callers that shared it.
+    failed: Option<FailedWrite>,
     /// The last damaged local file that was replaced by a new base.
     mended: Option<PathBuf>,
-    /// The newest checkpoint of this session, and the part of the journal that it replaces.
-    cover: Option<(u64, JournalCover)>,
+    /// The newest checkpoint of this session.
+    cover: Option<CheckpointCover>,
     /// No more checkpoints are written, because the tree is a follower's or another session's.
     suspended: bool,
+}
+
+impl State {
+    /// Builds the state of a new session from the local checkpoints and the notes on each backend.
+    /// Also tells the registry which marker to expect on each backend.
+    fn load(
+        namespace: &Namespace,
+        registry: &Registry,
+        policy: Policy,
+        options: &CheckpointerOptions,
+        session: &Session,
+        history: LocalHistory,
+    ) -> Result<Self> {
+        let mut state = Self {
+            policy,
+            definitions: options.definitions.clone(),
+            floor: session.floor.max(history.highest()).max(highest_local(&options.dir)?),
+            required: history.last_change.as_ref().map_or(0, |change| change.sequence),
+            inherited: options.dir.join(INHERITED).try_exists()?,
+            history,
+            base_written: Some(Instant::now()),
+            suspended: registry.is_following(),
+            ..Self::default()
+        };
+
+        if let Some((manifest, id)) = newest_local(&options.dir)? {
+            state.manifest = Some(Arc::new(manifest));
+            state.manifest_cid = Some(id);
+        }
+
+        for spec in registry.specs() {
+            let note = BackendNote::load(namespace, &spec.id)?;
+            registry.expect_marker(&spec.id, note.marker);
+            state.peers.insert(spec.id, Peer { note, ..Peer::default() });
+        }
+        Ok(state)
+    }
+
+    /// Returns the sequence of the newest manifest, or 0 if there is none.
+    fn sequence(&self) -> u64 {
+        self.manifest.as_ref().map_or(0, |manifest| manifest.sequence)
+    }
+
+    /// Makes the last checkpoint that changed files one that every backend needs.
+    fn require_last_change(&mut self) {
+        let changed = self.history.last_change.as_ref().map_or(0, |last| last.sequence);
+        self.required = self.required.max(changed);
+    }
+
+    /// Makes a checkpoint that was just written the newest one.
+    fn install(&mut self, written: WrittenCheckpoint) {
+        let WrittenCheckpoint { manifest, cid } = written;
+        if manifest.base.sequence == manifest.sequence {
+            self.base_written = Some(Instant::now());
+            self.inherited = false;
+        }
+        self.manifest = Some(Arc::new(manifest));
+        self.manifest_cid = Some(cid);
+    }
 }
 
 /// Writes bases and deltas, and replicates them to the backends.
@@ -217,29 +303,7 @@ impl Checkpointer {
         let history = LocalHistory::load(&namespace, &options.dir, options.writer)?;
         let conflicts = Conflicts::open(&Conflicts::folder(&options.dir), &history)?;
         let local_syncs = AtomicU64::new(history.has_marked_changes(&namespace, None)?.into());
-        let mut state = State {
-            policy,
-            definitions: options.definitions.clone(),
-            floor: session.floor.max(history.highest()).max(highest_local(&options.dir)?),
-            awaited: 0,
-            required: history.last_change.as_ref().map_or(0, |change| change.sequence),
-            inherited: options.dir.join(INHERITED).try_exists()?,
-            history,
-            base_written: Some(Instant::now()),
-            suspended: registry.is_following(),
-            ..State::default()
-        };
-
-        if let Some((manifest, id)) = newest_local(&options.dir)? {
-            state.manifest = Some(Arc::new(manifest));
-            state.manifest_cid = Some(id);
-        }
-
-        for spec in registry.specs() {
-            let note = BackendNote::load(&namespace, &spec.id)?;
-            registry.expect_marker(&spec.id, note.marker);
-            state.peers.insert(spec.id, Peer { note, ..Peer::default() });
-        }
+        let state = State::load(&namespace, &registry, policy, &options, &session, history)?;
 
         if registry.access() == BackendAccess::Write {
             namespace.marks.anchor_log()?;
@@ -273,7 +337,7 @@ impl Checkpointer {
         }
 
         let ticker = Arc::clone(&checkpointer);
-        Worker::new("cairn-checkpoint").run(move || ticker.tick())?;
+        Worker::new("cairn-checkpoint").run(move || ticker.run_periodic())?;
         checkpointer.serve_backends();
         Ok(checkpointer)
     }
@@ -301,8 +365,8 @@ impl Checkpointer {
         }
     }
 
-    /// The periodic checkpoint thread.
-    fn tick(self: Arc<Self>) {
+    /// Writes a checkpoint after each interval in which something has changed, until shutdown.
+    fn run_periodic(self: Arc<Self>) {
         loop {
             let stopped = self.shutdown.wait(self.options.delta_interval);
             if stopped {
@@ -311,23 +375,23 @@ impl Checkpointer {
             }
 
             self.serve_backends();
-            let base = {
+            let is_inherited = {
                 let mut state = self.state.lock();
                 // Backends have had a whole interval to receive the last change.
-                let changed = state.history.last_change.as_ref().map_or(0, |last| last.sequence);
-                state.required = state.required.max(changed);
+                state.require_last_change();
                 state.inherited
             };
+            let kind = if is_inherited { CheckpointKind::Base } else { CheckpointKind::Delta };
 
             let has_new_syncs =
                 self.local_syncs.load(Ordering::Acquire) > self.state.lock().local_syncs_written;
-            match self.has_changes().map(|marks| marks || base || has_new_syncs) {
-                Ok(true) => {
-                    if let Err(error) = self.write_shared(base) {
+            match self.has_changes() {
+                Ok(has_changes) if has_changes || is_inherited || has_new_syncs => {
+                    if let Err(error) = self.write_shared(kind) {
                         tracing::error!(%error, "cannot write a checkpoint; retrying");
                     }
                 }
-                Ok(false) => {}
+                Ok(_) => {}
                 Err(error) => {
                     tracing::error!(%error, "cannot check the metadata for changes; retrying");
                 }
@@ -342,15 +406,20 @@ impl Checkpointer {
         }
 
         for spec in self.registry.specs() {
-            if self.state.lock().publishers.insert(spec.id.clone()) {
-                let worker = Arc::clone(self);
-                let id = spec.id.clone();
-                let started =
-                    Worker::new("cairn-metadata").run(move || Publisher::new(&worker, &id).run());
-                if let Err(error) = started {
-                    tracing::error!(%error, backend = %spec.id, "cannot start the checkpoint publisher; retrying");
-                    self.state.lock().publishers.remove(&spec.id);
-                }
+            let is_new = self.state.lock().publishers.insert(spec.id.clone());
+            if !is_new {
+                continue;
+            }
+
+            let checkpointer = Arc::clone(self);
+            let id = spec.id.clone();
+            let publish = move || Publisher::new(&checkpointer, &id).run();
+            if let Err(error) = Worker::new("cairn-metadata").run(publish) {
+                tracing::error!(
+                    %error, backend = %spec.id,
+                    "cannot start the checkpoint publisher; retrying"
+                );
+                self.state.lock().publishers.remove(&spec.id);
             }
         }
     }
@@ -370,7 +439,7 @@ impl Checkpointer {
             state.manifest.as_ref().is_some_and(|newest| newest.base.sequence > manifest.sequence)
         };
         if !is_replaced {
-            self.write_shared(true)?;
+            self.write_shared(CheckpointKind::Base)?;
         }
         Ok(())
     }
@@ -383,7 +452,7 @@ impl Checkpointer {
         drop(state);
 
         if !is_above {
-            self.write_shared(true)?;
+            self.write_shared(CheckpointKind::Base)?;
         }
         Ok(())
     }
@@ -434,7 +503,8 @@ impl Checkpointer {
             state.floor = state.floor.max(state.history.highest());
             state.history.clone()
         };
-        self.checkpoint(true)?;
+        let base = true;
+        self.checkpoint(base)?;
         Ok(self.conflicts.remove_resolved(&history)?)
     }
 
@@ -471,7 +541,8 @@ impl Checkpointer {
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
     pub fn checkpoint_within(&self, base: bool, timeout: Duration) -> Result<CheckpointStatus> {
         self.namespace.engine().persist()?;
-        let sequence = self.write_shared(base)?;
+        let kind = if base { CheckpointKind::Base } else { CheckpointKind::Delta };
+        let sequence = self.write_shared(kind)?;
         self.note_awaited(sequence);
 
         let start = Instant::now();
@@ -498,7 +569,7 @@ impl Checkpointer {
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written.
     pub fn write_local(&self) -> Result<u64> {
         self.namespace.engine().persist()?;
-        self.write_shared(false)
+        self.write_shared(CheckpointKind::Delta)
     }
 
     /// Waits for the next periodic delta, which contains all changes committed before the call. If
@@ -515,7 +586,7 @@ impl Checkpointer {
             if start.elapsed() >= deadline || self.shutdown.is_triggered() {
                 return Ok(None);
             }
-            self.changed.wait_for(&mut state, Duration::from_millis(250));
+            self.changed.wait_for(&mut state, REGULAR_POLL_INTERVAL);
         }
         drop(state);
         Ok(Some(self.status()))
@@ -539,6 +610,11 @@ impl Checkpointer {
     pub(crate) fn newest(&self) -> Option<(Arc<Manifest>, Cid)> {
         let state = self.state.lock();
         state.manifest.clone().zip(state.manifest_cid)
+    }
+
+    /// Returns the sequence of the newest local manifest, or 0 if there is none.
+    fn newest_sequence(&self) -> u64 {
+        self.state.lock().sequence()
     }
 
     /// Fails unless this session owns the backend. Fences this session if another one owns it.
@@ -592,67 +668,63 @@ impl Checkpointer {
 
     /// Writes a checkpoint, or joins a write that begins after this call. Returns a sequence that
     /// covers every change made before the call.
-    fn write_shared(&self, base: bool) -> Result<u64> {
+    fn write_shared(&self, kind: CheckpointKind) -> Result<u64> {
         let mut state = self.state.lock();
         let next_write = state.begun + 1;
         loop {
-            if let Some((number, reason)) = &state.failed
-                && *number >= next_write
+            if let Some(failed) = &state.failed
+                && failed.number >= next_write
             {
-                return Err(ReplicationError::Io(std::io::Error::other(reason.clone())));
+                return Err(ReplicationError::Io(std::io::Error::other(failed.reason.clone())));
             }
-            if state.suspended || (state.ended >= next_write && !base) {
-                return Ok(state.manifest.as_ref().map_or(0, |manifest| manifest.sequence));
+            if state.suspended || (state.ended >= next_write && kind == CheckpointKind::Delta) {
+                return Ok(state.sequence());
             }
-            if state.running {
-                self.changed.wait(&mut state);
-                continue;
+            if !state.running {
+                return self.lead_write(state, kind);
             }
-
-            state.running = true;
-            state.begun += 1;
-            let number = state.begun;
-            let previous = state.manifest.clone();
-            let need_base = base || self.needs_base(&state);
-            let policy = state.policy.clone();
-            let definitions = state.definitions.clone();
-            let newest = previous.as_ref().map_or(0, |manifest| manifest.sequence);
-            let sequence = newest.max(state.floor) + 1;
-            let local_syncs = self.local_syncs.load(Ordering::Acquire);
-            drop(state);
-
-            let result = self.write(previous.as_deref(), need_base, sequence, policy, definitions);
-            state = self.state.lock();
-            debug_assert!(
-                state.running && state.begun == number,
-                "two checkpoints were written at once"
-            );
-            state.running = false;
-            self.notify();
-            match result {
-                Ok(written) => {
-                    state.ended = number;
-                    if local_syncs > state.local_syncs_written {
-                        let change = state.history.last_change.as_ref();
-                        state.required = state.required.max(change.map_or(0, |last| last.sequence));
-                        state.local_syncs_written = local_syncs;
-                    }
-
-                    if let Some((manifest, id)) = written {
-                        if manifest.base.sequence == manifest.sequence {
-                            state.base_written = Some(Instant::now());
-                            state.inherited = false;
-                        }
-                        state.manifest = Some(Arc::new(manifest));
-                        state.manifest_cid = Some(id);
-                    }
-                    return Ok(state.manifest.as_ref().map_or(0, |manifest| manifest.sequence));
-                }
-                Err(error) => {
-                    state.failed = Some((number, error.to_string()));
-                    return Err(error);
-                }
-            }
+            self.changed.wait(&mut state);
         }
+    }
+
+    /// Performs the next write on behalf of all waiting callers, and returns the newest sequence. No
+    /// write may be running. The lock is released while the files are written.
+    fn lead_write(&self, mut state: MutexGuard<'_, State>, kind: CheckpointKind) -> Result<u64> {
+        state.running = true;
+        state.begun += 1;
+        let number = state.begun;
+        let previous = state.manifest.clone();
+        let kind = match kind {
+            CheckpointKind::Delta if self.needs_base(&state) => CheckpointKind::Base,
+            requested => requested,
+        };
+        let policy = state.policy.clone();
+        let definitions = state.definitions.clone();
+        let sequence = state.sequence().max(state.floor) + 1;
+        let local_syncs = self.local_syncs.load(Ordering::Acquire);
+        drop(state);
+
+        let result = self.write(previous.as_deref(), kind, sequence, policy, definitions);
+
+        let mut state = self.state.lock();
+        debug_assert!(
+            state.running && state.begun == number,
+            "two checkpoints were written at once"
+        );
+        state.running = false;
+        self.notify();
+        let written = result.inspect_err(|error| {
+            state.failed = Some(FailedWrite { number, reason: error.to_string() });
+        })?;
+
+        state.ended = number;
+        if local_syncs > state.local_syncs_written {
+            state.require_last_change();
+            state.local_syncs_written = local_syncs;
+        }
+        if let Some(written) = written {
+            state.install(written);
+        }
+        Ok(state.sequence())
     }
 }

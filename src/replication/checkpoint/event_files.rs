@@ -43,6 +43,7 @@ enum SyncState {
     Failed(Instant),
 }
 
+/// Returns the common prefix of the names of a volume's event files on a backend.
 pub(crate) fn prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/events-")
 }
@@ -51,6 +52,7 @@ fn name_of(volume: &VolumeId, file: &EventFile) -> String {
     format!("{}{:020}-{:020}", prefix(volume), file.first, file.last)
 }
 
+/// Parses the output of [`name_of`]. The size of the file is unknown, and is set to 0.
 fn file_of(volume: &VolumeId, name: &str) -> Option<EventFile> {
     let rest = name.strip_prefix(&prefix(volume))?;
     EventFile::from_name(&format!("events-{rest}.parquet"), 0)
@@ -78,12 +80,7 @@ impl EventFiles {
         let ids: Vec<BackendId> = self.registry.specs().into_iter().map(|spec| spec.id).collect();
         self.state.lock().retain(|id, _| ids.contains(id));
         for id in ids {
-            let due = match self.state.lock().get(&id) {
-                None => !files.is_empty(),
-                Some(SyncState::Has(stored)) => *stored != files,
-                Some(SyncState::Failed(failed_at)) => failed_at.elapsed() >= RETRY_PAUSE,
-            };
-            if !due {
+            if !self.is_due(&id, &files) {
                 continue;
             }
 
@@ -105,6 +102,15 @@ impl EventFiles {
         }
     }
 
+    /// Returns whether a backend may lack some of `files` or hold others, and is not waiting for a retry.
+    fn is_due(&self, id: &BackendId, files: &[EventFile]) -> bool {
+        match self.state.lock().get(id) {
+            None => !files.is_empty(),
+            Some(SyncState::Has(stored)) => stored != files,
+            Some(SyncState::Failed(failed_at)) => failed_at.elapsed() >= RETRY_PAUSE,
+        }
+    }
+
     fn call<T>(&self, future: impl Future<Output = Result<T, BackendError>>) -> Result<T> {
         match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
@@ -112,6 +118,7 @@ impl EventFiles {
         }
     }
 
+    /// Uploads those of `files` that the backend lacks, and deletes the names of expired files.
     fn upload_to(&self, backend: &Arc<dyn Backend>, dir: &Path, files: &[EventFile]) -> Result<()> {
         let names = self.call(backend.names(&prefix(&self.volume)))?;
         let intact = names.iter().filter(|(_, root)| *root != cid::of_nothing());
@@ -238,6 +245,7 @@ fn missing(file: &EventFile) -> ReplicationError {
     BackendError::new(ErrorKind::NotFound, text).into()
 }
 
+/// Downloads an event file into `dir`. It replaces a local file only after it has been verified.
 fn download(source: &Source<'_>, root: &Cid, dir: &Path, file: &EventFile) -> Result<()> {
     let path = dir.join(file.name());
     let temporary = path.with_extension("parquet.tmp");

@@ -25,7 +25,7 @@ const KEPT_FILES: usize = 256;
 /// lost.
 pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
     let mut damaged: Option<u64> = None;
-    for path in newest_first(dir)? {
+    for path in list_manifests(dir)? {
         let bytes = fs::read(&path)?;
         match Manifest::decode(&bytes) {
             Ok(manifest) => {
@@ -33,7 +33,10 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
                     return Ok(Some((manifest, cid::of_raw(&bytes))));
                 }
 
-                tracing::warn!(path = %path.display(), "a local checkpoint is incomplete; the next one will be a full base");
+                tracing::warn!(
+                    path = %path.display(),
+                    "a local checkpoint is incomplete; the next one will be a full base"
+                );
                 let without_files = Manifest {
                     sequence: manifest.sequence.max(damaged.unwrap_or(0)),
                     deltas: Vec::new(),
@@ -44,8 +47,11 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
             }
             Err(error @ MetadataError::TooNew { .. }) => return Err(error.into()),
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "a manifest is damaged; the next checkpoint will be a full base");
-                damaged = damaged.max(number_of(&path));
+                tracing::warn!(
+                    %error, path = %path.display(),
+                    "a manifest is damaged; the next checkpoint will be a full base"
+                );
+                damaged = damaged.max(sequence_of(&path));
             }
         }
     }
@@ -53,7 +59,8 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
     Ok(None)
 }
 
-fn newest_first(dir: &Path) -> Result<Vec<PathBuf>> {
+/// Returns the paths of the manifests in `dir`, newest first.
+fn list_manifests(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut names: Vec<PathBuf> = fs::read_dir(dir)?
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<Result<_, _>>()?;
@@ -75,7 +82,7 @@ pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf
     };
 
     let mut skipped = Vec::new();
-    for path in newest_first(dir)? {
+    for path in list_manifests(dir)? {
         let bytes = match fs::read(&path) {
             Err(error) if error.raw_os_error() == Some(libc::EIO) => Vec::new(),
             read => read?,
@@ -97,7 +104,7 @@ fn has_all_files(dir: &Path, manifest: &Manifest) -> bool {
 }
 
 /// Parses the sequence from a `base-`, `delta-` or `manifest-` file name.
-fn number_of(path: &Path) -> Option<u64> {
+fn sequence_of(path: &Path) -> Option<u64> {
     let (_, rest) = path.file_name()?.to_str()?.split_once('-')?;
     rest.get(..12)?.parse().ok()
 }
@@ -108,7 +115,7 @@ pub(crate) fn newest_number(dir: &Path) -> Result<u64> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|ext| ext == "json") {
-            newest = newest.max(number_of(&path).unwrap_or(0));
+            newest = newest.max(sequence_of(&path).unwrap_or(0));
         }
     }
     Ok(newest)
@@ -118,7 +125,7 @@ pub(crate) fn newest_number(dir: &Path) -> Result<u64> {
 pub(crate) fn highest_local(dir: &Path) -> Result<u64> {
     let mut highest = 0;
     for entry in fs::read_dir(dir)? {
-        highest = highest.max(number_of(&entry?.path()).unwrap_or(0));
+        highest = highest.max(sequence_of(&entry?.path()).unwrap_or(0));
     }
     Ok(highest)
 }
@@ -129,7 +136,7 @@ pub(crate) fn remove_before(dir: &Path, sequence: u64) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.filter_map(Result::ok) {
         let path = entry.path();
-        if number_of(&path).is_none_or(|number| number >= sequence) {
+        if sequence_of(&path).is_none_or(|number| number >= sequence) {
             continue;
         }
 
@@ -150,7 +157,7 @@ pub(super) fn remove_merged(dir: &Path, newest: &Manifest) {
     let paths = entries.filter_map(Result::ok).map(|entry| entry.path());
     let mut files: Vec<(u64, PathBuf)> = paths
         .filter(|path| path.extension().is_some() && !is_listed(path))
-        .filter_map(|path| Some((number_of(&path)?, path)))
+        .filter_map(|path| Some((sequence_of(&path)?, path)))
         .collect();
     files.sort_unstable();
 

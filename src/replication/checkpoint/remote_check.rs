@@ -39,7 +39,7 @@ struct CheckTimes {
     next_read_back: Timestamp,
 }
 
-/// How thoroughly a backend's checkpoint is checked.
+/// The depth to which a backend's checkpoint is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
     /// Its name and the roots of its files exist.
@@ -50,13 +50,15 @@ enum Check {
 
 /// The check schedules of all backends.
 #[derive(Debug, Default)]
-pub(crate) struct RemoteChecks(Mutex<BTreeMap<BackendId, CheckTimes>>);
+pub(crate) struct RemoteChecks {
+    schedules: Mutex<BTreeMap<BackendId, CheckTimes>>,
+}
 
 impl RemoteChecks {
     /// Schedules an immediate check of a backend that was unreachable or has been recovered.
     pub fn check_soon(&self, id: &BackendId) {
         let first = CheckTimes { last_check: None, next_read_back: Timestamp::default() };
-        self.0.lock().entry(id.clone()).or_insert(first).last_check = None;
+        self.schedules.lock().entry(id.clone()).or_insert(first).last_check = None;
     }
 
     /// Returns the check that is due, if any. For a backend seen for the first time, the upload counts
@@ -64,7 +66,7 @@ impl RemoteChecks {
     fn due(&self, id: &BackendId, now: Timestamp) -> Option<Check> {
         let first =
             || CheckTimes { last_check: Some(now), next_read_back: plus(now, CHECK_INTERVAL) };
-        let times = *self.0.lock().entry(id.clone()).or_insert_with(first);
+        let times = *self.schedules.lock().entry(id.clone()).or_insert_with(first);
 
         // A time that is too far ahead means that the clock was set back.
         if now >= times.next_read_back || apart(now, times.next_read_back) > READ_BACK_INTERVAL {
@@ -92,18 +94,14 @@ impl RemoteChecks {
         let Some(check) = self.due(id, now) else { return false };
 
         let source = Source { backend: &backend, bridge };
-        match passes(check, &source, manifest, manifest_cid) {
+        match passes_check(check, &source, manifest, manifest_cid) {
             Ok(is_intact) => {
-                if let Some(times) = self.0.lock().get_mut(id) {
-                    times.last_check = Some(now);
-                    if check == Check::ReadBack {
-                        let delay = if is_intact { READ_BACK_INTERVAL } else { READ_BACK_RETRY };
-                        times.next_read_back = plus(now, delay);
-                    }
-                }
-
+                self.reschedule(id, check, is_intact, now);
                 if !is_intact {
-                    tracing::warn!(backend = %id, "the backend's checkpoint is incomplete; uploading it again");
+                    tracing::warn!(
+                        backend = %id,
+                        "the backend's checkpoint is incomplete; uploading it again"
+                    );
                 }
                 !is_intact
             }
@@ -116,9 +114,21 @@ impl RemoteChecks {
             }
         }
     }
+
+    /// Records that `check` has completed at `now`.
+    fn reschedule(&self, id: &BackendId, check: Check, is_intact: bool, now: Timestamp) {
+        let mut schedules = self.schedules.lock();
+        let Some(times) = schedules.get_mut(id) else { return };
+        times.last_check = Some(now);
+        if check == Check::ReadBack {
+            let delay = if is_intact { READ_BACK_INTERVAL } else { READ_BACK_RETRY };
+            times.next_read_back = plus(now, delay);
+        }
+    }
 }
 
-fn passes(
+/// Runs `check`, and returns whether it found the checkpoint intact.
+fn passes_check(
     check: Check,
     source: &Source<'_>,
     manifest: &Manifest,
@@ -171,24 +181,33 @@ fn lacks_a_name(source: &Source<'_>, manifest: &Manifest, manifest_cid: &Cid) ->
     Ok(!is_replaced && names.into_iter().any(|name| !listed.contains(&(name, *manifest_cid))))
 }
 
-/// Reads a block, and repairs one of its copies from the other. Also returns whether it did.
-fn read_and_repair(source: &Source<'_>, id: &Cid) -> Result<(Bytes, bool)> {
+/// The verified data of a block.
+struct VerifiedBlock {
+    data: Bytes,
+    /// Whether one of the block's copies was rewritten from the other.
+    was_repaired: bool,
+}
+
+/// Reads a block, and repairs one of its copies from the other.
+fn read_and_repair(source: &Source<'_>, id: &Cid) -> Result<VerifiedBlock> {
+    let unrepaired = |data| VerifiedBlock { data, was_repaired: false };
     let Some(copies) = source.backend.second_copies() else {
-        return Ok((source.block(id)?, false));
+        return source.block(id).map(unrepaired);
     };
     let found = source.call(copies.read_copies(id))?;
     let intact = found.intact.map(|data| Block { cid: *id, data }).filter(Block::is_intact);
-    let Some(block) = intact else { return Ok((source.block(id)?, false)) };
+    let Some(block) = intact else { return source.block(id).map(unrepaired) };
     if !found.needs_repair {
-        return Ok((block.data, false));
+        return Ok(unrepaired(block.data));
     }
 
     match source.call(copies.repair_copies(&block)) {
+        Ok(()) => Ok(VerifiedBlock { data: block.data, was_repaired: true }),
         Err(error) if is_full(&error) => {
             tracing::warn!(%error, cid = %id, "a checkpoint block has only one copy");
-            Ok((block.data, false))
+            Ok(unrepaired(block.data))
         }
-        repaired => repaired.map(|()| (block.data, true)),
+        Err(error) => Err(error),
     }
 }
 
@@ -208,7 +227,7 @@ pub(crate) fn read_back(
     let mut stack = roots(manifest, manifest_cid)?;
     while let Some(id) = stack.pop() {
         match read_and_repair(source, &id) {
-            Ok((data, was_repaired)) => {
+            Ok(VerifiedBlock { data, was_repaired }) => {
                 damaged += u64::from(was_repaired);
                 if id.codec() == cid::DAG_PB {
                     let node = parse_node(&id, &data)

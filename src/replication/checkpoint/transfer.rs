@@ -1,4 +1,8 @@
 //! Uploads and downloads metadata files as `UnixFS` DAGs.
+//!
+//! An upload splits a local file into blocks and stores them in batches, children before their
+//! parents, so a root on a backend implies a complete upload. A download goes through a [`Source`],
+//! which verifies each block against its CID. All calls block, and fail if the backend stalls.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,10 +21,14 @@ use crate::types::{Block, Cid, cid};
 
 /// Target size of one upload batch, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// How long the upload of one batch may make no progress.
+/// The size at which every block counts towards a batch, which is that of a full leaf.
+const LEAF_BYTES: usize = 1 << 20;
+/// Maximum time for which the upload of one batch may make no progress.
 const PUT_DEADLINE: Duration = Duration::from_mins(10);
-/// How long any other backend call may make no progress.
+/// Maximum time for which any other backend call may make no progress.
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
+/// Number of mismatching reads after which a block counts as corrupt.
+const READ_ATTEMPTS: usize = 3;
 
 /// Uploads a file and returns its root CID. Leaves are durable before their parents are uploaded.
 pub(crate) fn upload(bridge: &Bridge, backend: &Arc<dyn Backend>, path: &Path) -> Result<Cid> {
@@ -40,13 +48,16 @@ pub(crate) fn upload_missing(
     upload_with(bridge, path, async |batch| {
         let cids: Vec<Cid> = batch.iter().map(|block| block.cid).collect();
         let found = backend.presence_for_upload(&cids).await?;
-        let is_due = |(block, presence): &(&Block, Presence)| {
-            block.cid.codec() != cid::RAW || *presence != Presence::Present(block.data.len() as u64)
-        };
         let presences = found.into_iter().chain(std::iter::repeat(Presence::Unknown));
-        let due = batch.iter().zip(presences).filter(is_due);
-        let due: Vec<Block> = due.map(|(block, _)| block.clone()).collect();
-        if due.is_empty() { Ok(()) } else { backend.put_many(&due).await }
+
+        let mut missing = Vec::new();
+        for (block, presence) in batch.iter().zip(presences) {
+            let is_stored = presence == Presence::Present(block.data.len() as u64);
+            if block.cid.codec() != cid::RAW || !is_stored {
+                missing.push(block.clone());
+            }
+        }
+        if missing.is_empty() { Ok(()) } else { backend.put_many(&missing).await }
     })
 }
 
@@ -57,32 +68,34 @@ pub(crate) fn upload_second_copies(
     manifest: Block,
 ) -> Result<()> {
     let Some(copies) = source.backend.second_copies() else { return Ok(()) };
-    let due = Mutex::new(Vec::<Block>::new());
-    let add = |block: &Block| {
-        let mut due = due.lock();
-        if copies.wants_second_copy(&block.cid) && due.iter().all(|queued| queued.cid != block.cid)
+    let pending = Mutex::new(Vec::<Block>::new());
+    let enqueue = |block: &Block| {
+        let mut pending = pending.lock();
+        if copies.wants_second_copy(&block.cid)
+            && pending.iter().all(|queued| queued.cid != block.cid)
         {
-            due.push(block.clone());
+            pending.push(block.clone());
         }
     };
 
-    let put = async |min_bytes: usize| {
-        let bytes: usize = due.lock().iter().map(|block| block.data.len()).sum();
+    let flush_at = async |min_bytes: usize| {
+        let bytes: usize = pending.lock().iter().map(|block| block.data.len()).sum();
         if bytes < min_bytes {
             return Ok(());
         }
-        let blocks = std::mem::take(&mut *due.lock());
+        let blocks = std::mem::take(&mut *pending.lock());
         copies.put_second_copies(&blocks).await
     };
 
     for path in paths {
         upload_with(source.bridge, path, async |batch| {
-            batch.iter().for_each(add);
-            put(BATCH_BYTES).await
+            batch.iter().for_each(enqueue);
+            flush_at(BATCH_BYTES).await
         })?;
     }
-    add(&manifest);
-    source.call(put(1))
+    enqueue(&manifest);
+    let any_bytes = 1;
+    source.call(flush_at(any_bytes))
 }
 
 /// Gives a backend two intact markers, if it has space. Returns whether one was written.
@@ -97,6 +110,7 @@ pub(crate) fn repair_marker(source: &Source<'_>) -> Result<bool> {
     }
 }
 
+/// Splits the file at `path` into blocks, passes them to `put` in batches, and returns the root CID.
 fn upload_with(
     bridge: &Bridge,
     path: &Path,
@@ -105,35 +119,35 @@ fn upload_with(
     let mut batch: Vec<Block> = Vec::new();
     // The import can only fail with a `ContentError`, so the backend's error is kept here.
     let mut failure = None;
-    let mut send = |batch: &mut Vec<Block>| {
-        let sent = match bridge.wait_unless_stalled(PUT_DEADLINE, put(batch)) {
-            Ok(sent) => sent,
+    let mut flush = |batch: &mut Vec<Block>| {
+        let result = match bridge.wait_unless_stalled(PUT_DEADLINE, put(batch)) {
+            Ok(result) => result,
             Err(error) => Err(BackendError::new(ErrorKind::Timeout, error.to_string())),
         };
         batch.clear();
-        sent.map_err(|error| {
+        result.map_err(|error| {
             failure = Some(error);
             ContentError::Io(std::io::Error::other("stopped"))
         })
     };
 
     let profile = &Profile::UNIXFS_V1_2025;
-    let walked = import_file(profile, &mut File::open(path)?, &mut |id, data| {
+    let imported = import_file(profile, &mut File::open(path)?, &mut |id, data| {
         // A node's children must be durable before it is sent.
         if id.codec() == cid::DAG_PB && !batch.is_empty() {
-            send(&mut batch)?;
+            flush(&mut batch)?;
         }
         batch.push(Block { cid: id, data });
-        if batch.len() * (1 << 20) >= BATCH_BYTES { send(&mut batch) } else { Ok(()) }
+        if batch.len() * LEAF_BYTES >= BATCH_BYTES { flush(&mut batch) } else { Ok(()) }
     })
     .and_then(|link| {
         if !batch.is_empty() {
-            send(&mut batch)?;
+            flush(&mut batch)?;
         }
         Ok(link.cid)
     });
 
-    match (failure, walked) {
+    match (failure, imported) {
         (Some(error), _) => Err(error.into()),
         (None, Ok(root)) => Ok(root),
         (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
@@ -176,9 +190,6 @@ pub(crate) fn unless_deletion_is_refused(result: Result<()>) -> Result<()> {
         result => result,
     }
 }
-
-/// Number of mismatching reads after which a block counts as corrupt.
-const READ_ATTEMPTS: usize = 3;
 
 /// A backend, with the bridge through which a thread makes blocking calls to it.
 pub(crate) struct Source<'s> {
@@ -241,11 +252,8 @@ impl Source<'_> {
         if cid::verify(id, &data) == cid::Verdict::Match {
             Ok(data)
         } else {
-            Err(BackendError::new(
-                ErrorKind::Corrupt,
-                format!("block {id} is corrupt on the backend"),
-            )
-            .into())
+            let message = format!("block {id} is corrupt on the backend");
+            Err(BackendError::new(ErrorKind::Corrupt, message).into())
         }
     }
 
@@ -278,9 +286,9 @@ impl Source<'_> {
         let size = if root.codec() == cid::RAW {
             data.len() as u64
         } else {
-            match parse_node(root, &data)
-                .map_err(|error| std::io::Error::other(error.to_string()))?
-            {
+            let node = parse_node(root, &data)
+                .map_err(|error| std::io::Error::other(error.to_string()))?;
+            match node {
                 Node::File { size, .. } => size,
                 _ => return Err(std::io::Error::other(format!("{root} is not a file")).into()),
             }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use super::EmbeddedEngine;
 use super::errors::storage_error;
 use super::external_sort::ExternalSorter;
+use super::free_space::CommitKind;
 use super::lsm_tree::{View, is_block_index_key};
 use crate::metadata::engine::row_buffer::Row;
 use crate::metadata::engine::traits::{Commit, Reader, Transaction};
@@ -28,7 +29,8 @@ impl<'e> BulkTransaction<'e> {
     }
 
     fn push(&mut self, row: Row<'_>) {
-        if is_block_index_key(row.0) {
+        let (key, _) = row;
+        if is_block_index_key(key) {
             self.rows = Err(io::Error::other("the block index does not support bulk writes"));
         } else if let Ok(sorter) = &mut self.rows
             && let Err(error) = sorter.push(row)
@@ -65,7 +67,7 @@ impl Transaction for BulkTransaction<'_> {
     fn commit(self: Box<Self>) -> Result<Commit> {
         let Self { engine, view, rows } = *self;
         drop(view);
-        engine.space.admit(false)?;
+        engine.space.admit(CommitKind::Adding)?;
         let write = || {
             let mut tables = engine.tree.rows.start_ingestion()?;
             rows?.merge(|(key, value)| match value {
@@ -76,7 +78,7 @@ impl Transaction for BulkTransaction<'_> {
         };
 
         let tables = write().map_err(|error| storage_error(&error))?;
-        engine.loaded.store(true, Ordering::Relaxed);
+        engine.has_bulk_loaded.store(true, Ordering::Relaxed);
         engine.conflicts.commit_exclusively(|| {
             // Ingested tables are durable immediately. Flush first, so that no earlier commit can
             // be lost or replayed over them.

@@ -13,6 +13,7 @@
 //!   that missed an evicted write set conflicts.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use fjall::Slice;
@@ -31,7 +32,7 @@ pub(super) struct ReadSet {
     /// Keys read, including those that did not exist.
     pub keys: VersionedRows,
     /// Half-open ranges scanned. The whole range counts even if the scan stopped early.
-    pub ranges: Vec<(Slice, Slice)>,
+    pub ranges: Vec<Range<Slice>>,
 }
 
 impl ReadSet {
@@ -44,7 +45,7 @@ impl ReadSet {
         } else {
             (written, &self.keys)
         };
-        let is_written = |(start, end): &(Slice, Slice)| {
+        let is_written = |Range { start, end }: &Range<Slice>| {
             written.iter().any(|(key, _)| (&**start..&**end).contains(&key))
         };
         smaller.iter().any(|(key, _)| larger.get(key, LATEST).is_some())
@@ -221,7 +222,7 @@ mod tests {
     #[test]
     fn range_conflicts_only_with_keys_inside() {
         let conflicts = ConflictDetector::default();
-        let reads = ReadSet { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
+        let reads = ReadSet { keys: rows(&[]), ranges: vec!["b".into().."d".into()] };
         for (written, overlaps) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
             let reader = conflicts.begin(|| ()).0;
             let writer = conflicts.begin(|| ()).0;

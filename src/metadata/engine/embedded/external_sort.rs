@@ -13,7 +13,7 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::metadata::engine::row_buffer::{Row, RowBuffer};
+use crate::metadata::engine::row_buffer::{BufferedRow, Row, RowBuffer};
 
 /// Size of a run that is sorted in memory.
 const RUN_BYTES: usize = if cfg!(test) { 4096 } else { 16 << 20 };
@@ -52,16 +52,17 @@ impl ExternalSorter {
     }
 
     pub fn push(&mut self, row: Row<'_>) -> io::Result<()> {
-        let key_byte = |index: usize| row.0.get(index).copied().unwrap_or(0);
+        let (key, _) = row;
+        let key_byte = |index: usize| key.get(index).copied().unwrap_or(0);
         let group = u16::from_be_bytes([key_byte(0), key_byte(1)]);
-        self.starts.entry(group).or_default().push(self.buffered.0.len() as u32);
+        self.starts.entry(group).or_default().push(self.buffered.bytes.len() as u32);
         self.buffered.push(row);
-        if self.buffered.0.len() < RUN_BYTES { Ok(()) } else { self.spill() }
+        if self.buffered.bytes.len() < RUN_BYTES { Ok(()) } else { self.spill() }
     }
 
     /// Sorts the buffered rows, and appends them to the file as one run.
     fn spill(&mut self) -> io::Result<()> {
-        let row = |start: &u32| self.buffered.row_at(*start as usize).map(|(row, _)| row);
+        let row = |start: &u32| self.buffered.row_at(*start as usize).map(|buffered| buffered.row);
         for starts in self.starts.values_mut() {
             starts.sort_by_key(|start| row(start).map(|(key, _)| key));
         }
@@ -70,23 +71,23 @@ impl ExternalSorter {
         let mut rows = self.starts.values().flatten().filter_map(row).peekable();
         let mut chunks = VecDeque::new();
         let mut chunk = RowBuffer::default();
-        while let Some(row) = rows.next() {
+        while let Some(row @ (key, _)) = rows.next() {
             // The sort is stable, so the last of several rows with one key is the newest.
-            if rows.peek().is_none_or(|later| later.0 != row.0) {
+            if rows.peek().is_none_or(|(next_key, _)| *next_key != key) {
                 chunk.push(row);
             }
 
-            let len = chunk.0.len();
+            let len = chunk.bytes.len();
             if len >= CHUNK_BYTES || rows.peek().is_none() {
-                file.write_all(&chunk.0)?;
-                chunks.push_back(Chunk { offset: self.written, len, hash: xxh3_64(&chunk.0) });
+                file.write_all(&chunk.bytes)?;
+                chunks.push_back(Chunk { offset: self.written, len, hash: xxh3_64(&chunk.bytes) });
                 self.written += len as u64;
-                chunk.0.clear();
+                chunk.bytes.clear();
             }
         }
 
         self.runs.push(chunks);
-        self.buffered.0.clear();
+        self.buffered.bytes.clear();
         self.starts.clear();
         file.flush()
     }
@@ -140,12 +141,12 @@ struct Cursor {
 impl Cursor {
     /// Returns the key of the next row, loading a chunk if needed.
     fn key(&mut self, file: &File) -> io::Result<Option<&[u8]>> {
-        if self.position == self.rows.0.len()
+        if self.position == self.rows.bytes.len()
             && let Some(chunk) = self.chunks.pop_front()
         {
-            self.rows.0.resize(chunk.len, 0);
-            file.read_exact_at(&mut self.rows.0, chunk.offset)?;
-            if xxh3_64(&self.rows.0) != chunk.hash {
+            self.rows.bytes.resize(chunk.len, 0);
+            file.read_exact_at(&mut self.rows.bytes, chunk.offset)?;
+            if xxh3_64(&self.rows.bytes) != chunk.hash {
                 return Err(io::Error::other(
                     "data read back from the disk differs from what was written",
                 ));
@@ -153,11 +154,11 @@ impl Cursor {
             self.position = 0;
         }
 
-        Ok(self.rows.row_at(self.position).map(|((key, _), _)| key))
+        Ok(self.rows.row_at(self.position).map(|BufferedRow { row: (key, _), .. }| key))
     }
 
     fn next_row(&mut self) -> Option<Row<'_>> {
-        let (row, next) = self.rows.row_at(self.position)?;
+        let BufferedRow { row, next } = self.rows.row_at(self.position)?;
         self.position = next;
         Some(row)
     }

@@ -23,6 +23,15 @@ const STARTUP_COMMITS: u64 = 1024;
 /// Commits between free-space probes.
 pub(super) const COMMITS_PER_PROBE: u64 = 32;
 
+/// Whether a commit may free space, which decides how much of the reserve it may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CommitKind {
+    /// The commit only adds or replaces rows.
+    Adding,
+    /// The commit deletes at least one row.
+    Deleting,
+}
+
 /// Periodically sampled free space of the disk.
 pub(super) struct FreeSpace {
     pub(super) probe: Box<dyn Fn() -> std::io::Result<u64> + Send + Sync>,
@@ -48,7 +57,7 @@ impl FreeSpace {
 
     /// Fails with `NoSpace` if the disk is too full for a commit. Commits that delete rows may use
     /// part of the reserve.
-    pub(super) fn admit(&self, deletes_rows: bool) -> Result<(), MetadataError> {
+    pub(super) fn admit(&self, kind: CommitKind) -> Result<(), MetadataError> {
         let last_free = self.free.load(Ordering::Relaxed);
         let number = self.commits.fetch_add(1, Ordering::Relaxed);
         let is_probe_due = number.is_multiple_of(COMMITS_PER_PROBE);
@@ -62,6 +71,7 @@ impl FreeSpace {
         };
 
         let is_reclaiming = || Arc::strong_count(&self.reclaimers) > 1;
+        let deletes_rows = kind == CommitKind::Deleting;
         let reserve = if deletes_rows || number < self.startup_commits || is_reclaiming() {
             DELETE_RESERVE_BYTES
         } else {

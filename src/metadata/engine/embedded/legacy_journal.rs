@@ -43,10 +43,18 @@ const END: u8 = 3;
 const CLEAR: u8 = 4;
 const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 
+/// The length of a start or end entry, including its tag.
+const DELIMITER_BYTES: usize = 13;
+/// The length of an item's fields between its tag and its key.
+const ITEM_HEADER_BYTES: usize = 20;
+/// The length of a clear after its tag.
+const CLEAR_BYTES: u64 = 8;
+
 /// Key of the persist mark, whose value is a big-endian u64.
 const PERSIST_KEY: &[u8; 8] = b"Fpersist";
 /// Maximum bytes after the last complete batch that are searched for marks.
 const MAX_SEARCH_BYTES: u64 = 32 << 20;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Time limit for flushing the journal to tables.
 const FOLD_TIMEOUT: Duration = Duration::from_mins(5);
 const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -69,12 +77,12 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
     };
 
     let mut file = File::open(&path).map_err(io_error)?;
-    let (intact_end, mark) = scan_complete_batches(&file).map_err(io_error)?;
-    let tail = intact_end..end_of_data(&file, intact_end).map_err(io_error)?;
+    let intact = scan_complete_batches(&file).map_err(io_error)?;
+    let tail = intact.end..end_of_data(&file, intact.end).map_err(io_error)?;
     if tail.is_empty() {
         Ok(())
-    } else if is_damage(&mut file, tail.clone(), mark).map_err(io_error)? {
-        Err(damaged(&path, intact_end))
+    } else if is_damage(&mut file, tail.clone(), intact.last_mark).map_err(io_error)? {
+        Err(damaged(&path, intact.end))
     } else {
         set_aside(&path, tail).map_err(io_error)
     }
@@ -131,17 +139,26 @@ fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest.map(|(_, path)| path))
 }
 
-/// Returns the end offset of the last complete batch, and the last mark before it.
-fn scan_complete_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
+/// The complete batches at the start of a journal.
+struct IntactPrefix {
+    /// The offset after the last complete batch.
+    end: u64,
+    /// The last persist mark in those batches.
+    last_mark: Option<u64>,
+}
+
+/// Reads batches up to the first one that is incomplete or corrupt.
+fn scan_complete_batches(file: &File) -> io::Result<IntactPrefix> {
     let length = file.metadata()?.len();
-    let mut input = Input { from: BufReader::with_capacity(1 << 18, file), offset: 0, length };
-    let mut intact_end = 0;
-    let mut mark = None;
-    while let Some(found) = read_batch(&mut input)? {
-        intact_end = input.offset;
-        mark = found.mark.or(mark);
+    let reader = BufReader::with_capacity(READ_BUFFER_BYTES, file);
+    let mut input = Input { reader, offset: 0, length };
+
+    let mut intact = IntactPrefix { end: 0, last_mark: None };
+    while let Some(batch) = read_batch(&mut input)? {
+        intact.end = input.offset;
+        intact.last_mark = batch.mark.or(intact.last_mark);
     }
-    Ok((intact_end, mark))
+    Ok(intact)
 }
 
 /// Returns whether intact marks in `tail` prove that its first bad byte had been synced. `before`
@@ -154,15 +171,15 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     let mut offset = 0;
     let mut first = None;
     while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
-        let mut input = Input { from: rest, offset: 0, length: rest.len() as u64 };
-        let found = if rest[0] == START { read_batch(&mut input)? } else { None };
-        let Some(found) = found else {
+        let mut input = Input { reader: rest, offset: 0, length: rest.len() as u64 };
+        let batch = if rest[0] == START { read_batch(&mut input)? } else { None };
+        let Some(batch) = batch else {
             offset += 1;
             continue;
         };
 
         offset += input.offset as usize;
-        let Some(mark) = found.mark else { continue };
+        let Some(mark) = batch.mark else { continue };
         // The preceding mark is beyond the bad byte and was synced.
         if before.is_some_and(|before| mark >= before + 2)
             || first.is_some_and(|first| mark > first)
@@ -175,12 +192,12 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     Ok(false)
 }
 
-/// Returns the offset after the last non-zero byte at or after `from`, or `from` if there is none.
-fn end_of_data(mut file: &File, from: u64) -> io::Result<u64> {
-    file.seek(SeekFrom::Start(from))?;
-    let mut buffer = vec![0; 1 << 18];
-    let mut offset = from;
-    let mut last = from;
+/// Returns the offset after the last non-zero byte at or after `start`, or `start` if there is none.
+fn end_of_data(mut file: &File, start: u64) -> io::Result<u64> {
+    file.seek(SeekFrom::Start(start))?;
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
+    let mut offset = start;
+    let mut last = start;
     loop {
         let read = file.read(&mut buffer)?;
         if read == 0 {
@@ -195,7 +212,7 @@ fn end_of_data(mut file: &File, from: u64) -> io::Result<u64> {
 
 /// A reader that knows its length, so that a truncated entry is not an I/O error.
 struct Input<R> {
-    from: R,
+    reader: R,
     offset: u64,
     length: u64,
 }
@@ -211,7 +228,7 @@ impl<R: Read> Input<R> {
         if self.length - self.offset < bytes.len() as u64 {
             return Ok(false);
         }
-        self.from.read_exact(bytes)?;
+        self.reader.read_exact(bytes)?;
         self.offset += bytes.len() as u64;
         Ok(true)
     }
@@ -244,48 +261,58 @@ struct Batch {
 
 /// Reads one batch, or returns `None` if it is incomplete or corrupt.
 fn read_batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
-    let Some([START, count @ .., _, _, _, _, _, _, _, _]) = input.take::<13>()? else {
+    let Some([START, count @ .., _, _, _, _, _, _, _, _]) = input.take::<DELIMITER_BYTES>()? else {
         return Ok(None);
     };
 
     let mut hasher = Xxh3::new();
-    let mut mark = None;
+    let mut batch = Batch { mark: None };
     for _ in 0..u32::from_le_bytes(count) {
-        match input.take::<1>()? {
-            Some([ITEM]) => {
-                let Some(head) = input.take::<20>()? else { return Ok(None) };
-                hasher.update(&[ITEM]);
-                hasher.update(&head);
-                let [_, _, _, _, _, _, _, _, _, _, k0, k1, _, _, _, _, v0, v1, v2, v3] = head;
-                let key_len = u16::from_le_bytes([k0, k1]);
-                let stored_len = u32::from_le_bytes([v0, v1, v2, v3]);
-
-                // Only an item of this shape can be a persist mark.
-                if key_len == 8 && stored_len == 8 {
-                    let Some(row) = input.take::<16>()? else { return Ok(None) };
-                    hasher.update(&row);
-                    let (key, value) = row.split_at(8);
-                    if key == PERSIST_KEY {
-                        mark = value.try_into().ok().map(u64::from_be_bytes);
-                    }
-                    continue;
-                }
-
-                if !input.hash(u64::from(key_len) + u64::from(stored_len), &mut hasher)? {
-                    return Ok(None);
-                }
-            }
+        let is_complete = match input.take()? {
+            Some([ITEM]) => read_item(input, &mut hasher, &mut batch)?,
             Some([CLEAR]) => {
                 hasher.update(&[CLEAR]);
-                if !input.hash(8, &mut hasher)? {
-                    return Ok(None);
-                }
+                input.hash(CLEAR_BYTES, &mut hasher)?
             }
-            _ => return Ok(None),
+            _ => false,
+        };
+        if !is_complete {
+            return Ok(None);
         }
     }
 
-    let Some([END, hash @ .., t0, t1, t2, t3]) = input.take::<13>()? else { return Ok(None) };
+    let Some([END, hash @ .., t0, t1, t2, t3]) = input.take::<DELIMITER_BYTES>()? else {
+        return Ok(None);
+    };
     let is_intact = [t0, t1, t2, t3] == TRAILER && u64::from_le_bytes(hash) == hasher.finish();
-    Ok(is_intact.then_some(Batch { mark }))
+    Ok(is_intact.then_some(batch))
+}
+
+/// Hashes an item whose tag was just read, and records it in `batch` if it is a persist mark. Returns
+/// false if the item is truncated.
+fn read_item<R: Read>(
+    input: &mut Input<R>,
+    hasher: &mut Xxh3,
+    batch: &mut Batch,
+) -> io::Result<bool> {
+    let Some(header) = input.take::<ITEM_HEADER_BYTES>()? else { return Ok(false) };
+    hasher.update(&[ITEM]);
+    hasher.update(&header);
+
+    // The header ends with `key_len:u16 len:u32 stored_len:u32`.
+    let [.., k0, k1, _, _, _, _, v0, v1, v2, v3] = header;
+    let key_len = u16::from_le_bytes([k0, k1]);
+    let stored_len = u32::from_le_bytes([v0, v1, v2, v3]);
+    let may_be_mark = key_len == 8 && stored_len == 8;
+    if !may_be_mark {
+        return input.hash(u64::from(key_len) + u64::from(stored_len), hasher);
+    }
+
+    let Some(row) = input.take::<16>()? else { return Ok(false) };
+    hasher.update(&row);
+    let (key, value) = row.split_at(PERSIST_KEY.len());
+    if key == PERSIST_KEY {
+        batch.mark = value.try_into().ok().map(u64::from_be_bytes);
+    }
+    Ok(true)
 }

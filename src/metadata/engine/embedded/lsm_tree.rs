@@ -7,6 +7,7 @@
 //! Lock order: `sealed`, `memtables`, a memtable's own lock, the log's lock.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,7 +51,8 @@ pub(super) struct LsmTree {
     /// Size at which a memtable and its log file are sealed.
     memtable_bytes: u64,
     sealed: Mutex<Sealed>,
-    changed: Condvar,
+    /// Notified whenever `sealed` changes.
+    sealed_changed: Condvar,
 }
 
 /// The in-memory contents of one log file.
@@ -100,19 +102,26 @@ impl Drop for Memtable {
     }
 }
 
-/// Looks up `key` in each memtable at its watermark, and falls back on `below` if none has an
+/// A memtable as one reader sees it.
+struct Layer<'m> {
+    memtable: &'m Memtable,
+    /// Versions at or after this watermark are invisible.
+    watermark: usize,
+}
+
+/// Looks up `key` in each memtable at its watermark, and falls back on `read_tables` if none has an
 /// entry.
 fn value_in<'m>(
-    memtables: impl IntoIterator<Item = (&'m Arc<Memtable>, usize)>,
+    layers: impl IntoIterator<Item = Layer<'m>>,
     key: &[u8],
-    below: impl FnOnce() -> Result<Option<fjall::Slice>>,
+    read_tables: impl FnOnce() -> Result<Option<fjall::Slice>>,
 ) -> Result<Option<Vec<u8>>> {
-    for (memtable, watermark) in memtables {
+    for Layer { memtable, watermark } in layers {
         if let Some((_, value)) = memtable.rows.read().get(key, watermark) {
             return Ok(value.map(<[u8]>::to_vec));
         }
     }
-    Ok(below()?.map(|value| value.to_vec()))
+    Ok(read_tables()?.map(|value| value.to_vec()))
 }
 
 impl LsmTree {
@@ -124,11 +133,12 @@ impl LsmTree {
         [rows, blocks]: [Keyspace; 2],
         memtable_bytes: u64,
     ) -> Result<Self> {
-        let from = rows.get(LOG_KEY).map_err(|e| open_error(&e))?;
-        let from = from.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?)));
+        let stored = rows.get(LOG_KEY).map_err(|e| open_error(&e))?;
+        let flushed_until =
+            stored.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?)));
         let mut memtables = VecDeque::from([Memtable::new(memtable_bytes, Arc::default())]);
         let mut sealed = Sealed::default();
-        let log = Wal::open(dir, from, &mut |replayed| match replayed {
+        let log = Wal::open(dir, flushed_until, &mut |replayed| match replayed {
             Replayed::Commit(rows) => memtables[0].apply(rows_in(rows)),
             Replayed::File(start) => {
                 memtables.push_front(memtables[0].seal(start, memtable_bytes));
@@ -138,9 +148,19 @@ impl LsmTree {
 
         let memtables = Arc::new(memtables).into();
         let sealed = sealed.into();
-        let changed = Condvar::new();
+        let sealed_changed = Condvar::new();
         let damage = DamageNote::load(dir).map_err(io_error)?;
-        Ok(Self { database, rows, blocks, log, damage, memtables, memtable_bytes, sealed, changed })
+        Ok(Self {
+            database,
+            rows,
+            blocks,
+            log,
+            damage,
+            memtables,
+            memtable_bytes,
+            sealed,
+            sealed_changed,
+        })
     }
 
     fn keyspace(&self, key: &[u8]) -> &Keyspace {
@@ -166,8 +186,12 @@ impl LsmTree {
     /// Returns the latest committed value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let memtables = Arc::clone(&self.memtables.read());
-        let below = || self.keyspace(key).get(key).map_err(|error| self.read_error(&error));
-        value_in(memtables.iter().map(|memtable| (memtable, LATEST)), key, below)
+        let read_tables = || self.keyspace(key).get(key).map_err(|error| self.read_error(&error));
+        value_in(
+            memtables.iter().map(|memtable| Layer { memtable, watermark: LATEST }),
+            key,
+            read_tables,
+        )
     }
 
     /// Takes a snapshot. Must not be called during a commit.
@@ -225,14 +249,14 @@ impl LsmTree {
         );
         sealed.ends.push_back(end);
         drop(sealed);
-        self.changed.notify_all();
+        self.sealed_changed.notify_all();
         Ok(())
     }
 
     /// Blocks until at most `max_sealed` memtables await a flush.
     pub fn wait_for_flush(&self, max_sealed: usize) -> Result<()> {
         let mut sealed = self.sealed.lock();
-        self.changed
+        self.sealed_changed
             .wait_while(&mut sealed, |sealed| sealed.ends.len() > max_sealed && !sealed.stopped);
         if sealed.stopped { self.log.check() } else { Ok(()) }
     }
@@ -240,7 +264,7 @@ impl LsmTree {
     /// Stops [`LsmTree::run_flusher`]. Unflushed data remains in the log.
     pub fn stop(&self) {
         self.sealed.lock().stopped = true;
-        self.changed.notify_all();
+        self.sealed_changed.notify_all();
     }
 
     /// Flushes sealed memtables until stopped. A failure poisons the log, so that no further
@@ -248,7 +272,7 @@ impl LsmTree {
     pub fn run_flusher(&self) {
         loop {
             let mut sealed = self.sealed.lock();
-            self.changed
+            self.sealed_changed
                 .wait_while(&mut sealed, |sealed| sealed.ends.is_empty() && !sealed.stopped);
             if sealed.stopped {
                 return;
@@ -257,15 +281,7 @@ impl LsmTree {
             drop(sealed);
 
             let Some(oldest) = self.memtables.read().back().cloned() else { return };
-            // Fjall has many assertions. Catch a panic, so that waiting threads learn that the
-            // flusher has stopped.
-            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                self.log.sync()?;
-                self.ingest(&oldest).map_err(|error| storage_error(&error))
-            }));
-
-            let panicked = MetadataError::Invalid("internal error in the metadata engine");
-            if let Err(error) = outcome.unwrap_or(Err(panicked)) {
+            if let Err(error) = self.flush(&oldest) {
                 tracing::error!(
                     %error,
                     "cannot flush metadata tables; commits are refused, and the log keeps all data"
@@ -279,8 +295,19 @@ impl LsmTree {
             self.log.remove_before(end);
             let flushed = self.sealed.lock().ends.pop_front();
             debug_assert_eq!(flushed, Some(end), "memtables were flushed out of order");
-            self.changed.notify_all();
+            self.sealed_changed.notify_all();
         }
+    }
+
+    /// Syncs the log and then writes a sealed memtable to tables.
+    fn flush(&self, memtable: &Memtable) -> Result<()> {
+        // Fjall has many assertions. Catch a panic, so that waiting threads learn that the flusher has
+        // stopped.
+        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            self.log.sync()?;
+            self.ingest(memtable).map_err(|error| storage_error(&error))
+        }));
+        outcome.unwrap_or(Err(MetadataError::Invalid("internal error in the metadata engine")))
     }
 
     /// Writes a memtable to tables. `rows` is finished last, because it records that the log file
@@ -341,17 +368,22 @@ pub(super) struct View<'t> {
 }
 
 impl View<'_> {
-    fn layers(&self) -> impl Iterator<Item = (&Arc<Memtable>, usize)> {
-        self.memtables.iter().zip(std::iter::once(self.watermark).chain(std::iter::repeat(LATEST)))
+    /// Returns the memtables of the snapshot, newest first.
+    fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
+        self.memtables.iter().enumerate().map(|(index, memtable)| {
+            let watermark = if index == 0 { self.watermark } else { LATEST };
+            Layer { memtable, watermark }
+        })
     }
 
-    fn scan_from(&self, layer: usize, range: (&[u8], &[u8]), visit: &mut Visit<'_>) -> Result<()> {
-        if let Some((memtable, watermark)) = self.layers().nth(layer) {
-            let lower = |visit: &mut Visit<'_>| self.scan_from(layer + 1, range, visit);
-            return scan_over(|| memtable.rows.read(), watermark, range, lower, visit);
+    /// Scans the memtable at index `layer` overlaid on all older ones and on the tables.
+    fn scan_from(&self, layer: usize, range: Range<&[u8]>, visit: &mut Visit<'_>) -> Result<()> {
+        if let Some(Layer { memtable, watermark }) = self.layers().nth(layer) {
+            let lower = |visit: &mut Visit<'_>| self.scan_from(layer + 1, range.clone(), visit);
+            return scan_over(|| memtable.rows.read(), watermark, range.clone(), lower, visit);
         }
 
-        for row in self.tables.range(self.tree.keyspace(range.0), range.0..range.1) {
+        for row in self.tables.range(self.tree.keyspace(range.start), range) {
             let (key, value) = row.into_inner().map_err(|error| self.tree.read_error(&error))?;
             if visit(&key, &value).is_break() {
                 break;
@@ -363,11 +395,11 @@ impl View<'_> {
 
 impl Reader for View<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let below = || self.tables.get(self.tree.keyspace(key), key);
-        value_in(self.layers(), key, || below().map_err(|error| self.tree.read_error(&error)))
+        let read_tables = || self.tables.get(self.tree.keyspace(key), key);
+        value_in(self.layers(), key, || read_tables().map_err(|error| self.tree.read_error(&error)))
     }
 
     fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
-        if start < end { self.scan_from(0, (start, end), visit) } else { Ok(()) }
+        if start < end { self.scan_from(0, start..end, visit) } else { Ok(()) }
     }
 }

@@ -15,7 +15,7 @@ use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::decode;
 
-/// How much of the changes after a checkpoint [`redo_log`] has restored.
+/// The extent to which [`redo_log`] has restored the changes after a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Redone {
     /// No change was restored, because no unbroken run of commits spans the checkpoint.
@@ -37,9 +37,15 @@ struct Run {
     has_noted_checkpoint: bool,
 }
 
-/// Returns the number of the last run that spans the snapshot of `checkpoint`, if there is one, and
-/// the number of the log's last run.
-fn spanning_run(dir: &Path, checkpoint: u64) -> Result<(Option<usize>, usize)> {
+/// A run that begins before a checkpoint's snapshot and ends after it.
+struct SpanningRun {
+    number: usize,
+    /// Whether the run reaches the end of the log.
+    is_last: bool,
+}
+
+/// Returns the last run that spans the snapshot of `checkpoint`, if there is one.
+fn spanning_run(dir: &Path, checkpoint: u64) -> Result<Option<SpanningRun>> {
     let mut run = Run::default();
     let mut spanning = None;
     each_commit(dir, &mut |number, rows| {
@@ -58,7 +64,7 @@ fn spanning_run(dir: &Path, checkpoint: u64) -> Result<(Option<usize>, usize)> {
         }
         Ok(())
     })?;
-    Ok((spanning, run.number))
+    Ok(spanning.map(|number| SpanningRun { number, is_last: number == run.number }))
 }
 
 /// Returns whether a logged change to `key` is repeated. The log position belongs to the damaged
@@ -70,10 +76,10 @@ fn should_redo(key: &[u8]) -> bool {
 
 /// Repeats the commits of the log in `dir` on `engine`, which holds `checkpoint` and is not in use.
 pub(crate) fn redo_log(dir: &Path, checkpoint: u64, engine: &dyn Engine) -> Result<Redone> {
-    let (Some(spanning), last) = spanning_run(dir, checkpoint)? else { return Ok(Redone::Nothing) };
+    let Some(spanning) = spanning_run(dir, checkpoint)? else { return Ok(Redone::Nothing) };
 
     each_commit(dir, &mut |number, rows| {
-        if number != spanning {
+        if number != spanning.number {
             return Ok(());
         }
 
@@ -87,5 +93,5 @@ pub(crate) fn redo_log(dir: &Path, checkpoint: u64, engine: &dyn Engine) -> Resu
         }
         transaction.commit()?.require()
     })?;
-    Ok(if spanning == last { Redone::All } else { Redone::UpToDamage })
+    Ok(if spanning.is_last { Redone::All } else { Redone::UpToDamage })
 }

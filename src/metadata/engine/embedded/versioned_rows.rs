@@ -6,7 +6,7 @@
 //! file. See "The write-ahead log" in `src/docs/design/metadata.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, ControlFlow, Deref};
+use std::ops::{Bound, ControlFlow, Deref, Range};
 use std::sync::LazyLock;
 
 use fjall::Slice;
@@ -15,13 +15,13 @@ use hashbrown::hash_table::Entry;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::metadata::engine::row_buffer::{Row, RowBuffer};
+use crate::metadata::engine::row_buffer::{BufferedRow, Row, RowBuffer};
 use crate::metadata::error::MetadataError;
 
 /// Memory per key in addition to its row: the hash slot and the sorted index entry.
 const KEY_BYTES: usize = 96;
 /// Previous-version offset of a key's first version.
-const NONE: u32 = u32::MAX;
+const NO_VERSION: u32 = u32::MAX;
 /// Keys in the first page of a scan. It is small, because many scans need only one row.
 const FIRST_PAGE_KEYS: usize = 4;
 /// Later pages grow up to this many keys.
@@ -54,29 +54,56 @@ struct Slot {
 /// The keys that scans have needed so far, in order.
 #[derive(Default)]
 struct Order {
-    keys: BTreeSet<(KeyPrefix, Slice)>,
+    keys: BTreeSet<SortedKey>,
     /// For each table, the watermark up to which its keys are in `keys`.
     sorted_until: BTreeMap<u8, usize>,
 }
 
 /// The first 16 bytes of a key. They decide nearly all comparisons without following a pointer.
-type KeyPrefix = (u64, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct KeyPrefix {
+    high: u64,
+    low: u64,
+}
 
+impl KeyPrefix {
+    fn new(key: &[u8]) -> Self {
+        let mut bytes = [0; 16];
+        let len = key.len().min(bytes.len());
+        bytes[..len].copy_from_slice(&key[..len]);
+        let number = u128::from_be_bytes(bytes);
+        Self { high: (number >> 64) as u64, low: number as u64 }
+    }
+}
+
+/// A key in the sorted index. It compares by its prefix first, which gives the order of the keys.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SortedKey {
+    prefix: KeyPrefix,
+    key: Slice,
+}
+
+impl SortedKey {
+    fn new(key: &[u8]) -> Self {
+        Self { prefix: KeyPrefix::new(key), key: key.into() }
+    }
+}
+
+/// One version of a row, as read from the buffer.
 struct Version<'r> {
     offset: usize,
-    /// Offset of the key's previous version, or [`NONE`].
+    /// Offset of the key's previous version, or [`NO_VERSION`].
     older: u32,
     row: Row<'r>,
     /// Offset of the version that follows in the buffer, of whichever key.
     next: usize,
 }
 
-fn key_prefix(key: &[u8]) -> KeyPrefix {
-    let mut bytes = [0; 16];
-    let len = key.len().min(16);
-    bytes[..len].copy_from_slice(&key[..len]);
-    let number = u128::from_be_bytes(bytes);
-    ((number >> 64) as u64, number as u64)
+impl<'r> Version<'r> {
+    fn key(&self) -> &'r [u8] {
+        let (key, _) = self.row;
+        key
+    }
 }
 
 fn hash(key: &[u8]) -> u32 {
@@ -89,29 +116,30 @@ fn spread(hash: u32) -> u64 {
 }
 
 fn version_at(versions: &RowBuffer, offset: usize) -> Option<Version<'_>> {
-    let older = u32::from_le_bytes(*versions.0.get(offset..)?.first_chunk()?);
-    versions.row_at(offset + 4).map(|(row, next)| Version { offset, older, row, next })
+    let older = u32::from_le_bytes(*versions.bytes.get(offset..)?.first_chunk()?);
+    let BufferedRow { row, next } = versions.row_at(offset + size_of::<u32>())?;
+    Some(Version { offset, older, row, next })
 }
 
 impl Slot {
     fn matches_key(self, versions: &RowBuffer, key: &[u8], hash: u32) -> bool {
         self.hash == hash
             && version_at(versions, self.offset as usize)
-                .is_some_and(|version| version.row.0 == key)
+                .is_some_and(|version| version.key() == key)
     }
 }
 
 impl VersionedRows {
     /// Creates an empty store with capacity for `bytes` of rows and `keys` keys.
     pub fn with_capacity(bytes: usize, keys: usize) -> Self {
-        let versions = RowBuffer(Vec::with_capacity(bytes));
+        let versions = RowBuffer { bytes: Vec::with_capacity(bytes) };
         let newest = HashTable::with_capacity(keys);
         Self { versions, newest, order: Mutex::default() }
     }
 
     /// Returns a watermark that sees all current versions and no later ones.
     pub fn watermark(&self) -> usize {
-        self.versions.0.len()
+        self.versions.bytes.len()
     }
 
     /// Returns the number of distinct keys.
@@ -126,18 +154,19 @@ impl VersionedRows {
 
     /// Adds a version of a row.
     pub fn put(&mut self, row: Row<'_>) {
-        let slot = Slot { hash: hash(row.0), offset: self.watermark() as u32 };
+        let (key, _) = row;
+        let slot = Slot { hash: hash(key), offset: self.watermark() as u32 };
         let versions = &self.versions;
-        let is_same = |other: &Slot| other.matches_key(versions, row.0, slot.hash);
+        let is_same = |other: &Slot| other.matches_key(versions, key, slot.hash);
         let older = match self.newest.entry(spread(slot.hash), is_same, |other| spread(other.hash))
         {
             Entry::Occupied(mut entry) => std::mem::replace(entry.get_mut(), slot).offset,
             Entry::Vacant(entry) => {
                 entry.insert(slot);
-                NONE
+                NO_VERSION
             }
         };
-        self.versions.0.extend(older.to_le_bytes());
+        self.versions.bytes.extend(older.to_le_bytes());
         self.versions.push(row);
     }
 
@@ -154,6 +183,7 @@ impl VersionedRows {
         Some(version.row)
     }
 
+    /// Iterates over the versions that `watermark` does not see, in insertion order.
     fn since(&self, watermark: usize) -> impl Iterator<Item = Version<'_>> {
         let first = version_at(&self.versions, watermark);
         std::iter::successors(first, |version| version_at(&self.versions, version.next))
@@ -166,13 +196,22 @@ impl VersionedRows {
 
     /// Iterates over the newest version of each row in key order.
     pub fn sorted(&self) -> impl Iterator<Item = Row<'_>> {
-        let row =
-            |offset: u32| version_at(&self.versions, offset as usize).map(|version| version.row);
-        let sort_entry = |slot: &Slot| Some((key_prefix(row(slot.offset)?.0), slot.offset));
-        let mut sort_entries = Vec::with_capacity(self.len());
-        sort_entries.extend(self.newest.iter().filter_map(sort_entry));
-        sort_entries.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| row(a.1).cmp(&row(b.1))));
-        sort_entries.into_iter().filter_map(move |(_, offset)| row(offset))
+        struct SortEntry {
+            prefix: KeyPrefix,
+            offset: u32,
+        }
+
+        let version = |offset: u32| version_at(&self.versions, offset as usize);
+        let row = move |entry: &SortEntry| version(entry.offset).map(|version| version.row);
+
+        let mut entries = Vec::with_capacity(self.len());
+        for &Slot { offset, .. } in &self.newest {
+            let Some(newest) = version(offset) else { continue };
+            entries.push(SortEntry { prefix: KeyPrefix::new(newest.key()), offset });
+        }
+
+        entries.sort_unstable_by(|a, b| a.prefix.cmp(&b.prefix).then_with(|| row(a).cmp(&row(b))));
+        entries.into_iter().filter_map(move |entry| row(&entry))
     }
 
     /// Adds to `order` the keys that the tables of `start..end` gained since their last scan.
@@ -182,12 +221,10 @@ impl VersionedRows {
         let last_table = table_of(end).saturating_sub(u8::from(end.len() == 1));
         for table in table_of(start)..=last_table {
             let from = order.sorted_until.insert(table, self.watermark()).unwrap_or(0);
-            let new = self
-                .since(from)
-                .filter(|version| version.older == NONE)
-                .map(|version| version.row.0);
-            let keys = new.filter(|key| table_of(key) == table);
-            order.keys.extend(keys.map(|key| (key_prefix(key), key.into())));
+            let first_versions = self.since(from).filter(|version| version.older == NO_VERSION);
+            let keys =
+                first_versions.map(|version| version.key()).filter(|key| table_of(key) == table);
+            order.keys.extend(keys.map(SortedKey::new));
         }
     }
 }
@@ -195,59 +232,65 @@ impl VersionedRows {
 /// A cursor over rows that are being appended to concurrently. It locks them for one page at a
 /// time.
 struct Cursor<'k, F> {
+    /// Locks the rows and returns the guard.
     rows: F,
     watermark: usize,
-    range: (&'k [u8], &'k [u8]),
+    range: Range<&'k [u8]>,
     /// Start of the next page, or `None` at the end.
-    from: Option<Bound<(KeyPrefix, Slice)>>,
+    from: Option<Bound<SortedKey>>,
     /// Number of keys to read for the next page.
     page_keys: usize,
     page: RowBuffer,
+    /// Offset of the next row in `page`.
     offset: usize,
 }
 
 impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
-    /// Returns the next row and the offset after it, reading another page if needed.
-    fn peek(&mut self) -> Option<(Row<'_>, usize)> {
-        while self.offset == self.page.0.len() {
+    /// Returns the next row without advancing, reading another page if needed.
+    fn peek(&mut self) -> Option<BufferedRow<'_>> {
+        while self.offset == self.page.bytes.len() {
             let from = self.from.take()?;
-            let rows = (self.rows)();
-            let mut order = rows.order.lock();
-            if self.page_keys == FIRST_PAGE_KEYS {
-                let (start, end) = self.range;
-                rows.sort_new_keys(&mut order, start, end);
-            }
-
-            self.page.0.clear();
-            self.offset = 0;
-            let keys = order.keys.range((from, Bound::Unbounded));
-            let keys = keys.take_while(|(_, key)| &**key < self.range.1);
-            for (count, key) in (1..=self.page_keys).zip(keys) {
-                if let Some(row) = rows.get(&key.1, self.watermark) {
-                    self.page.push(row);
-                }
-                // Only a full page can be followed by another.
-                if count == self.page_keys {
-                    self.from = Some(Bound::Excluded(key.clone()));
-                }
-            }
-            self.page_keys = (self.page_keys * 4).min(MAX_PAGE_KEYS);
+            self.read_page(from);
         }
-
         self.page.row_at(self.offset)
     }
 
-    /// Visits this layer's rows up to the lower layer's row `below`, then `below` itself unless
+    /// Replaces the page with the visible rows of the next keys. The page stays empty if all those keys
+    /// were added after the watermark.
+    fn read_page(&mut self, from: Bound<SortedKey>) {
+        let rows = (self.rows)();
+        let mut order = rows.order.lock();
+        if self.page_keys == FIRST_PAGE_KEYS {
+            rows.sort_new_keys(&mut order, self.range.start, self.range.end);
+        }
+
+        self.page.bytes.clear();
+        self.offset = 0;
+        let remaining = order.keys.range((from, Bound::Unbounded));
+        let in_range = remaining.take_while(|sorted| &*sorted.key < self.range.end);
+        for (count, sorted) in (1..=self.page_keys).zip(in_range) {
+            if let Some(row) = rows.get(&sorted.key, self.watermark) {
+                self.page.push(row);
+            }
+            // Only a full page can be followed by another.
+            if count == self.page_keys {
+                self.from = Some(Bound::Excluded(sorted.clone()));
+            }
+        }
+        self.page_keys = (self.page_keys * 4).min(MAX_PAGE_KEYS);
+    }
+
+    /// Visits this layer's rows up to the lower layer's row `lower_row`, then `lower_row` itself unless
     /// this layer shadows it.
     fn visit_to(
         &mut self,
-        below: Option<(&[u8], &[u8])>,
+        lower_row: Option<(&[u8], &[u8])>,
         visit: &mut Visit<'_>,
     ) -> ControlFlow<()> {
-        while let Some(((key, value), next)) = self.peek()
-            && below.is_none_or(|below| key <= below.0)
+        while let Some(BufferedRow { row: (key, value), next }) = self.peek()
+            && lower_row.is_none_or(|(lower_key, _)| key <= lower_key)
         {
-            let is_shadowed = below.is_some_and(|below| key == below.0);
+            let is_shadowed = lower_row.is_some_and(|(lower_key, _)| key == lower_key);
             if let Some(value) = value {
                 visit(key, value)?;
             }
@@ -257,7 +300,7 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
             }
         }
 
-        match below {
+        match lower_row {
             Some((key, value)) => visit(key, value),
             None => ControlFlow::Continue(()),
         }
@@ -269,11 +312,11 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
 pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
     rows: impl Fn() -> R,
     watermark: usize,
-    range: (&[u8], &[u8]),
+    range: Range<&[u8]>,
     lower: impl FnOnce(&mut Visit<'_>) -> Result<(), MetadataError>,
     visit: &mut Visit<'_>,
 ) -> Result<(), MetadataError> {
-    let from = Some(Bound::Included((key_prefix(range.0), range.0.into())));
+    let from = Some(Bound::Included(SortedKey::new(range.start)));
     let mut upper = Cursor {
         rows,
         watermark,

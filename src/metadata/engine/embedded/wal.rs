@@ -30,6 +30,7 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 13;
 /// The position in the header of the length of the rows.
 const LENGTH_FIELD: Range<usize> = 1..5;
+const CHECKSUM_BYTES: usize = 8;
 /// Zeros preallocated ahead of small syncs. Those syncs then change neither the block map nor the
 /// file length, which halves their latency. See `src/docs/design/metadata.md`.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
@@ -43,31 +44,37 @@ pub(super) struct Wal {
     dir: PathBuf,
     folder: File,
     state: Mutex<State>,
+    /// Notified when a sync ends.
     synced: Condvar,
 }
 
 /// The positions and open files of the log, which its lock protects.
 struct State {
-    /// The newest file, and the position of its first byte.
+    /// The newest file.
     file: Arc<File>,
+    /// The position of the first byte of `file`.
     start: u64,
     /// Earlier files that still need a sync.
     unsynced: Vec<Arc<File>>,
-    /// End positions of the last record, of the preallocated zeros and of the durable data.
+    /// End position of the last record.
     end: u64,
+    /// End position of the preallocated zeros.
     zeroed: u64,
+    /// End position of the durable data.
     durable: u64,
     /// Start position of the newest file whose directory entry is durable.
     durable_name_start: u64,
     is_syncing: bool,
     /// The reason that the log was poisoned, if it was.
-    failed: Option<String>,
+    poison_reason: Option<String>,
+    /// The buffer of the previous append, which the next one reuses.
     record: RowBuffer,
 }
 
 /// An intact record that was parsed from a log file.
 struct Record<'b> {
     rows: &'b [u8],
+    /// The length of the whole record, including its header and checksum.
     len: usize,
 }
 
@@ -81,7 +88,7 @@ pub(super) enum Replayed<'r> {
 
 /// Returns a checksum seeded with `position`, so that a record is valid only there. The top bit is
 /// set, so that no record ends in a zero byte.
-fn checksum(bytes: &[u8], position: u64) -> [u8; 8] {
+fn checksum(bytes: &[u8], position: u64) -> [u8; CHECKSUM_BYTES] {
     (xxh3_64_with_seed(bytes, position) | 1 << 63).to_le_bytes()
 }
 
@@ -100,7 +107,7 @@ fn parse_record(bytes: &[u8], position: u64, min_durable: u64) -> Option<Record<
     let (rows, rest) = rest.split_at_checked(u32::from_le_bytes([l0, l1, l2, l3]) as usize)?;
     let checksummed_len = HEADER_BYTES + rows.len();
     let is_intact = *rest.first_chunk()? == checksum(&bytes[..checksummed_len], position);
-    is_intact.then_some(Record { rows, len: checksummed_len + 8 })
+    is_intact.then_some(Record { rows, len: checksummed_len + CHECKSUM_BYTES })
 }
 
 fn path_of(dir: &Path, start: u64) -> PathBuf {
@@ -137,6 +144,14 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
     file.sync_all()
 }
 
+/// The unsynced data at the end of one log file.
+struct TornTail {
+    path: PathBuf,
+    range: Range<u64>,
+    /// Whether the file follows the last complete record, so that nothing of it is kept.
+    is_later_file: bool,
+}
+
 /// Handles the data after `end`, the last complete record in the file at `start`, and in the
 /// `later` files. Data that was never synced is set aside. If it had been synced, this reports
 /// corruption and changes nothing.
@@ -155,19 +170,32 @@ fn truncate_torn_tail(dir: &Path, start: u64, end: u64, later: &[u64]) -> Result
         if (intact_len..len).any(proves_sync) {
             return Err(damaged(&path_of(dir, start), end - start));
         }
-        tails.push((path, intact_len..len, file_start != start));
+        tails.push(TornTail { path, range: intact_len..len, is_later_file: file_start != start });
     }
 
-    for (path, tail, is_later) in tails {
-        if !tail.is_empty() {
-            set_aside(&path, tail).map_err(io_error)?;
+    for TornTail { path, range, is_later_file } in tails {
+        if !range.is_empty() {
+            set_aside(&path, range).map_err(io_error)?;
         }
-        if is_later {
+        if is_later_file {
             std::fs::remove_file(&path).map_err(io_error)?;
         }
     }
 
     Ok(())
+}
+
+/// Replays the intact records of the file that begins at position `start`, and returns the position
+/// after the last one.
+fn replay_file(path: &Path, start: u64, replay: &mut dyn FnMut(Replayed<'_>)) -> Result<u64> {
+    let bytes = std::fs::read(path).map_err(io_error)?;
+    let min_durable = 0;
+    let mut end = start;
+    while let Some(record) = parse_record(&bytes[(end - start) as usize..], end, min_durable) {
+        end += record.len as u64;
+        replay(Replayed::Commit(record.rows));
+    }
+    Ok(end)
 }
 
 impl Wal {
@@ -195,12 +223,7 @@ impl Wal {
         let (file, end) = loop {
             starts.retain(|later| *later > start);
             let path = path_of(dir, start);
-            let bytes = std::fs::read(&path).map_err(io_error)?;
-            let mut end = start;
-            while let Some(record) = parse_record(&bytes[(end - start) as usize..], end, 0) {
-                end += record.len as u64;
-                replay(Replayed::Commit(record.rows));
-            }
+            let end = replay_file(&path, start, replay)?;
 
             let has_next_file = starts.first() == Some(&end);
             if !has_next_file {
@@ -227,7 +250,7 @@ impl Wal {
             durable: end,
             durable_name_start: start,
             is_syncing: false,
-            failed: None,
+            poison_reason: None,
             record: RowBuffer::default(),
         });
 
@@ -244,7 +267,7 @@ impl Wal {
 
     fn lock_unpoisoned(&self) -> Result<MutexGuard<'_, State>> {
         let state = self.state.lock();
-        if let Some(reason) = &state.failed {
+        if let Some(reason) = &state.poison_reason {
             return Err(poisoned_error(reason));
         }
         Ok(state)
@@ -263,7 +286,7 @@ impl Wal {
 
     /// Rejects all further appends and syncs with `reason`.
     pub fn poison(&self, reason: String) {
-        self.state.lock().failed.get_or_insert(reason);
+        self.state.lock().poison_reason.get_or_insert(reason);
     }
 
     /// Writes a commit of less than 4 GiB to the operating system. On error the commit is not in
@@ -271,19 +294,19 @@ impl Wal {
     pub fn append<'r>(&self, rows: impl Iterator<Item = Row<'r>>) -> Result<()> {
         let state = &mut *self.lock_unpoisoned()?;
         let mut record = std::mem::take(&mut state.record);
-        record.0.clear();
-        record.0.extend([VERSION, 0, 0, 0, 0]);
-        record.0.extend(state.durable.to_le_bytes());
+        record.bytes.clear();
+        record.bytes.extend([VERSION, 0, 0, 0, 0]);
+        record.bytes.extend(state.durable.to_le_bytes());
         rows.for_each(|row| record.push(row));
-        let len = (record.0.len() - HEADER_BYTES) as u32;
-        record.0[LENGTH_FIELD].copy_from_slice(&len.to_le_bytes());
-        record.0.extend(checksum(&record.0, state.end));
+        let len = (record.bytes.len() - HEADER_BYTES) as u32;
+        record.bytes[LENGTH_FIELD].copy_from_slice(&len.to_le_bytes());
+        record.bytes.extend(checksum(&record.bytes, state.end));
 
         // A partial write is not a valid record. It is either overwritten or treated as a torn
         // tail.
-        state.file.write_all_at(&record.0, state.end - state.start).map_err(io_error)?;
-        state.end += record.0.len() as u64;
-        if record.0.capacity() <= MAX_RETAINED_BUFFER_BYTES {
+        state.file.write_all_at(&record.bytes, state.end - state.start).map_err(io_error)?;
+        state.end += record.bytes.len() as u64;
+        if record.bytes.capacity() <= MAX_RETAINED_BUFFER_BYTES {
             state.record = record;
         }
         Ok(())
@@ -308,7 +331,7 @@ impl Wal {
         let wanted_end = state.end;
         let wanted_start = state.start;
         loop {
-            if let Some(reason) = &state.failed {
+            if let Some(reason) = &state.poison_reason {
                 return Err(poisoned_error(reason));
             }
             if state.durable >= wanted_end && state.durable_name_start >= wanted_start {
@@ -339,7 +362,7 @@ impl Wal {
                     state.durable = end;
                     state.durable_name_start = start;
                 }
-                Err(error) => state.failed = Some(format!("a sync failed: {error}")),
+                Err(error) => state.poison_reason = Some(format!("a sync failed: {error}")),
             }
 
             state.is_syncing = false;

@@ -20,7 +20,7 @@ use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::entries::order_key;
 use crate::metadata::namespace::limits::{FIRST_COOKIE, MAX_DEPTH};
-use crate::metadata::namespace::quota::manage;
+use crate::metadata::namespace::quota::manage::{self, UsageComparison};
 use crate::metadata::namespace::quota::records::UsageRecord;
 use crate::metadata::namespace::snapshots::SnapshotTrees;
 use crate::metadata::records::{
@@ -39,6 +39,7 @@ const ITEMS_PER_PASS: u64 = 1 << 20;
 /// An inode's link information, as derived from directory entries.
 #[derive(Default)]
 struct LinkSummary {
+    /// The number of entries that refer to the inode.
     names: u32,
     /// The directory that contains one of its links.
     parent: u64,
@@ -50,6 +51,18 @@ struct LinkSummary {
     next_cookie: u64,
 }
 
+impl LinkSummary {
+    /// Returns the number of names of `ino`, where a top directory counts as having one.
+    fn name_count(&self, ino: Ino) -> u32 {
+        self.names + u32::from(is_top(ino))
+    }
+}
+
+/// Returns whether `ino` is one of the two directories that have no entry.
+fn is_top(ino: Ino) -> bool {
+    matches!(ino, Ino::ROOT | Ino::SNAPSHOTS)
+}
+
 /// The references to one content that a pass has found.
 struct References {
     count: u64,
@@ -57,16 +70,34 @@ struct References {
     ino: Ino,
 }
 
+/// A decoded directory entry, with the parts of its key.
+struct Entry {
+    parent: Ino,
+    name: Name,
+    dentry: DentryRecord,
+}
+
+impl Entry {
+    fn escaped_name(&self) -> String {
+        self.name.as_bytes().escape_ascii().to_string()
+    }
+}
+
 /// The state of one check, which reads a single snapshot.
 struct Checker<'c> {
     reader: &'c dyn Reader,
     report: &'c mut dyn FnMut(Problem),
     fixes: Fixes,
+    /// The number of problems so far.
     found: u64,
+    /// The number of those problems that `fixes` corrects.
     repairable: u64,
+    /// The recount of the volume's counters.
     delta: StatsDelta,
     trusted_since: TrustedSince,
+    /// The total number of passes.
     passes: u64,
+    /// The current pass, counted from 0.
     pass: u64,
 }
 
@@ -124,7 +155,7 @@ impl Fsck {
         checker.check_inode_numbers()?;
         checker.check_cycles()?;
         checker.check_quotas()?;
-        if !Stats::default().plus(&checker.delta).agrees(stats) {
+        if !Stats::default().plus(&checker.delta).has_same_counters(stats) {
             checker.report_problem(Problem::Counters);
         }
 
@@ -149,6 +180,12 @@ impl Checker<'_> {
 
     fn report_index(&mut self, key: &[u8], what: &'static str) {
         self.report_problem(Problem::Index { key: key.escape_ascii().to_string(), what });
+    }
+
+    /// Reports an index row that should not exist, and schedules its deletion.
+    fn remove_stale(&mut self, key: &[u8]) {
+        self.report_index(key, "stale");
+        self.fixes.remove(key);
     }
 
     /// Decodes a row, or reports it as damaged and returns `None`.
@@ -180,7 +217,7 @@ impl Checker<'_> {
     }
 
     /// Calls `visit` for every row of a table, stopping at the first error.
-    fn each(
+    fn each_row(
         &mut self,
         table: u8,
         visit: &mut dyn FnMut(&mut Self, &[u8], &[u8]) -> Result<()>,
@@ -190,14 +227,14 @@ impl Checker<'_> {
 
     /// Cross-checks the entries, inodes and content records of the current pass.
     fn check_tree(&mut self) -> Result<()> {
-        self.each(keys::ORDER, &mut Self::check_order_row)?;
+        self.each_row(keys::ORDER, &mut Self::check_order_row)?;
         let mut summaries: HashMap<u64, LinkSummary> = HashMap::new();
-        self.each(keys::DENTRY, &mut |checker, key, value| {
+        self.each_row(keys::DENTRY, &mut |checker, key, value| {
             checker.check_entry(key, value, &mut summaries)
         })?;
 
         let mut refs: HashMap<Cid, References> = HashMap::new();
-        self.each(keys::INODE, &mut |checker, key, value| {
+        self.each_row(keys::INODE, &mut |checker, key, value| {
             let Some(inode) = checker.row::<InodeRecord>(key, value) else { return Ok(()) };
             let ino = Ino(keys::number_in(key).unwrap_or(0));
             if checker.pass == 0 && !ino.is_frozen() {
@@ -215,7 +252,7 @@ impl Checker<'_> {
         })?;
 
         self.check_version_references(&mut refs)?;
-        self.each(keys::CONTENT, &mut |checker, key, value| {
+        self.each_row(keys::CONTENT, &mut |checker, key, value| {
             checker.check_content(key, value, &mut refs)
         })?;
 
@@ -318,10 +355,9 @@ impl Checker<'_> {
             (keys::HELD, PinOrder::At(BackendId::local())),
             (keys::SORTED, PinOrder::BySize(0..=u64::MAX)),
         ] {
-            self.each(table, &mut |checker, key, _| {
+            self.each_row(table, &mut |checker, key, _| {
                 if !checker.belongs_to_pin(&order, key)? {
-                    checker.report_index(key, "stale");
-                    checker.fixes.remove(key);
+                    checker.remove_stale(key);
                 }
                 Ok(())
             })?;
@@ -341,12 +377,12 @@ impl Checker<'_> {
 
     /// Checks that a directory order row has a matching entry.
     fn check_order_row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        let (Some(parent), Some(cookie)) = (keys::number_in(key), keys::second_number_in(key))
-        else {
-            self.report_index(key, "stale");
-            self.fixes.remove(key);
+        let Some(cookie) = keys::second_number_in(key) else {
+            self.remove_stale(key);
             return Ok(());
         };
+        // A key that is long enough for a cookie also has a parent.
+        let parent = keys::number_in(key).unwrap_or(0);
         if !self.is_in_pass(parent) {
             return Ok(());
         }
@@ -360,9 +396,8 @@ impl Checker<'_> {
             None => None,
         };
         if dentry.is_none_or(|dentry| dentry.cookie != cookie) {
-            self.report_index(key, "stale");
             // If the entry exists, checking it recreates the order row.
-            self.fixes.remove(key);
+            self.remove_stale(key);
         }
         Ok(())
     }
@@ -374,118 +409,163 @@ impl Checker<'_> {
         value: &[u8],
         summaries: &mut HashMap<u64, LinkSummary>,
     ) -> Result<()> {
-        let name = keys::rest_of(key).and_then(|name| Name::new(name).ok());
-        let (Some(parent), Some(name)) = (keys::number_in(key), name) else {
-            if self.pass == 0 {
-                self.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
-            }
-            return Ok(());
-        };
-
-        let dentry: DentryRecord = match decode(key, value) {
-            Ok(dentry) => dentry,
-            Err(error) => {
-                if self.is_in_pass(parent) {
-                    self.report_problem(Problem::Damaged(error.to_string()));
-                }
-                return Ok(());
-            }
-        };
-
-        let is_in_pass = self.is_in_pass(parent);
-        let child_in_pass = self.is_in_pass(dentry.ino.0);
-        if !is_in_pass && !child_in_pass {
+        let Some(entry) = self.decode_entry(key, value) else { return Ok(()) };
+        let Entry { parent, ref name, dentry } = entry;
+        let is_parent_in_pass = self.is_in_pass(parent.0);
+        let is_child_in_pass = self.is_in_pass(dentry.ino.0);
+        if !is_parent_in_pass && !is_child_in_pass {
             return Ok(());
         }
 
-        let parent = Ino(parent);
         let Some(inode) = self.inode(dentry.ino)? else {
             // A damaged inode still exists, so its entries are kept.
             let exists = self.reader.get(&keys::inode(dentry.ino))?.is_some();
-            if is_in_pass && !exists {
-                let text = name.as_bytes().escape_ascii().to_string();
-                self.report_problem(Problem::DanglingName { parent, name: text, ino: dentry.ino });
-                self.fixes.remove(key);
-                self.fixes.remove(&order_key(parent, dentry.cookie));
-                return Ok(());
-            }
-
-            if is_in_pass {
-                count_entry(summaries.entry(parent.0).or_default(), &name, &dentry);
+            if is_parent_in_pass && exists {
+                count_entry(summaries.entry(parent.0).or_default(), name, &dentry);
+            } else if is_parent_in_pass {
+                self.remove_dangling(key, &entry);
             }
             return Ok(());
         };
 
-        if child_in_pass {
+        if is_child_in_pass {
             let child = summaries.entry(dentry.ino.0).or_default();
             child.names += 1;
             child.parent = parent.0;
         }
-
-        if !is_in_pass {
-            return Ok(());
+        if is_parent_in_pass {
+            let corrected = self.check_entry_rows(key, &entry, inode.kind)?;
+            count_entry(summaries.entry(parent.0).or_default(), name, &corrected);
         }
+        Ok(())
+    }
 
-        let corrected = DentryRecord { kind: inode.kind, ..dentry };
-        if corrected.kind != dentry.kind {
-            let text = name.as_bytes().escape_ascii().to_string();
-            self.report_problem(Problem::Kind { parent, name: text, ino: dentry.ino });
+    /// Decodes a directory entry. Returns `None` for a damaged one, which only one pass reports.
+    fn decode_entry(&mut self, key: &[u8], value: &[u8]) -> Option<Entry> {
+        let Some(name) = keys::rest_of(key).and_then(|name| Name::new(name).ok()) else {
+            if self.pass == 0 {
+                self.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
+            }
+            return None;
+        };
+        // A key that is long enough for a name also has a parent.
+        let parent = keys::number_in(key)?;
+
+        match decode(key, value) {
+            Ok(dentry) => Some(Entry { parent: Ino(parent), name, dentry }),
+            Err(error) => {
+                if self.is_in_pass(parent) {
+                    self.report_problem(Problem::Damaged(error.to_string()));
+                }
+                None
+            }
+        }
+    }
+
+    /// Reports an entry whose inode does not exist, and schedules the deletion of its two rows.
+    fn remove_dangling(&mut self, key: &[u8], entry: &Entry) {
+        let Entry { parent, dentry, .. } = *entry;
+        self.report_problem(Problem::DanglingName {
+            parent,
+            name: entry.escaped_name(),
+            ino: dentry.ino,
+        });
+        self.fixes.remove(key);
+        self.fixes.remove(&order_key(parent, dentry.cookie));
+    }
+
+    /// Checks that an entry and its order row agree with each other and with the inode's `kind`.
+    /// Returns the corrected entry.
+    fn check_entry_rows(
+        &mut self,
+        key: &[u8],
+        entry: &Entry,
+        kind: FileKind,
+    ) -> Result<DentryRecord> {
+        let Entry { parent, dentry, .. } = *entry;
+        let corrected = DentryRecord { kind, ..dentry };
+        if kind != dentry.kind {
+            self.report_problem(Problem::Kind {
+                parent,
+                name: entry.escaped_name(),
+                ino: dentry.ino,
+            });
             self.fixes.put(key, encode(&corrected));
         }
 
         let order = order_key(parent, dentry.cookie);
-        let expected =
-            encode(&OrderRecord { name: name.clone(), ino: dentry.ino, kind: corrected.kind });
+        let expected = encode(&OrderRecord { name: entry.name.clone(), ino: dentry.ino, kind });
         let stored = self.reader.get(&order)?;
         if stored.as_ref() != Some(&expected) {
             self.report_index(&order, if stored.is_some() { "wrong" } else { "missing" });
             self.fixes.put(&order, expected);
         }
-        count_entry(summaries.entry(parent.0).or_default(), &name, &corrected);
-        Ok(())
+        Ok(corrected)
     }
 
     /// Checks an inode record against the directory entries.
     fn check_links(&mut self, ino: Ino, inode: &InodeRecord, summary: &LinkSummary) -> Result<()> {
-        let is_directory = inode.kind == FileKind::Directory;
-        // These two inodes have no directory entry.
-        let is_top = matches!(ino, Ino::ROOT | Ino::SNAPSHOTS);
-        let names = summary.names + u32::from(is_top);
+        let mut corrected = inode.clone();
+        self.check_link_count(ino, &mut corrected, summary)?;
+        if inode.kind == FileKind::Directory {
+            self.check_directory(ino, &mut corrected, summary);
+        }
+        self.check_parents(ino, &mut corrected, summary)?;
+        self.check_xattr_flag(ino, &mut corrected)?;
+
+        if corrected != *inode {
+            self.fixes.put(&keys::inode(ino), encode(&corrected));
+        }
+        Ok(())
+    }
+
+    /// Checks the link count and the orphan row, and corrects the count in `inode`.
+    fn check_link_count(
+        &mut self,
+        ino: Ino,
+        inode: &mut InodeRecord,
+        summary: &LinkSummary,
+    ) -> Result<()> {
+        let names = summary.name_count(ino);
         let orphan_key = keys::number(keys::ORPHAN, ino.0);
         let has_orphan_row = self.reader.get(&orphan_key)?.is_some();
-        let mut corrected = inode.clone();
         if names == 0 && inode.nlink > 0 {
             self.report_problem(Problem::Nameless { ino, said: inode.nlink });
             self.fixes.rescue(ino);
         }
 
-        let links = match (names, is_directory) {
-            (0, _) => inode.nlink,
-            (_, true) => 2 + summary.subdirectories,
-            (names, false) => names,
+        let links = match names {
+            0 => inode.nlink,
+            _ if inode.kind == FileKind::Directory => 2 + summary.subdirectories,
+            _ => names,
         };
         if links != inode.nlink {
             self.report_problem(Problem::LinkCount { ino, found: links, said: inode.nlink });
-            corrected.nlink = links;
+            inode.nlink = links;
         }
 
         if has_orphan_row && links > 0 {
-            self.report_index(&orphan_key, "stale");
-            self.fixes.remove(&orphan_key);
+            self.remove_stale(&orphan_key);
         } else if !has_orphan_row && links == 0 {
             self.report_index(&orphan_key, "missing");
             self.fixes.put(&orphan_key, vec![1]);
         }
+        Ok(())
+    }
 
-        if is_directory {
-            self.check_directory(ino, &mut corrected, names, summary);
-        }
-
+    /// Checks the per-parent link counts and the recorded parent, and corrects the latter in `inode`.
+    /// The link count in `inode` must already be corrected.
+    fn check_parents(
+        &mut self,
+        ino: Ino,
+        inode: &mut InodeRecord,
+        summary: &LinkSummary,
+    ) -> Result<()> {
         let parents = self.parents_of(ino)?;
-        let is_hard_linked = !is_directory && links > 1;
+        let is_hard_linked = inode.kind != FileKind::Directory && inode.nlink > 1;
         let are_parents_listed =
             parents.contains_key(&summary.parent) && parents.contains_key(&inode.parent.0);
-        let is_total_right = parents.values().sum::<u64>() == u64::from(links);
+        let is_total_right = parents.values().sum::<u64>() == u64::from(inode.nlink);
         if is_hard_linked && !(is_total_right && are_parents_listed) {
             self.report_index(&keys::number(keys::PARENT, ino.0), "wrong");
             self.fixes.relink(ino, &parents);
@@ -495,13 +575,18 @@ impl Checker<'_> {
         }
 
         // A hard-linked inode may record any of its listed parents.
-        let needs_found_parent = names == 1 || (is_hard_linked && !are_parents_listed);
-        if needs_found_parent && !is_top && inode.parent.0 != summary.parent {
+        let needs_found_parent =
+            summary.name_count(ino) == 1 || (is_hard_linked && !are_parents_listed);
+        if needs_found_parent && !is_top(ino) && inode.parent.0 != summary.parent {
             let found = Ino(summary.parent);
             self.report_problem(Problem::Parent { ino, found, said: inode.parent });
-            corrected.parent = found;
+            inode.parent = found;
         }
+        Ok(())
+    }
 
+    /// Checks the flag `has_xattrs`, and corrects it in `inode`.
+    fn check_xattr_flag(&mut self, ino: Ino, inode: &mut InodeRecord) -> Result<()> {
         let prefix = keys::number(keys::XATTR, ino.0);
         let has_xattrs = self.reader.first(&prefix, &keys::end_of(&prefix))?.is_some();
         if has_xattrs != inode.has_xattrs {
@@ -509,24 +594,14 @@ impl Checker<'_> {
                 &keys::inode(ino),
                 "inconsistent with the inode's extended attributes",
             );
-            corrected.has_xattrs = has_xattrs;
-        }
-
-        if corrected != *inode {
-            self.fixes.put(&keys::inode(ino), encode(&corrected));
+            inode.has_xattrs = has_xattrs;
         }
         Ok(())
     }
 
     /// Checks the fields that only a directory has, and corrects them in `inode`.
-    fn check_directory(
-        &mut self,
-        ino: Ino,
-        inode: &mut InodeRecord,
-        names: u32,
-        summary: &LinkSummary,
-    ) {
-        if names > 1 {
+    fn check_directory(&mut self, ino: Ino, inode: &mut InodeRecord, summary: &LinkSummary) {
+        if summary.name_count(ino) > 1 {
             let reason = "it has multiple directory entries";
             self.report_problem(Problem::Directory { ino, reason });
         }
@@ -548,6 +623,7 @@ impl Checker<'_> {
         }
     }
 
+    /// Returns the recorded number of links to `ino` in each directory.
     fn parents_of(&self, ino: Ino) -> Result<HashMap<u64, u64>> {
         let prefix = keys::number(keys::PARENT, ino.0);
         let mut parents = HashMap::new();
@@ -561,18 +637,17 @@ impl Checker<'_> {
     /// Finds rows that belong to a missing inode or content record.
     fn check_ownerless_rows(&mut self) -> Result<()> {
         for table in [keys::ORPHAN, keys::STAGED, keys::XATTR, keys::PARENT] {
-            self.each(table, &mut |checker, key, _| {
+            self.each_row(table, &mut |checker, key, _| {
                 let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
                 let is_restore_point = table == keys::XATTR && ino == OWNER;
                 if !is_restore_point && checker.reader.get(&keys::inode(ino))?.is_none() {
-                    checker.report_index(key, "stale");
-                    checker.fixes.remove(key);
+                    checker.remove_stale(key);
                 }
                 Ok(())
             })?;
         }
 
-        self.each(keys::QUEUE, &mut |checker, key, value| {
+        self.each_row(keys::QUEUE, &mut |checker, key, value| {
             let Some(row) = checker.row::<QueueRecord>(key, value) else { return Ok(()) };
             checker.delta.queue(None, Some(&row));
             let mut content = key.to_vec();
@@ -580,8 +655,7 @@ impl Checker<'_> {
             let record = checker.reader.get(&content)?;
             let record = record.and_then(|value| decode::<ContentRecord>(&content, &value).ok());
             if record.is_none_or(|record| record.refs == 0) {
-                checker.report_index(key, "stale");
-                checker.fixes.remove(key);
+                checker.remove_stale(key);
             }
             Ok(())
         })
@@ -590,7 +664,7 @@ impl Checker<'_> {
     /// Checks that no inode number can be allocated twice.
     fn check_inode_numbers(&mut self) -> Result<()> {
         let mut highest = 0;
-        self.each(keys::INODE, &mut |_, key, _| {
+        self.each_row(keys::INODE, &mut |_, key, _| {
             if let Some(ino) = keys::number_in(key)
                 && !Ino(ino).is_frozen()
             {
@@ -617,12 +691,12 @@ impl Checker<'_> {
             Some(usage) => format!("{} bytes and {} inodes", usage.bytes, usage.inodes),
             None => "none".to_owned(),
         };
-        for (ino, (found, recorded)) in manage::compare(self.reader)? {
-            if found != recorded {
+        for (ino, UsageComparison { expected, stored }) in manage::compare(self.reader)? {
+            if expected != stored {
                 self.report_problem(Problem::Quota {
                     ino,
-                    found: text(found),
-                    said: text(recorded),
+                    found: text(expected),
+                    said: text(stored),
                 });
             }
         }
@@ -632,7 +706,7 @@ impl Checker<'_> {
     /// Finds directories whose ancestors form a cycle instead of reaching the root.
     fn check_cycles(&mut self) -> Result<()> {
         let mut rooted: HashSet<u64> = HashSet::new();
-        self.each(keys::INODE, &mut |checker, key, value| {
+        self.each_row(keys::INODE, &mut |checker, key, value| {
             let Ok(inode) = decode::<InodeRecord>(key, value) else { return Ok(()) };
             let Some(ino) = keys::number_in(key) else { return Ok(()) };
             if inode.kind != FileKind::Directory || inode.nlink == 0 {

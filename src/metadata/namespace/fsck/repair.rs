@@ -29,11 +29,24 @@ const MAX_FIXES: usize = 1 << 20;
 /// The directory that receives inodes without a name.
 const LOST_AND_FOUND: &[u8] = b"lost+found";
 
+/// The correction of one row.
+struct RowFix {
+    key: Vec<u8>,
+    /// `None` deletes the row.
+    value: Option<Vec<u8>>,
+}
+
+/// An inode and a directory that links to it.
+#[derive(PartialEq, Eq, Hash)]
+struct Link {
+    ino: Ino,
+    parent: u64,
+}
+
 /// The repairs collected by a check.
 #[derive(Default)]
 pub(crate) struct Fixes {
-    /// Corrected rows. `None` deletes the row.
-    rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    rows: Vec<RowFix>,
     /// Inodes to link into `/lost+found`.
     rescues: Vec<Ino>,
     /// Inodes whose per-parent link counts must be rebuilt.
@@ -43,7 +56,7 @@ pub(crate) struct Fixes {
 impl Fixes {
     fn add(&mut self, key: &[u8], value: Option<Vec<u8>>) {
         if self.rows.len() < MAX_FIXES {
-            self.rows.push((key.to_vec(), value));
+            self.rows.push(RowFix { key: key.to_vec(), value });
         }
     }
 
@@ -93,7 +106,7 @@ impl Repairer {
         for page in fixes.rows.chunks(PAGE) {
             self.db.run(|tx| {
                 tx.is_repair = true;
-                for (key, value) in page {
+                for RowFix { key, value } in page {
                     match value {
                         Some(value) => tx.inner.put(key, value),
                         None => tx.inner.delete(key),
@@ -127,26 +140,27 @@ impl Repairer {
             return Ok(());
         }
 
-        let mut counts: HashMap<(Ino, u64), u32> = HashMap::new();
+        let mut counts: HashMap<Link, u32> = HashMap::new();
         self.db.snapshot()?.each(&[keys::DENTRY], |key, value| {
             if let Some(parent) = keys::number_in(key)
                 && let Ok(dentry) = decode::<DentryRecord>(key, value)
                 && inodes.contains(&dentry.ino)
             {
-                *counts.entry((dentry.ino, parent)).or_default() += 1;
+                *counts.entry(Link { ino: dentry.ino, parent }).or_default() += 1;
             }
         })?;
 
         let mut names: HashMap<Ino, u32> = HashMap::new();
-        for ((ino, _), count) in &counts {
-            *names.entry(*ino).or_default() += count;
+        for (link, count) in &counts {
+            *names.entry(link.ino).or_default() += count;
         }
 
-        counts.retain(|(ino, _), _| names.get(ino).is_some_and(|names| *names > 1));
+        // Only an inode with several links has these rows.
+        counts.retain(|link, _| names.get(&link.ino).is_some_and(|names| *names > 1));
         let rows: Vec<_> = counts.into_iter().collect();
         for page in rows.chunks(PAGE) {
             self.db.run(|tx| {
-                for ((ino, parent), count) in page {
+                for (Link { ino, parent }, count) in page {
                     let key = keys::under(keys::PARENT, *ino, &parent.to_be_bytes());
                     tx.inner.put(&key, &encode(count));
                 }
@@ -161,24 +175,7 @@ impl Repairer {
     pub(super) fn rescue(&self, ino: Ino) -> Result<()> {
         let Ok(folder_name) = Name::new(LOST_AND_FOUND) else { return Ok(()) };
         let Ok(name) = Name::new(format!("#{ino}")) else { return Ok(()) };
-        let root = self.tree.inode(Ino::ROOT)?;
-        let folder = match self.tree.lookup(Ino::ROOT, &folder_name) {
-            Ok(dentry) => dentry.ino,
-            Err(MetadataError::NotFound) => {
-                let node = NewNode {
-                    kind: FileKind::Directory,
-                    mode: 0o700,
-                    uid: root.uid,
-                    gid: root.gid,
-                    umask: None,
-                    rdev: 0,
-                    target: Vec::new(),
-                    now: root.mtime,
-                };
-                overriding_flags(|| self.entries.create(Ino::ROOT, &folder_name, &node))?.ino
-            }
-            Err(error) => return Err(error),
-        };
+        let folder = self.ensure_private_folder(&folder_name)?;
         if self.tree.lookup(folder, &name).is_ok() {
             return Ok(());
         }
@@ -199,6 +196,29 @@ impl Repairer {
         })
     }
 
+    /// Returns the entry `name` of the root directory. If there is none, creates a directory that only
+    /// the root's owner can access.
+    fn ensure_private_folder(&self, name: &Name) -> Result<Ino> {
+        let root = self.tree.inode(Ino::ROOT)?;
+        match self.tree.lookup(Ino::ROOT, name) {
+            Ok(dentry) => return Ok(dentry.ino),
+            Err(MetadataError::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+
+        let node = NewNode {
+            kind: FileKind::Directory,
+            mode: 0o700,
+            uid: root.uid,
+            gid: root.gid,
+            umask: None,
+            rdev: 0,
+            target: Vec::new(),
+            now: root.mtime,
+        };
+        Ok(overriding_flags(|| self.entries.create(Ino::ROOT, name, &node))?.ino)
+    }
+
     /// Recomputes the volume-wide counters from the rows, and stores them.
     pub fn recount(&self) -> Result<()> {
         // Hold the commit lock, so that nothing changes between counting and storing.
@@ -206,32 +226,28 @@ impl Repairer {
         let snapshot = self.db.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut delta = StatsDelta::default();
-        let mut count = |table: u8, add: &mut dyn FnMut(&mut StatsDelta, &[u8], &[u8])| {
-            snapshot.each(&[table], |key, value| add(&mut delta, key, value))
-        };
-
         // Damaged rows are not counted; `check` reports them.
-        count(keys::INODE, &mut |delta, key, value| {
-            let live = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
-            if live && let Ok(inode) = decode::<InodeRecord>(key, value) {
+        snapshot.each(&[keys::INODE], |key, value| {
+            let is_live = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
+            if is_live && let Ok(inode) = decode::<InodeRecord>(key, value) {
                 delta.inode(None, Some(&inode));
             }
         })?;
-        count(keys::CONTENT, &mut |delta, key, value| {
+        snapshot.each(&[keys::CONTENT], |key, value| {
             if let Ok(record) = decode::<ContentRecord>(key, value) {
                 delta.content(None, Some(&record), &since);
             }
         })?;
-        count(keys::QUEUE, &mut |delta, key, value| {
+        snapshot.each(&[keys::QUEUE], |key, value| {
             if let Ok(row) = decode::<QueueRecord>(key, value) {
                 delta.queue(None, Some(&row));
             }
         })?;
 
-        let stats = Stats::default().plus(&delta).after(commit_state.stats());
-        let mut inner = self.db.engine().begin()?;
-        inner.put(keys::STATS, &encode(&stats));
-        inner.commit()?.require()?;
+        let stats = Stats::default().plus(&delta).with_newest_from(commit_state.stats());
+        let mut transaction = self.db.engine().begin()?;
+        transaction.put(keys::STATS, &encode(&stats));
+        transaction.commit()?.require()?;
         commit_state.reset(stats, delta.coverage);
         Ok(())
     }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::ledger::{Amount, QuotaChain};
+use super::ledger::{Amount, MovedCharge, QuotaChain};
 use super::records::orphan_row;
 use crate::metadata::database::Tx;
 use crate::metadata::error::Result;
@@ -45,7 +45,7 @@ pub(crate) fn quotas_of(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Resul
 pub(crate) fn charge_new(tx: &mut Tx<'_>, directory: Ino, inode: &InodeRecord) -> Result<()> {
     if has_quotas(tx) {
         let chain = quotas_in(tx, directory)?;
-        tx.charges.charge(&chain, Amount::of(inode), 1);
+        tx.charges.charge(&chain, Amount::of(inode));
     }
     Ok(())
 }
@@ -60,27 +60,34 @@ pub(crate) fn charge_resize(
     if has_quotas(tx) {
         let chain = quotas_of(tx, ino, before)?;
         let bytes = after.size.cast_signed() - before.size.cast_signed();
-        tx.charges.charge(&chain, Amount { bytes, inodes: 0 }, 1);
-        tx.charges.settled.push(ino);
+        tx.charges.charge(&chain, Amount { bytes, inodes: 0 });
+        tx.charges.unstaged.push(ino);
     }
     Ok(())
 }
 
-/// Moves an inode's charge from the chain of its `stored` record to `chain`. If `forced`,
-/// limits are not enforced.
+/// Whether a charge is checked against the limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Limits {
+    Enforce,
+    /// The change cannot be refused, so it may exceed a quota.
+    Ignore,
+}
+
+/// Moves an inode's charge from the chain of its `stored` record to `chain`.
 pub(crate) fn charge_move(
     tx: &mut Tx<'_>,
     ino: Ino,
     stored: &InodeRecord,
     chain: QuotaChain,
-    forced: bool,
+    limits: Limits,
 ) -> Result<()> {
     let old = quotas_of(tx, ino, stored)?;
     if old != chain {
-        tx.charges.charge(&old, Amount::of(stored), -1);
-        tx.charges.charge(&chain, Amount::of(stored), 1);
-        tx.charges.forced |= forced;
-        tx.charges.moved.push((ino, chain));
+        tx.charges.refund(&old, Amount::of(stored));
+        tx.charges.charge(&chain, Amount::of(stored));
+        tx.charges.forced |= limits == Limits::Ignore;
+        tx.charges.moved.push(MovedCharge { ino, chain });
     }
     Ok(())
 }
@@ -97,11 +104,11 @@ pub(crate) fn charge_orphan(tx: &mut Tx<'_>, ino: Ino, stored: &InodeRecord) -> 
 pub(crate) fn charge_reap(tx: &mut Tx<'_>, ino: Ino, stored: &InodeRecord) -> Result<()> {
     if has_quotas(tx) {
         let chain = quotas_of(tx, ino, stored)?;
-        tx.charges.charge(&chain, Amount::of(stored), -1);
-        tx.charges.settled.push(ino);
+        tx.charges.refund(&chain, Amount::of(stored));
+        tx.charges.unstaged.push(ino);
         if stored.kind == FileKind::Directory {
             tx.inner.delete(&keys::number(keys::USAGE, ino.0));
-            tx.charges.gone.push(ino);
+            tx.charges.removed_quotas.push(ino);
         }
     }
 

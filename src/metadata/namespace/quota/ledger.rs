@@ -2,7 +2,7 @@
 //!
 //! [`Quotas`] holds the limits and usage of every quota. A transaction collects its [`Charges`],
 //! and its commit applies them in two steps: [`Quotas::prepare`] checks them and writes the usage
-//! rows, and [`PendingCharges::done`] updates the table once the commit has succeeded.
+//! rows, and [`PendingCharges::apply`] updates the table once the commit has succeeded.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -42,9 +42,9 @@ impl Amount {
         Self { bytes: if is_file { inode.size.cast_signed() } else { 0 }, inodes: 1 }
     }
 
-    pub fn add(&mut self, other: Self, sign: i64) {
-        self.bytes += sign * other.bytes;
-        self.inodes += sign * other.inodes;
+    pub fn add(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.inodes += other.inodes;
     }
 }
 
@@ -62,9 +62,8 @@ pub(crate) struct Quota {
 impl Quota {
     /// Encodes the usage as a stored [`UsageRecord`].
     pub fn row(&self) -> Vec<u8> {
-        let unsigned = |n: i64| n.max(0).cast_unsigned();
-        let bytes = unsigned(self.used.bytes);
-        let inodes = unsigned(self.used.inodes);
+        let bytes = at_least_zero(self.used.bytes);
+        let inodes = at_least_zero(self.used.inodes);
         encode(&UsageRecord { bytes, inodes, counted: self.counted })
     }
 
@@ -81,14 +80,17 @@ impl Quota {
     }
 
     pub(super) fn usage(&self, ino: Ino) -> QuotaUsage {
-        let unsigned = |n: i64| n.max(0).cast_unsigned();
         QuotaUsage {
             ino,
             limits: self.limits,
-            bytes: unsigned(self.used.bytes + self.staged),
-            inodes: unsigned(self.used.inodes),
+            bytes: at_least_zero(self.used.bytes + self.staged),
+            inodes: at_least_zero(self.used.inodes),
         }
     }
+}
+
+fn at_least_zero(amount: i64) -> u64 {
+    amount.max(0).cast_unsigned()
 }
 
 /// Uncommitted growth of one file.
@@ -106,13 +108,21 @@ pub(crate) struct QuotaTable {
     pub(super) moves: u64,
 }
 
+/// The chain of a directory, which is valid only in the generation in which it was looked up.
+#[derive(Clone)]
+struct CachedChain {
+    generation: u64,
+    chain: QuotaChain,
+}
+
 /// The quotas of a volume. Lock order: the commit lock, then this table's.
 pub(crate) struct Quotas {
     pub(super) table: Mutex<QuotaTable>,
     /// Incremented under the commit lock whenever a quota is set or removed. Zero means that there
     /// have been no quotas.
     pub(super) generation: AtomicU64,
-    chains: Cache<Ino, (u64, QuotaChain)>,
+    chains: Cache<Ino, CachedChain>,
+    /// The empty chain, shared to avoid an allocation.
     pub(super) none: QuotaChain,
     /// Serializes setting, counting and removing quotas.
     pub changing: Mutex<()>,
@@ -153,16 +163,16 @@ impl Quotas {
         if generation == 0 {
             return Ok(Some(Arc::clone(&self.none)));
         }
-        if let Some((cached_generation, chain)) = self.chains.get(&directory)
-            && cached_generation == generation
+        if let Some(cached) = self.chains.get(&directory)
+            && cached.generation == generation
         {
-            return Ok(Some(chain));
+            return Ok(Some(cached.chain));
         }
 
         let is_quota = |ino: Ino| self.table.lock().quotas.contains_key(&ino);
         let chain = find_quota_chain(reader, directory, &is_quota)?;
         if let Some(chain) = &chain {
-            self.chains.insert(directory, (generation, Arc::clone(chain)));
+            self.chains.insert(directory, CachedChain { generation, chain: Arc::clone(chain) });
         }
         Ok(chain)
     }
@@ -223,6 +233,13 @@ pub(super) fn find_quota_chain(
     Err(damaged(&keys::inode(directory), "its parents form a cycle"))
 }
 
+/// A file whose charge moves to other quotas.
+pub(super) struct MovedCharge {
+    pub ino: Ino,
+    /// The quotas that the file is charged to afterwards.
+    pub chain: QuotaChain,
+}
+
 /// One transaction's changes to quota usage.
 #[derive(Default)]
 pub(crate) struct Charges {
@@ -230,11 +247,11 @@ pub(crate) struct Charges {
     /// The change cannot be refused, so limits are not checked.
     pub(super) forced: bool,
     /// Files whose staged growth was committed or discarded.
-    pub(super) settled: Vec<Ino>,
+    pub(super) unstaged: Vec<Ino>,
     /// Files whose charge moved to a different chain.
-    pub(super) moved: Vec<(Ino, QuotaChain)>,
+    pub(super) moved: Vec<MovedCharge>,
     /// Quotas whose directory was deleted.
-    pub(super) gone: Vec<Ino>,
+    pub(super) removed_quotas: Vec<Ino>,
     /// A directory that disappeared during a chain lookup. The transaction must not commit.
     pub stale: Option<Ino>,
 }
@@ -242,15 +259,21 @@ pub(crate) struct Charges {
 impl Charges {
     fn is_empty(&self) -> bool {
         self.amounts.is_empty()
-            && self.settled.is_empty()
+            && self.unstaged.is_empty()
             && self.moved.is_empty()
-            && self.gone.is_empty()
+            && self.removed_quotas.is_empty()
     }
 
-    pub(super) fn charge(&mut self, chain: &[Ino], amount: Amount, sign: i64) {
+    /// Adds `amount` to the usage of every quota in `chain`.
+    pub(super) fn charge(&mut self, chain: &[Ino], amount: Amount) {
         for ino in chain {
-            self.amounts.entry(*ino).or_default().add(amount, sign);
+            self.amounts.entry(*ino).or_default().add(amount);
         }
+    }
+
+    /// Subtracts `amount` from the usage of every quota in `chain`.
+    pub(super) fn refund(&mut self, chain: &[Ino], amount: Amount) {
+        self.charge(chain, Amount { bytes: -amount.bytes, inodes: -amount.inodes });
     }
 }
 
@@ -260,7 +283,7 @@ pub(crate) struct PendingCharges<'q> {
     pub(super) quotas: &'q Quotas,
     pub(super) table: MutexGuard<'q, QuotaTable>,
     /// The new state of each affected quota.
-    pub(super) after: Vec<(Ino, Quota)>,
+    pub(super) after: BTreeMap<Ino, Quota>,
 }
 
 impl Quotas {
@@ -277,30 +300,12 @@ impl Quotas {
         }
 
         let table = self.table.lock();
-        let mut staged: BTreeMap<Ino, i64> = BTreeMap::new();
-        let mut shift = |chain: &[Ino], growth: i64| {
-            for ino in chain {
-                *staged.entry(*ino).or_default() += growth;
-            }
-        };
-        for ino in &charges.settled {
-            if let Some(entry) = table.staged.get(ino) {
-                shift(&entry.chain, -entry.growth);
-            }
-        }
-
-        for (ino, chain) in &charges.moved {
-            if let Some(entry) = table.staged.get(ino) {
-                shift(&entry.chain, -entry.growth);
-                shift(chain, entry.growth);
-            }
-        }
-
+        let staged = table.staged_changes(charges);
         let touched: BTreeSet<&Ino> = charges.amounts.keys().chain(staged.keys()).collect();
-        let mut after: Vec<(Ino, Quota)> = Vec::new();
+        let mut after = BTreeMap::new();
         for ino in touched {
             let Some(quota) = table.quotas.get(ino) else { continue };
-            if charges.gone.contains(ino) {
+            if charges.removed_quotas.contains(ino) {
                 continue;
             }
 
@@ -311,12 +316,12 @@ impl Quotas {
             }
 
             let mut new = *quota;
-            new.used.add(amount, 1);
+            new.used.add(amount);
             new.staged += moved;
             if amount != Amount::default() {
                 put(&keys::number(keys::USAGE, ino.0), &new.row());
             }
-            after.push((*ino, new));
+            after.insert(*ino, new);
         }
 
         Ok(Some(PendingCharges { quotas: self, table, after }))
@@ -331,23 +336,21 @@ impl Quotas {
 
 impl PendingCharges<'_> {
     /// Applies the charges after the transaction has committed.
-    pub fn done(mut self, charges: &Charges) {
-        for (ino, quota) in std::mem::take(&mut self.after) {
-            self.table.quotas.insert(ino, quota);
-        }
+    pub fn apply(mut self, charges: &Charges) {
+        self.table.quotas.extend(self.after);
 
-        for ino in &charges.settled {
+        for ino in &charges.unstaged {
             self.table.staged.remove(ino);
         }
 
-        for (ino, chain) in &charges.moved {
+        for MovedCharge { ino, chain } in &charges.moved {
             self.table.moves += 1;
             if let Some(entry) = self.table.staged.get_mut(ino) {
                 entry.chain = Arc::clone(chain);
             }
         }
 
-        for ino in &charges.gone {
+        for ino in &charges.removed_quotas {
             if self.table.drop_quota(*ino) {
                 self.quotas.invalidate_chains(&mut self.table);
             }
@@ -356,6 +359,29 @@ impl PendingCharges<'_> {
 }
 
 impl QuotaTable {
+    /// Returns by how many bytes `charges` changes the staged growth of each quota.
+    fn staged_changes(&self, charges: &Charges) -> BTreeMap<Ino, i64> {
+        let mut changes: BTreeMap<Ino, i64> = BTreeMap::new();
+        let mut shift = |chain: &[Ino], growth: i64| {
+            for ino in chain {
+                *changes.entry(*ino).or_default() += growth;
+            }
+        };
+
+        for ino in &charges.unstaged {
+            if let Some(entry) = self.staged.get(ino) {
+                shift(&entry.chain, -entry.growth);
+            }
+        }
+        for MovedCharge { ino, chain } in &charges.moved {
+            if let Some(entry) = self.staged.get(ino) {
+                shift(&entry.chain, -entry.growth);
+                shift(chain, entry.growth);
+            }
+        }
+        changes
+    }
+
     /// Removes the quota of `ino`, and returns whether it existed.
     pub fn drop_quota(&mut self, ino: Ino) -> bool {
         if self.quotas.remove(&ino).is_none() {

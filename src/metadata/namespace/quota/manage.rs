@@ -4,13 +4,12 @@
 //! while the volume stays in use, and changes made meanwhile are charged as usual.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::ledger::{Amount, Getter, MAX_QUOTAS, Quota, QuotaChain, find_quota_chain, getter};
 use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
 use crate::metadata::database::{CommitState, Database};
-use crate::metadata::engine::scan::Scan;
+use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
@@ -30,7 +29,7 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
     let get: Getter<'_> = &get;
     let mut cached_chains: HashMap<Ino, Option<QuotaChain>> = HashMap::new();
     let mut counts = Counts::new();
-    let count_inode = |key: &[u8], value: &[u8]| -> Result<()> {
+    reader.try_each::<MetadataError>(&[keys::INODE], |key, value| {
         // Damaged rows are not counted; `check` reports them.
         let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
         let Ok(inode) = decode::<InodeRecord>(key, value) else { return Ok(()) };
@@ -42,31 +41,40 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
             let key = keys::number(keys::ORPHAN, ino.0);
             let row = get(&key)?.unwrap_or_else(|| vec![1]);
             Some(orphan_quotas(&key, &row)?.into())
-        } else if let Some(chain) = cached_chains.get(&inode.parent) {
-            chain.clone()
         } else {
-            if cached_chains.len() == MAX_CACHED_CHAINS {
-                cached_chains.clear();
-            }
-
-            let chain = match find_quota_chain(get, inode.parent, is_quota) {
-                // A broken parent chain is corruption; `check` reports it.
-                Err(MetadataError::Damaged { .. }) => None,
-                found => found?,
-            };
-            cached_chains.insert(inode.parent, chain.clone());
-            chain
+            cached_chain(&mut cached_chains, get, inode.parent, is_quota)?
         };
+        let Some(chain) = chain else { return Ok(()) };
 
-        for directory in
-            chain.iter().flat_map(|chain| chain.iter()).filter(|directory| is_quota(**directory))
-        {
-            counts.entry(*directory).or_default().add(Amount::of(&inode), 1);
+        for directory in chain.iter().filter(|directory| is_quota(**directory)) {
+            counts.entry(*directory).or_default().add(Amount::of(&inode));
         }
         Ok(())
-    };
-    reader.try_each(&[keys::INODE], count_inode)?;
+    })?;
     Ok(counts)
+}
+
+/// Returns the quotas at and above `directory`, or `None` if it is not connected to the root.
+fn cached_chain(
+    cache: &mut HashMap<Ino, Option<QuotaChain>>,
+    get: Getter<'_>,
+    directory: Ino,
+    is_quota: &dyn Fn(Ino) -> bool,
+) -> Result<Option<QuotaChain>> {
+    if let Some(chain) = cache.get(&directory) {
+        return Ok(chain.clone());
+    }
+    if cache.len() == MAX_CACHED_CHAINS {
+        cache.clear();
+    }
+
+    let chain = match find_quota_chain(get, directory, is_quota) {
+        // A broken parent chain is corruption; `check` reports it.
+        Err(MetadataError::Damaged { .. }) => None,
+        outcome => outcome?,
+    };
+    cache.insert(directory, chain.clone());
+    Ok(chain)
 }
 
 /// Reads all quota limits from the directories' extended attributes.
@@ -79,11 +87,7 @@ fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>> {
         {
             limits_by_ino.insert(Ino(ino), limits);
         }
-        if limits_by_ino.len() < MAX_QUOTAS {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        continue_if(limits_by_ino.len() < MAX_QUOTAS)
     })?;
     Ok(limits_by_ino)
 }
@@ -131,7 +135,7 @@ impl QuotaManager {
     pub fn open_quotas(&self) -> Result<()> {
         let rows = self.db.snapshot()?.below(&[keys::USAGE])?;
         let mut needs_recount = false;
-        let mut found: HashMap<Ino, Quota> = HashMap::new();
+        let mut loaded: HashMap<Ino, Quota> = HashMap::new();
         for (key, value) in &rows {
             let Some(ino) = keys::number_in(key).map(Ino) else { continue };
             let limits_key = limits_key(ino);
@@ -143,7 +147,7 @@ impl QuotaManager {
                         bytes: usage.bytes.cast_signed(),
                         inodes: usage.inodes.cast_signed(),
                     };
-                    found.insert(ino, Quota { limits, used, staged: 0, counted: true });
+                    loaded.insert(ino, Quota { limits, used, staged: 0, counted: true });
                 }
                 _ => needs_recount = true,
             }
@@ -153,9 +157,9 @@ impl QuotaManager {
             return self.recount_quotas();
         }
 
-        if !found.is_empty() {
+        if !loaded.is_empty() {
             let mut table = self.db.quotas().table();
-            table.quotas = found;
+            table.quotas = loaded;
             self.db.quotas().invalidate_chains(&mut table);
         }
         Ok(())
@@ -170,19 +174,19 @@ impl QuotaManager {
         let snapshot = self.db.snapshot()?;
         let reader = snapshot.as_ref();
         let quotas = count_quotas(reader)?;
-        let mut inner = self.db.engine().begin()?;
-        reader.each(&[keys::USAGE], |key, _| inner.delete(key))?;
+        let mut transaction = self.db.engine().begin()?;
+        reader.each(&[keys::USAGE], |key, _| transaction.delete(key))?;
 
-        let mut found = HashMap::new();
+        let mut loaded = HashMap::new();
         for (ino, quota) in quotas {
-            inner.put(&usage_key(ino), &quota.row());
-            found.insert(ino, quota);
+            transaction.put(&usage_key(ino), &quota.row());
+            loaded.insert(ino, quota);
         }
 
-        inner.commit()?.require()?;
+        transaction.commit()?.require()?;
         let mut table = self.db.quotas().table();
         let had_quotas = !table.quotas.is_empty();
-        table.quotas = found;
+        table.quotas = loaded;
         if had_quotas || !table.quotas.is_empty() {
             self.db.quotas().invalidate_chains(&mut table);
         }
@@ -231,18 +235,19 @@ impl QuotaManager {
             self.count_quota(ino, snapshot.as_ref())
         });
         if counted.is_err() {
-            let mut commit_state = self.db.lock();
-            let is_uncounted =
-                self.db.quotas().table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
-            if is_uncounted && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
-                tracing::warn!(
-                    %error, %ino,
-                    "cannot roll back an uncounted quota; it is not enforced"
-                );
-            }
+            self.roll_back_uncounted(ino, now);
         }
-
         counted
+    }
+
+    /// Removes a quota whose count has failed. A failure to do so is only logged.
+    fn roll_back_uncounted(&self, ino: Ino, now: Timestamp) {
+        let mut commit_state = self.db.lock();
+        let is_uncounted =
+            self.db.quotas().table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
+        if is_uncounted && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
+            tracing::warn!(%error, %ino, "cannot roll back an uncounted quota; it is not enforced");
+        }
     }
 
     /// Adds the usage in a snapshot to a new quota, and starts enforcing it.
@@ -255,12 +260,12 @@ impl QuotaManager {
         // The directory may have been deleted.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
         let mut new = *quota;
-        new.used.add(counted, 1);
+        new.used.add(counted);
         new.counted = true;
 
-        let mut inner = self.db.engine().begin()?;
-        inner.put(&usage_key(ino), &new.row());
-        inner.commit()?.require()?;
+        let mut transaction = self.db.engine().begin()?;
+        transaction.put(&usage_key(ino), &new.row());
+        transaction.commit()?.require()?;
         *quota = new;
         Ok(())
     }
@@ -346,15 +351,22 @@ impl QuotaManager {
     }
 }
 
-/// The expected and the stored usage of each quota, in that order.
-pub(crate) type UsageComparison = BTreeMap<Ino, (Option<UsageRecord>, Option<UsageRecord>)>;
+/// The usage of one quota according to a count, and according to its row.
+#[derive(Default)]
+pub(crate) struct UsageComparison {
+    /// `None` if the directory has no quota.
+    pub expected: Option<UsageRecord>,
+    /// `None` if the row is missing or damaged.
+    pub stored: Option<UsageRecord>,
+}
 
 /// Counts usage and reads the stored rows from one snapshot, for `check`.
-pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison> {
-    let mut compared = UsageComparison::new();
+pub(crate) fn compare(reader: &dyn Reader) -> Result<BTreeMap<Ino, UsageComparison>> {
+    let mut compared = BTreeMap::new();
     reader.each(&[keys::USAGE], |key, value| {
         if let Some(ino) = keys::number_in(key) {
-            compared.insert(Ino(ino), (None, decode(key, value).ok()));
+            let stored = decode(key, value).ok();
+            compared.insert(Ino(ino), UsageComparison { expected: None, stored });
         }
     })?;
 
@@ -369,7 +381,7 @@ pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison> {
         let bytes = used.bytes.cast_unsigned();
         let inodes = used.inodes.cast_unsigned();
         let expected = UsageRecord { bytes, inodes, counted: true };
-        compared.entry(*ino).or_default().0 = Some(expected);
+        compared.entry(*ino).or_default().expected = Some(expected);
     }
     Ok(compared)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Checkpointer, POLL_INTERVAL};
+use super::{CheckpointKind, Checkpointer, POLL_INTERVAL};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
@@ -49,7 +49,7 @@ impl Checkpointer {
             self.note_local_sync();
             return Ok(None);
         }
-        self.write_shared(false).map(Some)
+        self.write_shared(CheckpointKind::Delta).map(Some)
     }
 
     /// Performs the remote part of [`Checkpointer::acknowledge`]: waits until enough locations hold

@@ -1,4 +1,4 @@
-//! What the checkpointer knows about each backend.
+//! The checkpointer's state of each backend.
 //!
 //! A backend's publisher thread updates this state. Callers that wait for a checkpoint read it, and
 //! leave their requests for the publisher in it.
@@ -25,6 +25,14 @@ impl ReachablePeriod {
     }
 }
 
+/// A completed reconciliation. It holds until its period ends or another one is requested.
+#[derive(Clone)]
+pub(super) struct Reconciliation {
+    pub period: ReachablePeriod,
+    /// The value of [`Peer::requested`] when it began.
+    pub request: u64,
+}
+
 /// Whether a checkpoint may use the space that a full backend has reserved.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ReserveUse {
@@ -44,8 +52,8 @@ pub(super) struct Peer {
     pub note: BackendNote,
     /// Counts requests to reconcile.
     pub requested: u64,
-    /// The period in which the backend was last reconciled, and the request that this served.
-    pub reconciled: Option<(ReachablePeriod, u64)>,
+    /// The last reconciliation that succeeded.
+    pub reconciled: Option<Reconciliation>,
     /// Whether the last attempt to reconcile or publish failed.
     pub failed: bool,
     /// Whether the backend's head is newer than that of this read-only session.

@@ -1,10 +1,14 @@
 //! Tracks the checkpoint state of each backend, and derives from it whether the metadata is safe.
+//!
+//! Each backend has a [`Peer`], which its publisher thread keeps current. The methods here read that
+//! state, leave requests for the publisher in it, and wait for the publisher to serve them. They also
+//! fence the session, and release its claims when it ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::peer_state::{Peer, ReserveUse};
+use super::peer_state::{Peer, Reconciliation, ReserveUse};
 use super::{Checkpointer, POLL_INTERVAL};
 use crate::backends::{Backend, Topic};
 use crate::replication::checkpoint::transfer::Source;
@@ -16,7 +20,7 @@ use crate::replication::machine::BackendAccess;
 use crate::runtime::within;
 use crate::types::BackendId;
 
-/// How long closing a volume waits to release its claims.
+/// Maximum time to wait for the backends when releasing claims or storing settings.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The state of the metadata on the backends.
@@ -30,6 +34,13 @@ pub(crate) struct MetadataState {
     pub unchecked: Vec<BackendId>,
     /// Backends with a newer head that a mount would fast-forward to.
     pub ahead: Vec<BackendId>,
+}
+
+/// A backend whose claim is to be released, and the journal that can then be deleted from it.
+struct HeldClaim {
+    id: BackendId,
+    backend: Arc<dyn Backend>,
+    trim: Option<Trim>,
 }
 
 impl Checkpointer {
@@ -73,10 +84,10 @@ impl Checkpointer {
     pub(crate) fn is_reconciled(&self, id: &BackendId) -> bool {
         let peer = self.peer(id);
         let Some(current) = self.registry.get(id) else { return false };
-        let Some((opening, request)) = peer.reconciled else { return false };
+        let Some(Reconciliation { period, request }) = peer.reconciled else { return false };
         request == peer.requested
-            && !opening.down.is_cancelled()
-            && opening.backend.ptr_eq(&Arc::downgrade(&current))
+            && !period.down.is_cancelled()
+            && period.backend.ptr_eq(&Arc::downgrade(&current))
     }
 
     /// Waits until a backend is reconciled. Returns false if that fails or takes too long.
@@ -88,9 +99,9 @@ impl Checkpointer {
                 return true;
             }
 
-            let is_over =
+            let is_hopeless =
                 self.is_fenced() || self.shutdown.is_triggered() || self.registry.get(id).is_none();
-            if is_over || start.elapsed() >= self.options.level_deadline {
+            if is_hopeless || start.elapsed() >= self.options.level_deadline {
                 return false;
             }
             self.wait_for_change(last_event, POLL_INTERVAL);
@@ -114,7 +125,7 @@ impl Checkpointer {
 
     /// Returns the part of the journal that is obsolete on a backend with checkpoint `sequence`.
     pub(super) fn trim_for(&self, sequence: u64) -> Option<Trim> {
-        let (_, cover) = self.state.lock().cover.filter(|(newest, _)| *newest == sequence)?;
+        let cover = self.state.lock().cover.filter(|newest| newest.sequence == sequence)?.journal;
         // Another history may need the other streams, as it may need blocks.
         let foreign = !cover.has_inherited && self.collection_blocker().is_none();
         Some(Trim { through: cover.obsolete, foreign, is_final: false })
@@ -262,13 +273,12 @@ impl Checkpointer {
         }
 
         let unchecked = self.metadata_state().unchecked;
-        let is_unchecked = |id: &&BackendId| unchecked.contains(id) || self.peer(id).note.unchecked;
-        self.backend_ids().iter().find(is_unchecked).map(|id| {
-            format!(
-                "backend \"{id}\" has not been checked for changes by another copy of this volume; \
-                 attach it, or run `cairn backend remove {id}`"
-            )
-        })
+        let is_unchecked = |id: &BackendId| unchecked.contains(id) || self.peer(id).note.unchecked;
+        let id = self.backend_ids().into_iter().find(is_unchecked)?;
+        Some(format!(
+            "backend \"{id}\" has not been checked for changes by another copy of this volume; \
+             attach it, or run `cairn backend remove {id}`"
+        ))
     }
 
     /// Stops all writes to the backends for the rest of the session.
@@ -289,7 +299,8 @@ impl Checkpointer {
         if self.registry.access() == BackendAccess::Write {
             for id in self.backend_ids() {
                 if let Some(backend) = self.registry.get(&id) {
-                    held.push((self.trim_for(self.held_by(&id)), id, backend));
+                    let trim = self.trim_for(self.held_by(&id));
+                    held.push(HeldClaim { id, backend, trim });
                 }
             }
         }
@@ -297,14 +308,17 @@ impl Checkpointer {
         let ownership = Arc::clone(&self.session.ownership);
         let bridge = self.bridge.clone();
         let streams = Arc::clone(&self.streams);
-        let release = move |(trim, id, backend): &(Option<Trim>, BackendId, Arc<dyn Backend>)| {
+        let release = move |HeldClaim { id, backend, trim }: &HeldClaim| {
             let source = Source { backend, bridge: &bridge };
             if let Err(error) = ownership.release(id, &source) {
                 tracing::warn!(%error, backend = %id, "cannot release the claim");
             } else if let Some(trim) = trim
                 && let Err(error) = streams.trim(id, &source, Trim { is_final: true, ..*trim })
             {
-                tracing::warn!(%error, backend = %id, "cannot trim the journal; the next mount does");
+                tracing::warn!(
+                    %error, backend = %id,
+                    "cannot trim the journal; the next mount does"
+                );
             }
         };
         within(RELEASE_DEADLINE, move || crate::runtime::in_parallel(&held, release)).map(drop)

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::peer_state::{Peer, ReachablePeriod, ReserveUse};
+use super::peer_state::{Peer, ReachablePeriod, Reconciliation, ReserveUse};
 use super::{Checkpointer, inherited_copies};
 use crate::backends::wrap::{Reserve, Wrapped};
 use crate::backends::{Backend, BackendSpec, Topic, kind_named};
@@ -89,10 +89,8 @@ impl<'c> Publisher<'c> {
             match result {
                 Ok(true) => {}
                 Ok(false) => {
-                    if !registry
-                        .activity()
-                        .sleep_unless(|| *checkpointer.events.borrow() != last_event)
-                    {
+                    let has_event = || *checkpointer.events.borrow() != last_event;
+                    if !registry.activity().sleep_unless(has_event) {
                         checkpointer.wait_for_change(last_event, IDLE_WAIT);
                     }
                 }
@@ -125,7 +123,7 @@ impl<'c> Publisher<'c> {
         let source = Source { backend: &backend, bridge: &checkpointer.bridge };
         let writable = checkpointer.registry.access() == BackendAccess::Write
             && !backend.capabilities().read_only;
-        let result = self.work(&source, period, writable);
+        let result = self.perform_due_task(&source, period, writable);
         if let Err(ReplicationError::Fenced { .. }) = &result {
             checkpointer.fence(checkpointer.session.ownership.describe_loss(self.id, &source));
         }
@@ -164,7 +162,7 @@ impl<'c> Publisher<'c> {
 
     /// Does the first of these that is due: reconcile, check the claim, copy a conflict, publish the
     /// newest checkpoint, or check that the backend still has it. Returns false if none was.
-    fn work(
+    fn perform_due_task(
         &mut self,
         source: &Source<'_>,
         period: ReachablePeriod,
@@ -186,12 +184,12 @@ impl<'c> Publisher<'c> {
         }
 
         if overdue || !checkpointer.is_reconciled(id) {
-            let requested = checkpointer.peer(id).requested;
+            let request = checkpointer.peer(id).requested;
             self.reconcile(source, writable)?;
             self.reconciled_at = Some(Instant::now());
             self.polled_at = Instant::now();
             checkpointer.update_peer(id, |peer| {
-                peer.reconciled = Some((period, requested));
+                peer.reconciled = Some(Reconciliation { period, request });
                 peer.failed = false;
             });
             return Ok(true);
@@ -318,22 +316,11 @@ impl<'c> Publisher<'c> {
     fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<()> {
         let checkpointer = self.checkpointer;
         let id = self.id;
-        let session = &checkpointer.session;
         let volume = &checkpointer.options.volume;
         let mut note = BackendNote::load(&checkpointer.namespace, id)?;
         let is_inherited = note.claim.is_none() && checkpointer.registry.term().get().is_some();
-        let claims = session.ownership.claims(id, source)?;
-
-        let mut distrusted = false;
-        if writable {
-            match session.ownership.state(id, &claims) {
-                ClaimState::Held => {}
-                ClaimState::Missing => distrusted = self.acquire(source, &note, &claims)?,
-                ClaimState::Lost(claim) => return Err(fenced_by(source, claim)),
-            }
-            session.ownership.resume(id, source)?;
-            note.claim = Some(session.ownership.session().to_owned());
-        }
+        let claims = checkpointer.session.ownership.claims(id, source)?;
+        let distrusted = writable && self.ensure_claim(source, &mut note, &claims)?;
 
         let journal = self.list_journal(source, writable)?;
         let last_seen = note.head.as_ref().map_or(0, |head| head.sequence);
@@ -342,20 +329,11 @@ impl<'c> Publisher<'c> {
             Some(head) => Some(self.tip(source, head, &journal)?),
             None => None,
         };
-        let diverged = self.compare(source, &Heads { newest: tip.clone(), ..heads.clone() })?;
+        let diverged =
+            self.record_conflicts(source, &Heads { newest: tip.clone(), ..heads.clone() })?;
 
         let marker = source.backend.id();
-        let spec = checkpointer.registry.specs().into_iter().find(|spec| spec.id == *id);
-        let spec = spec.as_ref().map(BackendSpec::without_auth);
-        // The URL of a program's own backend has no kind that could compare two addresses.
-        let has_moved = match (note.url.take(), &spec) {
-            (Some(url), Some(spec)) => {
-                url != spec.url && !spec.is_same_place(&BackendSpec { id: id.clone(), url })
-            }
-            _ => false,
-        };
-        note.url = spec.map(|spec| spec.url);
-
+        let has_moved = self.update_url(&mut note);
         let reason = if note.marker.is_some() && note.marker != marker {
             Some("its marker has a different id")
         } else if has_moved {
@@ -385,7 +363,37 @@ impl<'c> Publisher<'c> {
         note.marker = marker;
         note.unchecked = false;
         self.heads = heads;
-        self.save(note, tip.as_ref())
+        self.save_note(note, tip.as_ref())
+    }
+
+    /// Makes sure that this session holds the claim, and records that in `note`. Returns whether the
+    /// backend's replicas were distrusted on the way.
+    fn ensure_claim(
+        &self,
+        source: &Source<'_>,
+        note: &mut BackendNote,
+        claims: &Claims,
+    ) -> Result<bool> {
+        let ownership = &self.checkpointer.session.ownership;
+        let distrusted = match ownership.state(self.id, claims) {
+            ClaimState::Held => false,
+            ClaimState::Missing => self.acquire(source, note, claims)?,
+            ClaimState::Lost(claim) => return Err(fenced_by(source, claim)),
+        };
+        ownership.resume(self.id, source)?;
+        note.claim = Some(ownership.session().to_owned());
+        Ok(distrusted)
+    }
+
+    /// Stores the backend's configured URL in `note`. Returns whether the backend has moved.
+    fn update_url(&self, note: &mut BackendNote) -> bool {
+        let spec = self.checkpointer.registry.specs().into_iter().find(|spec| spec.id == *self.id);
+        let spec = spec.as_ref().map(BackendSpec::without_auth);
+        let old_url = std::mem::replace(&mut note.url, spec.as_ref().map(|spec| spec.url.clone()));
+        let Some(url) = old_url else { return false };
+        let Some(spec) = spec else { return false };
+        // The URL of a program's own backend has no kind that could compare two addresses.
+        url != spec.url && !spec.is_same_place(&BackendSpec { id: self.id.clone(), url })
     }
 
     /// Claims a backend that has no claim of this session, unless its owner is running. Returns whether
@@ -420,7 +428,7 @@ impl<'c> Publisher<'c> {
     /// earlier leader recorded. A backend with the newest checkpoint is no older than the records.
     fn has_lost_copies(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
         let Checkpointer { namespace, shutdown, .. } = self.checkpointer;
-        let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        let newest = self.checkpointer.newest_sequence();
         Ok(heads.highest() < newest
             && inherited_copies::lacks_recorded_replica(
                 namespace, self.id, source, heads, shutdown,
@@ -458,7 +466,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Records diverged heads as conflicts. Returns whether the backend's own head is a new one.
-    fn compare(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
+    fn record_conflicts(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let history = checkpointer.history();
         let sources = std::slice::from_ref(source);
@@ -474,21 +482,30 @@ impl<'c> Publisher<'c> {
             }
         }
 
-        let unknown = heads
-            .newest
-            .as_ref()
-            .filter(|head| !history.contains(&head.manifest) && !conflicts.contain(&head.manifest));
+        let is_unknown =
+            |head: &&Head| !history.contains(&head.manifest) && !conflicts.contain(&head.manifest);
+        let unknown = heads.newest.as_ref().filter(is_unknown);
         checkpointer.update_peer(self.id, |peer| peer.ahead = false);
-        let Some(head) = unknown.filter(|head| !continues_recovered(head)) else {
-            return Ok(false);
-        };
+        match unknown {
+            Some(head) if !continues_recovered(head) => {
+                self.handle_unknown_head(source, head, history.highest())
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Handles a newest head that the local history, which ends at checkpoint `known`, does not
+    /// contain. Returns whether it was recorded as a new conflict.
+    fn handle_unknown_head(&self, source: &Source<'_>, head: &Head, known: u64) -> Result<bool> {
+        let checkpointer = self.checkpointer;
+        let sources = std::slice::from_ref(source);
         let owns = checkpointer.registry.access() == BackendAccess::Write;
 
         // This session's own writer id is ahead when a running virtual machine was rolled back.
         let is_own = head.manifest.writer.stream() == checkpointer.options.writer.stream();
         let voting = &checkpointer.registry.voting;
         if !is_own && voting.covers(head.manifest.writer) {
-            conflicts.add_leftover(head, sources)?;
+            checkpointer.conflicts.add_leftover(head, sources)?;
             return Ok(false);
         }
 
@@ -499,7 +516,6 @@ impl<'c> Publisher<'c> {
                     == Relation::Ahead);
         if ahead && owns {
             // The tree cannot be replaced under a mount, and any write would now diverge.
-            let known = history.highest();
             let found = head.manifest.sequence;
             let location = source.backend.location();
             checkpointer.fence(format!(
@@ -519,7 +535,7 @@ impl<'c> Publisher<'c> {
         if !owns && self.reconciled_at.is_some() {
             return Ok(false);
         }
-        conflicts.add(head, sources)
+        checkpointer.conflicts.add(head, sources)
     }
 
     /// Durably stops counting the backend's replicas until they have been verified.
@@ -536,7 +552,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Stores the backend's note, with its newest head and what `tip` covers of the local history.
-    fn save(&self, mut note: BackendNote, tip: Option<&Head>) -> Result<()> {
+    fn save_note(&self, mut note: BackendNote, tip: Option<&Head>) -> Result<()> {
         let checkpointer = self.checkpointer;
         let newest = self.heads.newest.as_ref().map(|head| head.manifest.as_ref());
         note.head = newest.map(Version::of);
@@ -562,11 +578,8 @@ impl<'c> Publisher<'c> {
 
         if conflict.is_complete() {
             for file in conflict.head.manifest.files() {
-                upload(
-                    source.bridge,
-                    source.backend,
-                    &conflict.dir.join(Manifest::local_name(file)),
-                )?;
+                let path = conflict.dir.join(Manifest::local_name(file));
+                upload(source.bridge, source.backend, &path)?;
             }
         }
 
@@ -632,21 +645,29 @@ impl<'c> Publisher<'c> {
             source.call(backend.put_name(&second, &head.cid))?;
         }
 
-        self.heads.newest = Some(head);
-        self.published_at = Some(Instant::now());
-        self.save(checkpointer.peer(id).note, self.heads.newest.as_ref())?;
-        checkpointer.state.lock().complete.insert(id.clone(), manifest.sequence);
-        checkpointer.update_peer(id, Peer::note_published);
-        if self.uses_reserve || checkpointer.peer(id).reserve == ReserveUse::Insufficient {
-            self.end_use_of_reserve();
-        }
-
+        self.record_published(head)?;
         let trimmed = self.trim(source, &manifest, &second);
         // A success is noted once the journal has been trimmed too.
         if trimmed.is_err() {
             checkpointer.registry.maintenance_failures.note(id, Topic::Trimming, &trimmed);
         }
         unless_deletion_is_refused(trimmed)
+    }
+
+    /// Records that the backend holds the checkpoint `head` completely.
+    fn record_published(&mut self, head: Head) -> Result<()> {
+        let checkpointer = self.checkpointer;
+        let sequence = head.manifest.sequence;
+        self.heads.newest = Some(head);
+        self.published_at = Some(Instant::now());
+        self.save_note(checkpointer.peer(self.id).note, self.heads.newest.as_ref())?;
+
+        checkpointer.state.lock().complete.insert(self.id.clone(), sequence);
+        checkpointer.update_peer(self.id, Peer::note_published);
+        if self.uses_reserve || checkpointer.peer(self.id).reserve == ReserveUse::Insufficient {
+            self.end_use_of_reserve();
+        }
+        Ok(())
     }
 
     /// Uploads the files of `manifest` that are newer than checkpoint `held_sequence`. Returns false
@@ -663,13 +684,14 @@ impl<'c> Publisher<'c> {
         // A new session publishes the whole checkpoint, most of which is there. A full upload also
         // replaces damaged blocks, which a repair needs and a local disk does cheaply.
         let is_repair = self.published_at.is_some() && held_sequence == 0;
-        let send = if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
+        let upload_file =
+            if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
 
         // The newest deltas go first, because they are merged and removed during a long upload.
         let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
         for file in files.filter(|file| file.sequence > held_sequence) {
             let path = checkpointer.options.dir.join(Manifest::local_name(file));
-            match send(source.bridge, backend, &path) {
+            match upload_file(source.bridge, backend, &path) {
                 Ok(id) if id.to_string() == file.cid => {}
                 Err(error) if !is_missing(&error) => return Err(error),
                 _ if is_replaced(checkpointer, file) => return Ok(false),

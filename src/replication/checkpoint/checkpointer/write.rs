@@ -1,4 +1,10 @@
 //! Writes one checkpoint to the local disk: a base or a delta, and then its manifest.
+//!
+//! A *base* holds every row, and a *delta* the rows that have changed since the previous checkpoint.
+//! The manifest lists the base and the deltas that together make up the tree.
+//!
+//! The files become durable before the manifest, and the manifest before the dirty marks are cleared.
+//! After a crash, a changed row is therefore either in a checkpoint or still marked.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -6,7 +12,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
-use super::{Checkpointer, INHERITED, State};
+use super::{CheckpointCover, CheckpointKind, Checkpointer, INHERITED, State};
 use crate::metadata::checkpoint::{
     BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest, MergedDeltas,
 };
@@ -23,6 +29,37 @@ use crate::types::{Cid, cid};
 /// The limit on the deltas of a manifest, which keeps it within one block whatever the settings
 /// are.
 const MAX_DELTAS: usize = 4096;
+
+/// The manifest of a checkpoint that is durable on the local disk.
+pub(super) struct WrittenCheckpoint {
+    pub manifest: Manifest,
+    pub cid: Cid,
+}
+
+/// A delta file, and the snapshot from which its rows were read.
+struct WrittenDelta {
+    token: MarkToken,
+    file: FileEntry,
+}
+
+/// The files that the next manifest lists, and the snapshot that they add up to.
+struct CheckpointFiles {
+    token: MarkToken,
+    base: BaseEntry,
+    deltas: Vec<FileEntry>,
+}
+
+/// The optional parts of a delta.
+#[derive(Default)]
+struct DeltaOptions<'t> {
+    /// The snapshot of a base, since which the delta has the changes. By default it has those since
+    /// the last checkpoint.
+    since: Option<&'t MarkToken>,
+    /// Earlier deltas whose rows it takes over.
+    merged: MergedDeltas,
+    /// The checkpoint to which it can be applied in place of its base.
+    continued: Option<u64>,
+}
 
 fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
@@ -56,7 +93,7 @@ fn record_metrics(manifest: &Manifest, manifest_bytes: u64, start: Instant) {
 impl Checkpointer {
     /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
     pub(super) fn has_changes(&self) -> Result<bool> {
-        let newest = self.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        let newest = self.newest_sequence();
         Ok(self.namespace.journal.journal_position() > newest || self.namespace.has_marks()?)
     }
 
@@ -85,45 +122,39 @@ impl Checkpointer {
         has_grown || (is_old && delta_bytes * 2 >= base_bytes)
     }
 
-    /// Writes the changes since the last checkpoint, or since the base snapshot `since`.
-    fn write_delta(
-        &self,
-        sequence: u64,
-        since: Option<&MarkToken>,
-        earlier: MergedDeltas,
-        continued: Option<u64>,
-    ) -> Result<(MarkToken, FileEntry)> {
+    /// Writes the delta file of checkpoint `sequence`.
+    fn write_delta(&self, sequence: u64, options: DeltaOptions<'_>) -> Result<WrittenDelta> {
+        let DeltaOptions { since, merged, continued } = options;
         let path = self.options.dir.join(format!("delta-{sequence:012}.parquet"));
         let mut writer = DeltaWriter::create(path, sequence)?;
         if let Some(checkpoint) = continued {
             writer.continue_from(checkpoint);
         }
 
-        let token = earlier.write_with(&mut writer, |push| match since {
+        let only_marked = true;
+        let token = merged.write_with(&mut writer, |push| match since {
             Some(base) => self.namespace.rows_since(base, push),
-            None => self.namespace.snapshot_rows(true, push),
+            None => self.namespace.snapshot_rows(only_marked, push),
         })?;
-        let delta = entry(&writer.finish()?, sequence)?;
+        let file = entry(&writer.finish()?, sequence)?;
         failpoint::reach("checkpoint.delta.written");
-        Ok((token, delta))
+        Ok(WrittenDelta { token, file })
     }
 
     /// Writes a base, and a delta with the changes that were made meanwhile.
     ///
     /// A cluster's leader adds the changes since `previous` to the delta, so that its followers need
     /// not compare their trees with the base.
-    fn write_base(
-        &self,
-        sequence: u64,
-        previous: Option<&Manifest>,
-    ) -> Result<(MarkToken, BaseEntry, Vec<FileEntry>)> {
+    fn write_base(&self, sequence: u64, previous: Option<&Manifest>) -> Result<CheckpointFiles> {
         let folder = self.options.dir.join(format!("base-{sequence:012}"));
         fs::create_dir_all(&folder)?;
         sync_dir(&self.options.dir)?;
         failpoint::reach("checkpoint.base.begun");
 
         let mut writer = BaseWriter::create(&folder, sequence)?;
-        let token = self.namespace.snapshot_rows(false, &mut |change| writer.push(&change))?;
+        let only_marked = false;
+        let token =
+            self.namespace.snapshot_rows(only_marked, &mut |change| writer.push(&change))?;
         let written = writer.finish()?;
         let files = written.iter().map(|file| entry(file, sequence)).collect::<Result<_, _>>()?;
         failpoint::reach("checkpoint.base.written");
@@ -134,7 +165,7 @@ impl Checkpointer {
         };
         let continued = previous.filter(is_followed).map(|old| old.sequence);
         if continued.is_none() && !self.namespace.has_changed_since(&token)? {
-            return Ok((token, base, Vec::new()));
+            return Ok(CheckpointFiles { token, base, deltas: Vec::new() });
         }
 
         let since = if continued.is_some() {
@@ -142,9 +173,45 @@ impl Checkpointer {
         } else {
             token
         };
-        let (token, delta) =
-            self.write_delta(sequence, Some(&since), MergedDeltas::default(), continued)?;
-        Ok((token, base, vec![delta]))
+        let options = DeltaOptions { since: Some(&since), continued, ..DeltaOptions::default() };
+        let delta = self.write_delta(sequence, options)?;
+        Ok(CheckpointFiles { token: delta.token, base, deltas: vec![delta.file] })
+    }
+
+    /// Writes a delta that extends `previous` if `kind` allows that, and otherwise a base.
+    fn write_files(
+        &self,
+        previous: Option<&Manifest>,
+        kind: CheckpointKind,
+        sequence: u64,
+    ) -> Result<CheckpointFiles> {
+        if kind == CheckpointKind::Delta
+            && let Some(previous) = previous
+        {
+            match EarlierDeltas::of(previous, &self.options.dir) {
+                Ok(EarlierDeltas { mut kept, merged }) => {
+                    let options = DeltaOptions { merged, ..DeltaOptions::default() };
+                    let WrittenDelta { token, file } = self.write_delta(sequence, options)?;
+                    kept.push(file);
+                    return Ok(CheckpointFiles {
+                        token,
+                        base: previous.base.clone(),
+                        deltas: kept,
+                    });
+                }
+                // A damaged earlier delta cannot be extended, so it forces a new base.
+                Err(error) => tracing::error!(%error, "writing a new base"),
+            }
+        }
+        self.write_base(sequence, previous)
+    }
+
+    /// Returns the format of a manifest with these named `policies`.
+    fn manifest_format(&self, policies: &BTreeMap<String, String>) -> Result<u32> {
+        if self.namespace.points.list().last_number > 0 {
+            return Ok(Manifest::FORMAT_WITH_RESTORE_POINTS);
+        }
+        Ok(Manifest::format_for(policies, self.namespace.has_snapshots()?))
     }
 
     /// Adds the next manifest to the stored history, and returns its version vector.
@@ -166,14 +233,14 @@ impl Checkpointer {
     pub(super) fn write(
         &self,
         previous: Option<&Manifest>,
-        base: bool,
+        kind: CheckpointKind,
         sequence: u64,
         policy: Policy,
         policies: BTreeMap<String, String>,
-    ) -> Result<Option<(Manifest, Cid)>> {
+    ) -> Result<Option<WrittenCheckpoint>> {
         // Other nodes take the list of backends with the highest sequence, so a new list needs one.
         let has_same_backends = previous.is_none_or(|old| old.backends == self.listed_backends());
-        if !base && has_same_backends && !self.has_changes()? {
+        if kind == CheckpointKind::Delta && has_same_backends && !self.has_changes()? {
             return Ok(None);
         }
 
@@ -183,43 +250,22 @@ impl Checkpointer {
             "the checkpoint sequence did not rise"
         );
         let start = Instant::now();
-        let dir = &self.options.dir;
         let mut versions = self.advance_history(sequence)?;
         self.namespace.note_checkpoint(sequence)?;
         failpoint::reach("checkpoint.write.noted");
 
-        // A damaged earlier delta cannot be extended, so it forces a new base.
-        let mut extended = None;
-        if !base && let Some(previous) = previous {
-            match EarlierDeltas::of(previous, dir) {
-                Ok(earlier) => extended = Some((previous, earlier)),
-                Err(error) => tracing::error!(%error, "writing a new base"),
-            }
-        }
-        let base = extended.is_none();
-        let (token, base_entry, deltas) = match extended {
-            Some((previous, EarlierDeltas { mut kept, merged })) => {
-                let (token, delta) = self.write_delta(sequence, None, merged, None)?;
-                kept.push(delta);
-                (token, previous.base.clone(), kept)
-            }
-            None => self.write_base(sequence, previous)?,
-        };
-
+        let CheckpointFiles { token, base, deltas } = self.write_files(previous, kind, sequence)?;
         if token.journal.position > 0 {
             versions.insert(self.options.writer.stream().to_string(), token.journal.position);
             self.state.lock().history.merge(&versions);
         }
 
         let manifest = Manifest {
-            format: match self.namespace.points.list().last_number {
-                0 => Manifest::format_for(&policies, self.namespace.has_snapshots()?),
-                _ => Manifest::FORMAT_WITH_RESTORE_POINTS,
-            },
+            format: self.manifest_format(&policies)?,
             volume: self.options.volume,
             sequence,
             previous: self.state.lock().manifest_cid.map(|id| id.to_string()),
-            base: base_entry,
+            base,
             deltas,
             policy: policy.to_string(),
             policies,
@@ -233,21 +279,24 @@ impl Checkpointer {
         };
 
         let bytes = manifest.encode()?;
-        store_manifest(dir, sequence, &bytes)?;
-
+        store_manifest(&self.options.dir, sequence, &bytes)?;
         self.clear_change_marks(&manifest, &token)?;
         failpoint::reach("checkpoint.marks.cleared");
 
         record_metrics(&manifest, bytes.len() as u64, start);
+        self.remove_obsolete(&manifest, previous)?;
+        self.state.lock().cover = Some(CheckpointCover { sequence, journal: token.journal });
+        Ok(Some(WrittenCheckpoint { manifest, cid: cid::of_raw(&bytes) }))
+    }
 
-        if base {
+    /// Removes old local files, if the new `manifest` has a new base or has merged deltas.
+    fn remove_obsolete(&self, manifest: &Manifest, previous: Option<&Manifest>) -> Result<()> {
+        if manifest.base.sequence == manifest.sequence {
             self.remove_replaced_by_base(previous)?;
         } else if previous.is_some_and(|old| manifest.deltas.len() <= old.deltas.len()) {
-            remove_merged(dir, &manifest);
+            remove_merged(&self.options.dir, manifest);
         }
-
-        self.state.lock().cover = Some((sequence, token.journal));
-        Ok(Some((manifest, cid::of_raw(&bytes))))
+        Ok(())
     }
 
     /// Clears the marks of the changed rows that `manifest` has captured. If files are among the
