@@ -28,11 +28,12 @@ use crate::types::error::{Result, usage};
 pub(crate) const AUTH_HELP: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \
     AZURE_STORAGE_SAS_TOKEN=... (or set one of them in the environment)";
 
-/// Variable names for the account key and the SAS token, in files and in the environment.
-const KEY: [&str; 2] = ["azure_storage_account_key", "azure_storage_key"];
-const SAS: [&str; 1] = ["azure_storage_sas_token"];
+/// Variable names for the account key, in files and in the environment.
+const ACCOUNT_KEY_VARIABLES: [&str; 2] = ["azure_storage_account_key", "azure_storage_key"];
+/// Variable names for the SAS token, in files and in the environment.
+const SAS_TOKEN_VARIABLES: [&str; 1] = ["azure_storage_sas_token"];
 /// Host suffixes of Blob Storage in each Azure cloud.
-const AZURE: [&str; 3] =
+const AZURE_HOST_SUFFIXES: [&str; 3] =
     [".blob.core.windows.net", ".blob.core.chinacloudapi.cn", ".blob.core.usgovcloudapi.net"];
 
 /// Settings parsed from the URL of an Azure backend.
@@ -43,7 +44,9 @@ pub(crate) struct AzureSettings {
     account: Option<String>,
 }
 
-fn is_name(text: &str, lengths: std::ops::RangeInclusive<usize>, extra: &str) -> bool {
+/// Returns whether `text` has one of the `lengths`, and consists of lowercase letters, digits and
+/// the characters in `extra`.
+fn is_valid_name(text: &str, lengths: std::ops::RangeInclusive<usize>, extra: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || extra.contains(c);
     lengths.contains(&text.len()) && text.chars().all(is_allowed)
 }
@@ -54,7 +57,7 @@ impl AzureSettings {
         client::refuse_credentials(url, AUTH_HELP)?;
         let container = url.host_str().unwrap_or_default();
         // See "Naming and referencing containers, blobs, and metadata" in the Azure REST API docs.
-        if !is_name(container, 3..=63, "-") || url.port().is_some() {
+        if !is_valid_name(container, 3..=63, "-") || url.port().is_some() {
             return Err(usage(format!(
                 "`{container}` is not a valid container name (3 to 63 of a-z, 0-9, -): write \
                  azblob://CONTAINER/PREFIX?account=NAME"
@@ -88,10 +91,10 @@ impl AzureSettings {
 
     /// Builds the operators without sending any request.
     pub(crate) fn store(&self, key: Option<&AzureKey>) -> Result<Store, BackendError> {
-        let endpoint = self.common.endpoint.as_ref().map_or_else(
-            || format!("https://{}", self.host()),
-            |url| url.as_str().trim_end_matches('/').to_owned(),
-        );
+        let endpoint = match &self.common.endpoint {
+            Some(url) => url.as_str().trim_end_matches('/').to_owned(),
+            None => format!("https://{}", self.host()),
+        };
         let builder = Azblob::default()
             .container(&self.container)
             .root(&format!("/{}", self.common.prefix))
@@ -105,7 +108,7 @@ impl AzureSettings {
         };
         let (operator, transport) = self.common.operator(builder, &self.location())?;
         let operator = Md5Transport::new(transport.clone(), self.account(), key).serve(operator);
-        let about = Description {
+        let description = Description {
             kind: "azblob",
             location: self.location(),
             container: "container and prefix",
@@ -117,7 +120,7 @@ impl AzureSettings {
             lists_folders: true,
             checksums: transport.checksums,
             sends_checksums: true,
-            ..Store::new(operator, about, transport.notices)
+            ..Store::new(operator, description, transport.notices)
         })
     }
 
@@ -129,32 +132,28 @@ impl AzureSettings {
             BackendError::new(ErrorKind::Denied, message)
         };
         if let Some(source) = &self.common.auth {
-            let found = source.read_named("default");
-            let found =
-                found.map_err(|reason| denied(format!("cannot load the auth= key: {reason}")))?;
-            let no_key = || {
-                denied(format!(
+            let variables = source
+                .read_named("default")
+                .map_err(|reason| denied(format!("cannot load the auth= key: {reason}")))?;
+            return match AzureKey::from_variables(variables) {
+                Some(key) => Ok(Some(key)),
+                None => Err(denied(format!(
                     "{source} has no AZURE_STORAGE_ACCOUNT_KEY and no AZURE_STORAGE_SAS_TOKEN"
-                ))
+                ))),
             };
-            return AzureKey::of(found).map(Some).ok_or_else(no_key);
         }
 
-        let named = KEY.iter().chain(&SAS).filter_map(|name| {
-            let value = std::env::var(name.to_ascii_uppercase()).ok()?;
-            Some(((*name).to_owned(), Secret::new(value)))
-        });
-        match AzureKey::of(named.collect()) {
+        match AzureKey::from_environment() {
             // Never send Azure managed identity credentials to another provider.
-            None if !self.common.is_at(&AZURE) => {
+            None if !self.common.is_at(&AZURE_HOST_SUFFIXES) => {
                 Err(denied(format!("no credentials: use auth=file:PATH to supply {AUTH_HELP}")))
             }
             // Unlike a signature, the token is sent as it is, and a backend or an HTTP client may
             // have chosen the endpoint.
-            Some(AzureKey::Sas(_)) if !self.common.is_at(&AZURE) => Err(denied(
+            Some(AzureKey::Sas(_)) if !self.common.is_at(&AZURE_HOST_SUFFIXES) => Err(denied(
                 "the SAS token of the environment is sent only to Azure: use auth=file:PATH".into(),
             )),
-            found => Ok(found),
+            key => Ok(key),
         }
     }
 }
@@ -169,16 +168,30 @@ pub(crate) enum AzureKey {
 }
 
 impl AzureKey {
-    fn of(mut found: BTreeMap<String, Secret>) -> Option<Self> {
-        let mut take = |names: &[&str]| names.iter().find_map(|name| found.remove(*name));
-        take(&KEY).map(Self::Account).or_else(|| take(&SAS).map(Self::Sas))
+    /// Picks the credentials from `variables`. An account key takes precedence over a SAS token.
+    fn from_variables(mut variables: BTreeMap<String, Secret>) -> Option<Self> {
+        let mut take = |names: &[&str]| names.iter().find_map(|name| variables.remove(*name));
+        if let Some(key) = take(&ACCOUNT_KEY_VARIABLES) {
+            return Some(Self::Account(key));
+        }
+        take(&SAS_TOKEN_VARIABLES).map(Self::Sas)
+    }
+
+    fn from_environment() -> Option<Self> {
+        let mut variables = BTreeMap::new();
+        for name in ACCOUNT_KEY_VARIABLES.iter().chain(&SAS_TOKEN_VARIABLES) {
+            if let Ok(value) = std::env::var(name.to_ascii_uppercase()) {
+                variables.insert((*name).to_owned(), Secret::new(value));
+            }
+        }
+        Self::from_variables(variables)
     }
 }
 
 impl BackendConfig for AzureSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
-            "account" if is_name(value, 3..=24, "") => {
+            "account" if is_valid_name(value, 3..=24, "") => {
                 self.account = Some(value.to_owned());
                 Ok(())
             }
@@ -220,7 +233,7 @@ mod tests {
         let is_azure = |endpoint: &str| {
             let mut settings = AzureSettings::of(&"azblob://box".parse().unwrap()).unwrap();
             settings.common.endpoint = Url::parse(endpoint).ok();
-            settings.common.is_at(&AZURE)
+            settings.common.is_at(&AZURE_HOST_SUFFIXES)
         };
         for yes in ["", "https://me.blob.core.windows.net", "https://x.blob.core.chinacloudapi.cn"]
         {

@@ -1,5 +1,10 @@
 //! [`ClusterBackend`]: discovers the peers of a cluster and implements [`Backend`] over its REST
 //! API.
+//!
+//! A cluster coordinates the pins of several Kubo nodes, but its REST API does not serve blocks.
+//! Writes and deletions therefore go to the cluster, and reads go to the Kubo nodes directly. The
+//! handshake identifies both, so that a new backend can be refused if the cluster would store
+//! blocks where they cannot be read.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,17 +22,20 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
-use crate::backends::http::rpc::Rpc;
+use crate::backends::http::rpc::{Rpc, RpcResponse};
 use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
 use crate::backends::ipfs::holder::{Holders, NamePin, cluster_key};
 use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
 use crate::backends::ipfs::names;
-use crate::backends::kinds::kubo::{flushes, is_too_old};
+use crate::backends::kinds::kubo::{Release, flushes, is_too_old};
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
 /// Oldest supported IPFS Cluster version. Earlier versions do not stream listings.
-const MIN_VERSION: (u64, u64) = (1, 0);
+const MIN_VERSION: Release = Release { major: 1, minor: 0 };
+
+/// Maximum size of a response that only acknowledges a request, in bytes.
+pub(super) const ACKNOWLEDGEMENT_MAX: usize = 1 << 20;
 
 /// Timeout for discovering the cluster and its Kubo nodes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -108,15 +116,40 @@ struct Discovery {
     /// ID of the peer that serves the REST API.
     pub(super) id: String,
     pub(super) peers: usize,
-    /// Peer ID and Kubo ID of each live peer. Only fetched to validate `peer=`.
-    members: Vec<(String, String)>,
-    /// For each Kubo node to read from: its ID and whether it flushes writes, or the error.
-    pub(super) kubos: Vec<Result<(String, bool)>>,
+    /// The live peers. They are only fetched to validate `peer=`.
+    members: Vec<Member>,
+    /// The outcome of the handshake with each Kubo node to read from.
+    kubos: Vec<Result<KuboInfo>>,
 }
 
+/// A live peer of the cluster.
+struct Member {
+    id: String,
+    /// Peer ID of the peer's Kubo node.
+    kubo_id: String,
+}
+
+/// The properties that a Kubo node reports in the handshake.
+struct KuboInfo {
+    id: String,
+    /// Whether the node flushes a block to disk before it acknowledges the write.
+    flushes_writes: bool,
+}
+
+/// Sends a request without a body to the cluster's REST API.
+pub(super) async fn request(
+    rpc: &Rpc,
+    method: Method,
+    path: &str,
+    query: &[(&str, &str)],
+) -> Result<RpcResponse> {
+    let body = None;
+    rpc.request(method, path, query, body).await
+}
+
+/// Identifies the cluster and the Kubo nodes to read from. Fails if the cluster is too old.
 async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Discovery> {
-    let response = rpc.request(Method::GET, "id", &[], None).await?;
-    let reported: Identity = response.json().await?;
+    let reported: Identity = request(rpc, Method::GET, "id", &[]).await?.json().await?;
     if !reported.error.is_empty() {
         return Err(super::error::of_message(rpc.at(), &reported.error));
     }
@@ -126,36 +159,42 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Disc
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
 
-    let mut members = Vec::new();
-    if lists_members {
-        let mut response = rpc.request(Method::GET, "peers", &[], None).await?;
-        while let Some(peer) = response.line::<Identity>().await? {
-            members.push((peer.id, peer.ipfs.unwrap_or_default().id));
-        }
-    }
-
-    let requests = kubos.iter().map(|kubo| async move {
-        let KuboIdentity { id } = kubo.call_json("id", &[]).await?;
-        Ok((id, flushes(kubo).await))
-    });
+    let members = if lists_members { list_members(rpc).await? } else { Vec::new() };
     let peers = reported.cluster_peers.unwrap_or_default().len();
-    Ok(Discovery { id: reported.id, peers, members, kubos: join_all(requests).await })
+    let kubos = join_all(kubos.iter().map(kubo_handshake)).await;
+    Ok(Discovery { id: reported.id, peers, members, kubos })
+}
+
+async fn list_members(rpc: &Rpc) -> Result<Vec<Member>> {
+    let mut members = Vec::new();
+    let mut response = request(rpc, Method::GET, "peers", &[]).await?;
+    while let Some(peer) = response.line::<Identity>().await? {
+        members.push(Member { id: peer.id, kubo_id: peer.ipfs.unwrap_or_default().id });
+    }
+    Ok(members)
+}
+
+async fn kubo_handshake(kubo: &Rpc) -> Result<KuboInfo> {
+    let KuboIdentity { id } = kubo.call_json("id", &[]).await?;
+    Ok(KuboInfo { id, flushes_writes: flushes(kubo).await })
 }
 
 /// Checks that the peer named by `peer=` is up and that its blocks can be read.
-fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<()> {
+fn check_peer(peer: &str, fetch: bool, discovery: &Discovery, location: &str) -> Result<()> {
     let invalid = |message| Err(BackendError::new(ErrorKind::Invalid, message));
-    let Some((_, kubo)) = found.members.iter().find(|(id, _)| id == peer) else {
-        let known: Vec<&str> = found.members.iter().map(|(id, _)| id.as_str()).collect();
-        let known = known.join(", ");
-        return invalid(format!("{at} has no online peer {peer}; the online peers are: {known}"));
+    let Some(member) = discovery.members.iter().find(|member| member.id == peer) else {
+        let online: Vec<&str> = discovery.members.iter().map(|member| member.id.as_str()).collect();
+        let online = online.join(", ");
+        return invalid(format!(
+            "{location} has no online peer {peer}; the online peers are: {online}"
+        ));
     };
-    if fetch || found.kubos.iter().flatten().any(|(id, _)| id == kubo) {
+    if fetch || discovery.kubos.iter().flatten().any(|kubo| kubo.id == member.kubo_id) {
         return Ok(());
     }
 
     invalid(format!(
-        "{at}: blocks would be stored on peer {peer}, whose Kubo node is not configured for \
+        "{location}: blocks would be stored on peer {peer}, whose Kubo node is not configured for \
          reads: add it with kubo=ipfs://HOST:5001, or set fetch=1"
     ))
 }
@@ -163,38 +202,38 @@ fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<()
 /// Checks that the cluster stores blocks only on peers from which they can be read.
 fn check_blocks_are_readable(
     settings: &ClusterSettings,
-    found: &Discovery,
-    at: &str,
+    discovery: &Discovery,
+    location: &str,
 ) -> Result<()> {
     if let Some(peer) = &settings.peer {
-        return check_peer(peer, settings.fetch, found, at);
+        return check_peer(peer, settings.fetch, discovery, location);
     }
 
     let max_copies = settings.copies().max;
-    if settings.fetch || max_copies <= 0 || found.peers <= found.kubos.len() {
+    if settings.fetch || max_copies <= 0 || discovery.peers <= discovery.kubos.len() {
         return Ok(());
     }
 
     let message = format!(
-        "{at}: the cluster has {} peers and would store blocks on {max_copies} of them, but reads \
+        "{location}: the cluster has {} peers and would store blocks on {max_copies} of them, but reads \
          use only {} Kubo node(s): list all of them with kubo=ipfs://HOST:5001,..., set \
          fetch=1 to fetch blocks over the cluster's network, or set replication_max=-1 \
          to store them on every peer",
-        found.peers,
-        found.kubos.len()
+        discovery.peers,
+        discovery.kubos.len()
     );
     Err(BackendError::new(ErrorKind::Invalid, message))
 }
 
 /// Pairs each Kubo node's client with the result of its handshake. Fails if no node has responded.
-fn read_nodes(clients: Vec<Rpc>, handshakes: Vec<Result<(String, bool)>>) -> Result<Vec<KuboNode>> {
+fn identified_nodes(clients: Vec<Rpc>, handshakes: Vec<Result<KuboInfo>>) -> Result<Vec<KuboNode>> {
     debug_assert_eq!(clients.len(), handshakes.len(), "a Kubo node has no handshake");
 
     let mut nodes = Vec::new();
     let mut last_error = None;
     for (rpc, handshake) in clients.into_iter().zip(handshakes) {
         let id = match handshake {
-            Ok((id, _)) => Some(id),
+            Ok(info) => Some(info.id),
             Err(error) => {
                 tracing::warn!(%error, "a Kubo node of the cluster is not responding");
                 last_error = Some(error);
@@ -248,26 +287,26 @@ impl ClusterBackend {
         let lists_members = settings.peer.is_some() && create;
         let discover =
             move || async move { handshake(&handshake_rpc, &handshake_kubos, lists_members).await };
-        let found = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, discover)?;
+        let discovery = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, discover)?;
         if create {
-            check_blocks_are_readable(settings, &found, rpc.at())?;
+            check_blocks_are_readable(settings, &discovery, rpc.at())?;
         }
 
-        let may_lose_writes = found.kubos.iter().flatten().any(|(_, flushes)| !flushes);
-        let nodes = read_nodes(read_clients, found.kubos)?;
+        let may_lose_writes = discovery.kubos.iter().flatten().any(|kubo| !kubo.flushes_writes);
+        let nodes = identified_nodes(read_clients, discovery.kubos)?;
 
         let copies = settings.copies();
         // If the storing peer is not the API peer, both record the pin in their pin sets.
         let recording_peers = match &settings.peer {
-            Some(peer) if found.peers > 1 && found.id != *peer => 2,
+            Some(peer) if discovery.peers > 1 && discovery.id != *peer => 2,
             _ => copies.min,
         };
         let durable = address.durable
             || Self::is_durable(may_lose_writes, recording_peers, rpc.at(), create)?;
-        let domain = settings
-            .peer
-            .as_ref()
-            .map_or_else(|| address.failure_domain(), |peer| format!("cluster-peer:{peer}"));
+        let domain = match &settings.peer {
+            Some(peer) => format!("cluster-peer:{peer}"),
+            None => address.failure_domain(),
+        };
 
         Ok(Self {
             domain: options.domain_or(&domain),
@@ -290,7 +329,12 @@ impl ClusterBackend {
 
     /// Returns whether stored blocks are expected to survive a crash. With `create`, fails if they
     /// are not.
-    fn is_durable(may_lose_writes: bool, min_copies: i64, at: &str, create: bool) -> Result<bool> {
+    fn is_durable(
+        may_lose_writes: bool,
+        min_copies: i64,
+        location: &str,
+        create: bool,
+    ) -> Result<bool> {
         let reason = if may_lose_writes {
             "the flatfs of a Kubo node has `sync: false`, Kubo's default, so a power failure may \
              lose acknowledged writes: set it to true in Datastore.Spec and datastore_spec"
@@ -302,7 +346,7 @@ impl ClusterBackend {
             return Ok(true);
         };
 
-        let message = format!("{at}: {reason}; or set durable=1 to count its copies anyway");
+        let message = format!("{location}: {reason}; or set durable=1 to count its copies anyway");
         if create {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
@@ -344,8 +388,8 @@ impl Pinned for ClusterBackend {
     }
 
     async fn pins(&self) -> Result<Pins> {
-        let only = [("filter", "pin")];
-        Ok(Pins(self.rpc.request(Method::GET, "allocations", &only, None).await?))
+        let query = [("filter", "pin")];
+        Ok(Pins(request(&self.rpc, Method::GET, "allocations", &query).await?))
     }
 }
 
@@ -358,19 +402,19 @@ impl NameStore for ClusterBackend {
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
         let filter = self.holders.pin_name(prefix);
         let Pins(mut response) = self.pins().await?;
-        let mut found = Vec::new();
+        let mut name_pins = Vec::new();
         while let Some(pin) = response.line::<Pin>().await? {
-            found.extend(pin.as_name(&self.holders, &filter));
+            name_pins.extend(pin.as_name(&self.holders, &filter));
         }
-        Ok(found)
+        Ok(name_pins)
     }
 
     async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
         if !is_listed {
             let options = self.options_with(pin_name, &[]);
             let path = format!("pins/{holder}");
-            let response = self.rpc.request(Method::POST, &path, &options, None).await?;
-            response.whole(1 << 20).await?;
+            let response = request(&self.rpc, Method::POST, &path, &options).await?;
+            response.whole(ACKNOWLEDGEMENT_MAX).await?;
         }
         self.wait_until_pinned(std::slice::from_ref(holder)).await
     }
@@ -414,7 +458,7 @@ impl Backend for ClusterBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        check::slice(cid, range, self.bytes(cid).await?)
+        check::slice(cid, range, self.read_block(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
@@ -455,18 +499,18 @@ impl Backend for ClusterBackend {
     async fn probe(&self) -> Result<()> {
         self.listings.forget_old();
         self.rpc.renew().await?;
-        let mut failed = None;
+        let mut last_error = None;
         for node in &self.nodes {
             node.rpc.renew().await?;
             match node.rpc.call_json::<KuboIdentity>("id", &[]).await {
                 Ok(KuboIdentity { id }) => *node.id.lock() = Some(id),
-                Err(error) => failed = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
 
         // The backend is unreachable if its only Kubo node is. Write failures surface on writes.
         if self.nodes.len() == 1
-            && let Some(error) = failed
+            && let Some(error) = last_error
         {
             return Err(error);
         }

@@ -1,4 +1,8 @@
 //! Parses IPFS Cluster URLs: `ipfs-cluster://HOST:9094/FOLDER?...`.
+//!
+//! The address names the REST API of one cluster peer. The query parameters select the Kubo nodes
+//! that blocks are read from, and the options that are sent with every pin: the replication
+//! factor, the peers to allocate, metadata and an expiry time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,8 +42,14 @@ const PROXY_PORT: u16 = 9095;
 const KUBOS_MAX: usize = 16;
 /// Maximum replication factor.
 const COPIES_MAX: i64 = 1000;
+/// The replication factor that pins a block on every peer.
+const ALL_PEERS: i64 = -1;
+/// Maximum length of a key in `metadata=`, in bytes.
+const METADATA_KEY_MAX: usize = 64;
+/// Maximum length of a value in `metadata=`, in bytes.
+const METADATA_VALUE_MAX: usize = 256;
 
-/// How many peers pin a block. 0 means the cluster's default, and -1 means every peer.
+/// The number of peers that pin a block. 0 means the cluster's default, and -1 means every peer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReplicationFactor {
     pub min: i64,
@@ -122,10 +132,10 @@ impl ClusterSettings {
             options.push(("replication-max".to_owned(), max.to_string()));
         }
 
-        let chosen: Vec<&str> =
+        let allocations: Vec<&str> =
             self.allocations.iter().chain(&self.peer).map(String::as_str).collect();
-        if !chosen.is_empty() {
-            options.push(("user-allocations".to_owned(), chosen.join(",")));
+        if !allocations.is_empty() {
+            options.push(("user-allocations".to_owned(), allocations.join(",")));
         }
 
         if let Some(time) = self.expire_in {
@@ -139,7 +149,7 @@ impl ClusterSettings {
     }
 }
 
-fn kubos(value: &str) -> Result<Vec<Address>> {
+fn parse_kubo_addresses(value: &str) -> Result<Vec<Address>> {
     let parse_address = |text| {
         Address::of_server(&KUBO, text)?.ok_or_else(|| {
             usage(format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list"))
@@ -152,14 +162,16 @@ fn kubos(value: &str) -> Result<Vec<Address>> {
     Ok(addresses)
 }
 
-fn copies(key: &str, value: &str) -> Result<i64> {
-    let number = value.parse::<i64>().ok();
-    number.filter(|n| *n == -1 || (1..=COPIES_MAX).contains(n)).ok_or_else(|| {
-        usage(format!("{key}={value}: write a number of peers, or -1 for every one of them"))
-    })
+fn parse_replication_factor(key: &str, value: &str) -> Result<i64> {
+    match value.parse() {
+        Ok(factor @ (ALL_PEERS | 1..=COPIES_MAX)) => Ok(factor),
+        _ => Err(usage(format!(
+            "{key}={value}: write a number of peers, or -1 for every one of them"
+        ))),
+    }
 }
 
-fn peers(value: &str) -> Result<Vec<String>> {
+fn parse_peer_ids(value: &str) -> Result<Vec<String>> {
     let is_id =
         |id: &str| (8..=120).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_alphanumeric());
     if value.split(',').all(is_id) {
@@ -168,13 +180,19 @@ fn peers(value: &str) -> Result<Vec<String>> {
     Err(usage(format!("allocations={value}: write a comma-separated list of cluster peer ids")))
 }
 
-fn pairs(value: &str) -> Result<BTreeMap<String, String>> {
+/// Returns whether users may set the metadata `key`. Keys that begin with `cairn` are reserved.
+fn is_valid_metadata_key(key: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=METADATA_KEY_MAX).contains(&key.len())
+        && key.bytes().all(is_allowed)
+        && !key.starts_with("cairn")
+}
+
+fn parse_metadata(value: &str) -> Result<BTreeMap<String, String>> {
     let parse_pair = |pair: &str| {
         let (key, text) = pair.split_once(':')?;
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-        let is_reserved = key.starts_with("cairn");
-        let fits = !key.is_empty() && key.len() <= 64 && key.bytes().all(plain) && !is_reserved;
-        (fits && text.len() <= 256).then(|| (key.to_owned(), text.to_owned()))
+        let is_valid = is_valid_metadata_key(key) && text.len() <= METADATA_VALUE_MAX;
+        is_valid.then(|| (key.to_owned(), text.to_owned()))
     };
 
     value.split(',').map(parse_pair).collect::<Option<_>>().ok_or_else(|| {
@@ -185,32 +203,36 @@ fn pairs(value: &str) -> Result<BTreeMap<String, String>> {
     })
 }
 
-fn expiry(value: &str) -> Result<Duration> {
-    let time = parse_duration(value).ok();
-    time.filter(|time| *time >= Duration::from_mins(1)).ok_or_else(|| {
-        usage(format!("expire_in={value}: write a duration of at least 1m, such as 30d"))
-    })
+fn parse_expiry(value: &str) -> Result<Duration> {
+    match parse_duration(value) {
+        Ok(lifetime) if lifetime >= Duration::from_mins(1) => Ok(lifetime),
+        _ => Err(usage(format!("expire_in={value}: write a duration of at least 1m, such as 30d"))),
+    }
 }
 
 impl BackendConfig for ClusterSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
-            "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
+            "kubo" => parse_kubo_addresses(value).map(|kubos| self.kubos = kubos),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
                 .map_err(|reason| usage(format!("kubo_{reason}"))),
-            "replication_min" => copies(key, value).map(|n| self.replication_min = Some(n)),
-            "replication_max" => copies(key, value).map(|n| self.replication_max = Some(n)),
-            "allocations" => peers(value).map(|peers| self.allocations = peers),
-            "peer" => match peers(value).as_deref() {
+            "replication_min" => {
+                parse_replication_factor(key, value).map(|n| self.replication_min = Some(n))
+            }
+            "replication_max" => {
+                parse_replication_factor(key, value).map(|n| self.replication_max = Some(n))
+            }
+            "allocations" => parse_peer_ids(value).map(|peers| self.allocations = peers),
+            "peer" => match parse_peer_ids(value).as_deref() {
                 Ok([peer]) => {
                     self.peer = Some(peer.clone());
                     Ok(())
                 }
                 _ => Err(usage(format!("peer={value}: write the id of one cluster peer"))),
             },
-            "metadata" => pairs(value).map(|pairs| self.metadata = pairs),
-            "expire_in" => expiry(value).map(|time| self.expire_in = Some(time)),
+            "metadata" => parse_metadata(value).map(|metadata| self.metadata = metadata),
+            "expire_in" => parse_expiry(value).map(|time| self.expire_in = Some(time)),
             "fetch" => flag(key, value).map(|enabled| self.fetch = enabled),
             _ => self.address.set(key, value)?,
         };
@@ -218,10 +240,10 @@ impl BackendConfig for ClusterSettings {
     }
 
     fn check(&self) -> Result<(), String> {
-        let chosen = self.replication_min.is_some()
+        let has_allocation_settings = self.replication_min.is_some()
             || self.replication_max.is_some()
             || !self.allocations.is_empty();
-        if self.peer.is_some() && chosen {
+        if self.peer.is_some() && has_allocation_settings {
             let text = "peer= selects the only peer that stores the blocks: remove \
                         replication_min=, replication_max= and allocations=";
             return Err(text.into());

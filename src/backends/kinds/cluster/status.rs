@@ -1,4 +1,8 @@
 //! Queries the per-peer status of pins and polls until they settle.
+//!
+//! The cluster acknowledges a pin as soon as it is in the shared pin set, before any peer has
+//! pinned the data. A write or deletion is therefore complete only once the peers report it, and
+//! their reports are polled with exponential backoff.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -7,7 +11,7 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::backend::ClusterBackend;
+use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend, request};
 use super::error::of_message;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::ipfs::listing::LENGTH;
@@ -32,6 +36,7 @@ struct StatusLine {
     peer_map: Option<BTreeMap<String, PeerInfo>>,
 }
 
+/// One peer's entry in a [`StatusLine`].
 #[derive(Deserialize)]
 struct PeerInfo {
     #[serde(default)]
@@ -57,7 +62,7 @@ pub(super) enum State {
     /// The pin is allocated to other peers.
     Elsewhere,
     /// The pin does not exist or is being removed.
-    None,
+    Unpinned,
 }
 
 /// One peer's report on a pin.
@@ -81,13 +86,14 @@ pub(super) struct PinStatus {
     pub peers: Vec<Peer>,
 }
 
-fn state(status: &str) -> State {
+/// Maps one of the cluster's tracker statuses to a [`State`].
+fn parse_state(status: &str) -> State {
     match status {
         "pinned" => State::Pinned,
         "pinning" | "pin_queued" | "queued" => State::Pinning,
         "pin_error" | "unexpectedly_unpinned" => State::Failed,
         "remote" | "sharded" => State::Elsewhere,
-        "unpinned" | "unpinning" | "unpin_queued" | "unpin_error" => State::None,
+        "unpinned" | "unpinning" | "unpin_queued" | "unpin_error" => State::Unpinned,
         _ => State::Unknown,
     }
 }
@@ -99,7 +105,7 @@ impl StatusLine {
             name: if info.peername.is_empty() { id.clone() } else { info.peername },
             id,
             kubo: info.ipfs_peer_id,
-            state: state(&info.status),
+            state: parse_state(&info.status),
             error: info.error,
         });
         PinStatus { len, peers: peers.collect() }
@@ -141,26 +147,26 @@ impl PinStatus {
     }
 
     /// Returns an error if waiting cannot bring the pin to `needed` peers.
-    fn failure(&self, at: &str, needed: usize) -> Option<BackendError> {
+    fn failure(&self, location: &str, needed: usize) -> Option<BackendError> {
         let possible =
-            self.count(State::Pinned) + self.count(State::Pinning) + self.count(State::None);
+            self.count(State::Pinned) + self.count(State::Pinning) + self.count(State::Unpinned);
         if possible >= needed {
             return None;
         }
 
-        let have = format!("{} of {needed} required peers", self.count(State::Pinned));
+        let progress = format!("{} of {needed} required peers", self.count(State::Pinned));
         let failed = self.peers.iter().find(|peer| peer.state == State::Failed);
         if let Some(peer) = failed {
-            let reported = of_message(at, &peer.error);
+            let reported = of_message(location, &peer.error);
             // A peer's failure to fetch the block does not mean that the block is absent.
             let kind =
                 if reported.kind == ErrorKind::NotFound { ErrorKind::Other } else { reported.kind };
-            let message = format!("{} (peer {}; {have} have it)", reported.message, peer.name);
+            let message = format!("{} (peer {}; {progress} have it)", reported.message, peer.name);
             return Some(BackendError::new(kind, message));
         }
 
         let message = format!(
-            "{at}: {have} have it; of the {} known peers, these are not responding: {}; start \
+            "{location}: {progress} have it; of the {} known peers, these are not responding: {}; start \
              them, or lower replication_min=",
             self.peers.len(),
             self.names(State::Unknown)
@@ -181,10 +187,11 @@ impl ClusterBackend {
     /// Returns the status of one holder's pin.
     pub(super) async fn status_of_one(&self, holder: &Cid) -> Result<PinStatus> {
         let mut statuses = self.fetch_statuses(std::slice::from_ref(holder)).await?;
-        statuses.pop().map(|(_, status)| status).ok_or_else(|| self.no_status_error(1))
+        statuses.remove(holder).ok_or_else(|| self.no_status_error(1))
     }
 
-    async fn fetch_statuses(&self, holders: &[Cid]) -> Result<Vec<(Cid, PinStatus)>> {
+    /// Fetches the statuses in a single request. Fails unless the response covers every holder.
+    async fn fetch_statuses(&self, holders: &[Cid]) -> Result<HashMap<Cid, PinStatus>> {
         debug_assert!(holders.len() <= CIDS_PER_REQUEST, "too many CIDs for one request");
 
         let mut pending: HashSet<Cid> = holders.iter().copied().collect();
@@ -192,13 +199,13 @@ impl ClusterBackend {
         texts.sort_unstable();
 
         let cids = texts.join(",");
-        let mut response = self.rpc.request(Method::GET, "pins", &[("cids", &cids)], None).await?;
-        let mut statuses = Vec::with_capacity(pending.len());
+        let mut response = request(&self.rpc, Method::GET, "pins", &[("cids", &cids)]).await?;
+        let mut statuses = HashMap::with_capacity(pending.len());
         while let Some(line) = response.line::<StatusLine>().await? {
             if let Ok(id) = line.cid.parse::<Cid>()
                 && pending.remove(&id)
             {
-                statuses.push((id, line.into_status().restricted_to(self.peer.as_deref())));
+                statuses.insert(id, line.into_status().restricted_to(self.peer.as_deref()));
             }
         }
         if pending.is_empty() { Ok(statuses) } else { Err(self.no_status_error(pending.len())) }
@@ -214,7 +221,7 @@ impl ClusterBackend {
         let mut pending = holders.to_vec();
         let mut recovered = HashSet::new();
         let started = Instant::now();
-        let mut pause = POLL_INTERVALS;
+        let mut backoff = POLL_INTERVALS;
         let min = self.copies.min;
         loop {
             let statuses = self.statuses(&pending).await?;
@@ -249,7 +256,7 @@ impl ClusterBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
-            tokio::time::sleep(pause.advance()).await;
+            tokio::time::sleep(backoff.advance()).await;
         }
     }
 
@@ -258,11 +265,11 @@ impl ClusterBackend {
     pub(super) async fn wait_until_unpinned(&self, holders: &[Cid]) -> Result<()> {
         let mut pending = holders.to_vec();
         let started = Instant::now();
-        let mut pause = POLL_INTERVALS;
+        let mut backoff = POLL_INTERVALS;
         loop {
             let statuses = self.statuses(&pending).await?;
             let is_gone =
-                |status: &PinStatus| status.peers.iter().all(|peer| peer.state == State::None);
+                |status: &PinStatus| status.peers.iter().all(|peer| peer.state == State::Unpinned);
             pending.retain(|holder| !statuses.get(holder).is_some_and(is_gone));
             if pending.is_empty() {
                 return Ok(());
@@ -272,7 +279,7 @@ impl ClusterBackend {
                     format!("{}: {} pins did not complete in time", self.rpc.at(), pending.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
-            tokio::time::sleep(pause.advance()).await;
+            tokio::time::sleep(backoff.advance()).await;
         }
     }
 
@@ -291,7 +298,9 @@ impl ClusterBackend {
     async fn recover(&self, holder: &Cid) -> Result<()> {
         tracing::warn!(backend = self.rpc.at(), %holder, "retrying a failed pin");
         let path = format!("pins/{holder}/recover");
-        self.rpc.request(Method::POST, &path, &[], None).await?.whole(1 << 20).await.map(drop)
+        let response = request(&self.rpc, Method::POST, &path, &[]).await?;
+        response.whole(ACKNOWLEDGEMENT_MAX).await?;
+        Ok(())
     }
 }
 
@@ -334,11 +343,11 @@ mod tests {
         for (status, wanted) in [
             ("pin_queued", State::Pinning),
             ("unexpectedly_unpinned", State::Failed),
-            ("unpin_queued", State::None),
+            ("unpin_queued", State::Unpinned),
             ("undefined", State::Unknown),
             ("error", State::Unknown),
         ] {
-            assert_eq!(state(status), wanted, "{status}");
+            assert_eq!(parse_state(status), wanted, "{status}");
         }
     }
 

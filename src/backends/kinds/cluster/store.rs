@@ -12,7 +12,7 @@ use bytes::Bytes;
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::backend::{ClusterBackend, KuboNode};
+use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend, KuboNode, request};
 use super::error::is_not_pinned;
 use super::status::{PinStatus, State};
 use crate::backends::backend::Presence;
@@ -28,7 +28,7 @@ use crate::types::{Block, Cid, cid};
 const CONCURRENCY: usize = 16;
 /// Maximum number of concurrent block uploads.
 const UPLOAD_CONCURRENCY: usize = 8;
-/// How long Kubo may search other peers for a block (`fetch=1`).
+/// Maximum time for which Kubo may search other peers for a block (`fetch=1`).
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One entry of an `/add` response.
@@ -47,7 +47,8 @@ impl ClusterBackend {
     /// Returns the holder to pin for a block. The length is stored in the pin's metadata instead of
     /// the holder, because it is unknown when looking up a block that only other peers store.
     fn holder(&self, id: &Cid) -> Result<Cid> {
-        self.holders.of(id, 0)
+        let recorded_len = 0;
+        self.holders.of(id, recorded_len)
     }
 
     fn holders_of<'c>(&self, cids: impl IntoIterator<Item = &'c Cid>) -> Result<Vec<Cid>> {
@@ -61,13 +62,13 @@ impl ClusterBackend {
             let mut seen = HashSet::new();
             let distinct: Vec<&Block> =
                 generation.into_iter().filter(|block| seen.insert(block.cid)).collect();
-            let due = self.needing_upload(&distinct).await?;
-            if due.is_empty() {
+            let missing = self.needing_upload(&distinct).await?;
+            if missing.is_empty() {
                 continue;
             }
 
-            self.refuse_beyond_capacity(&due).await?;
-            let adds: Vec<_> = due.iter().map(|block| self.add(block)).collect();
+            self.refuse_beyond_capacity(&missing).await?;
+            let adds: Vec<_> = missing.iter().map(|block| self.add(block)).collect();
             let holders = all(UPLOAD_CONCURRENCY, adds).await?;
             self.wait_until_pinned(&holders).await?;
         }
@@ -84,32 +85,21 @@ impl ClusterBackend {
             .iter()
             .zip(&holders)
             .map(|(block, holder)| {
-                self.needs_put(block, statuses.get(holder).unwrap_or(&no_status))
+                self.prepare_upload(block, statuses.get(holder).unwrap_or(&no_status))
             })
             .collect();
-        let due: Vec<Option<&Block>> = all(CONCURRENCY, probes).await?;
-        Ok(due.into_iter().flatten().collect())
+        let missing: Vec<Option<&Block>> = all(CONCURRENCY, probes).await?;
+        Ok(missing.into_iter().flatten().collect())
     }
 
-    async fn needs_put<'b>(
+    /// Returns `block` if it must be uploaded, after removing any corrupt copies of it.
+    async fn prepare_upload<'b>(
         &self,
         block: &'b Block,
         status: &PinStatus,
     ) -> Result<Option<&'b Block>> {
-        if status.is_enough(self.copies.min) {
-            let mut is_intact = true;
-            for node in self.nodes_with(status) {
-                is_intact &= match node.rpc.length(&block.cid).await {
-                    Ok(len) => len == Some(block.data.len() as u64),
-                    Err(error) if error.kind == ErrorKind::Corrupt => false,
-                    Err(error) if is_unreachable(&error) => true,
-                    Err(error) => return Err(error),
-                };
-            }
-
-            if is_intact {
-                return Ok(None);
-            }
+        if status.is_enough(self.copies.min) && self.replicas_look_intact(block, status).await? {
+            return Ok(None);
         }
 
         // Existing data, added by someone else or released by Cairn, may be corrupt, and Kubo never
@@ -121,6 +111,20 @@ impl ClusterBackend {
             }
         }
         Ok(Some(block))
+    }
+
+    /// Returns whether the block has the right length on every reachable node that pins it.
+    async fn replicas_look_intact(&self, block: &Block, status: &PinStatus) -> Result<bool> {
+        let mut is_intact = true;
+        for node in self.nodes_pinning(status) {
+            is_intact &= match node.rpc.length(&block.cid).await {
+                Ok(len) => len == Some(block.data.len() as u64),
+                Err(error) if error.kind == ErrorKind::Corrupt => false,
+                Err(error) if is_unreachable(&error) => true,
+                Err(error) => return Err(error),
+            };
+        }
+        Ok(is_intact)
     }
 
     /// Uploads a block and returns the holder that the cluster will pin.
@@ -144,21 +148,24 @@ impl ClusterBackend {
     }
 
     /// Returns the readable Kubo nodes whose peers report the pin as pinned.
-    fn nodes_with<'s>(&'s self, status: &'s PinStatus) -> impl Iterator<Item = &'s KuboNode> + 's {
-        let has = |node: &&KuboNode| {
+    fn nodes_pinning<'s>(
+        &'s self,
+        status: &'s PinStatus,
+    ) -> impl Iterator<Item = &'s KuboNode> + 's {
+        let is_pinning = |node: &&KuboNode| {
             let id = node.id();
             status
                 .peers
                 .iter()
                 .any(|peer| peer.state == State::Pinned && Some(&peer.kubo) == id.as_ref())
         };
-        self.nodes.iter().filter(has)
+        self.nodes.iter().filter(is_pinning)
     }
 
     /// Reads a block from the first Kubo node that has an intact copy.
-    pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes> {
+    pub(super) async fn read_block(&self, id: &Cid) -> Result<Bytes> {
         let mut corrupt = None;
-        let mut failed = None;
+        let mut last_error = None;
         for node in &self.nodes {
             match node.rpc.bytes(id).await {
                 // Another node may have an intact copy. If none does, return the corrupt data so
@@ -171,38 +178,43 @@ impl ClusterBackend {
                 }
                 Ok(bytes) => return Ok(bytes),
                 Err(error) if is_absent(&error) => {}
-                Err(error) => failed = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
 
         if let Some(bytes) = corrupt {
             return Ok(bytes);
         }
-        if let Some(error) = failed {
+        if let Some(error) = last_error {
             return Err(error);
         }
-        self.bytes_elsewhere(id).await
+        self.read_from_other_peers(id).await
     }
 
     /// Reads a block that none of the readable Kubo nodes has, or reports why it is unavailable.
-    async fn bytes_elsewhere(&self, id: &Cid) -> Result<Bytes> {
+    async fn read_from_other_peers(&self, id: &Cid) -> Result<Bytes> {
         self.identify_nodes().await?;
         let status = self.status_of_one(&self.holder(id)?).await?;
-        let is_read =
+        let is_readable =
             |kubo: &String| self.nodes.iter().any(|node| node.id().as_ref() == Some(kubo));
-        let elsewhere =
-            status.peers.iter().filter(|peer| peer.state == State::Pinned && !is_read(&peer.kubo));
+        let elsewhere = status
+            .peers
+            .iter()
+            .filter(|peer| peer.state == State::Pinned && !is_readable(&peer.kubo));
         let names: Vec<&str> = elsewhere.map(|peer| peer.name.as_str()).collect();
-        let at = self.rpc.at();
+        let location = self.rpc.at();
         if names.is_empty() {
             if status.count(State::Unknown) > 0 {
                 let message = format!(
-                    "{at}: block {id} may be on peers that are not responding: {}",
+                    "{location}: block {id} may be on peers that are not responding: {}",
                     status.names(State::Unknown)
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             }
-            return Err(BackendError::new(ErrorKind::NotFound, format!("{at} has no block {id}")));
+            return Err(BackendError::new(
+                ErrorKind::NotFound,
+                format!("{location} has no block {id}"),
+            ));
         }
 
         let names = names.join(", ");
@@ -217,7 +229,7 @@ impl ClusterBackend {
         }
 
         let message = format!(
-            "{at}: block {id} is stored on {names}, whose Kubo node is not configured for reads: \
+            "{location}: block {id} is stored on {names}, whose Kubo node is not configured for reads: \
              add it with kubo=ipfs://HOST:5001,..., or set fetch=1 to fetch over the cluster's \
              network"
         );
@@ -248,7 +260,7 @@ impl ClusterBackend {
         }
 
         if let Some(len) = len {
-            for node in self.nodes_with(status) {
+            for node in self.nodes_pinning(status) {
                 match node.rpc.length(id).await {
                     Ok(found) if found == Some(len) => return Ok(Presence::Present(len)),
                     Ok(_) => copies -= 1,
@@ -274,7 +286,7 @@ impl ClusterBackend {
     /// Returns the block length recorded in the metadata of a pin in the cluster's pin set.
     async fn length_of(&self, holder: &Cid) -> Result<Option<u64>> {
         let path = format!("allocations/{holder}");
-        match self.rpc.request(Method::GET, &path, &[], None).await {
+        match request(&self.rpc, Method::GET, &path, &[]).await {
             Ok(response) => Ok(response.json::<Pin>().await?.length()),
             Err(error) if is_not_pinned(&error) => Ok(None),
             Err(error) => Err(error),
@@ -288,10 +300,10 @@ impl ClusterBackend {
         let distinct: Vec<Cid> =
             holders.into_iter().filter(|holder| seen.insert(*holder)).collect();
         let removals: Vec<_> = distinct.iter().map(|holder| self.remove_pin(holder)).collect();
-        let removed: Vec<bool> = all(CONCURRENCY, removals).await?;
+        let were_pinned: Vec<bool> = all(CONCURRENCY, removals).await?;
         let removed: Vec<Cid> = distinct
             .into_iter()
-            .zip(removed)
+            .zip(were_pinned)
             .filter_map(|(holder, was_pinned)| was_pinned.then_some(holder))
             .collect();
         if removed.is_empty() { Ok(()) } else { self.wait_until_unpinned(&removed).await }
@@ -300,8 +312,8 @@ impl ClusterBackend {
     /// Removes a pin. Returns `false` if it did not exist.
     pub(super) async fn remove_pin(&self, holder: &Cid) -> Result<bool> {
         let path = format!("pins/{holder}");
-        match self.rpc.request(Method::DELETE, &path, &[], None).await {
-            Ok(response) => response.whole(1 << 20).await.map(|_| true),
+        match request(&self.rpc, Method::DELETE, &path, &[]).await {
+            Ok(response) => response.whole(ACKNOWLEDGEMENT_MAX).await.map(|_| true),
             Err(error) if is_not_pinned(&error) => Ok(false),
             Err(error) => Err(error),
         }

@@ -1,4 +1,8 @@
 //! [`DirBackend`]: opens a directory and implements [`Backend`] on it.
+//!
+//! All file I/O blocks, so each call moves its arguments to a blocking task, and a semaphore bounds
+//! the number of such tasks. The tasks check that the directory is still the one that was opened,
+//! so that an unmounted disk is reported as unavailable instead of empty.
 
 use std::ops::Range;
 use std::path::Path;
@@ -44,7 +48,9 @@ const LEAVES_FROM: u64 = 256 << 10;
 pub struct DirBackend {
     pub(super) blocks: Arc<Blocks>,
     pub(super) domain: String,
+    /// The reason why the backend is read-only, if it is.
     pub(super) read_only: Option<&'static str>,
+    /// Bounds the number of blocking tasks.
     pub(super) threads: Arc<Semaphore>,
 }
 
@@ -59,18 +65,22 @@ impl DirBackend {
     pub fn open(root: &Path, options: PlaceOptions, create: bool) -> Result<Self> {
         let path = std::path::absolute(root)
             .map_err(|error| super::errno::explain(root, "find", super::errno::errno_of(&error)))?;
-        let read_only = match (options.read_only, is_mounted_read_only(&path)) {
-            (true, _) => Some("its URL has `read_only=1`"),
-            (false, true) => Some(MOUNTED_READ_ONLY),
-            (false, false) => None,
+        let is_read_only_mount = is_mounted_read_only(&path);
+        let read_only = if options.read_only {
+            Some("its URL has `read_only=1`")
+        } else if is_read_only_mount {
+            Some(MOUNTED_READ_ONLY)
+        } else {
+            None
         };
 
         let root_dir = Root::open(&path, create, read_only.is_none())?;
         let major = rustix::fs::major(root_dir.device);
         let minor = rustix::fs::minor(root_dir.device);
-        let domain = options
-            .domain
-            .map_or_else(|| format!("device:{major}:{minor}"), |name| format!("domain:{name}"));
+        let domain = match options.domain {
+            Some(name) => format!("domain:{name}"),
+            None => format!("device:{major}:{minor}"),
+        };
         let blocks = Arc::new(Blocks::new(root_dir, options.capacity));
         count_in_background(&blocks);
         Ok(Self { blocks, domain, read_only, threads: Arc::new(Semaphore::new(THREADS)) })
@@ -96,6 +106,8 @@ impl DirBackend {
         }
     }
 
+    /// Runs `work` on a blocking thread. If the current operation may use the checkpoint reserve,
+    /// and the disk is full, the reserve is released first.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Blocks) -> Result<T> + Send + 'static,
@@ -117,17 +129,20 @@ fn count_in_background(blocks: &Arc<Blocks>) {
     let work = move || {
         // Hold a strong reference only while counting. This thread may end up as the last owner.
         let Some(blocks) = weak.upgrade() else { return };
-        let counted = blocks.count(|| Arc::strong_count(&blocks) > 1);
-        if let Err(errno) = &counted {
-            let path = blocks.root_dir.path.display();
-            tracing::warn!(%path, %errno, "cannot count blocks; backend usage is unknown");
+        match blocks.count(|| Arc::strong_count(&blocks) > 1) {
+            Ok(true) => blocks.counter.complete_scan(),
+            Ok(false) => blocks.counter.abandon_scan(),
+            Err(errno) => {
+                let path = blocks.root_dir.path.display();
+                tracing::warn!(%path, %errno, "cannot count blocks; backend usage is unknown");
+                blocks.counter.abandon_scan();
+            }
         }
-        blocks.counter.end(counted.unwrap_or(false));
     };
 
     if let Err(error) = Worker::new("cairn-count").run(work) {
         tracing::warn!(%error, "cannot start a thread to count the backend's blocks");
-        blocks.counter.end(false);
+        blocks.counter.abandon_scan();
     }
 }
 
@@ -199,7 +214,7 @@ impl Backend for DirBackend {
         self.run(move |blocks| {
             let probe = || {
                 blocks.root_dir.check()?;
-                blocks.root_dir.try_disk(writable)
+                blocks.root_dir.probe_disk(writable)
             };
             blocks.get(&cid, range).map_err(|error| super::errno::of_block(error, probe))
         })
@@ -240,9 +255,9 @@ impl Backend for DirBackend {
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let prefix = prefix.to_owned();
         self.run(move |blocks| {
-            let found = super::names::list(&blocks.root_dir, &prefix)?;
+            let names = super::names::list(&blocks.root_dir, &prefix)?;
             blocks.root_dir.check()?;
-            Ok(found)
+            Ok(names)
         })
         .await
     }
@@ -264,11 +279,14 @@ impl Backend for DirBackend {
                 DiskSpace::under(&blocks.root_dir.blocks)
                     .map_err(|errno| blocks.root_dir.fail("query the free space of", errno))?;
             let used = blocks.used(blocks.counter.used_bytes());
-            let left = |limit: u64| used.map(|used| limit.saturating_sub(used).min(free));
+            let available = match blocks.capacity {
+                Some(limit) => used.map(|used| limit.saturating_sub(used).min(free)),
+                None => Some(free),
+            };
             Ok(Usage {
                 used_bytes: used,
                 capacity_bytes: Some(blocks.capacity.map_or(size, |limit| limit.min(size))),
-                available_bytes: blocks.capacity.map_or(Some(free), left),
+                available_bytes: available,
             })
         })
         .await
@@ -287,7 +305,7 @@ impl Backend for DirBackend {
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             }
 
-            blocks.root_dir.try_disk(writable)?;
+            blocks.root_dir.probe_disk(writable)?;
             if writable {
                 checkpoint_reserve(blocks).claim();
             }

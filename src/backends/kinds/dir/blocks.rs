@@ -1,9 +1,13 @@
 //! Block files in a directory: durable writes, reads, listing and deletion.
+//!
+//! Each block is one file, `blocks/<shard>/<cid>`. A write goes to a temporary file, which is
+//! synced and renamed into its shard, and the shard's directory is then synced too. Syncs dominate
+//! the cost, so blocks are written in batches that share them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::ops::Range;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,19 +30,23 @@ use crate::types::{Block, Cid, cid};
 const PAGE_MAX: usize = 10_000;
 /// Maximum number of files written and then synced as one batch. A low file descriptor limit
 /// reduces it.
-const CHUNK_FILES: usize = 128;
+const BATCH_FILES: usize = 128;
 /// Maximum size of one batch, in bytes.
-const CHUNK_BYTES: usize = 32 << 20;
+const BATCH_BYTES: usize = 32 << 20;
 /// Maximum number of files in a batch of leaves. Leaves are not held in memory while the batch is
 /// written.
-const CHUNK_LEAVES: usize = 32;
+const BATCH_LEAVES: usize = 32;
 
-/// Whether blocks stay out of the page cache, so that later reads hit the disk. Bulk blocks use direct
-/// I/O where it works. Elsewhere, their write-back starts at once, and they are dropped once synced.
+/// A batch may hold one in this many of the process's file descriptors.
+const DESCRIPTOR_DIVISOR: usize = 32;
+
+/// Whether written blocks stay in the page cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Bulk {
-    Yes,
-    No,
+enum Caching {
+    Cached,
+    /// Blocks are written with direct I/O where it works. Elsewhere, their write-back starts at
+    /// once, and they are evicted once synced.
+    Uncached,
 }
 
 /// Whether a write may exceed the backend's capacity.
@@ -76,13 +84,42 @@ struct ShardState {
     suspect: bool,
 }
 
+/// A shard directory that is about to be synced.
+struct UnsyncedShard<'a> {
+    name: &'a str,
+    dir: BorrowedFd<'a>,
+    /// The number of renames that the sync will cover.
+    renames: u64,
+}
+
+/// A block of a batch, with the location of its file.
+struct BatchEntry {
+    cid: Cid,
+    len: u64,
+    shard: String,
+    file_name: String,
+}
+
+impl BatchEntry {
+    fn new(cid: Cid, len: u64) -> Self {
+        let file_name = cid.to_string();
+        Self { cid, len, shard: shard_of(&file_name), file_name }
+    }
+}
+
+/// Returns the CID of the block file `name`, or `None` if no block belongs at that path.
+fn parse_block_name(shard: &str, name: &str) -> Option<Cid> {
+    let cid = name.parse::<Cid>().ok()?;
+    (shard_of(name) == shard && cid.to_string() == name).then_some(cid)
+}
+
 /// Returns how many of the first `blocks` form the next batch. It has at least one block.
 fn batch_len(blocks: &[Block]) -> usize {
     let mut count = 0;
     let mut bytes = 0;
-    for block in blocks.iter().take(descriptor_share(32, CHUNK_FILES)) {
+    for block in blocks.iter().take(descriptor_share(DESCRIPTOR_DIVISOR, BATCH_FILES)) {
         bytes += block.data.len();
-        if bytes > CHUNK_BYTES {
+        if bytes > BATCH_BYTES {
             break;
         }
         count += 1;
@@ -119,8 +156,8 @@ impl Blocks {
     /// durable.
     fn make_shards(&self, shards: &BTreeSet<String>) -> Result<BTreeMap<String, OwnedFd>, Errno> {
         let new_shards: Vec<&String> = {
-            let known = self.shards.lock();
-            shards.iter().filter(|shard| !known.contains_key(*shard)).collect()
+            let states = self.shards.lock();
+            shards.iter().filter(|shard| !states.contains_key(*shard)).collect()
         };
         for shard in &new_shards {
             // Sync even if the shard already exists: another process may have just created it.
@@ -129,9 +166,9 @@ impl Blocks {
 
         if !new_shards.is_empty() {
             self.root_dir.sync.dir(&self.root_dir.blocks)?;
-            let mut known = self.shards.lock();
+            let mut states = self.shards.lock();
             for shard in new_shards {
-                known.entry(shard.clone()).or_default();
+                states.entry(shard.clone()).or_default();
             }
         }
 
@@ -157,16 +194,20 @@ impl Blocks {
             let mut shards = self.shards.lock();
             let state = shards.entry((*shard).to_owned()).or_default();
             if state.renaming > 0 || state.synced != Some(state.renames) {
-                unsynced.push((*shard, dir.as_fd(), state.renames));
+                unsynced.push(UnsyncedShard {
+                    name: shard,
+                    dir: dir.as_fd(),
+                    renames: state.renames,
+                });
             }
         }
 
-        let fds: Vec<_> = unsynced.iter().map(|(_, dir, _)| *dir).collect();
+        let fds: Vec<_> = unsynced.iter().map(|shard| shard.dir).collect();
         let synced = self.root_dir.sync.dirs(&fds);
 
         let mut shards = self.shards.lock();
-        for (shard, _, renames) in unsynced {
-            let state = shards.entry(shard.to_owned()).or_default();
+        for UnsyncedShard { name, renames, .. } in unsynced {
+            let state = shards.entry(name.to_owned()).or_default();
             debug_assert!(renames <= state.renames, "a shard's rename count went backwards");
             match synced {
                 Ok(()) => state.synced = state.synced.max(Some(renames)),
@@ -204,10 +245,14 @@ impl Blocks {
 
         let mut rest = blocks;
         while !rest.is_empty() {
-            let count = batch_len(rest);
-            let rows: Vec<_> = rest[..count].iter().map(|b| (b.cid, b.data.len() as u64)).collect();
-            self.put_chunk(&rows, &|index| Ok(rest[index].data.clone()), Bulk::No, capacity)?;
-            rest = &rest[count..];
+            let (batch, remaining) = rest.split_at(batch_len(rest));
+            let entries: Vec<_> = batch
+                .iter()
+                .map(|block| BatchEntry::new(block.cid, block.data.len() as u64))
+                .collect();
+            let read = |index: usize| Ok(batch[index].data.clone());
+            self.put_batch(&entries, &read, Caching::Cached, capacity)?;
+            rest = remaining;
         }
 
         Ok(())
@@ -221,60 +266,52 @@ impl Blocks {
         read: &dyn Fn((Cid, u64)) -> Result<Bytes>,
     ) -> Result<()> {
         self.root_dir.check()?;
-        for rows in rows.chunks(descriptor_share(32, CHUNK_LEAVES)) {
-            let checked = |index: usize| {
-                let block = Block { cid: rows[index].0, data: read(rows[index])? };
-                check::block(&block).map(|()| block.data)
+        for rows in rows.chunks(descriptor_share(DESCRIPTOR_DIVISOR, BATCH_LEAVES)) {
+            let entries: Vec<_> =
+                rows.iter().map(|&(cid, len)| BatchEntry::new(cid, len)).collect();
+            let read_checked = |index: usize| {
+                let BatchEntry { cid, len, .. } = entries[index];
+                let block = Block { cid, data: read((cid, len))? };
+                check::block(&block)?;
+                Ok(block.data)
             };
-            self.put_chunk(rows, &checked, Bulk::Yes, Capacity::Enforced)?;
+            self.put_batch(&entries, &read_checked, Caching::Uncached, Capacity::Enforced)?;
         }
         Ok(())
     }
 
-    /// Writes, syncs and publishes one batch. `read` returns the data of the row at the given
+    /// Writes, syncs and publishes one batch. `read` returns the data of the entry at the given
     /// index.
-    fn put_chunk(
+    fn put_batch(
         &self,
-        rows: &[(Cid, u64)],
+        batch: &[BatchEntry],
         read: &dyn Fn(usize) -> Result<Bytes>,
-        bulk: Bulk,
+        caching: Caching,
         capacity: Capacity,
     ) -> Result<()> {
         let fail = |errno| self.root_dir.fail("write a block in", errno);
-        let names: Vec<(String, String)> =
-            rows.iter().map(|(id, _)| id.to_string()).map(|name| (shard_of(&name), name)).collect();
-        let shards = names.iter().map(|(shard, _)| shard.clone()).collect();
+        let shards = batch.iter().map(|entry| entry.shard.clone()).collect();
         let dirs = self.make_shards(&shards).map_err(fail)?;
-        let dir_of = |shard: &String| dirs.get(shard).ok_or(Errno::NOENT).map_err(fail);
+        let dir_of = |entry: &BatchEntry| dirs.get(&entry.shard).ok_or(Errno::NOENT).map_err(fail);
 
         let mut written_cids = HashSet::new();
         let mut bytes = 0;
-        let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(rows.len());
-        for (index, (&(id, len), (shard, name))) in rows.iter().zip(&names).enumerate() {
-            let stored_len = Self::length(dir_of(shard)?, name).map_err(fail)?;
-            let is_stored = stored_len == Some(len) && !self.is_suspect(shard);
-            if is_stored || !written_cids.insert(id) {
+        let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(batch.len());
+        for (index, entry) in batch.iter().enumerate() {
+            let stored_len = Self::length(dir_of(entry)?, &entry.file_name).map_err(fail)?;
+            let is_stored = stored_len == Some(entry.len) && !self.is_suspect(&entry.shard);
+            if is_stored || !written_cids.insert(entry.cid) {
                 files.push(None);
                 continue;
             }
 
-            bytes += len;
+            bytes += entry.len;
             if capacity == Capacity::Enforced {
                 self.refuse_beyond_capacity(bytes)?;
             }
-
-            let data = read(index)?;
-            let file = match bulk {
-                Bulk::Yes => {
-                    let file = self.root_dir.write_uncached(&data)?;
-                    file.write_back();
-                    file
-                }
-                Bulk::No => self.root_dir.write_temporary(&data)?,
-            };
-            files.push(Some(file));
+            files.push(Some(self.write_temporary(&read(index)?, caching)?));
         }
-        debug_assert_eq!(files.len(), rows.len(), "files and rows are out of step");
+        debug_assert_eq!(files.len(), batch.len(), "files and rows are out of step");
 
         let written: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();
         failpoint::reach("backend.put.written");
@@ -282,24 +319,35 @@ impl Blocks {
         failpoint::reach("backend.put.synced");
 
         let mut unsynced = BTreeMap::new();
-        for ((&(id, len), (shard, name)), file) in rows.iter().zip(&names).zip(files) {
+        for (entry, file) in batch.iter().zip(files) {
             // A node may link to the blocks before it, so they must be durable first.
-            if id.codec() != cid::RAW {
+            if entry.cid.codec() != cid::RAW {
                 self.sync_all(&mut unsynced)?;
             }
 
-            let dir = dir_of(shard)?;
+            let dir = dir_of(entry)?;
             if let Some(file) = file {
-                if bulk == Bulk::Yes {
+                if caching == Caching::Uncached {
                     file.uncache();
                 }
-                self.publish(shard, dir, name, file, len).map_err(fail)?;
+                self.publish(entry, dir, file).map_err(fail)?;
                 failpoint::reach("backend.put.shown");
             }
-            unsynced.insert(shard.as_str(), dir);
+            unsynced.insert(entry.shard.as_str(), dir);
         }
 
         self.sync_all(&mut unsynced)
+    }
+
+    fn write_temporary(&self, data: &[u8], caching: Caching) -> Result<Temporary<'_>> {
+        match caching {
+            Caching::Cached => self.root_dir.write_temporary(data),
+            Caching::Uncached => {
+                let file = self.root_dir.write_uncached(data)?;
+                file.write_back();
+                Ok(file)
+            }
+        }
     }
 
     fn sync_all(&self, unsynced: &mut BTreeMap<&str, &OwnedFd>) -> Result<()> {
@@ -308,21 +356,15 @@ impl Blocks {
     }
 
     /// Renames a temporary file to its final name, and updates the byte count and the shard state.
-    fn publish(
-        &self,
-        shard: &str,
-        dir: &OwnedFd,
-        name: &str,
-        file: Temporary<'_>,
-        len: u64,
-    ) -> Result<(), Errno> {
+    fn publish(&self, entry: &BatchEntry, dir: &OwnedFd, file: Temporary<'_>) -> Result<(), Errno> {
+        let shard = entry.shard.as_str();
         let change = self.counter.change(shard);
         self.shards.lock().entry(shard.to_owned()).or_default().renaming += 1;
 
         // Check the length again under the lock: a concurrent put may have stored the block.
-        let moved = Self::length(dir, name).and_then(|before| {
-            file.move_to(dir.as_fd(), name)?;
-            change.apply(before.unwrap_or(0), len);
+        let moved = Self::length(dir, &entry.file_name).and_then(|before| {
+            file.move_to(dir.as_fd(), &entry.file_name)?;
+            change.apply(before.unwrap_or(0), entry.len);
             Ok(())
         });
 
@@ -399,17 +441,17 @@ impl Blocks {
 
     /// Returns whether each block is durably stored.
     pub(super) fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let found = cids.iter().map(|cid| {
-            self.presence_of(cid).unwrap_or_else(|errno| {
+        let mut presences = Vec::with_capacity(cids.len());
+        for cid in cids {
+            presences.push(self.presence_of(cid).unwrap_or_else(|errno| {
                 tracing::debug!(%errno, %cid, "cannot determine whether the block is stored");
                 Presence::Unknown
-            })
-        });
-        let found: Vec<Presence> = found.collect();
+            }));
+        }
 
         // Check after the lookups: their results are valid only if the backend is still available.
         self.root_dir.check()?;
-        Ok(found)
+        Ok(presences)
     }
 
     fn presence_of(&self, cid: &Cid) -> Result<Presence, Errno> {
@@ -424,22 +466,14 @@ impl Blocks {
     /// Deletes blocks and syncs their directories.
     pub(super) fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         self.root_dir.check()?;
-        for chunk in cids.chunks(descriptor_share(32, CHUNK_FILES)) {
+        for chunk in cids.chunks(descriptor_share(DESCRIPTOR_DIVISOR, BATCH_FILES)) {
             let mut dirs = BTreeMap::new();
             for cid in chunk {
                 let fail = |errno| self.root_dir.fail(&format!("remove block {cid} from"), errno);
                 let name = cid.to_string();
                 let shard = shard_of(&name);
                 let Some(dir) = self.open_shard(&shard).map_err(fail)? else { continue };
-                {
-                    let change = self.counter.change(&shard);
-                    let len = Self::length(&dir, &name).map_err(fail)?;
-                    match rustix::fs::unlinkat(&dir, &name, AtFlags::empty()) {
-                        Ok(()) => change.apply(len.unwrap_or(0), 0),
-                        Err(Errno::NOENT) => {}
-                        Err(errno) => return Err(fail(errno)),
-                    }
-                }
+                self.unlink(&shard, &dir, &name).map_err(fail)?;
 
                 // Sync even if the file was already gone: its removal may not be durable yet.
                 dirs.insert(shard, dir);
@@ -450,6 +484,18 @@ impl Blocks {
             synced.map_err(|errno| self.root_dir.fail("sync", errno))?;
         }
 
+        Ok(())
+    }
+
+    /// Removes a block file, if it exists, and updates the byte count.
+    fn unlink(&self, shard: &str, dir: &OwnedFd, name: &str) -> Result<(), Errno> {
+        let change = self.counter.change(shard);
+        let len = Self::length(dir, name)?;
+        match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
+            Ok(()) => change.apply(len.unwrap_or(0), 0),
+            Err(Errno::NOENT) => {}
+            Err(errno) => return Err(errno),
+        }
         Ok(())
     }
 
@@ -478,11 +524,7 @@ impl Blocks {
                     continue;
                 }
 
-                let cid = name
-                    .parse::<Cid>()
-                    .ok()
-                    .filter(|cid| shard_of(&name) == shard && cid.to_string() == name);
-                let Some(cid) = cid else {
+                let Some(cid) = parse_block_name(&shard, &name) else {
                     self.ignored.fetch_add(1, Ordering::Relaxed);
                     tracing::debug!(name, shard, "ignoring a file that is not a block");
                     continue;

@@ -23,7 +23,7 @@ use super::backend::DirBackend;
 use super::blocking::run;
 use super::blocks::Blocks;
 use super::errno::{errno_of, explain, of_block};
-use super::root::{entries_after, identity, make_dir, open_dir};
+use super::root::{FileIdentity, entries_after, make_dir, open_dir};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack, is_spare};
 use crate::backends::operation::may_use_reserve;
@@ -31,7 +31,9 @@ use crate::runtime::{SpaceReserve, buffers, failpoint};
 
 const FOLDER: &str = "packs";
 const HEAD: &str = "head";
+/// The file that is locked while the head is replaced.
 const LOCK: &str = "lock";
+/// The file that keeps free space for the head on a full disk.
 const RESERVE: &str = "reserve";
 
 /// A [`PackStore`] on the `packs` directory of a backend.
@@ -44,8 +46,8 @@ pub(crate) struct Packs {
 struct Folder {
     blocks: Arc<Blocks>,
     dir: OwnedFd,
-    /// The device and inode number of `dir`.
-    identity: (u64, u64),
+    /// The identity of `dir`, which its path must keep.
+    identity: FileIdentity,
     writable: bool,
     /// Packs whose directory sync failed. They may not be durable, so they are reported as absent.
     suspect: Mutex<BTreeSet<String>>,
@@ -77,7 +79,7 @@ impl DirBackend {
             root_dir.sync.dir(&dir).map_err(fail)?;
         }
 
-        let identity = identity(&rustix::fs::fstat(&dir).map_err(fail)?);
+        let identity = FileIdentity::from(&rustix::fs::fstat(&dir).map_err(fail)?);
         let blocks = Arc::clone(&self.blocks);
         let folder = Folder { blocks, dir, identity, writable, suspect: Mutex::default() };
         Ok(Packs { folder: Arc::new(folder), threads: Arc::clone(&self.threads) })
@@ -101,7 +103,7 @@ impl Folder {
         root_dir.check()?;
         let path = root_dir.path.join(FOLDER);
         match rustix::fs::stat(&path) {
-            Ok(stat) if identity(&stat) == self.identity => Ok(()),
+            Ok(stat) if FileIdentity::from(&stat) == self.identity => Ok(()),
             Ok(_) => {
                 let text = "is not the directory that was opened: was it replaced?";
                 let message = format!("{} {text}", path.display());
@@ -163,12 +165,13 @@ impl Folder {
         }
     }
 
+    /// Reads the part of `range` that lies within the file. Returns `None` if the file is missing.
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let Some(file) = self.open(name)? else { return Ok(None) };
         let fail = |error: std::io::Error| {
             let failed = self.fail("read a pack in", errno_of(&error));
             of_block(failed, || {
-                self.check().and_then(|()| self.blocks.root_dir.try_disk(self.writable))
+                self.check().and_then(|()| self.blocks.root_dir.probe_disk(self.writable))
             })
         };
 
@@ -183,7 +186,8 @@ impl Folder {
     /// Returns the head. A head in a bad sector is returned as empty, so that it can be replaced
     /// like any other damaged head.
     fn read_head(&self) -> Result<Option<Bytes>> {
-        match self.read(HEAD, None) {
+        let whole_file = None;
+        match self.read(HEAD, whole_file) {
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(Some(Bytes::new())),
             head => head,
         }
@@ -207,18 +211,18 @@ impl Folder {
         // Open a new file description so that the directory is read from the start.
         let dir = open_dir(&self.dir, ".").map_err(|errno| self.fail("list", errno))?;
         let names = entries_after(dir, after).map_err(|errno| self.fail("list", errno))?;
-        let mut found = Vec::new();
+        let mut packs = Vec::new();
         for name in names.into_iter().filter(|name| is_pack(name)) {
-            if found.len() == limit {
+            if packs.len() == limit {
                 break;
             }
             if let Some(len) = self.length(&name)? {
-                found.push((name, len));
+                packs.push((name, len));
             }
         }
 
         self.check()?;
-        Ok(found)
+        Ok(packs)
     }
 
     fn delete(&self, names: &[String]) -> Result<()> {
@@ -232,6 +236,7 @@ impl Folder {
         self.blocks.root_dir.sync.dir(&self.dir).map_err(|errno| self.fail("sync", errno))
     }
 
+    /// Replaces the head if its tag is `expected`. Returns `false` if another writer changed it.
     fn swap(&self, expected: Option<&Tag>, head: &[u8]) -> Result<bool> {
         let fail = |errno| self.fail("lock the head of", errno);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC;

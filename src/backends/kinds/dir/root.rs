@@ -1,4 +1,10 @@
 //! The open root directory of a backend, with its marker and temporary files.
+//!
+//! A disk can be unmounted or replaced while the backend is open, which leaves another directory at
+//! the same path. [`Root`] therefore holds descriptors of the directories that it opened, and
+//! compares their identity with the path on request. The *marker* file holds the backend's ID and
+//! tells a backend from an empty mount point. New files are written in `tmp` and then renamed, so a
+//! crash never leaves a partial file under its final name.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -39,14 +45,22 @@ pub(super) struct Root {
     pub names: OwnedFd,
     pub sync: Syncer,
     tmp: OwnedFd,
-    identity_at_open: (u64, u64),
-    /// The [`identity`] of `blocks` at open, or `None` for a read-only copy without that folder.
-    blocks_identity: Option<(u64, u64)>,
+    identity_at_open: FileIdentity,
+    /// The identity of `blocks` at open, or `None` for a read-only copy without that folder.
+    blocks_identity: Option<FileIdentity>,
 }
 
-/// Returns the device and inode number, which together identify a file.
-pub(super) fn identity(stat: &Stat) -> (u64, u64) {
-    (stat.st_dev, stat.st_ino)
+/// The device and inode number, which together identify a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct FileIdentity {
+    device: u64,
+    inode: u64,
+}
+
+impl From<&Stat> for FileIdentity {
+    fn from(stat: &Stat) -> Self {
+        Self { device: stat.st_dev, inode: stat.st_ino }
+    }
 }
 
 pub(super) fn open_dir(parent: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
@@ -75,6 +89,11 @@ pub(super) fn make_dir(parent: impl AsFd, name: &str) -> Result<bool, Errno> {
 pub(super) fn flush(file: &File) -> Result<(), Errno> {
     let copy = file.try_clone().map_err(|error| errno_of(&error))?;
     nix::unistd::close(copy).map_err(|errno| Errno::from_raw_os_error(errno as i32))
+}
+
+fn evict_from_page_cache(file: impl AsFd) -> Result<(), Errno> {
+    let to_end = None;
+    rustix::fs::fadvise(file, 0, to_end, Advice::DontNeed)
 }
 
 /// Returns the sorted UTF-8 entry names of a directory, without `.` and `..`.
@@ -106,7 +125,7 @@ impl Root {
     pub(super) fn open(path: &Path, create: bool, writable: bool) -> Result<Self> {
         let fail = |action: &'static str| move |errno| explain(path, action, errno);
         if create && writable {
-            make_path(path)?;
+            create_path(path)?;
         }
 
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -147,8 +166,8 @@ impl Root {
             is_local: super::sync::is_local(&root),
             dir: root,
             sync: Syncer::new(&blocks),
-            identity_at_open: identity(&stat),
-            blocks_identity: has_blocks.then(|| identity(&blocks_stat)),
+            identity_at_open: FileIdentity::from(&stat),
+            blocks_identity: has_blocks.then(|| FileIdentity::from(&blocks_stat)),
             blocks,
             names,
             tmp,
@@ -179,13 +198,13 @@ impl Root {
 
     /// Returns whether the root and `blocks` are the directories that were opened.
     fn is_unchanged(&self) -> Result<bool, Errno> {
-        if identity(&rustix::fs::stat(&self.path)?) != self.identity_at_open {
+        if FileIdentity::from(&rustix::fs::stat(&self.path)?) != self.identity_at_open {
             return Ok(false);
         }
 
         let blocks = self.path.join("blocks");
         match self.blocks_identity {
-            Some(expected) => Ok(identity(&rustix::fs::stat(&blocks)?) == expected),
+            Some(expected) => Ok(FileIdentity::from(&rustix::fs::stat(&blocks)?) == expected),
             None => Ok(!blocks.exists()),
         }
     }
@@ -196,7 +215,7 @@ impl Root {
 
     /// Returns whether a read has failed for a bad sector, on a disk that works otherwise.
     pub(super) fn is_bad_sector(&self, errno: Errno) -> bool {
-        of_block(self.fail("read in", errno), || self.try_disk(false)).kind == ErrorKind::Corrupt
+        of_block(self.fail("read in", errno), || self.probe_read()).kind == ErrorKind::Corrupt
     }
 
     /// Rewrites each copy of the marker that is missing or damaged. Returns whether there was one.
@@ -230,6 +249,7 @@ impl Root {
         self.fill_temporary(|file| write_direct(file, data))
     }
 
+    /// Creates and locks a new file in `tmp`, and lets `fill` write its content.
     fn fill_temporary(
         &self,
         fill: impl FnOnce(&File) -> std::io::Result<()>,
@@ -288,33 +308,40 @@ impl Root {
     ///
     /// If the backend cannot be written (the kernel remounts a failing disk read-only), reads a few
     /// bytes instead.
-    pub(super) fn try_disk(&self, writable: bool) -> Result<()> {
-        let written = if writable { self.try_write() } else { Ok(()) };
-        let refused = matches!(
-            &written,
-            Err(e) if matches!(e.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied)
-        );
-        if refused || !writable {
-            // One readable copy of the marker shows that the disk works.
-            self.try_read(MARKER).or_else(|error| self.try_read(SECOND_MARKER).or(Err(error)))?;
+    pub(super) fn probe_disk(&self, writable: bool) -> Result<()> {
+        if !writable {
+            return self.probe_read();
+        }
+
+        let written = self.probe_write();
+        if let Err(error) = &written
+            && matches!(error.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied)
+        {
+            self.probe_read()?;
         }
         written
     }
 
+    /// Reads from the disk. One readable copy of the marker shows that the disk works.
+    fn probe_read(&self) -> Result<()> {
+        let Err(error) = self.read_marker_start(MARKER) else { return Ok(()) };
+        self.read_marker_start(SECOND_MARKER).or(Err(error))
+    }
+
     /// Reads the start of a marker, bypassing the page cache if possible.
-    fn try_read(&self, name: &str) -> Result<()> {
+    fn read_marker_start(&self, name: &str) -> Result<()> {
         let fail = |errno| self.fail("read the marker of", errno);
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
         let marker = rustix::fs::open(self.path.join(name), flags, Mode::empty()).map_err(fail)?;
         // Evict the marker from the page cache. If that fails, the read may be served from memory.
-        if let Err(errno) = rustix::fs::fadvise(&marker, 0, None, Advice::DontNeed) {
+        if let Err(errno) = evict_from_page_cache(&marker) {
             tracing::debug!(%errno, "cannot evict the marker from the page cache");
         }
         rustix::io::read(&marker, &mut [0; 16]).map(drop).map_err(fail)
     }
 
     /// Writes and syncs a small probe file, then removes it.
-    fn try_write(&self) -> Result<()> {
+    fn probe_write(&self) -> Result<()> {
         let name = format!("probe-{}", Uuid::new_v4().simple());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let fail = |errno| self.fail("write in", errno);
@@ -338,6 +365,7 @@ pub(super) struct Temporary<'a> {
     name: TemporaryName<'a>,
 }
 
+/// The directory entry of a [`Temporary`], which is unlinked on drop unless it was moved.
 struct TemporaryName<'a> {
     root_dir: &'a Root,
     name: String,
@@ -356,7 +384,7 @@ impl Temporary<'_> {
 
     /// Evicts the file from the page cache. Call this after syncing it.
     pub(super) fn uncache(&self) {
-        if let Err(errno) = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed) {
+        if let Err(errno) = evict_from_page_cache(&self.file) {
             tracing::debug!(%errno, "cannot evict a block from the page cache");
         }
     }
@@ -393,14 +421,14 @@ impl Drop for TemporaryName<'_> {
 }
 
 /// Durably creates the directory and any missing parents.
-fn make_path(path: &Path) -> Result<()> {
+fn create_path(path: &Path) -> Result<()> {
     if path.exists() {
         return Ok(());
     }
 
     let fail = |error: std::io::Error| explain(path, "make", errno_of(&error));
     if let Some(parent) = path.parent() {
-        make_path(parent)?;
+        create_path(parent)?;
 
         // Owner-only, because the backend holds the data of every file regardless of its mode.
         match std::fs::DirBuilder::new().mode(0o700).create(path) {
@@ -428,6 +456,7 @@ pub(crate) fn marker_at(path: &Path) -> Result<Option<Uuid>> {
     }
 }
 
+/// Reads the marker, or its second copy if the first is missing or damaged.
 fn read_marker(path: &Path, root: &OwnedFd) -> MarkerCopy {
     let first = read_marker_copy(path, root, MARKER);
     if !is_lost(&first) {
@@ -472,7 +501,7 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
         return Err(BackendError::new(ErrorKind::Invalid, message));
     }
 
-    for folder in &OWN_ENTRIES[..3] {
+    for folder in ["blocks", "names", "tmp"] {
         make_dir(root, folder).map_err(fail)?;
     }
 

@@ -95,14 +95,23 @@ impl Counter {
         Ok(())
     }
 
-    /// Records the outcome of the scan and wakes any waiters.
-    pub(super) fn end(&self, complete: bool) {
-        if complete {
+    /// Records that the scan has counted every shard, and wakes any waiters.
+    pub(super) fn complete_scan(&self) {
+        {
             let mut counted = self.shards.write();
             counted.is_complete = true;
             counted.shards = HashSet::new();
         }
-        *self.outcome.lock() = if complete { Outcome::Known } else { Outcome::Failed };
+        self.end_scan(Outcome::Known);
+    }
+
+    /// Records that the scan has stopped early, and wakes any waiters. The total stays unknown.
+    pub(super) fn abandon_scan(&self) {
+        self.end_scan(Outcome::Failed);
+    }
+
+    fn end_scan(&self, outcome: Outcome) {
+        *self.outcome.lock() = outcome;
         self.ended.notify_all();
     }
 

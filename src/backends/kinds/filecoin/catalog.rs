@@ -6,7 +6,7 @@
 //! records them here.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -15,8 +15,10 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::sync::Cache;
 
+use super::chain::ActivePiece;
 use crate::runtime::replace_file;
 use crate::types::Cid;
+use crate::types::cid::sha256;
 
 /// The number of new keys at which the cache file is rewritten.
 const UNSAVED_MAX: usize = 32;
@@ -34,8 +36,8 @@ pub(super) struct Submission {
     pub is_confirmed: AtomicBool,
 }
 
-/// What this process knows about a data set. Pieces are identified by their ID on the chain, which
-/// rises with each piece that is added.
+/// This process's view of a data set. Pieces are identified by their ID on the chain, which rises
+/// with each piece that is added.
 #[derive(Default)]
 pub(super) struct CatalogState {
     /// The data set's ID, once it has been found on the chain.
@@ -71,9 +73,10 @@ pub(super) struct CatalogState {
 impl CatalogState {
     /// Applies a listing of the pieces from ID `start` on, and confirms the submissions whose
     /// pieces it contains. A listing from 0 is complete, and replaces the earlier ones.
-    pub fn update(&mut self, start: u64, listed: &[(u64, Cid)], scheduled_removals: Vec<u64>) {
+    pub fn update(&mut self, start: u64, listed: &[ActivePiece], scheduled_removals: Vec<u64>) {
         if start == 0 {
-            let (ids, cids): (HashSet<u64>, HashSet<Cid>) = listed.iter().copied().unzip();
+            let ids: HashSet<u64> = listed.iter().map(|piece| piece.id).collect();
+            let cids: HashSet<Cid> = listed.iter().map(|piece| piece.cid).collect();
             self.scheduled_removals.retain(|id| ids.contains(id));
             self.removing.retain(|id, _| ids.contains(id));
             self.keys.retain(|cid, _| cids.contains(cid) || self.submissions.contains_key(cid));
@@ -83,13 +86,13 @@ impl CatalogState {
             self.unreadable.clear();
         }
 
-        self.next_id = listed.last().map_or(start, |(id, _)| id.saturating_add(1));
+        self.next_id = listed.last().map_or(start, |piece| piece.id.saturating_add(1));
         for id in scheduled_removals {
             self.scheduled_removals.insert(id);
             self.forget(id);
         }
 
-        for &(id, cid) in listed {
+        for &ActivePiece { id, cid } in listed {
             if self.submissions.get(&cid).is_some_and(|pending| pending.first_id <= id)
                 && let Some(submission) = self.submissions.remove(&cid)
             {
@@ -168,7 +171,7 @@ impl CatalogState {
         self.removing.get(&id).is_some_and(|sent| sent.elapsed() < SUBMISSION_TTL)
     }
 
-    pub fn note_removal(&mut self, id: u64) {
+    pub fn record_removal_request(&mut self, id: u64) {
         self.removing.insert(id, Instant::now());
     }
 
@@ -208,14 +211,7 @@ pub(super) struct Catalog {
 impl Catalog {
     /// Starts with the keys in `file`, unless that is missing or damaged.
     pub fn new(file: Option<PathBuf>) -> Self {
-        let saved = file.as_ref().and_then(|file| std::fs::read(file).ok());
-        let keys = saved.and_then(|bytes| {
-            let (digest, keys) = bytes.split_first_chunk::<32>()?;
-            if crate::types::cid::sha256(keys) != *digest {
-                return None;
-            }
-            postcard::from_bytes(keys).ok()
-        });
+        let keys = file.as_deref().and_then(load_keys);
 
         Self {
             state: Mutex::new(CatalogState {
@@ -245,19 +241,30 @@ impl Catalog {
             postcard::to_stdvec(&state.keys)
         };
 
-        let write = move || {
-            let keys = keys.map_err(std::io::Error::other)?;
-            if let Some(parent) = file.parent() {
-                std::fs::create_dir_all(parent)?;
-            }
-            replace_file(&file, &[&crate::types::cid::sha256(&keys)[..], &keys].concat(), 0o600)
-        };
-        if let Err(error) =
-            tokio::task::spawn_blocking(write).await.unwrap_or_else(|e| Err(e.into()))
-        {
+        let write = move || store_keys(&file, &keys.map_err(std::io::Error::other)?);
+        let saved = tokio::task::spawn_blocking(write).await;
+        if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "cannot save the keys of the pieces");
         }
     }
+}
+
+/// Reads the cache file. Returns `None` if it is missing or damaged.
+fn load_keys(file: &Path) -> Option<HashMap<Cid, String>> {
+    let bytes = std::fs::read(file).ok()?;
+    let (digest, encoded) = bytes.split_first_chunk::<32>()?;
+    if sha256(encoded) != *digest {
+        return None;
+    }
+    postcard::from_bytes(encoded).ok()
+}
+
+/// Replaces the cache file with the `encoded` keys and their digest.
+fn store_keys(file: &Path, encoded: &[u8]) -> std::io::Result<()> {
+    if let Some(parent) = file.parent() {
+        std::fs::create_dir_all(parent)?;
+    }
+    replace_file(file, &[&sha256(encoded)[..], encoded].concat(), 0o600)
 }
 
 #[cfg(test)]
@@ -270,7 +277,8 @@ mod tests {
         let mut state = CatalogState::default();
         let one = of_raw(b"1");
         let two = of_raw(b"2");
-        state.update(0, &[(0, one), (1, two)], Vec::new());
+        let listed = [ActivePiece { id: 0, cid: one }, ActivePiece { id: 1, cid: two }];
+        state.update(0, &listed, Vec::new());
         assert_eq!((state.index_pieces(), state.current_piece("head")), (vec![one, two], None));
 
         for piece in [one, two] {
@@ -281,7 +289,7 @@ mod tests {
         assert_eq!(state.objects_in(""), []);
 
         // The chain lists the pieces as active until the next proving period.
-        state.update(0, &[(0, one), (1, two)], Vec::new());
+        state.update(0, &listed, Vec::new());
         assert_eq!((state.index_pieces(), state.current_piece("head")), (vec![], None));
     }
 
@@ -289,9 +297,12 @@ mod tests {
     async fn keys_are_cached_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("places/a.listing");
-        let listed: Vec<(u64, Cid)> = (0..40u8).map(|n| (n.into(), of_raw(&[n]))).collect();
+        let listed: Vec<_> =
+            (0..40u8).map(|n| ActivePiece { id: n.into(), cid: of_raw(&[n]) }).collect();
         let catalog = Catalog::new(Some(file.clone()));
-        listed.iter().for_each(|(id, cid)| catalog.state().record_key(*cid, id.to_string()));
+        for piece in &listed {
+            catalog.state().record_key(piece.cid, piece.id.to_string());
+        }
         catalog.save().await;
 
         let unknown_after_restart = || {

@@ -1,4 +1,8 @@
 //! Reads the contracts of Filecoin Warm Storage through a node's Ethereum JSON-RPC API.
+//!
+//! The chain is the authority on which pieces a data set holds, whether its provider proves them,
+//! and who may sign for the wallet. Contracts are only queried here, with `eth_call`. The provider
+//! sends the transactions that change them.
 
 use alloy_primitives::{Address as Account, Bytes, U256, address};
 use alloy_sol_types::SolCall;
@@ -16,15 +20,17 @@ use crate::backends::http::rpc::Rpc;
 use crate::runtime::progress::restart_deadline;
 use crate::types::Cid;
 
-/// The service contract on the main network and on the Calibration test network, by chain ID.
-const SERVICES: [(u64, Account); 2] = [
-    (314, address!("0x8408502033C418E1bbC97cE9ac48E5528F371A9f")),
-    (314_159, address!("0x02925630df557F957f70E112bA06e50965417CA0")),
+/// The main network and the Calibration test network.
+const NETWORKS: [Network; 2] = [
+    Network { chain_id: 314, service: address!("0x8408502033C418E1bbC97cE9ac48E5528F371A9f") },
+    Network { chain_id: 314_159, service: address!("0x02925630df557F957f70E112bA06e50965417CA0") },
 ];
 pub(super) const EPOCHS_PER_DAY: u64 = 2880;
 /// Pieces per call of a listing.
 const PAGE: u64 = 500;
+/// A listing that continues beyond this many pieces is rejected.
 const PIECES_MAX: usize = 1_000_000;
+/// Maximum size of a response, in bytes.
 const RESPONSE_MAX: usize = 8 << 20;
 const CONCURRENCY: usize = 8;
 
@@ -87,6 +93,21 @@ mod abi {
     }
 }
 
+/// A Filecoin network on which Warm Storage is deployed.
+struct Network {
+    chain_id: u64,
+    /// The address of the service contract.
+    service: Account,
+}
+
+/// A piece that the chain lists as part of a data set.
+#[derive(Clone, Copy)]
+pub(super) struct ActivePiece {
+    /// The piece's ID within the data set, which rises with each piece that is added.
+    pub id: u64,
+    pub cid: Cid,
+}
+
 /// The addresses of a network's contracts. Only that of the service contract is fixed. The others
 /// can change with an upgrade, so they are read from the chain.
 pub(super) struct Contracts {
@@ -106,7 +127,7 @@ pub(super) struct Chain {
     contracts: OnceCell<Contracts>,
 }
 
-fn number(value: U256) -> u64 {
+fn saturating_u64(value: U256) -> u64 {
     value.saturating_to()
 }
 
@@ -116,7 +137,7 @@ impl Chain {
         Ok(Self { rpc, path, contracts: OnceCell::new() })
     }
 
-    fn invalid(&self, subject: &str) -> BackendError {
+    fn invalid_response(&self, subject: &str) -> BackendError {
         BackendError::new(ErrorKind::Other, format!("{} sent an invalid {subject}", self.rpc.at()))
     }
 
@@ -138,41 +159,47 @@ impl Chain {
         })
     }
 
+    /// Calls a method without parameters whose result is a hexadecimal number.
     async fn quantity(&self, method: &str) -> Result<u64> {
         let text = self.request(method, json!([])).await?;
-        u64::from_str_radix(text.trim_start_matches("0x"), 16).map_err(|_| self.invalid("number"))
+        u64::from_str_radix(text.trim_start_matches("0x"), 16)
+            .map_err(|_| self.invalid_response("number"))
     }
 
+    /// Calls a contract's function on the latest state, without a transaction.
     async fn call<C: SolCall>(&self, contract: Account, call: C) -> Result<C::Return> {
         let data = Bytes::from(call.abi_encode()).to_string();
         let params = json!([{ "to": contract.to_string(), "data": data }, "latest"]);
         let result = Box::pin(self.request("eth_call", params)).await?.parse::<Bytes>().ok();
         let decoded = result.and_then(|result| C::abi_decode_returns(&result).ok());
-        decoded.ok_or_else(|| self.invalid(&format!("result of {}", C::SIGNATURE)))
+        decoded.ok_or_else(|| self.invalid_response(&format!("result of {}", C::SIGNATURE)))
     }
 
+    /// Returns the addresses of the contracts, which are read from the chain on first use.
     pub async fn contracts(&self) -> Result<&Contracts> {
-        let read = || async {
-            let chain_id = self.quantity("eth_chainId").await?;
-            let Some(&(_, service)) = SERVICES.iter().find(|(id, _)| *id == chain_id) else {
-                let message = format!(
-                    "{} serves chain {chain_id}, which is neither Filecoin (314) nor its \
-                     Calibration network (314159): correct rpc=",
-                    self.rpc.at()
-                );
-                return Err(BackendError::new(ErrorKind::Invalid, message));
-            };
+        Box::pin(self.contracts.get_or_try_init(|| self.read_contracts())).await
+    }
 
-            let (view, verifier, payments, token, session_keys) = tokio::try_join!(
-                self.call(service, abi::viewContractAddressCall {}),
-                self.call(service, abi::pdpVerifierAddressCall {}),
-                self.call(service, abi::paymentsContractAddressCall {}),
-                self.call(service, abi::usdfcTokenAddressCall {}),
-                self.call(service, abi::sessionKeyRegistryCall {}),
-            )?;
-            Ok(Contracts { chain_id, service, view, verifier, payments, token, session_keys })
+    async fn read_contracts(&self) -> Result<Contracts> {
+        let chain_id = self.quantity("eth_chainId").await?;
+        let Some(network) = NETWORKS.iter().find(|network| network.chain_id == chain_id) else {
+            let message = format!(
+                "{} serves chain {chain_id}, which is neither Filecoin (314) nor its \
+                 Calibration network (314159): correct rpc=",
+                self.rpc.at()
+            );
+            return Err(BackendError::new(ErrorKind::Invalid, message));
         };
-        Box::pin(self.contracts.get_or_try_init(read)).await
+
+        let service = network.service;
+        let (view, verifier, payments, token, session_keys) = tokio::try_join!(
+            self.call(service, abi::viewContractAddressCall {}),
+            self.call(service, abi::pdpVerifierAddressCall {}),
+            self.call(service, abi::paymentsContractAddressCall {}),
+            self.call(service, abi::usdfcTokenAddressCall {}),
+            self.call(service, abi::sessionKeyRegistryCall {}),
+        )?;
+        Ok(Contracts { chain_id, service, view, verifier, payments, token, session_keys })
     }
 
     pub async fn epoch(&self) -> Result<u64> {
@@ -185,12 +212,12 @@ impl Chain {
         let ids = self.call(view, abi::clientDataSetsCall { payer }).await?;
         let read = |id| async move {
             let info = self.call(view, abi::getDataSetCall { id }).await?;
-            Ok::<_, BackendError>((info.clientDataSetId == client_id).then(|| number(id)))
+            Ok::<_, BackendError>((info.clientDataSetId == client_id).then(|| saturating_u64(id)))
         };
 
         let reads: Vec<_> = ids.into_iter().rev().map(read).collect();
-        let mut found = stream::iter(reads).buffered(CONCURRENCY);
-        while let Some(id) = found.try_next().await? {
+        let mut matches = stream::iter(reads).buffered(CONCURRENCY);
+        while let Some(id) = matches.try_next().await? {
             if id.is_some() {
                 return Ok(id);
             }
@@ -201,32 +228,29 @@ impl Chain {
     /// Returns the epoch at which the service for a data set ends, if it has been terminated.
     pub async fn end_epoch(&self, data_set: u64) -> Result<Option<u64>> {
         let call = abi::getDataSetCall { id: U256::from(data_set) };
-        let end = number(self.call(self.contracts().await?.view, call).await?.pdpEndEpoch);
+        let end = saturating_u64(self.call(self.contracts().await?.view, call).await?.pdpEndEpoch);
         Ok((end > 0).then_some(end))
     }
 
     pub async fn is_live(&self, data_set: u64) -> Result<bool> {
-        self.call(
-            self.contracts().await?.verifier,
-            abi::dataSetLiveCall { id: U256::from(data_set) },
-        )
-        .await
+        let call = abi::dataSetLiveCall { id: U256::from(data_set) };
+        self.call(self.contracts().await?.verifier, call).await
     }
 
     /// Returns the epoch of the last proof, or 0 before the first proving period.
     pub async fn last_proven_epoch(&self, data_set: u64) -> Result<u64> {
         let call = abi::getDataSetLastProvenEpochCall { id: U256::from(data_set) };
-        self.call(self.contracts().await?.verifier, call).await.map(number)
+        self.call(self.contracts().await?.verifier, call).await.map(saturating_u64)
     }
 
     pub async fn scheduled_removals(&self, data_set: u64) -> Result<Vec<u64>> {
         let call = abi::getScheduledRemovalsCall { id: U256::from(data_set) };
         let ids = self.call(self.contracts().await?.verifier, call).await?;
-        Ok(ids.into_iter().map(number).collect())
+        Ok(ids.into_iter().map(saturating_u64).collect())
     }
 
     /// Returns the active pieces whose ID is at least `start`, in order.
-    pub async fn pieces(&self, data_set: u64, mut start: u64) -> Result<Vec<(u64, Cid)>> {
+    pub async fn pieces(&self, data_set: u64, mut start: u64) -> Result<Vec<ActivePiece>> {
         let verifier = self.contracts().await?.verifier;
         let mut active = Vec::new();
         loop {
@@ -241,13 +265,13 @@ impl Chain {
                 || !is_last && page.ids.is_empty()
                 || active.len() > PIECES_MAX
             {
-                return Err(self.invalid("list of pieces"));
+                return Err(self.invalid_response("list of pieces"));
             }
 
-            for (id, piece) in page.ids.into_iter().map(number).zip(page.pieces) {
+            for (id, piece) in page.ids.into_iter().map(saturating_u64).zip(page.pieces) {
                 match Cid::try_from(&piece.data[..]) {
-                    Ok(cid) if id >= start => active.push((id, cid)),
-                    _ => return Err(self.invalid("piece")),
+                    Ok(cid) if id >= start => active.push(ActivePiece { id, cid }),
+                    _ => return Err(self.invalid_response("piece")),
                 }
                 start = id.saturating_add(1);
             }
@@ -262,7 +286,7 @@ impl Chain {
     pub async fn funded_until(&self, owner: Account) -> Result<u64> {
         let Contracts { payments, token, .. } = *self.contracts().await?;
         let info = self.call(payments, abi::getAccountInfoIfSettledCall { token, owner }).await?;
-        Ok(number(info.fundedUntilEpoch))
+        Ok(saturating_u64(info.fundedUntilEpoch))
     }
 
     /// Returns the Unix time until which `signer` may sign for `user`, or 0.
@@ -273,6 +297,6 @@ impl Chain {
         permission: Permission,
     ) -> Result<u64> {
         let call = abi::authorizationExpiryCall { user, signer, permission: permission.id() };
-        self.call(self.contracts().await?.session_keys, call).await.map(number)
+        self.call(self.contracts().await?.session_keys, call).await.map(saturating_u64)
     }
 }

@@ -33,13 +33,15 @@ use crate::content::piece::data_size;
 use crate::runtime::progress::restart_deadline;
 use crate::types::{Cid, counted};
 
-/// How old the catalog may be for a read. An epoch of the chain takes 30 s.
+/// The maximum age of the catalog for a read. An epoch of the chain takes 30 s.
 const MAX_CATALOG_AGE: Duration = Duration::from_secs(10);
 /// The interval of full listings, which show the pieces that have left the data set.
 const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 /// A piece up to this size is downloaded whole, checked against its CID and cached.
 const SMALL_PIECE_BYTES: u64 = 8 << 10;
 const CONCURRENCY: usize = 16;
+/// A second read of a header tells damage in transit from damage in storage.
+const HEADER_READ_ATTEMPTS: usize = 2;
 /// The most pieces that Curio adds, and removes, in one transaction.
 const MAX_ADDITIONS: usize = 40;
 const MAX_REMOVALS: usize = 200;
@@ -57,6 +59,12 @@ pub(super) struct DataSet {
     /// Batches the IDs of the pieces to remove.
     removals: Batcher<u64, ()>,
     pub notices: Arc<Notices>,
+}
+
+/// The session key, after its permission has been checked, and the scope of its signatures.
+struct Authorization<'a> {
+    signer: &'a Signer,
+    scope: Scope,
 }
 
 /// Returns the length of the object in a piece. A piece's CID encodes its size.
@@ -100,7 +108,7 @@ impl DataSet {
     async fn update(&self, max_age: Duration) -> Result<()> {
         let requested_at = Instant::now();
         let is_fresh =
-            || self.catalog.state().updated.is_some_and(|at| at + max_age >= requested_at);
+            || self.catalog.state().updated.is_some_and(|time| time + max_age >= requested_at);
         if is_fresh() {
             return Ok(());
         }
@@ -111,18 +119,16 @@ impl DataSet {
         }
 
         let now = Instant::now();
-        let (known, start) = {
+        let (known_id, start) = {
             let state = self.catalog.state();
-            let is_recent = state.listed.is_some_and(|at| at.elapsed() < RELIST_INTERVAL);
+            let is_recent = state.listed.is_some_and(|time| time.elapsed() < RELIST_INTERVAL);
             (state.data_set, if is_recent { state.next_id } else { 0 })
         };
-        let data_set = match known {
-            None => {
-                self.chain
-                    .find_data_set(self.settings.wallet, self.settings.client_data_set_id())
-                    .await?
-            }
-            known => known,
+        let data_set = if known_id.is_some() {
+            known_id
+        } else {
+            let client_id = self.settings.client_data_set_id();
+            self.chain.find_data_set(self.settings.wallet, client_id).await?
         };
 
         let Some(id) = data_set else { return Ok(()) };
@@ -163,16 +169,7 @@ impl DataSet {
 
     /// Reads the key of a piece into the catalog, or marks the piece as unreadable.
     async fn read_header(&self, piece: Cid) -> Result<()> {
-        let mut key = None;
-        // A second read tells damage in transit from damage in storage.
-        for _ in 0..2 {
-            if key.is_none() && data_size(&piece).is_some_and(|len| len >= HEADER_LEN) {
-                key = self
-                    .read_piece(&piece, 0..HEADER_LEN)
-                    .await?
-                    .and_then(|header| piece::key_of(&header));
-            }
-        }
+        let key = self.read_key(&piece).await?;
 
         restart_deadline(tokio::time::Instant::now());
         let mut state = self.catalog.state();
@@ -183,6 +180,22 @@ impl DataSet {
             state.unreadable.insert(piece);
         }
         Ok(())
+    }
+
+    /// Returns the key in the header of a piece, or `None` if the header is not served intact.
+    async fn read_key(&self, piece: &Cid) -> Result<Option<String>> {
+        if data_size(piece).is_none_or(|len| len < HEADER_LEN) {
+            return Ok(None);
+        }
+
+        for _ in 0..HEADER_READ_ATTEMPTS {
+            if let Some(header) = self.read_piece(piece, 0..HEADER_LEN).await?
+                && let Some(key) = piece::key_of(&header)
+            {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
     }
 
     /// Reads a range within a piece. Returns `None` if the provider does not serve the piece, or
@@ -205,7 +218,7 @@ impl DataSet {
     }
 
     /// Returns the current piece of a key.
-    async fn find(&self, key: &str, max_age: Duration) -> Result<Option<Cid>> {
+    async fn find_piece(&self, key: &str, max_age: Duration) -> Result<Option<Cid>> {
         if key == MARKER {
             // The marker is the first piece, so opening the backend reads no other header.
             self.update(max_age).await?;
@@ -230,12 +243,11 @@ impl DataSet {
 
     /// Returns the signer and the scope for a signature, after checking that the signer has
     /// `permission`.
-    async fn authorize(&self, permission: Permission) -> Result<(&Signer, Scope)> {
+    async fn authorize(&self, permission: Permission) -> Result<Authorization<'_>> {
         let denied = |message: String| BackendError::new(ErrorKind::Denied, message);
-        let signer = self
-            .signer
-            .as_ref()
-            .ok_or_else(|| denied("writing needs a session key: set auth=".into()))?;
+        let Some(signer) = &self.signer else {
+            return Err(denied("writing needs a session key: set auth=".into()));
+        };
         if self.key_seconds_left(signer, permission).await? == 0 {
             return Err(denied(format!(
                 "the key {} is not authorized for {permission:?} by the wallet {}, or has expired",
@@ -244,10 +256,9 @@ impl DataSet {
         }
 
         let contracts = self.chain.contracts().await?;
-        Ok((
-            signer,
-            Scope::new(contracts.chain_id, contracts.service, self.settings.client_data_set_id()),
-        ))
+        let client_id = self.settings.client_data_set_id();
+        let scope = Scope::new(contracts.chain_id, contracts.service, client_id);
+        Ok(Authorization { signer, scope })
     }
 
     /// Fails with `ReadOnly` if the data set's service was terminated. A provider blocks a client
@@ -269,7 +280,7 @@ impl DataSet {
         };
 
         let announcement = self.additions.announce();
-        let (signer, scope) = self.authorize(Permission::AddPieces).await?;
+        let Authorization { signer, scope } = self.authorize(Permission::AddPieces).await?;
         match data_set {
             Some(id) => self.refuse_if_terminated(id).await?,
             None => {
@@ -293,10 +304,8 @@ impl DataSet {
         } else {
             let signed =
                 signer.create(&scope, self.settings.wallet, self.settings.payee, sign(&[piece]));
-            let path = self
-                .provider
-                .create(self.chain.contracts().await?.service, &piece, &signed)
-                .await?;
+            let service = self.chain.contracts().await?.service;
+            let path = self.provider.create(service, &piece, &signed).await?;
             self.catalog.state().creation = Some(path.clone());
             path
         };
@@ -320,9 +329,9 @@ impl DataSet {
             {
                 self.catalog.state().remove_submission(piece);
                 self.catalog.state().creation.take_if(|path| *path == submission.status_path);
-                let text =
+                let message =
                     "the chain rejected the transaction; check the wallet's funds and allowances";
-                return Err(BackendError::new(ErrorKind::Other, text));
+                return Err(BackendError::new(ErrorKind::Other, message));
             }
         }
 
@@ -354,10 +363,10 @@ impl DataSet {
         }
         let Some(data_set) = data_set else { return Ok(()) };
 
-        let (signer, scope) = self.authorize(Permission::SchedulePieceRemovals).await?;
-        if let Err(error) =
-            self.provider.schedule_removal(data_set, &ids, &signer.remove(&scope, &ids)).await
-        {
+        let Authorization { signer, scope } =
+            self.authorize(Permission::SchedulePieceRemovals).await?;
+        let signed = signer.remove(&scope, &ids);
+        if let Err(error) = self.provider.schedule_removal(data_set, &ids, &signed).await {
             // An earlier request may have succeeded without a response.
             self.update(Duration::ZERO).await?;
             if ids.iter().any(|id| self.catalog.state().has_piece(*id)) {
@@ -366,7 +375,7 @@ impl DataSet {
         }
 
         for id in ids {
-            self.catalog.state().note_removal(id);
+            self.catalog.state().record_removal_request(id);
         }
         Ok(())
     }
@@ -386,13 +395,13 @@ impl DataSet {
 #[async_trait]
 impl Objects for DataSet {
     async fn length(&self, key: &str) -> Result<Option<u64>> {
-        Ok(self.find(key, MAX_CATALOG_AGE).await?.as_ref().map(object_len))
+        Ok(self.find_piece(key, MAX_CATALOG_AGE).await?.as_ref().map(object_len))
     }
 
     async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         // The second attempt covers a piece that was replaced after the last update.
         for max_age in [MAX_CATALOG_AGE, Duration::ZERO] {
-            let Some(piece) = self.find(key, max_age).await? else { return Ok(None) };
+            let Some(piece) = self.find_piece(key, max_age).await? else { return Ok(None) };
             let len = object_len(&piece);
             let range = range.clone().unwrap_or(0..u64::MAX);
             let range = HEADER_LEN + range.start.min(len)..HEADER_LEN + range.end.min(len);
@@ -415,7 +424,7 @@ impl Objects for DataSet {
 
     async fn write(&self, key: &str, data: Bytes) -> Result<()> {
         let (piece, data) = piece::build(key, data).await?;
-        let current = self.find(key, Duration::ZERO).await?;
+        let current = self.find_piece(key, Duration::ZERO).await?;
         let is_removing = {
             let state = self.catalog.state();
             state.versions(key).last().is_some_and(|id| state.is_removing(*id))
@@ -454,7 +463,7 @@ impl Objects for DataSet {
 
     async fn delete(&self, key: &str) -> Result<()> {
         let announcement = self.removals.announce();
-        self.find(key, Duration::ZERO).await?;
+        self.find_piece(key, Duration::ZERO).await?;
         drop(announcement);
         let ids = self.catalog.state().versions(key);
         let Some((newest, older)) = ids.split_last() else { return Ok(()) };
@@ -472,12 +481,12 @@ impl Objects for DataSet {
             // A larger piece is a pack, whose loss shows in the blocks that are missing.
             let is_small =
                 |piece: &&Cid| data_size(piece).is_none_or(|len| len <= SMALL_PIECE_BYTES);
-            let hidden = state.unreadable.iter().filter(is_small).count() as u64;
-            let text = format!(
+            let unreadable = state.unreadable.iter().filter(is_small).count() as u64;
+            let message = format!(
                 "the provider does not serve {}, which may name a newer checkpoint",
-                counted(hidden, "small piece", "small pieces")
+                counted(unreadable, "small piece", "small pieces")
             );
-            self.notices.set(Topic::UnreadableNames, (hidden > 0).then_some(text));
+            self.notices.set(Topic::UnreadableNames, (unreadable > 0).then_some(message));
             state.objects_in(folder)
         };
         self.catalog.save().await;

@@ -106,13 +106,14 @@ impl BackendConfig for FilecoinSettings {
             let data_set = Arc::new(DataSet::new(&self, signer.clone(), Arc::clone(&catalog))?);
             let location = location.clone();
             let domain = format!("filecoin:{:x}", self.payee);
-            let about = Description {
+            let description = Description {
                 kind: KIND.name,
                 location,
                 container: "folder, wallet=, payee= and rpc=",
                 domain,
             };
-            let store = store_of(Arc::clone(&data_set) as _, about, Arc::clone(&data_set.notices))?;
+            let store =
+                store_of(Arc::clone(&data_set) as _, description, Arc::clone(&data_set.notices))?;
             Ok(Store { packs_only: true, is_on_chain: true, extension: Some(data_set), ..store })
         };
         open_store(make_store, true, pack_size, context)

@@ -20,7 +20,7 @@ use crate::backends::http::rpc::{Rpc, RpcResponse};
 use crate::runtime::progress::restart_deadline;
 use crate::types::{Backoff, Cid};
 
-/// How long the provider and the chain may take to complete one step.
+/// The maximum time that the provider and the chain may take to complete one step.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(4);
 /// The timeout of one HTTP request. A backend call may wait minutes for the chain, but it does so
 /// by polling.
@@ -71,12 +71,12 @@ fn of_response(
 /// A wait with growing pauses. It extends the call's deadline, up to [`SETTLE_TIMEOUT`].
 pub(super) struct Polling {
     started: Instant,
-    pause: Backoff,
+    backoff: Backoff,
 }
 
 impl Polling {
     pub fn start() -> Self {
-        Self { started: Instant::now(), pause: POLL_INTERVALS }
+        Self { started: Instant::now(), backoff: POLL_INTERVALS }
     }
 
     /// Sleeps, or fails if the time is up. `event` is the event that is awaited.
@@ -85,16 +85,19 @@ impl Polling {
             let message = format!("still waiting for {event} after {SETTLE_TIMEOUT:?}; retrying");
             return Err(BackendError::new(ErrorKind::Timeout, message));
         }
-        restart_deadline(tokio::time::Instant::now() + self.pause.delay());
-        tokio::time::sleep(self.pause.advance()).await;
+        restart_deadline(tokio::time::Instant::now() + self.backoff.delay());
+        tokio::time::sleep(self.backoff.advance()).await;
         Ok(())
     }
 }
 
 /// A client for one storage provider.
-pub(super) struct Provider(Rpc);
+pub(super) struct Provider {
+    rpc: Rpc,
+}
 
-fn pieces(cids: &[Cid]) -> Value {
+/// Returns the `pieces_json` field of a request, in which each piece is its own only sub-piece.
+fn pieces_json(cids: &[Cid]) -> Value {
     let entry =
         |piece: String| json!({ "pieceCid": piece, "subPieces": [{ "subPieceCid": piece }] });
     cids.iter().map(ToString::to_string).map(entry).collect()
@@ -102,23 +105,34 @@ fn pieces(cids: &[Cid]) -> Value {
 
 impl Provider {
     pub fn new(address: &Address) -> Result<Self> {
-        Ok(Self(Rpc::new(address)?.with_timeout(REQUEST_TIMEOUT)))
+        Ok(Self { rpc: Rpc::new(address)?.with_timeout(REQUEST_TIMEOUT) })
+    }
+
+    async fn get(&self, path: &str, query: &[(&str, &str)]) -> Result<RpcResponse> {
+        let body = None;
+        self.rpc.request(Method::GET, path, query, body).await
+    }
+
+    async fn transaction_status(&self, status_path: &str) -> Result<Value> {
+        self.get(status_path, &[]).await?.json().await
     }
 
     /// Returns the ID that ends the `Location` header. The rest is ignored, so that no response can
     /// send a request to another host.
-    fn id_in(&self, response: &RpcResponse) -> Result<String> {
+    fn location_id(&self, response: &RpcResponse) -> Result<String> {
         let id = response.header("location").and_then(|location| location.rsplit('/').next());
-        let id = id.filter(|id| {
-            !id.is_empty() && id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
-        });
-        id.map(str::to_owned).ok_or_else(|| {
-            BackendError::new(ErrorKind::Other, format!("{} sent no valid Location", self.0.at()))
-        })
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        match id {
+            Some(id) if !id.is_empty() && id.chars().all(is_allowed) => Ok(id.to_owned()),
+            _ => {
+                let message = format!("{} sent no valid Location", self.rpc.at());
+                Err(BackendError::new(ErrorKind::Other, message))
+            }
+        }
     }
 
     pub async fn ping(&self) -> Result<()> {
-        match self.0.request(Method::GET, "pdp/ping", &[], None).await {
+        match self.get("pdp/ping", &[]).await {
             Err(error) if is_absent(&error) => {
                 Err(BackendError { kind: ErrorKind::Unavailable, ..error })
             }
@@ -129,18 +143,18 @@ impl Provider {
     /// Uploads a piece, and waits until the provider has accepted it. The provider deletes it again
     /// unless it is added to a data set.
     pub async fn upload(&self, piece: &Cid, data: Bytes) -> Result<()> {
-        let text = piece.to_string();
-        let response = self.0.post_json("pdp/piece", &json!({ "pieceCid": text })).await?;
+        let piece_cid = piece.to_string();
+        let response = self.rpc.post_json("pdp/piece", &json!({ "pieceCid": piece_cid })).await?;
         if response.status == StatusCode::CREATED {
-            let path = format!("pdp/piece/upload/{}", self.id_in(&response)?);
+            let path = format!("pdp/piece/upload/{}", self.location_id(&response)?);
             let len = data.len();
             let body = ("application/octet-stream", data.into());
-            self.0.transfer(len, Method::PUT, &path, &[], &[], Some(body)).await?;
+            self.rpc.transfer(len, Method::PUT, &path, &[], &[], Some(body)).await?;
         }
 
         let mut polling = Polling::start();
         loop {
-            match self.0.request(Method::GET, "pdp/piece", &[("pieceCid", &text)], None).await {
+            match self.get("pdp/piece", &[("pieceCid", &piece_cid)]).await {
                 Ok(response) if response.status == StatusCode::OK => return Ok(()),
                 Err(error) if !is_absent(&error) => return Err(error),
                 _ => polling.pause("the provider to accept a piece").await?,
@@ -152,18 +166,17 @@ impl Provider {
     pub async fn create(&self, service: Account, piece: &Cid, signed: &Hex) -> Result<String> {
         let keeper = service.to_string();
         let signed = signed.to_string();
-        let request =
-            json!({ "recordKeeper": keeper, "pieces": pieces(&[*piece]), "extraData": signed });
-        let response = self.0.post_json("pdp/data-sets/create-and-add", &request).await?;
-        Ok(format!("pdp/data-sets/created/{}", self.id_in(&response)?))
+        let request = json!({ "recordKeeper": keeper, "pieces": pieces_json(&[*piece]), "extraData": signed });
+        let response = self.rpc.post_json("pdp/data-sets/create-and-add", &request).await?;
+        Ok(format!("pdp/data-sets/created/{}", self.location_id(&response)?))
     }
 
     /// Asks for pieces to be added. Returns the path of the transaction's status.
     pub async fn add(&self, data_set: u64, cids: &[Cid], signed: &Hex) -> Result<String> {
         let path = format!("pdp/data-sets/{data_set}/pieces");
-        let request = json!({ "pieces": pieces(cids), "extraData": signed.to_string() });
-        let response = self.0.post_json(&path, &request).await?;
-        Ok(format!("{path}/added/{}", self.id_in(&response)?))
+        let request = json!({ "pieces": pieces_json(cids), "extraData": signed.to_string() });
+        let response = self.rpc.post_json(&path, &request).await?;
+        Ok(format!("{path}/added/{}", self.location_id(&response)?))
     }
 
     /// Waits until the provider knows the data set that the chain already shows. It blocks a client
@@ -171,8 +184,7 @@ impl Provider {
     pub async fn await_creation(&self, status_path: &str) -> Result<()> {
         let mut polling = Polling::start();
         loop {
-            let status = self.0.request(Method::GET, status_path, &[], None).await?;
-            if status.json::<Value>().await?["dataSetCreated"] == true {
+            if self.transaction_status(status_path).await?["dataSetCreated"] == true {
                 return Ok(());
             }
             polling.pause("the provider to register the data set").await?;
@@ -181,10 +193,7 @@ impl Provider {
 
     /// Returns whether the provider says that a transaction has failed. Only the chain shows success.
     pub async fn is_rejected(&self, status_path: &str) -> bool {
-        let read = async {
-            self.0.request(Method::GET, status_path, &[], None).await?.json::<Value>().await
-        };
-        match read.await {
+        match self.transaction_status(status_path).await {
             Ok(status) => {
                 status["txStatus"] == "rejected"
                     || status["ok"] == false
@@ -197,6 +206,7 @@ impl Provider {
         }
     }
 
+    /// Asks for pieces to be removed from a data set, and does not wait for the transaction.
     pub async fn schedule_removal(
         &self,
         data_set: u64,
@@ -210,7 +220,7 @@ impl Provider {
             request["pieceIds"] = json!(piece_ids);
         }
         let body = ("application/json", request.to_string().into());
-        self.0.exchange(Method::DELETE, &path, &[], &[], Some(body)).await.map(drop)
+        self.rpc.exchange(Method::DELETE, &path, &[], &[], Some(body)).await.map(drop)
     }
 
     /// Downloads a non-empty range within a piece. Returns `None` if the provider does not serve it.
@@ -221,7 +231,7 @@ impl Provider {
         let len = (range.end - range.start) as usize;
         let header = format!("bytes={}-{}", range.start, range.end - 1);
         let headers = [(RANGE, header.as_str())];
-        let data = match self.0.transfer(len, Method::GET, &path, &[], &headers, None).await {
+        let data = match self.rpc.transfer(len, Method::GET, &path, &[], &headers, None).await {
             Err(error) if is_absent(&error) => return Ok(None),
             response => response?.whole(len).await?,
         };
@@ -229,7 +239,7 @@ impl Provider {
             return Ok(Some(data));
         }
 
-        let message = format!("{} sent a truncated part of piece {piece}", self.0.at());
+        let message = format!("{} sent a truncated part of piece {piece}", self.rpc.at());
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 }

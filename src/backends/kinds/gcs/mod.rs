@@ -98,7 +98,7 @@ impl GoogleSettings {
         // Names and the marker are accessed often, so only blocks use the configured storage class.
         let (small, _) = build_operator(None)?;
         let (blocks, transport) = build_operator(self.storage_class.as_deref())?;
-        let about = Description {
+        let description = Description {
             kind: "gcs",
             location: self.location(),
             container: "bucket and prefix",
@@ -111,7 +111,7 @@ impl GoogleSettings {
             tags: VersionTags::Versions,
             checksums: transport.checksums,
             sends_checksums: true,
-            ..Store::new(small, about, transport.notices)
+            ..Store::new(small, description, transport.notices)
         })
     }
 

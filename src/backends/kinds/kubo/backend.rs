@@ -1,4 +1,9 @@
 //! [`KuboBackend`]: checks the Kubo node and implements [`Backend`] over its RPC.
+//!
+//! Kubo keeps a block only while a pin reaches it. Cairn never pins a block directly: it pins a
+//! *holder* that links to the block, or to an *inventory* of many blocks, so that its pins stay
+//! apart from the user's own. Names are stored as named pins. This file opens the backend and
+//! dispatches calls, `store` writes and deletes blocks, and `shared_pins` tracks the inventories.
 
 use std::ops::Range;
 use std::path::Path;
@@ -18,7 +23,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
-use crate::backends::http::rpc::Rpc;
+use crate::backends::http::rpc::{Rpc, RpcResponse};
 use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
 use crate::backends::ipfs::holder::{Holders, NamePin, index_key};
 use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
@@ -28,12 +33,17 @@ use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
 /// Oldest supported Kubo version.
-pub(super) const MIN_VERSION: (u64, u64) = (0, 40);
+pub(super) const MIN_VERSION: Release = Release { major: 0, minor: 40 };
 /// The first Kubo version whose pin listing may be read slowly. Earlier versions lock the pin set
 /// until the whole listing has been read.
-const SNAPSHOT_LISTING_VERSION: (u64, u64) = (0, 41);
+const SNAPSHOT_LISTING_VERSION: Release = Release { major: 0, minor: 41 };
 /// Size limit of a listing that is read at once: about two million pins.
 const BUFFERED_LISTING_MAX: usize = 512 << 20;
+
+/// Size limit of a response that only acknowledges a command, in bytes.
+pub(super) const ACKNOWLEDGEMENT_MAX: usize = 1 << 16;
+/// The smallest leaf that is streamed, in bytes.
+const STREAMED_LEAF_MIN: u64 = 256 << 10;
 
 /// Timeout for the initial version and configuration check.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -85,14 +95,54 @@ pub struct KuboBackend {
     imports_only: AtomicBool,
 }
 
-/// Returns whether `version` is older than `oldest`, given as (major, minor).
-pub(crate) fn is_too_old(version: &str, oldest: (u64, u64)) -> bool {
-    let mut parts = version.split(['.', '-']).map(str::parse::<u64>);
-    let number = |part: Option<Result<u64, _>>| part.and_then(Result::ok);
-    match (number(parts.next()), number(parts.next())) {
-        (Some(major), Some(minor)) => (major, minor) < oldest,
-        // Accept version strings that do not parse.
-        _ => false,
+/// The major and minor version of a program. Older releases compare as less.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Release {
+    pub major: u64,
+    pub minor: u64,
+}
+
+impl Release {
+    /// Parses the first two numbers of a version such as `0.42.0-dev`.
+    fn parse(version: &str) -> Option<Self> {
+        let mut parts = version.split(['.', '-']);
+        let major = parts.next()?.parse().ok()?;
+        let minor = parts.next()?.parse().ok()?;
+        Some(Self { major, minor })
+    }
+}
+
+/// Returns whether `version` is older than `oldest`. A version that does not parse is accepted.
+pub(crate) fn is_too_old(version: &str, oldest: Release) -> bool {
+    Release::parse(version).is_some_and(|release| release < oldest)
+}
+
+/// Sends a command without a body, and returns its response as a stream.
+pub(super) async fn query(
+    rpc: &Rpc,
+    command: &str,
+    arguments: &[(&str, &str)],
+) -> Result<RpcResponse> {
+    let body = None;
+    rpc.send(command, arguments, body).await
+}
+
+/// Runs a command whose response is only an acknowledgement.
+pub(super) async fn execute(rpc: &Rpc, command: &str, arguments: &[(&str, &str)]) -> Result<()> {
+    query(rpc, command, arguments).await?.whole(ACKNOWLEDGEMENT_MAX).await?;
+    Ok(())
+}
+
+/// Like [`execute`], for a command on an existing pin. Returns `false` if there is no such pin.
+pub(super) async fn execute_on_pin(
+    rpc: &Rpc,
+    command: &str,
+    arguments: &[(&str, &str)],
+) -> Result<bool> {
+    match query(rpc, command, arguments).await {
+        Ok(response) => response.whole(ACKNOWLEDGEMENT_MAX).await.map(|_| true),
+        Err(error) if is_not_pinned(&error) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
@@ -110,22 +160,28 @@ pub(super) fn is_durable(spec: &Value) -> bool {
     }
 }
 
-/// Checks the node's version and privacy, and returns the version and whether its blocks survive a
-/// crash.
-async fn handshake(rpc: &Rpc) -> Result<(String, bool)> {
+/// The properties that a node reports in the handshake.
+struct NodeInfo {
+    version: String,
+    /// Whether the node flushes a block to disk before it acknowledges the write.
+    flushes_writes: bool,
+}
+
+/// Checks the node's version and privacy, and reads its datastore settings.
+async fn handshake(rpc: &Rpc) -> Result<NodeInfo> {
     let Version { version } = rpc.call_json("version", &[]).await?;
     if is_too_old(&version, MIN_VERSION) {
         let message = format!(
             "{} is Kubo {version}: {}.{} or newer is needed",
             rpc.at(),
-            MIN_VERSION.0,
-            MIN_VERSION.1
+            MIN_VERSION.major,
+            MIN_VERSION.minor
         );
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
 
     super::privacy::check(rpc).await;
-    Ok((version, flushes(rpc).await))
+    Ok(NodeInfo { version, flushes_writes: flushes(rpc).await })
 }
 
 /// Returns whether the node's datastore is configured so that blocks survive a crash. Assumes so if
@@ -157,11 +213,9 @@ impl KuboBackend {
     ) -> Result<Self> {
         let rpc = Rpc::new(address)?;
         let handshake_rpc = rpc.with_new_client(address)?;
-        let (version, flushes) =
-            client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
-                handshake(&handshake_rpc).await
-            })?;
-        let durable = flushes || address.durable;
+        let connect = move || async move { handshake(&handshake_rpc).await };
+        let node = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, connect)?;
+        let durable = node.flushes_writes || address.durable;
         if !durable {
             let message = format!(
                 "{}: its flatfs has `sync: false`, Kubo's default, so a power failure may lose \
@@ -185,7 +239,7 @@ impl KuboBackend {
             domain,
             durable,
             listings: Listings::default(),
-            locks_while_listing: is_too_old(&version, SNAPSHOT_LISTING_VERSION),
+            locks_while_listing: is_too_old(&node.version, SNAPSHOT_LISTING_VERSION),
             free_space: FreeSpace::default(),
             put_locks: PutLocks::default(),
             absent: Cache::new(ABSENT_CACHE_SIZE),
@@ -209,11 +263,7 @@ impl KuboBackend {
             ("fast-provide-root", "false"),
             ("fast-provide-dag", "false"),
         ];
-        match self.rpc.send("pin/update", &arguments, None).await {
-            Ok(response) => response.whole(1 << 16).await.map(|_| true),
-            Err(error) if is_not_pinned(&error) => Ok(false),
-            Err(error) => Err(error),
-        }
+        execute_on_pin(&self.rpc, "pin/update", &arguments).await
     }
 
     /// Fails with `Full` if `bytes` exceed the free space. Kubo does not enforce `StorageMax`
@@ -262,7 +312,7 @@ impl Pinned for KuboBackend {
 
     async fn pins(&self) -> Result<Pins> {
         let arguments = [("type", "recursive"), ("stream", "true")];
-        let listing = self.rpc.send("pin/ls", &arguments, None).await?;
+        let listing = query(&self.rpc, "pin/ls", &arguments).await?;
         if self.locks_while_listing {
             return listing.buffered(BUFFERED_LISTING_MAX).await.map(Pins);
         }
@@ -282,12 +332,12 @@ impl NameStore for KuboBackend {
         // prefixes.
         let arguments =
             [("type", "direct"), ("stream", "true"), ("names", "true"), ("name", filter.as_str())];
-        let mut response = self.rpc.send("pin/ls", &arguments, None).await?;
-        let mut found = Vec::new();
+        let mut response = query(&self.rpc, "pin/ls", &arguments).await?;
+        let mut name_pins = Vec::new();
         while let Some(pin) = response.line::<Pin>().await? {
-            found.extend(pin.as_name(&self.holders, &filter));
+            name_pins.extend(pin.as_name(&self.holders, &filter));
         }
-        Ok(found)
+        Ok(name_pins)
     }
 
     async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
@@ -303,16 +353,12 @@ impl NameStore for KuboBackend {
             ("fast-provide-root", "false"),
             ("fast-provide-dag", "false"),
         ];
-        self.rpc.send("pin/add", &arguments, None).await?.whole(1 << 16).await.map(drop)
+        execute(&self.rpc, "pin/add", &arguments).await
     }
 
     async fn unpin(&self, holder: &Cid) -> Result<bool> {
         let argument = holder.to_string();
-        match self.rpc.send("pin/rm", &[("arg", &argument)], None).await {
-            Ok(response) => response.whole(1 << 16).await.map(|_| true),
-            Err(error) if is_not_pinned(&error) => Ok(false),
-            Err(error) => Err(error),
-        }
+        execute_on_pin(&self.rpc, "pin/rm", &[("arg", &argument)]).await
     }
 }
 
@@ -350,7 +396,7 @@ impl Backend for KuboBackend {
 
     /// Streaming does not help smaller leaves, whose cost is dominated by the flush.
     fn leaves_from(&self) -> Option<u64> {
-        (!self.imports_only.load(Ordering::Relaxed)).then_some(256 << 10)
+        (!self.imports_only.load(Ordering::Relaxed)).then_some(STREAMED_LEAF_MIN)
     }
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
@@ -364,7 +410,7 @@ impl Backend for KuboBackend {
                 self.imports_only.store(true, Ordering::Relaxed);
                 Ok(())
             }
-            put => put,
+            result => result,
         }
     }
 

@@ -29,7 +29,7 @@ mod streaming;
 pub(crate) mod tests;
 
 pub use self::backend::KuboBackend;
-pub(crate) use self::backend::{flushes, is_too_old};
+pub(crate) use self::backend::{Release, flushes, is_too_old};
 pub use self::publish::Publisher;
 pub use self::retrieve::Retriever;
 pub(crate) use self::scheme::KUBO;

@@ -20,7 +20,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use super::error::is_not_pinned;
+use super::backend::{execute, execute_on_pin, query};
 use super::store::all_pinned;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
@@ -61,12 +61,19 @@ struct Key {
     name: String,
 }
 
+/// A tree that is pinned for a publication.
+struct PinnedTree {
+    holder: Cid,
+    root: Cid,
+}
+
 fn truncated(error: &io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the archive of the tree is truncated: {error}"))
 }
 
 /// Reads only the header of a `CARv1` archive and returns its root.
-async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid> {
+async fn read_root(archive: &mut pipe::Receiver) -> Result<Cid> {
+    // The header starts with its length as a varint, of at most three bytes here.
     let mut header = Vec::new();
     let mut len = 0u64;
     let mut shift = 0;
@@ -101,9 +108,11 @@ async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid> {
 /// A multipart body that streams an archive from a pipe. End of file does not show that the archive
 /// is complete, so the writer must confirm through `is_whole`.
 struct PipeBody {
+    /// The start of the form and the archive's header, until they are sent.
     head: Option<Bytes>,
     archive: pipe::Receiver,
     is_whole: oneshot::Receiver<()>,
+    /// The end of the form, until it is sent.
     end: Option<Bytes>,
     buffer: Vec<u8>,
 }
@@ -116,23 +125,23 @@ impl Body for PipeBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let feed = &mut *self;
-        if let Some(head) = feed.head.take() {
+        let this = &mut *self;
+        if let Some(head) = this.head.take() {
             return Poll::Ready(Some(Ok(Frame::data(head))));
         }
-        if feed.end.is_none() {
+        if this.end.is_none() {
             return Poll::Ready(None);
         }
 
-        let mut read = ReadBuf::new(&mut feed.buffer);
-        ready!(Pin::new(&mut feed.archive).poll_read(context, &mut read))?;
+        let mut read = ReadBuf::new(&mut this.buffer);
+        ready!(Pin::new(&mut this.archive).poll_read(context, &mut read))?;
         if !read.filled().is_empty() {
-            let piece = Bytes::copy_from_slice(read.filled());
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+            let chunk = Bytes::copy_from_slice(read.filled());
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
 
-        let confirmation = ready!(Pin::new(&mut feed.is_whole).poll(context));
-        let end = feed.end.take().unwrap_or_default();
+        let confirmation = ready!(Pin::new(&mut this.is_whole).poll(context));
+        let end = this.end.take().unwrap_or_default();
         if confirmation.is_err() {
             let error =
                 io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read completely");
@@ -161,13 +170,13 @@ impl Publisher {
     pub async fn take_in(&self, archive: OwnedFd, is_whole: oneshot::Receiver<()>) -> Result<Cid> {
         let archive = pipe::Receiver::from_owned_fd(archive);
         let mut archive = archive.map_err(|error| truncated(&error))?;
-        let root = root_of(&mut archive).await?;
+        let root = read_root(&mut archive).await?;
         let holder = self.holder(&root)?;
         let header = encode_header(&[holder]);
         let header =
             header.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let head = [form_head(&[]).into_bytes(), header].concat();
-        let feed = PipeBody {
+        let pipe_body = PipeBody {
             head: Some(head.into()),
             archive,
             is_whole,
@@ -176,7 +185,7 @@ impl Publisher {
         };
 
         let arguments = [("pin-roots", "true"), ("stats", "false")];
-        let body = Some((CONTENT_TYPE, reqwest::Body::wrap(feed)));
+        let body = Some((CONTENT_TYPE, reqwest::Body::wrap(pipe_body)));
         let response = self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
         all_pinned(self.rpc.at(), response, &[holder]).await?;
         Ok(root)
@@ -189,15 +198,17 @@ impl Publisher {
         })
     }
 
-    /// Returns the (holder, root) pairs that are pinned for this publication.
-    async fn pinned_roots(&self) -> Result<Vec<(Cid, Cid)>> {
+    /// Returns the trees that are pinned for this publication.
+    async fn pinned_trees(&self) -> Result<Vec<PinnedTree>> {
         let arguments = [("type", "recursive"), ("stream", "true")];
-        let mut pins = Pins(self.rpc.send("pin/ls", &arguments, None).await?);
-        let mut found = Vec::new();
-        while let Some(pin) = pins.next_pin().await? {
-            found.extend(self.holders.tree_of(&pin).map(|root| (pin, root)));
+        let mut pins = Pins(query(&self.rpc, "pin/ls", &arguments).await?);
+        let mut trees = Vec::new();
+        while let Some(holder) = pins.next_pin().await? {
+            if let Some(root) = self.holders.tree_of(&holder) {
+                trees.push(PinnedTree { holder, root });
+            }
         }
-        Ok(found)
+        Ok(trees)
     }
 
     /// Unpins every root of this publication except `root`, and returns how many were unpinned.
@@ -207,22 +218,21 @@ impl Publisher {
     pub async fn end_others(&self, root: Option<&Cid>) -> Result<usize> {
         let kept = root.map(|root| self.holder(root)).transpose()?;
         let mut unpinned = 0;
-        for (holder, _) in self.pinned_roots().await?.iter().filter(|(pin, _)| Some(*pin) != kept) {
-            let argument = holder.to_string();
-            match self.rpc.send("pin/rm", &[("arg", &argument)], None).await {
-                Ok(response) => response.whole(1 << 16).await.map(drop)?,
-                Err(error) if is_not_pinned(&error) => {}
-                Err(error) => return Err(error),
+        for tree in self.pinned_trees().await? {
+            if Some(tree.holder) == kept {
+                continue;
             }
+            let holder = tree.holder.to_string();
+            execute_on_pin(&self.rpc, "pin/rm", &[("arg", &holder)]).await?;
             unpinned += 1;
         }
 
         Ok(unpinned)
     }
 
-    async fn files(&self, verb: &str, arguments: &[(&str, &str)]) -> Result<()> {
-        let response = self.rpc.send(&format!("files/{verb}"), arguments, None).await?;
-        response.whole(1 << 16).await.map(drop)
+    /// Runs the MFS command `files/<verb>`.
+    async fn run_files_command(&self, verb: &str, arguments: &[(&str, &str)]) -> Result<()> {
+        execute(&self.rpc, &format!("files/{verb}"), arguments).await
     }
 
     /// Links `root` at `path` in Kubo's MFS, or removes the path if `root` is `None`. An existing
@@ -239,8 +249,8 @@ impl Publisher {
 
         match self.rpc.call_json::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
-                let pinned = self.pinned_roots().await?;
-                let is_pinned = |id: Cid| pinned.iter().any(|(_, root)| root.hash() == id.hash());
+                let pinned = self.pinned_trees().await?;
+                let is_pinned = |id: Cid| pinned.iter().any(|tree| tree.root.hash() == id.hash());
                 if !hash.parse().is_ok_and(is_pinned) {
                     let message = format!(
                         "{} already has different content at {path}: choose another path, or \
@@ -259,14 +269,15 @@ impl Publisher {
         }
 
         let removal = [("arg", path), ("recursive", "true"), ("force", "true")];
-        let Some(root) = root else { return self.files("rm", &removal).await };
+        let Some(root) = root else { return self.run_files_command("rm", &removal).await };
 
         // The copy is lazy, so its cost does not depend on the size of the tree.
-        let new = format!("{path}.{}", Uuid::new_v4().simple());
-        let root = format!("/ipfs/{root}");
-        self.files("cp", &[("arg", &root), ("arg", &new), ("parents", "true")]).await?;
-        self.files("rm", &removal).await?;
-        self.files("mv", &[("arg", &new), ("arg", path)]).await
+        let temporary = format!("{path}.{}", Uuid::new_v4().simple());
+        let source = format!("/ipfs/{root}");
+        let copy = [("arg", source.as_str()), ("arg", temporary.as_str()), ("parents", "true")];
+        self.run_files_command("cp", &copy).await?;
+        self.run_files_command("rm", &removal).await?;
+        self.run_files_command("mv", &[("arg", &temporary), ("arg", path)]).await
     }
 
     /// Points the IPNS name of `key` at `root`, creating the key if needed, and returns the name.
@@ -282,16 +293,16 @@ impl Publisher {
         }
 
         let Keys { keys } = self.rpc.call_json("key/list", &[]).await?;
-        if !keys.iter().any(|known| known.name == key) {
-            let response = self.rpc.send("key/gen", &[("arg", key)], None).await?;
-            response.whole(1 << 16).await?;
+        if !keys.iter().any(|existing| existing.name == key) {
+            execute(&self.rpc, "key/gen", &[("arg", key)]).await?;
         }
 
         let root = format!("/ipfs/{root}");
         let arguments =
             [("arg", root.as_str()), ("key", key), ("allow-offline", "true"), ("resolve", "false")];
         // Unlike the other requests, this one needs the network and is not sent with `offline`.
-        let response = self.rpc.request(Method::POST, "name/publish", &arguments, None).await?;
+        let body = None;
+        let response = self.rpc.request(Method::POST, "name/publish", &arguments, body).await?;
         response.json::<Entry>().await.map(|entry| entry.name)
     }
 }

@@ -28,8 +28,23 @@ use crate::types::{Block, Cid};
 /// Maximum number of attempts at an update that conflicts with other writers.
 const ATTEMPTS_MAX: usize = 8;
 
+/// An encoded inventory that is not stored yet.
+pub(crate) struct NewInventory {
+    /// The holder whose pin will protect the inventory and its blocks.
+    pub holder: Cid,
+    pub block: Block,
+    pub rows: Vec<Row>,
+}
+
+/// A pending replacement of an inventory by a smaller one.
+struct ShrunkInventory {
+    old_holder: Cid,
+    /// The replacement, or `None` if no blocks remain.
+    new: Option<NewInventory>,
+}
+
 /// Parses an index key, which is the CID of the inventory's holder.
-fn holder(key: &str) -> Result<Cid> {
+fn parse_holder(key: &str) -> Result<Cid> {
     key.parse()
         .map_err(|_| BackendError::new(ErrorKind::Other, format!("`{key}` is not a valid CID")))
 }
@@ -46,6 +61,8 @@ impl KuboBackend {
         self.read_pins(&mut listed_at).await
     }
 
+    /// Brings the index in line with Kubo's pin set. `listed_at` is the content of the listing
+    /// lock, which the caller holds.
     async fn read_pins(&self, listed_at: &mut Option<Instant>) -> Result<()> {
         let inventories = &self.inventories;
         let now = Instant::now();
@@ -53,8 +70,8 @@ impl KuboBackend {
 
         // Snapshot the index first: inventories pinned from here on are indexed, but may be missing
         // from the listing.
-        let known = inventories.index.packs();
-        let mut unpinned: HashSet<String> = known.into_iter().map(|(key, _)| key).collect();
+        let indexed = inventories.index.packs();
+        let mut unpinned: HashSet<String> = indexed.into_iter().map(|(key, _)| key).collect();
         let mut pins = self.pins().await?;
         let mut new = Vec::new();
         while let Some((holder, id)) = pins.next_inventory(&self.holders).await? {
@@ -102,8 +119,9 @@ impl KuboBackend {
         }
     }
 
+    /// Returns whether the inventory `key` is still pinned and readable.
     async fn is_intact(&self, key: &str) -> Result<bool> {
-        let holder = holder(key)?;
+        let holder = parse_holder(key)?;
         let Some(id) = self.holders.inventory_of(&holder) else { return Ok(false) };
         Ok(self.is_pinned(&holder).await? && self.inventory(&id).await?.is_some())
     }
@@ -145,6 +163,7 @@ impl KuboBackend {
         Ok(pinned)
     }
 
+    /// Returns which of `blocks` an intact inventory lists. Drops lost inventories from the index.
     async fn pinned_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
         // Terminates because every iteration but the last drops an inventory from the index.
         loop {
@@ -157,17 +176,15 @@ impl KuboBackend {
                 }
             }
 
-            let requests: Vec<_> = keys
-                .iter()
-                .map(|key| async move { Ok::<_, BackendError>((self.is_intact(key).await?, key)) })
-                .collect();
-            let found: Vec<(bool, &String)> =
-                iter(requests).buffered(CONCURRENCY).try_collect().await?;
-            let lost: Vec<&str> = found
-                .iter()
-                .filter(|(is_intact, _)| !is_intact)
-                .map(|(_, key)| key.as_str())
-                .collect();
+            let checks: Vec<_> = keys.iter().map(|key| self.is_intact(key)).collect();
+            let are_intact: Vec<bool> = iter(checks).buffered(CONCURRENCY).try_collect().await?;
+            let mut lost = Vec::new();
+            for (key, is_intact) in keys.iter().zip(are_intact) {
+                if !is_intact {
+                    lost.push(key.as_str());
+                }
+            }
+
             if lost.is_empty() {
                 return Ok(pinned);
             }
@@ -191,7 +208,8 @@ impl KuboBackend {
 
             let mut keys = BTreeSet::new();
             for id in cids {
-                for (key, len) in inventories.inventories_of(id, None)? {
+                let any_len = None;
+                for (key, len) in inventories.inventories_of(id, any_len)? {
                     lengths.insert(*id, len);
                     keys.insert(key);
                 }
@@ -221,18 +239,18 @@ impl KuboBackend {
         self.store_inventories(&changes).await?;
 
         let replacements: Vec<_> = changes.iter().map(|change| self.replace(change)).collect();
-        let replacements: Vec<bool> =
+        let were_replaced: Vec<bool> =
             iter(replacements).buffered(CONCURRENCY).try_collect().await?;
         self.inventories.index.forget(keys.iter().map(String::as_str));
-        for (smaller, _) in changes.iter().zip(&replacements).filter(|(_, replaced)| **replaced) {
-            if let Some((holder, _)) = &smaller.new {
-                self.inventories.add(holder, &smaller.rows)?;
+        for (shrunk, &was_replaced) in changes.iter().zip(&were_replaced) {
+            if was_replaced && let Some(new) = &shrunk.new {
+                self.inventories.add(&new.holder, &new.rows)?;
             }
         }
 
         // If another writer changed an inventory first, leave the index stale so that it is
         // reloaded.
-        if replacements.into_iter().all(|replaced| replaced) {
+        if were_replaced.into_iter().all(|replaced| replaced) {
             change.confirm();
         }
         Ok(())
@@ -245,25 +263,26 @@ impl KuboBackend {
         key: &str,
         cids: &HashSet<Cid>,
     ) -> Result<Option<ShrunkInventory>> {
-        let old = holder(key)?;
-        let Some(id) = self.holders.inventory_of(&old) else { return Ok(None) };
+        let old_holder = parse_holder(key)?;
+        let Some(id) = self.holders.inventory_of(&old_holder) else { return Ok(None) };
         let Some(mut rows) = self.inventory(&id).await? else { return Ok(None) };
         rows.retain(|(id, _)| !cids.contains(id));
-        let new = if rows.is_empty() { None } else { Some(self.inventory_of(&rows)?) };
-        Ok(Some(ShrunkInventory { old, new, rows }))
+        let new = if rows.is_empty() { None } else { Some(self.new_inventory(rows)?) };
+        Ok(Some(ShrunkInventory { old_holder, new }))
     }
 
-    /// Encodes a new inventory of `rows` and returns its holder and its block.
-    pub(crate) fn inventory_of(&self, rows: &[Row]) -> Result<(Cid, Block)> {
-        let block = inventory::encode(Uuid::new_v4(), rows)?;
-        let holder = self.holders.of_inventory(&block.cid, rows.len() as u64);
-        let refuse = || BackendError::new(ErrorKind::Other, "an inventory has no holder");
-        Ok((holder.ok_or_else(refuse)?, block))
+    /// Encodes an inventory of `rows` under a random ID.
+    pub(crate) fn new_inventory(&self, rows: Vec<Row>) -> Result<NewInventory> {
+        let block = inventory::encode(Uuid::new_v4(), &rows)?;
+        let Some(holder) = self.holders.of_inventory(&block.cid, rows.len() as u64) else {
+            return Err(BackendError::new(ErrorKind::Other, "an inventory has no holder"));
+        };
+        Ok(NewInventory { holder, block, rows })
     }
 
     async fn store_inventories(&self, changes: &[ShrunkInventory]) -> Result<()> {
         let new: Vec<&Block> =
-            changes.iter().filter_map(|change| change.new.as_ref()).map(|(_, new)| new).collect();
+            changes.iter().filter_map(|change| change.new.as_ref()).map(|new| &new.block).collect();
         self.import_unpinned(&new).await
     }
 
@@ -271,16 +290,8 @@ impl KuboBackend {
     /// longer pinned.
     async fn replace(&self, change: &ShrunkInventory) -> Result<bool> {
         match &change.new {
-            Some((new, _)) => self.move_pin(&change.old, new).await,
-            None => self.unpin(&change.old).await,
+            Some(new) => self.move_pin(&change.old_holder, &new.holder).await,
+            None => self.unpin(&change.old_holder).await,
         }
     }
-}
-
-/// A pending replacement of an inventory by a smaller one.
-struct ShrunkInventory {
-    old: Cid,
-    /// The new holder and inventory, or `None` if no blocks remain.
-    new: Option<(Cid, Block)>,
-    pub(super) rows: Vec<Row>,
 }

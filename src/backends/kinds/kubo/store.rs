@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use serde::Deserialize;
 
-use super::backend::KuboBackend;
-use super::error::{is_not_pinned, of_message};
+use super::backend::{KuboBackend, execute_on_pin};
+use super::error::of_message;
 use super::inventory::{self, Row};
 use crate::backends::backend::Presence;
 use crate::backends::check;
@@ -23,7 +23,7 @@ use crate::types::{Block, Cid, cid};
 
 /// Maximum number of concurrent small requests.
 pub(crate) const CONCURRENCY: usize = 16;
-/// How long a block stays in the negative cache after Kubo reported it absent.
+/// The time for which a block stays in the negative cache after Kubo reported it absent.
 const ABSENT_TTL: Duration = Duration::from_mins(1);
 
 /// One line of a `dag/import` response.
@@ -77,25 +77,21 @@ impl KuboBackend {
     pub(crate) async fn is_pinned(&self, holder: &Cid) -> Result<bool> {
         let argument = holder.to_string();
         let arguments = [("arg", argument.as_str()), ("type", "recursive")];
-        match self.rpc.send("pin/ls", &arguments, None).await {
-            Ok(response) => response.whole(1 << 16).await.map(|_| true),
-            Err(error) if is_not_pinned(&error) => Ok(false),
-            Err(error) => Err(error),
-        }
+        execute_on_pin(&self.rpc, "pin/ls", &arguments).await
     }
 
     /// Checks whether Kubo has data for `id`, pinned or not.
-    async fn has_bytes(&self, id: &Cid) -> Result<Presence> {
+    async fn data_presence(&self, id: &Cid) -> Result<Presence> {
         let is_inconclusive =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid);
-        let mut found = self.rpc.length(id).await;
-        if found.as_ref().is_err_and(is_inconclusive) {
+        let mut length = self.rpc.length(id).await;
+        if length.as_ref().is_err_and(is_inconclusive) {
             // Retry once in case the response was truncated.
-            found = self.rpc.length(id).await;
+            length = self.rpc.length(id).await;
         }
 
-        match found {
-            Ok(found) => Ok(found.map_or(Presence::Absent, Presence::Present)),
+        match length {
+            Ok(len) => Ok(len.map_or(Presence::Absent, Presence::Present)),
             // The data exists but is corrupt; a read will report the error.
             Err(error) if is_inconclusive(&error) => {
                 tracing::debug!(%error, %id, "presence is unknown");
@@ -105,23 +101,27 @@ impl KuboBackend {
         }
     }
 
+    /// Returns the presence of each block, and caches the ones for which Kubo has no data.
     pub(crate) async fn presence_of_all(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let probes: Vec<_> = cids.iter().map(|id| self.has_bytes(id)).collect();
-        let found: Vec<Presence> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
-        let with_data = cids.iter().zip(&found).filter_map(|(id, found)| match found {
-            Presence::Present(len) => Some((*id, *len)),
-            Presence::Absent | Presence::Unknown => None,
-        });
-        let held = self.currently_pinned_among(&with_data.collect::<Vec<_>>()).await?;
-        let require_pin = |(id, found): (&Cid, Presence)| match found {
-            Presence::Present(_) if !held.contains(id) => Presence::Absent,
-            found => found,
-        };
+        let probes: Vec<_> = cids.iter().map(|id| self.data_presence(id)).collect();
+        let mut presences: Vec<Presence> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
 
-        for (id, _) in cids.iter().zip(&found).filter(|(_, found)| **found == Presence::Absent) {
-            self.absent.insert(*id, Instant::now());
+        let mut with_data = Vec::new();
+        for (id, presence) in cids.iter().zip(&presences) {
+            if let Presence::Present(len) = presence {
+                with_data.push((*id, *len));
+            }
         }
-        Ok(cids.iter().zip(found).map(require_pin).collect())
+        let pinned = self.currently_pinned_among(&with_data).await?;
+
+        for (id, presence) in cids.iter().zip(&mut presences) {
+            match presence {
+                Presence::Absent => self.absent.insert(*id, Instant::now()),
+                Presence::Present(_) if !pinned.contains(id) => *presence = Presence::Absent,
+                Presence::Present(_) | Presence::Unknown => {}
+            }
+        }
+        Ok(presences)
     }
 
     /// Uploads and pins `blocks`.
@@ -133,11 +133,11 @@ impl KuboBackend {
     pub(crate) async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
-            let due = self.needing_upload(generation).await?;
-            if !due.is_empty() {
-                let bytes = due.iter().map(|block| block.data.len() as u64).sum();
+            let missing = self.needing_upload(generation).await?;
+            if !missing.is_empty() {
+                let bytes = missing.iter().map(|block| block.data.len() as u64).sum();
                 self.refuse_beyond_capacity(bytes).await?;
-                self.import(&due).await?;
+                self.import(&missing).await?;
             }
         }
 
@@ -152,41 +152,52 @@ impl KuboBackend {
         let mut seen = HashSet::new();
         blocks.retain(|block| seen.insert(block.cid));
 
-        // A single block gets a holder derived from its CID, which must not be pinned twice, so
-        // bypass the negative cache.
-        let is_alone = blocks.len() == 1;
-        let stored_length = |block: &&Block| {
-            let id = block.cid;
-            let known = self.absent.remove(&block.cid);
-            let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
-            async move { if is_absent && !is_alone { Ok(None) } else { self.rpc.length(&id).await } }
-        };
+        let presences = self.data_presence_for_upload(&blocks).await?;
+        let with_full_length =
+            blocks.iter().zip(&presences).filter_map(|(block, data_presence)| {
+                let len = block.data.len() as u64;
+                (*data_presence == Presence::Present(len)).then_some((block.cid, len))
+            });
 
-        let probes: Vec<_> = blocks.iter().map(stored_length).collect();
-        let probes = iter(probes).buffered(CONCURRENCY).map(|found| match found {
-            Err(error) if error.kind == ErrorKind::Corrupt => Ok(Presence::Unknown),
-            found => found.map(|len| len.map_or(Presence::Absent, Presence::Present)),
-        });
-        let has_bytes: Vec<Presence> = probes.try_collect().await?;
-        let with_full_length = blocks.iter().zip(&has_bytes).filter_map(|(block, has_bytes)| {
-            let len = block.data.len() as u64;
-            (*has_bytes == Presence::Present(len)).then_some((block.cid, len))
-        });
-
-        let held = self.pinned_among(&with_full_length.collect::<Vec<_>>()).await?;
-        let due: Vec<_> = blocks
+        let pinned = self.pinned_among(&with_full_length.collect::<Vec<_>>()).await?;
+        let missing: Vec<_> = blocks
             .into_iter()
-            .zip(has_bytes)
-            .filter(|(block, _)| !held.contains(&block.cid))
-            .map(|(block, has_bytes)| async move {
-                if has_bytes != Presence::Absent {
+            .zip(presences)
+            .filter(|(block, _)| !pinned.contains(&block.cid))
+            .map(|(block, data_presence)| async move {
+                if data_presence != Presence::Absent {
                     // Unpinned data, added by someone else or released by Cairn, may be corrupt.
                     self.rpc.remove_if_corrupt(block).await?;
                 }
                 Ok::<_, BackendError>(block)
             })
             .collect();
-        iter(due).buffered(CONCURRENCY).try_collect().await
+        iter(missing).buffered(CONCURRENCY).try_collect().await
+    }
+
+    /// Checks whether Kubo has data for each block. Uses and consumes the entries of the negative
+    /// cache.
+    async fn data_presence_for_upload(&self, blocks: &[&Block]) -> Result<Vec<Presence>> {
+        // A single block gets a holder derived from its CID, which must not be pinned twice, so
+        // bypass the negative cache.
+        let is_alone = blocks.len() == 1;
+        let mut probes = Vec::with_capacity(blocks.len());
+        for block in blocks {
+            let id = block.cid;
+            let cached = self.absent.remove(&id);
+            let is_absent = cached.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
+            probes.push(async move {
+                if is_absent && !is_alone {
+                    return Ok(Presence::Absent);
+                }
+                match self.rpc.length(&id).await {
+                    Ok(len) => Ok(len.map_or(Presence::Absent, Presence::Present)),
+                    Err(error) if error.kind == ErrorKind::Corrupt => Ok(Presence::Unknown),
+                    Err(error) => Err(error),
+                }
+            });
+        }
+        iter(probes).buffered(CONCURRENCY).try_collect().await
     }
 
     /// Uploads `blocks` under shared inventory pins, since a pin costs as much as a few small
@@ -200,18 +211,18 @@ impl KuboBackend {
                 holders.push(self.holders.of(id, *len)?);
                 continue;
             }
-            let (holder, inventory) = self.inventory_of(&rows)?;
-            holders.push(holder);
-            inventories.push((holder, rows, inventory));
+            let inventory = self.new_inventory(rows)?;
+            holders.push(inventory.holder);
+            inventories.push(inventory);
         }
 
-        let lists = inventories.iter().map(|(_, _, inventory)| inventory);
-        let archive: Vec<&Block> = blocks.iter().copied().chain(lists).collect();
+        let inventory_blocks = inventories.iter().map(|inventory| &inventory.block);
+        let archive: Vec<&Block> = blocks.iter().copied().chain(inventory_blocks).collect();
 
         let change = self.inventories.change();
         self.import_pinned(&holders, &archive).await?;
-        for (holder, rows, _) in &inventories {
-            self.inventories.add(holder, rows)?;
+        for inventory in &inventories {
+            self.inventories.add(&inventory.holder, &inventory.rows)?;
         }
         change.confirm();
         Ok(())

@@ -16,8 +16,9 @@ use reqwest::Method;
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 
-use super::backend::KuboBackend;
+use super::backend::{ACKNOWLEDGEMENT_MAX, KuboBackend};
 use super::inventory::{self, Row};
+use super::shared_pins::NewInventory;
 use super::store::Link;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head, in_form};
@@ -62,8 +63,9 @@ impl KuboBackend {
         self.refuse_beyond_capacity(leaves.bytes()).await?;
         for rows in leaves.rows().chunks(inventory::BLOCKS_MAX) {
             let change = self.inventories.change();
-            let (holder, inventory) = self.inventory_of(rows)?;
-            self.pin_first(&holder, &inventory).await?;
+            let NewInventory { holder, block: inventory, .. } =
+                self.new_inventory(rows.to_vec())?;
+            self.pin_inventory(&holder, &inventory).await?;
             if let Err(error) = self.import_streamed(&inventory.cid, rows, leaves).await {
                 // Unpin the partial upload so that Kubo can garbage-collect it.
                 if let Err(left) = self.unpin(&holder).await {
@@ -80,7 +82,7 @@ impl KuboBackend {
     }
 
     /// Stores and pins an inventory, whether or not its blocks exist yet.
-    async fn pin_first(&self, holder: &Cid, inventory: &Block) -> Result<()> {
+    async fn pin_inventory(&self, holder: &Cid, inventory: &Block) -> Result<()> {
         for _ in 0..ATTEMPTS_MAX {
             self.import_unpinned(&[inventory]).await?;
             self.pin(holder).await?;
@@ -124,9 +126,10 @@ impl KuboBackend {
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let arguments = [&UNPINNED[..], &[("stats", "false")]].concat();
         let response = self.rpc.send("dag/import", &arguments, Some(body)).await?;
-        response.whole(1 << 16).await.map(drop)
+        response.whole(ACKNOWLEDGEMENT_MAX).await.map(drop)
     }
 
+    /// Streams the leaves `rows` in one archive, and checks that Kubo acknowledges all of them.
     async fn import_streamed(&self, root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<()> {
         debug_assert!(rows.len() <= inventory::BLOCKS_MAX, "more leaves than one inventory lists");
 
@@ -149,8 +152,10 @@ impl KuboBackend {
     }
 }
 
+/// A segment of an [`Archive`].
 enum Part {
-    Text(Vec<u8>),
+    /// Multipart and CAR headers that surround the leaves.
+    Framing(Vec<u8>),
     /// Placeholder for the data of the next leaf in `reads`.
     Leaf,
 }
@@ -158,33 +163,42 @@ enum Part {
 /// A multipart body that streams leaves as a CAR archive.
 struct Archive {
     parts: VecDeque<Part>,
+    /// The leaves whose reads have not started.
     rows: VecDeque<Row>,
+    /// The reads in progress, in archive order.
     reads: VecDeque<JoinHandle<Result<Bytes>>>,
     leaves: Leaves,
     /// Number of bytes still to send.
-    left: u64,
+    remaining_bytes: u64,
 }
 
 impl Archive {
     fn new(root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<Self> {
-        let refuse = |error: CarError| BackendError::new(ErrorKind::Other, error.to_string());
-        let mut text = form_head(&[]).into_bytes();
-        text.extend(encode_header(&[*root]).map_err(refuse)?);
+        let encoding_error =
+            |error: CarError| BackendError::new(ErrorKind::Other, error.to_string());
+        let mut framing = form_head(&[]).into_bytes();
+        framing.extend(encode_header(&[*root]).map_err(encoding_error)?);
 
         let mut parts = VecDeque::with_capacity(rows.len() * 2 + 1);
-        let mut left = 0;
+        let mut remaining_bytes = 0;
         for (id, len) in rows {
-            put_section_head(&mut text, &raw(id), *len).map_err(|error| refuse(error.into()))?;
-            left += text.len() as u64 + len;
-            parts.extend([Part::Text(std::mem::take(&mut text)), Part::Leaf]);
+            put_section_head(&mut framing, &raw(id), *len)
+                .map_err(|error| encoding_error(error.into()))?;
+            remaining_bytes += framing.len() as u64 + len;
+            parts.extend([Part::Framing(std::mem::take(&mut framing)), Part::Leaf]);
         }
 
-        text.extend(form_end().into_bytes());
-        left += text.len() as u64;
-        parts.push_back(Part::Text(text));
-        let rows = rows.iter().copied().collect();
-        let reads = VecDeque::new();
-        Ok(Self { parts, rows, reads, leaves: leaves.clone(), left })
+        framing.extend(form_end().into_bytes());
+        remaining_bytes += framing.len() as u64;
+        parts.push_back(Part::Framing(framing));
+
+        Ok(Self {
+            parts,
+            rows: rows.iter().copied().collect(),
+            reads: VecDeque::new(),
+            leaves: leaves.clone(),
+            remaining_bytes,
+        })
     }
 }
 
@@ -205,7 +219,7 @@ impl Body for Archive {
 
         let data = match self.parts.pop_front() {
             None => return Poll::Ready(None),
-            Some(Part::Text(text)) => Ok(text.into()),
+            Some(Part::Framing(framing)) => Bytes::from(framing),
             Some(Part::Leaf) => {
                 // Every `Part::Leaf` has a matching read.
                 let Some(read) = self.reads.front_mut() else { return Poll::Ready(None) };
@@ -214,14 +228,12 @@ impl Body for Archive {
                     return Poll::Pending;
                 };
                 self.reads.pop_front();
-                join_read(read)
+                join_read(read)?
             }
         };
 
-        Poll::Ready(Some(data.map(|data| {
-            self.left -= data.len() as u64;
-            Frame::data(data)
-        })))
+        self.remaining_bytes -= data.len() as u64;
+        Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -229,6 +241,6 @@ impl Body for Archive {
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining_bytes)
     }
 }

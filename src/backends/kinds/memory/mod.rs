@@ -1,4 +1,8 @@
 //! An in-memory backend with fault injection, for tests.
+//!
+//! [`MemoryBackend`] keeps blocks and names in maps. Every call is first counted, then delayed and
+//! failed as the test has configured. Other methods change the stored data behind the caller's
+//! back, to simulate a disk that loses or corrupts blocks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};
@@ -25,7 +29,7 @@ pub struct MemoryBackend {
 #[derive(Debug, Default)]
 struct State {
     /// Blocks keyed by CID string, which also serves as the listing cursor.
-    blocks: BTreeMap<String, (Cid, Bytes)>,
+    blocks: BTreeMap<String, Block>,
     names: BTreeMap<String, Cid>,
     /// CIDs in the order in which they were first stored.
     order: Vec<Cid>,
@@ -40,25 +44,25 @@ struct State {
     faults: HashMap<Operation, Fault>,
     calls: HashMap<Operation, u64>,
     /// If set, selects the entries that listings omit.
-    leaves_out: Option<fastrand::Rng>,
+    omissions: Option<fastrand::Rng>,
 }
 
 /// An error that is injected into the calls of one operation.
 #[derive(Debug)]
 struct Fault {
     kind: ErrorKind,
-    /// How many more calls fail. `None` means all of them, until [`MemoryBackend::heal`].
+    /// The number of calls that will still fail. `None` means all of them, until [`MemoryBackend::heal`].
     remaining: Option<u64>,
 }
 
 impl State {
     /// Decides whether a listing includes the next entry.
-    fn lists(&mut self) -> bool {
-        self.leaves_out.as_mut().is_none_or(|random| random.u8(0..3) > 0)
+    fn includes_next_entry(&mut self) -> bool {
+        self.omissions.as_mut().is_none_or(|random| random.u8(0..3) > 0)
     }
 
     fn used(&self) -> u64 {
-        self.packed + self.blocks.values().map(|(_, data)| data.len() as u64).sum::<u64>()
+        self.packed + self.blocks.values().map(|block| block.data.len() as u64).sum::<u64>()
     }
 }
 
@@ -96,14 +100,14 @@ impl MemoryBackend {
 
     /// Makes listings silently omit a random third of their entries, different on each call.
     pub fn leave_out(&self, seed: u64) {
-        self.state.lock().leaves_out = Some(fastrand::Rng::with_seed(seed));
+        self.state.lock().omissions = Some(fastrand::Rng::with_seed(seed));
     }
 
     /// Clears all faults, delays and limits. Does not restore lost or corrupt blocks.
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
-        state.leaves_out = None;
+        state.omissions = None;
         state.delay = None;
         state.capacity = None;
         state.read_only = false;
@@ -157,7 +161,7 @@ impl MemoryBackend {
     /// block is not stored.
     pub fn corrupt(&self, cid: &Cid) -> bool {
         let mut state = self.state.lock();
-        let Some((_, data)) = state.blocks.get_mut(&cid.to_string()) else { return false };
+        let Some(Block { data, .. }) = state.blocks.get_mut(&cid.to_string()) else { return false };
         let mut bytes = data.to_vec();
         match bytes.first_mut() {
             Some(first) => *first ^= 1,
@@ -170,7 +174,7 @@ impl MemoryBackend {
     /// Truncates a stored block to `len` bytes. Returns `false` if the block is not stored.
     pub fn truncate(&self, cid: &Cid, len: usize) -> bool {
         let mut state = self.state.lock();
-        let Some((_, data)) = state.blocks.get_mut(&cid.to_string()) else { return false };
+        let Some(Block { data, .. }) = state.blocks.get_mut(&cid.to_string()) else { return false };
         data.truncate(len);
         true
     }
@@ -213,7 +217,7 @@ impl MemoryBackend {
     }
 
     /// Counts the call, applies the delay and returns any injected error.
-    async fn enter(&self, operation: Operation) -> Result<()> {
+    async fn begin_call(&self, operation: Operation) -> Result<()> {
         let delay = {
             let mut state = self.state.lock();
             *state.calls.entry(operation).or_insert(0) += 1;
@@ -230,19 +234,17 @@ impl MemoryBackend {
             if let Some(remaining) = &mut fault.remaining {
                 *remaining -= 1;
             }
-            return Err(self.injected(operation, fault.kind));
+            return Err(self.injected_error(operation, fault.kind));
         }
 
         if state.read_only && operation.writes() {
-            return Err(BackendError::new(
-                ErrorKind::ReadOnly,
-                format!("memory:{} is read-only", self.name),
-            ));
+            let message = format!("memory:{} is read-only", self.name);
+            return Err(BackendError::new(ErrorKind::ReadOnly, message));
         }
         Ok(())
     }
 
-    fn injected(&self, operation: Operation, kind: ErrorKind) -> BackendError {
+    fn injected_error(&self, operation: Operation, kind: ErrorKind) -> BackendError {
         let message = format!("memory:{} was told to fail {}", self.name, operation.as_str());
         BackendError::new(kind, message)
     }
@@ -251,19 +253,17 @@ impl MemoryBackend {
         check::block(block)?;
         let mut state = self.state.lock();
         let key = block.cid.to_string();
-        if state.blocks.get(&key).is_some_and(|(_, data)| data.len() == block.data.len()) {
+        if state.blocks.get(&key).is_some_and(|stored| stored.data.len() == block.data.len()) {
             return Ok(());
         }
 
         let len = block.data.len() as u64;
         if state.capacity.is_some_and(|capacity| state.used() + len > capacity) {
-            return Err(BackendError::new(
-                ErrorKind::Full,
-                format!("memory:{} is full", self.name),
-            ));
+            let message = format!("memory:{} is full", self.name);
+            return Err(BackendError::new(ErrorKind::Full, message));
         }
 
-        if state.blocks.insert(key, (block.cid, block.data.clone())).is_none() {
+        if state.blocks.insert(key, block.clone()).is_none() {
             state.order.push(block.cid);
         }
         Ok(())
@@ -296,12 +296,12 @@ impl Backend for MemoryBackend {
     }
 
     async fn put(&self, block: &Block) -> Result<()> {
-        self.enter(Operation::Put).await?;
+        self.begin_call(Operation::Put).await?;
         self.store(block)
     }
 
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
-        self.enter(Operation::PutMany).await?;
+        self.begin_call(Operation::PutMany).await?;
         blocks.iter().try_for_each(|block| self.store(block))
     }
 
@@ -310,36 +310,34 @@ impl Backend for MemoryBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        self.enter(Operation::Get).await?;
+        self.begin_call(Operation::Get).await?;
         let state = self.state.lock();
-        let Some((_, data)) = state.blocks.get(&cid.to_string()) else {
-            return Err(BackendError::new(
-                ErrorKind::NotFound,
-                format!("memory:{} has no block {cid}", self.name),
-            ));
+        let Some(Block { data, .. }) = state.blocks.get(&cid.to_string()) else {
+            let message = format!("memory:{} has no block {cid}", self.name);
+            return Err(BackendError::new(ErrorKind::NotFound, message));
         };
         let range = check::range(cid, range, data.len() as u64)?;
         Ok(data.slice(range.start as usize..range.end as usize))
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        self.enter(Operation::Presence).await?;
+        self.begin_call(Operation::Presence).await?;
         let state = self.state.lock();
         let find = |cid: &Cid| match state.blocks.get(&cid.to_string()) {
-            Some((_, data)) => Presence::Present(data.len() as u64),
+            Some(block) => Presence::Present(block.data.len() as u64),
             None => Presence::Absent,
         };
         Ok(cids.iter().map(find).collect())
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
-        self.enter(Operation::Delete).await?;
+        self.begin_call(Operation::Delete).await?;
         self.state.lock().blocks.remove(&cid.to_string());
         Ok(())
     }
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
-        self.enter(Operation::DeleteMany).await?;
+        self.begin_call(Operation::DeleteMany).await?;
         let mut state = self.state.lock();
         for cid in cids {
             state.blocks.remove(&cid.to_string());
@@ -348,51 +346,51 @@ impl Backend for MemoryBackend {
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
-        self.enter(Operation::List).await?;
+        self.begin_call(Operation::List).await?;
         let mut state = self.state.lock();
         let start = from.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = state.blocks.range::<str, _>((start, Bound::Unbounded));
         let page: Vec<_> = rest.by_ref().take(limit.max(1)).collect();
-        let next = match (rest.next(), page.last()) {
-            (Some(_), Some((last, _))) => Some((*last).clone()),
+        let next = match page.last() {
+            Some(&(last_key, _)) if rest.next().is_some() => Some(last_key.clone()),
             _ => None,
         };
 
         let mut blocks: Vec<_> =
-            page.iter().map(|(_, (cid, data))| (*cid, data.len() as u64)).collect();
-        blocks.retain(|_| state.lists());
+            page.iter().map(|(_, block)| (block.cid, block.data.len() as u64)).collect();
+        blocks.retain(|_| state.includes_next_entry());
         Ok(ListPage { blocks, next })
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
-        self.enter(Operation::PutName).await?;
+        self.begin_call(Operation::PutName).await?;
         check::name(name)?;
         self.state.lock().names.insert(name.to_owned(), *cid);
         Ok(())
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
-        self.enter(Operation::Names).await?;
+        self.begin_call(Operation::Names).await?;
         let mut state = self.state.lock();
-        let from_prefix = (Bound::Included(prefix), Bound::Unbounded);
-        let found = state.names.range::<str, _>(from_prefix);
-        let mut names: Vec<_> = found
+        let mut names: Vec<_> = state
+            .names
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
             .take_while(|(name, _)| name.starts_with(prefix))
             .map(|(name, cid)| (name.clone(), *cid))
             .collect();
-        names.retain(|_| state.lists());
+        names.retain(|_| state.includes_next_entry());
         Ok(names)
     }
 
     async fn delete_name(&self, name: &str) -> Result<()> {
-        self.enter(Operation::DeleteName).await?;
+        self.begin_call(Operation::DeleteName).await?;
         check::name(name)?;
         self.state.lock().names.remove(name);
         Ok(())
     }
 
     async fn usage(&self) -> Result<Usage> {
-        self.enter(Operation::Usage).await?;
+        self.begin_call(Operation::Usage).await?;
         let state = self.state.lock();
         let used = state.used();
         Ok(Usage {
@@ -403,6 +401,6 @@ impl Backend for MemoryBackend {
     }
 
     async fn probe(&self) -> Result<()> {
-        self.enter(Operation::Probe).await
+        self.begin_call(Operation::Probe).await
     }
 }

@@ -50,15 +50,15 @@ pub(crate) trait Objects: Send + Sync + 'static {
 /// Wraps `objects` in a [`Store`], on which an object backend can be opened.
 pub(crate) fn store_of(
     objects: Arc<dyn Objects>,
-    about: Description,
+    description: Description,
     notices: Arc<Notices>,
 ) -> Result<Store, BackendError> {
     let operator = Operator::new(Adapter(Some(objects)))
-        .map_err(|error| super::error::explain(&about.location, "open", error))?;
+        .map_err(|error| super::error::explain(&description.location, "open", error))?;
     Ok(Store {
         conditional: false,
         tags: VersionTags::None,
-        ..Store::new(operator, about, notices)
+        ..Store::new(operator, description, notices)
     })
 }
 

@@ -31,12 +31,12 @@ impl Objects {
         // Connections are tied to the runtime that created them, so this check uses a separate
         // store.
         let probe = move || async move { Self(make_store()?).check().await };
-        client::block_on_open(&store.about.location, deadline, probe)?;
+        client::block_on_open(&store.description.location, deadline, probe)?;
         Ok(Self(store))
     }
 
     fn fail(&self, action: &str, error: opendal::Error) -> BackendError {
-        explain(&self.0.about.location, action, error)
+        explain(&self.0.description.location, action, error)
     }
 }
 
@@ -53,15 +53,15 @@ fn absent_or<T>(result: Result<T, opendal::Error>) -> Result<Option<T>, opendal:
 #[async_trait]
 impl Files for Objects {
     fn kind(&self) -> &'static str {
-        self.0.about.kind
+        self.0.description.kind
     }
 
     fn location(&self) -> String {
-        self.0.about.location.clone()
+        self.0.description.location.clone()
     }
 
     fn domain(&self) -> String {
-        self.0.about.domain.clone()
+        self.0.description.domain.clone()
     }
 
     async fn list(&self, visit: FileVisitor<'_>) -> Result<()> {
@@ -105,7 +105,7 @@ impl Files for Objects {
 
         let message = format!(
             "{} is empty: is it the right {}?",
-            self.0.about.location, self.0.about.container
+            self.0.description.location, self.0.description.container
         );
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }

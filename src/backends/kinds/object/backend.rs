@@ -53,7 +53,7 @@ impl ObjectBackend {
         };
 
         let (id, ignores_conditions) =
-            client::block_on_open(&store.about.location, deadline, open_or_create)?;
+            client::block_on_open(&store.description.location, deadline, open_or_create)?;
         let backend = Self::new(store, id, options);
         if ignores_conditions {
             backend.bucket.disable_conditions();
@@ -68,24 +68,24 @@ impl ObjectBackend {
 
     /// Adds the pack layout, which groups blocks into shared objects.
     pub fn with_packs(self, limits: Limits, cache_dir: Option<&Path>) -> Result<PackBackend> {
-        let packs = Arc::new(super::packs::Packs(Arc::clone(&self.bucket)));
+        let packs = Arc::new(super::packs::Packs { bucket: Arc::clone(&self.bucket) });
         let id = self.bucket.id;
         PackBackend::new(self.kind(), Arc::new(self), packs, id, limits, cache_dir)
     }
 
     pub(super) fn refuse_writes(&self) -> Result<()> {
-        self.options.refuse_writes(&self.bucket.store.about.location)
+        self.options.refuse_writes(&self.bucket.store.description.location)
     }
 }
 
 #[async_trait]
 impl Backend for ObjectBackend {
     fn kind(&self) -> &'static str {
-        self.bucket.store.about.kind
+        self.bucket.store.description.kind
     }
 
     fn location(&self) -> String {
-        self.bucket.store.about.location.clone()
+        self.bucket.store.description.location.clone()
     }
 
     fn id(&self) -> Option<Uuid> {
@@ -96,7 +96,7 @@ impl Backend for ObjectBackend {
         Capabilities {
             durable: self.bucket.store.durable,
             parallel_puts: if self.bucket.store.is_filesystem { 8 } else { CONCURRENCY },
-            ..self.options.capabilities(&self.bucket.store.about.domain)
+            ..self.options.capabilities(&self.bucket.store.description.domain)
         }
     }
 
@@ -157,8 +157,8 @@ impl Backend for ObjectBackend {
 
     async fn usage(&self) -> Result<Usage> {
         self.bucket.check().await?;
-        let (size, free) = self.bucket.space().await?;
-        Ok(capacity::usage(&self.bucket, self.options.capacity, size, free))
+        let space = self.bucket.space().await?;
+        Ok(capacity::usage(&self.bucket, self.options.capacity, space))
     }
 
     async fn probe(&self) -> Result<()> {

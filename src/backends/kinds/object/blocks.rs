@@ -1,4 +1,8 @@
 //! Block operations on an object store.
+//!
+//! Each block is one object, `blocks/<shard>/<cid>`. Where the store supports it, an upload is
+//! conditional, so that an intact object is not rewritten. A deleted bucket gives the same response
+//! as a missing object, so a block is reported as missing only after the marker has been checked.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -25,6 +29,13 @@ const PAGE_MAX: usize = 10_000;
 
 fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound
+}
+
+/// Returns the CID of the block at `key`, or `None` if no block belongs there.
+fn parse_block_key(key: &str) -> Option<Cid> {
+    let name = key.rsplit('/').next()?;
+    let cid = name.parse::<Cid>().ok()?;
+    (cid.to_string() == name && key_of(name) == key).then_some(cid)
 }
 
 impl Bucket {
@@ -61,53 +72,58 @@ impl Bucket {
     }
 
     async fn put_one(&self, block: &Block) -> Result<()> {
-        let text = block.cid.to_string();
-        let key = key_of(&text);
+        let cid_text = block.cid.to_string();
+        let key = key_of(&cid_text);
         self.wrote_blocks.store(true, Ordering::Release);
 
-        let len = block.data.len() as u64;
-        let fail = |error| self.fail_to_write(&format!("block {text}"), error);
+        let fail = |error| self.fail_to_write(&format!("block {cid_text}"), error);
         // Not every store reveals in a HEAD response that an existing object is archived.
-        if self.is_conditional() && !self.store.notices.has(Topic::Archived) {
-            let options = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-            match self.store.blocks.write_options(&key, block.data.clone(), options).await {
-                Ok(_) => {
-                    self.counter.added(&key, len);
-                    return Ok(());
-                }
-                Err(error) => match status_of(&error) {
-                    // The object already exists, or another writer is uploading it.
-                    Some(409 | 412) => {
-                        if self.has_intact(&key, block).await.map_err(fail)? {
-                            return Ok(());
-                        }
-                    }
-                    Some(501) => self.disable_conditions(),
-                    // A store may respond with 412 and close the connection before reading the
-                    // body, which loses the response. Check whether the object exists.
-                    None if is_broken(&error) => {
-                        if self.has_intact(&key, block).await.map_err(fail)? {
-                            return Ok(());
-                        }
-                        if self.length(&key).await.map_err(fail)?.is_none() {
-                            return Err(fail(error));
-                        }
-                    }
-                    _ => return Err(fail(error)),
-                },
-            }
+        if self.is_conditional()
+            && !self.store.notices.has(Topic::Archived)
+            && self.put_if_absent(&key, block).await.map_err(fail)?
+        {
+            return Ok(());
         }
 
         // Write unconditionally: the existing object is damaged or may be archived, or
         // conditional writes are not available.
-        let before =
+        let replaced_len =
             if self.counter.is_enabled() { self.length(&key).await.map_err(fail)? } else { None };
         self.store.blocks.write(&key, block.data.clone()).await.map_err(fail)?;
-        if let Some(before) = before {
-            self.counter.removed(&key, before);
+        if let Some(replaced_len) = replaced_len {
+            self.counter.removed(&key, replaced_len);
         }
-        self.counter.added(&key, len);
+        self.counter.added(&key, block.data.len() as u64);
         Ok(())
+    }
+
+    /// Uploads `block` unless its object exists. Returns whether the object now holds the block
+    /// intact. If it does not, the caller must overwrite it.
+    async fn put_if_absent(&self, key: &str, block: &Block) -> Result<bool, opendal::Error> {
+        let options = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+        let Err(error) = self.store.blocks.write_options(key, block.data.clone(), options).await
+        else {
+            self.counter.added(key, block.data.len() as u64);
+            return Ok(true);
+        };
+
+        match status_of(&error) {
+            // The object already exists, or another writer is uploading it.
+            Some(409 | 412) => self.has_intact(key, block).await,
+            Some(501) => {
+                self.disable_conditions();
+                Ok(false)
+            }
+            // A store may respond with 412 and close the connection before reading the body,
+            // which loses the response. Check whether the object exists.
+            None if is_broken(&error) => {
+                if self.has_intact(key, block).await? {
+                    return Ok(true);
+                }
+                if self.length(key).await?.is_some() { Ok(false) } else { Err(error) }
+            }
+            _ => Err(error),
+        }
     }
 
     /// Returns whether an object holds exactly `block`. The store's checksum covers only the request
@@ -127,7 +143,7 @@ impl Bucket {
     /// be read, so it counts as missing, and a repair overwrites it.
     pub(crate) async fn length(&self, key: &str) -> Result<Option<u64>, opendal::Error> {
         match self.store.blocks.stat(key).await {
-            Ok(found) => Ok(Some(found.content_length())),
+            Ok(metadata) => Ok(Some(metadata.content_length())),
             Err(error) if is_missing(&error) || is_archived(&error) => Ok(None),
             Err(error) => Err(error),
         }
@@ -135,18 +151,18 @@ impl Bucket {
 
     /// Downloads a block, or the given byte range of it.
     pub(crate) async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        let text = cid.to_string();
-        let key = key_of(&text);
-        let action = format!("read block {text} in");
+        let cid_text = cid.to_string();
+        let key = key_of(&cid_text);
+        let action = format!("read block {cid_text} in");
         if self.has_only_packs().await? {
-            return Err(self.missing(cid).await);
+            return Err(self.not_found_error(cid).await);
         }
 
         // An HTTP request cannot express an empty or inverted range.
         if let Some(range) = range.clone()
             && range.start >= range.end
         {
-            let len = self.length_of(cid, &key, &action).await?;
+            let len = self.existing_length(cid, &key, &action).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
         }
 
@@ -157,7 +173,7 @@ impl Bucket {
         let data = match self.store.blocks.read_options(&key, options).await {
             Ok(data) => data.to_bytes(),
             Err(error) if is_missing(&error) || is_archived(&error) => {
-                return Err(self.missing(cid).await);
+                return Err(self.not_found_error(cid).await);
             }
             Err(error) => {
                 let failed = self.fail(&action, error);
@@ -165,14 +181,18 @@ impl Bucket {
                 if failed.kind == ErrorKind::Corrupt
                     && let Some(range) = range
                 {
-                    check::range(cid, Some(range), self.length_of(cid, &key, &action).await?)?;
+                    check::range(
+                        cid,
+                        Some(range),
+                        self.existing_length(cid, &key, &action).await?,
+                    )?;
                 }
                 return Err(failed);
             }
         };
 
         let corrupt = |problem: &str| {
-            let location = &self.store.about.location;
+            let location = &self.store.description.location;
             BackendError::new(ErrorKind::Corrupt, format!("block {cid} in {location} {problem}"))
         };
 
@@ -183,53 +203,57 @@ impl Bucket {
         if data.len() as u64 == range.end - range.start {
             return Ok(data);
         }
-        check::range(cid, Some(range), self.length_of(cid, &key, &action).await?)?;
+        check::range(cid, Some(range), self.existing_length(cid, &key, &action).await?)?;
         Err(corrupt("was returned with the wrong length"))
     }
 
-    async fn length_of(&self, cid: &Cid, key: &str, action: &str) -> Result<u64> {
+    /// Like [`Self::length`], but fails if the block is missing. `action` is for the error message.
+    async fn existing_length(&self, cid: &Cid, key: &str, action: &str) -> Result<u64> {
         match self.length(key).await.map_err(|error| self.fail(action, error))? {
             Some(len) => Ok(len),
-            None => Err(self.missing(cid).await),
+            None => Err(self.not_found_error(cid).await),
         }
     }
 
     /// Returns the error for a block that was not found. A deleted bucket produces the same
     /// response, so this checks the marker first.
-    async fn missing(&self, cid: &Cid) -> BackendError {
+    async fn not_found_error(&self, cid: &Cid) -> BackendError {
         if let Err(error) = self.check().await {
             return error;
         }
-        let message = format!("{} has no block {cid}", self.store.about.location);
+        let message = format!("{} has no block {cid}", self.store.description.location);
         BackendError::new(ErrorKind::NotFound, message)
     }
 
+    /// Returns whether one block is stored. An error that may concern only its object yields
+    /// `Unknown`, because it says nothing about the other blocks of the batch.
     async fn presence_of(&self, cid: &Cid) -> Result<Presence> {
         let key = key_of_cid(cid);
         let fail = |error| self.fail(&format!("check for block {cid} in"), error);
         let is_inconclusive =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Other);
-        let look_up = || async {
-            let Some(len) = self.length(&key).await? else { return Ok(Presence::Absent) };
-            match &self.store.extension {
-                Some(store) if !store.make_durable(&key).await? => Ok(Presence::Unknown),
-                _ => Ok(Presence::Present(len)),
-            }
-        };
 
-        let mut found = look_up().await.map_err(fail);
-        if found.as_ref().is_err_and(is_inconclusive) {
+        let mut result = self.object_presence(&key).await.map_err(fail);
+        if result.as_ref().is_err_and(is_inconclusive) {
             // Retry once to distinguish a transient error from a problem with this object.
-            found = look_up().await.map_err(fail);
+            result = self.object_presence(&key).await.map_err(fail);
         }
 
-        match found {
-            // An error on one object says nothing about the others, so do not fail the batch.
+        match result {
             Err(error) if is_inconclusive(&error) => {
                 tracing::debug!(%error, %cid, "cannot determine whether the block is stored");
                 Ok(Presence::Unknown)
             }
-            found => found,
+            result => result,
+        }
+    }
+
+    /// Returns whether an object exists and is durable.
+    async fn object_presence(&self, key: &str) -> Result<Presence, opendal::Error> {
+        let Some(len) = self.length(key).await? else { return Ok(Presence::Absent) };
+        match &self.store.extension {
+            Some(extension) if !extension.make_durable(key).await? => Ok(Presence::Unknown),
+            _ => Ok(Presence::Present(len)),
         }
     }
 
@@ -244,12 +268,12 @@ impl Bucket {
 
     /// Returns whether each block is stored.
     pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let found = self.look_up(cids).await?;
+        let presence = self.look_up(cids).await?;
         // Check after the lookups: `Absent` is valid only if the backend still exists.
-        if self.store.is_filesystem || found.contains(&Presence::Absent) {
+        if self.store.is_filesystem || presence.contains(&Presence::Absent) {
             self.check().await?;
         }
-        Ok(found)
+        Ok(presence)
     }
 
     /// Deletes blocks, up to 1,000 per request where the store supports batches.
@@ -309,10 +333,10 @@ impl Bucket {
     pub(crate) async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let fail = |error| self.fail("list the blocks of", error);
         let limit = limit.clamp(1, PAGE_MAX);
-        if let Some(text) = from
-            && text.parse::<Cid>().is_err()
+        if let Some(cid_text) = from
+            && cid_text.parse::<Cid>().is_err()
         {
-            return Err(check::invalid_cursor(text));
+            return Err(check::invalid_cursor(cid_text));
         }
 
         let mut page = ListPage::default();
@@ -320,17 +344,14 @@ impl Bucket {
         let mut listing = listing.await.map_err(fail)?;
         while let Some(entry) = listing.next().await.map_err(fail)? {
             let key = entry.path();
-            let text = key.rsplit('/').next().unwrap_or_default();
-            let parsed = text.parse::<Cid>().ok();
-            let Some(cid) = parsed.filter(|cid| cid.to_string() == text && key_of(text) == key)
-            else {
+            let Some(cid) = parse_block_key(key) else {
                 tracing::debug!(key = printable(key), "ignoring an object that is not a block");
                 continue;
             };
 
             page.blocks.push((cid, entry.metadata().content_length()));
             if page.blocks.len() == limit {
-                page.next = Some(text.to_owned());
+                page.next = Some(cid.to_string());
                 listing.pause(key.to_owned());
                 break;
             }

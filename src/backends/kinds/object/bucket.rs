@@ -1,4 +1,8 @@
 //! An open bucket prefix, identified by its marker.
+//!
+//! The *marker* is a small object that holds the backend's ID. It is written when the backend is
+//! created, and read again whenever an answer could come from a bucket that was emptied or
+//! recreated. [`Bucket`] holds the state that all operations on one prefix share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -21,20 +25,49 @@ use crate::backends::marker::{
 use crate::backends::notice::Topic;
 use crate::types::printable;
 
+/// The top-level folders that can remain after an interrupted initialization, or after the marker
+/// was deleted.
+const OWN_FOLDERS: [&str; 4] = ["blocks", "journal", "names", "tmp"];
+
+/// An open backend in an object store.
+pub(super) struct Bucket {
+    pub(super) store: Store,
+    /// The ID in the marker. Two URLs for the same backend yield the same ID.
+    pub(super) id: Uuid,
+    conditional: AtomicBool,
+    /// Set once the store has rejected a quoted `ETag` and accepted the bare one.
+    pub(super) wants_bare_etags: AtomicBool,
+    /// Whether the `blocks` folder had any objects when it was first checked. It is used only for a
+    /// store that packs every block.
+    pub(super) had_blocks: OnceCell<bool>,
+    /// Whether this process has tried to write a block as a separate object.
+    pub(super) wrote_blocks: AtomicBool,
+    pub(super) name_cache: NameCache,
+    pub(super) paused: PausedListings,
+    pub(super) counter: Counter,
+}
+
+/// The space of the storage behind a bucket, in bytes, as far as the store reports it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct StorageSpace {
+    pub total: Option<u64>,
+    pub free: Option<u64>,
+}
+
 /// Returns the ID in the backend's marker. With `create`, writes a new marker if there is none.
 pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> {
     let operator = &store.small;
-    let location = store.about.location.as_str();
-    if let Some(id) = marker(store).await? {
+    let location = store.description.location.as_str();
+    if let Some(id) = read_marker_id(store).await? {
         return Ok(id);
     }
 
     if !create {
-        let lock_hint = match store.about.kind {
+        let lock_hint = match store.description.kind {
             "s3" => "; if locked objects were deleted, add the backend's lock= to the URL",
             _ => "",
         };
-        let mut error = no_marker(location, &format!("check the {}", store.about.container));
+        let mut error = no_marker(location, &format!("check the {}", store.description.container));
         error.message.push_str(lock_hint);
         return Err(error);
     }
@@ -55,7 +88,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
         Err(error) if !matches!(status_of(&error), Some(409 | 412)) => {
             Err(explain(location, "create a backend in", error))
         }
-        _ => marker(store).await?.ok_or_else(|| {
+        _ => read_marker_id(store).await?.ok_or_else(|| {
             let message = format!("{location} does not return the {MARKER} that was just written");
             BackendError::new(ErrorKind::Unavailable, message)
         }),
@@ -74,10 +107,12 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
             continue;
         }
 
-        // These remain after an interrupted initialization or after the marker was deleted.
-        let (top, is_inside) = path.split_once('/').map_or((path, false), |(top, _)| (top, true));
-        let is_folder = is_inside || entry.metadata().content_length() == 0;
-        if is_folder && ["blocks", "journal", "names", "tmp"].contains(&top) {
+        let is_own = match path.split_once('/') {
+            Some((folder, _)) => OWN_FOLDERS.contains(&folder),
+            // An empty object may stand for a folder.
+            None => entry.metadata().content_length() == 0 && OWN_FOLDERS.contains(&path),
+        };
+        if is_own {
             return Ok(());
         }
 
@@ -93,16 +128,16 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
 }
 
 /// Returns the ID in the marker, or `None` if there is no marker.
-async fn marker(store: &Store) -> Result<Option<Uuid>> {
-    let mut found = marker_copy(store, MARKER).await;
-    if is_lost(&found) && !store.is_on_chain {
-        found = either(found, marker_copy(store, SECOND_MARKER).await);
+async fn read_marker_id(store: &Store) -> Result<Option<Uuid>> {
+    let mut copy = read_marker_copy(store, MARKER).await;
+    if is_lost(&copy) && !store.is_on_chain {
+        copy = either(copy, read_marker_copy(store, SECOND_MARKER).await);
     }
-    Ok(found?.map(|marker| marker.id))
+    Ok(copy?.map(|marker| marker.id))
 }
 
-async fn marker_copy(store: &Store, name: &str) -> MarkerCopy {
-    let location = &store.about.location;
+async fn read_marker_copy(store: &Store, name: &str) -> MarkerCopy {
+    let location = &store.description.location;
     match store.small.read(name).await {
         Ok(bytes) => Marker::decode(&bytes.to_vec(), location).map(Some),
         Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
@@ -115,8 +150,8 @@ impl Bucket {
     pub(super) async fn repair_marker(&self) -> Result<bool> {
         let store = &self.store;
         let (first, second) =
-            tokio::join!(marker_copy(store, MARKER), marker_copy(store, SECOND_MARKER));
-        let repair = MarkerRepair::plan(self.id, &store.about.location, first, second)?;
+            tokio::join!(read_marker_copy(store, MARKER), read_marker_copy(store, SECOND_MARKER));
+        let repair = MarkerRepair::plan(self.id, &store.description.location, first, second)?;
 
         let text = Bytes::from(repair.text);
         for name in &repair.names {
@@ -130,8 +165,8 @@ impl Bucket {
     /// blocks as missing from a bucket that was deleted, emptied or recreated. Costs one small
     /// read.
     pub(crate) async fn check(&self) -> Result<()> {
-        let location = &self.store.about.location;
-        let message = match marker(&self.store).await? {
+        let location = &self.store.description.location;
+        let message = match read_marker_id(&self.store).await? {
             Some(id) if id == self.id => return Ok(()),
             Some(_) => format!("{location} is not the backend that was opened: was it recreated?"),
             None if self.store.is_filesystem => {
@@ -157,27 +192,7 @@ impl Bucket {
             _ => Ok(()),
         }
     }
-}
 
-/// An open backend in an object store.
-pub(super) struct Bucket {
-    pub(super) store: Store,
-    /// The ID in the marker. Two URLs for the same backend yield the same ID.
-    pub(super) id: Uuid,
-    conditional: AtomicBool,
-    /// Set once the store has rejected a quoted `ETag` and accepted the bare one.
-    pub(super) wants_bare_etags: AtomicBool,
-    /// Whether the `blocks` folder had any objects when it was first checked. It is used only for a
-    /// store that packs every block.
-    pub(super) had_blocks: OnceCell<bool>,
-    /// Whether this process has tried to write a block as a separate object.
-    pub(super) wrote_blocks: AtomicBool,
-    pub(super) name_cache: NameCache,
-    pub(super) paused: PausedListings,
-    pub(super) counter: Counter,
-}
-
-impl Bucket {
     pub(super) fn new(store: Store, id: Uuid, counter: Counter) -> Self {
         Self {
             conditional: AtomicBool::new(store.conditional),
@@ -201,7 +216,7 @@ impl Bucket {
     /// the last writer wins.
     pub(super) fn disable_conditions(&self) {
         if self.conditional.swap(false, Ordering::Relaxed) {
-            let endpoint = &self.store.about.location;
+            let endpoint = &self.store.description.location;
             tracing::warn!(endpoint, "conditional writes are not supported; set conditional=0");
             let text = "the store does not support conditional writes, so it cannot itself reject \
                         a writer that has been replaced";
@@ -210,19 +225,16 @@ impl Bucket {
     }
 
     /// Returns the total and free space in bytes, if the store reports them.
-    pub(super) async fn space(&self) -> Result<(Option<u64>, Option<u64>)> {
-        let Some(extension) = &self.store.extension else { return Ok((None, None)) };
+    pub(super) async fn space(&self) -> Result<StorageSpace> {
+        let Some(extension) = &self.store.extension else { return Ok(StorageSpace::default()) };
         let reported = extension.space(self.store.small.context()).await;
         let space = reported.map_err(|error| self.fail("query the free space of", error))?;
-        let total = match (space.used, space.available) {
-            (Some(used), Some(free)) => Some(used.saturating_add(free)),
-            _ => None,
-        };
-        Ok((total, space.available))
+        let total = space.used.zip(space.available).map(|(used, free)| used.saturating_add(free));
+        Ok(StorageSpace { total, free: space.available })
     }
 
     pub(super) fn fail(&self, action: &str, error: opendal::Error) -> BackendError {
-        super::error::explain(&self.store.about.location, action, error)
+        super::error::explain(&self.store.description.location, action, error)
     }
 
     pub(super) fn fail_to_write(&self, subject: &str, error: opendal::Error) -> BackendError {

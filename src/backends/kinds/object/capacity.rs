@@ -12,7 +12,7 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::bucket::Bucket;
+use super::bucket::{Bucket, StorageSpace};
 use super::keys::key_of_cid;
 use super::store::CONCURRENCY;
 use crate::backends::backend::Usage;
@@ -48,11 +48,11 @@ struct State {
 enum Phase {
     /// No page has been listed.
     #[default]
-    Nothing,
+    NotStarted,
     /// The keys up to and including this one have been counted.
     UpTo(String),
     /// The listing is complete.
-    All,
+    Complete,
 }
 
 impl Counter {
@@ -70,7 +70,7 @@ impl Counter {
     pub fn used_bytes(&self) -> Option<u64> {
         let state = self.state.lock();
         let used = state.used.saturating_add(self.packed.load(Ordering::Relaxed));
-        matches!(state.phase, Phase::All).then_some(used)
+        matches!(state.phase, Phase::Complete).then_some(used)
     }
 
     /// Sets the number of bytes stored in packs.
@@ -86,9 +86,9 @@ impl Counter {
 
         let mut state = self.state.lock();
         let listed = match &state.phase {
-            Phase::Nothing => false,
+            Phase::NotStarted => false,
             Phase::UpTo(last) => key <= last.as_str(),
-            Phase::All => true,
+            Phase::Complete => true,
         };
         if listed {
             state.used = change(state.used);
@@ -108,9 +108,20 @@ impl Counter {
     /// Adds a page of the listing. `last` is its last key, or `None` if it is the final page.
     fn add_page(&self, bytes: u64, last: Option<String>) {
         let mut state = self.state.lock();
-        debug_assert!(!matches!(state.phase, Phase::All), "a page follows the end of the listing");
+        debug_assert!(
+            !matches!(state.phase, Phase::Complete),
+            "a page follows the end of the listing"
+        );
         state.used = state.used.saturating_add(bytes);
-        state.phase = last.map_or(Phase::All, Phase::UpTo);
+        state.phase = last.map_or(Phase::Complete, Phase::UpTo);
+    }
+
+    /// Marks the listing as started. Returns `false` if another caller has already done so.
+    fn mark_started(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_first = !state.started;
+        state.started = true;
+        is_first
     }
 
     /// Resets the counter so that the next caller restarts the listing.
@@ -119,22 +130,18 @@ impl Counter {
     }
 }
 
-/// Returns the usage of a backend within its `capacity=`, on storage with this size and free space.
-pub(super) fn usage(
-    bucket: &Arc<Bucket>,
-    capacity: Option<u64>,
-    size: Option<u64>,
-    free: Option<u64>,
-) -> Usage {
+/// Returns the usage of a backend within its `capacity=`, on storage that reports `space`.
+pub(super) fn usage(bucket: &Arc<Bucket>, capacity: Option<u64>, space: StorageSpace) -> Usage {
+    let StorageSpace { total: size, free } = space;
     let Some(capacity) = capacity else {
         // The storage may be shared, so Cairn's own usage is taken from the replica records.
         return Usage { used_bytes: None, capacity_bytes: size, available_bytes: free };
     };
     start(bucket);
     let used_bytes = bucket.counter.used_bytes();
-    let left = |used| capacity.saturating_sub(used).min(free.unwrap_or(u64::MAX));
+    let available = |used| capacity.saturating_sub(used).min(free.unwrap_or(u64::MAX));
     let capacity_bytes = Some(capacity.min(size.unwrap_or(u64::MAX)));
-    Usage { used_bytes, capacity_bytes, available_bytes: used_bytes.map(left) }
+    Usage { used_bytes, capacity_bytes, available_bytes: used_bytes.map(available) }
 }
 
 /// Starts the background listing if it is needed and has not started yet.
@@ -143,8 +150,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
     if !counter.is_enabled() {
         return;
     }
-    let was_started = std::mem::replace(&mut counter.state.lock().started, true);
-    if was_started {
+    if !counter.mark_started() {
         return;
     }
 
@@ -152,10 +158,10 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
     let weak = Arc::downgrade(bucket);
     let rate = request_rate();
     tokio::spawn(async move {
-        if let Err(error) = with_request_rate(rate, count(&weak)).await
+        if let Err(error) = with_request_rate(rate, count_blocks(&weak)).await
             && let Some(bucket) = weak.upgrade()
         {
-            let location = &bucket.store.about.location;
+            let location = &bucket.store.description.location;
             tracing::warn!(place = location, %error, "cannot compute the backend's usage");
             bucket.counter.reset();
         }
@@ -167,7 +173,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
 }
 
 /// Lists all blocks, and adds each page to the bucket's counter.
-async fn count(weak: &Weak<Bucket>) -> Result<()> {
+async fn count_blocks(weak: &Weak<Bucket>) -> Result<()> {
     let mut from: Option<String> = None;
     loop {
         // Hold a strong reference for one page only, so that the listing stops when the backend is
@@ -190,26 +196,35 @@ async fn count(weak: &Weak<Bucket>) -> Result<()> {
 /// # Errors
 /// As [`refuse_beyond_capacity`], or if an existence check fails.
 pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Result<()> {
-    let sum = |blocks: &[&Block]| blocks.iter().map(|block| block.data.len() as u64).sum();
-    let offered: Vec<&Block> = blocks.iter().collect();
-    match refuse_beyond_capacity(bucket, sum(&offered)).await {
+    match refuse_beyond_capacity(bucket, total_len(blocks)).await {
         Err(error) if error.kind == ErrorKind::Full => {}
         other => return other,
     }
 
+    let new = unstored_blocks(bucket, blocks).await?;
+    if new.is_empty() { Ok(()) } else { refuse_beyond_capacity(bucket, total_len(new)).await }
+}
+
+fn total_len<'b>(blocks: impl IntoIterator<Item = &'b Block>) -> u64 {
+    blocks.into_iter().map(|block| block.data.len() as u64).sum()
+}
+
+/// Returns the distinct `blocks` that have no object of the right length.
+async fn unstored_blocks<'b>(bucket: &Bucket, blocks: &'b [Block]) -> Result<Vec<&'b Block>> {
     let mut cids = BTreeSet::new();
-    let distinct: Vec<&Block> =
-        offered.into_iter().filter(|block| cids.insert(block.cid)).collect();
+    let distinct: Vec<&Block> = blocks.iter().filter(|block| cids.insert(block.cid)).collect();
     let keys: Vec<_> = distinct.iter().map(|block| key_of_cid(&block.cid)).collect();
     let requests: Vec<_> = keys.iter().map(|key| bucket.length(key)).collect();
     let lengths = iter(requests).buffered(CONCURRENCY).try_collect::<Vec<_>>().await;
     let lengths = lengths.map_err(|error| bucket.fail("check for blocks in", error))?;
-    let pairs = distinct.into_iter().zip(lengths);
-    let new: Vec<&Block> = pairs
-        .filter(|(block, len)| *len != Some(block.data.len() as u64))
-        .map(|(block, _)| block)
-        .collect();
-    if new.is_empty() { Ok(()) } else { refuse_beyond_capacity(bucket, sum(&new)).await }
+
+    let mut unstored = Vec::new();
+    for (block, stored_len) in distinct.into_iter().zip(lengths) {
+        if stored_len != Some(block.data.len() as u64) {
+            unstored.push(block);
+        }
+    }
+    Ok(unstored)
 }
 
 /// Checks that `bytes` more fit within the capacity, waiting for the initial listing if necessary.
@@ -232,7 +247,7 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
         })?;
     }
 
-    let location = &bucket.store.about.location;
+    let location = &bucket.store.description.location;
     let Some(used) = counter.used_bytes() else {
         let message = format!(
             "cannot enforce the capacity of {location}: its blocks could not be counted; see the log"

@@ -42,7 +42,20 @@ pub(crate) struct Failure {
     pub retry_after_ms: Option<u64>,
 }
 
-fn causes<'e>(
+/// The kind of a failure, with advice for the operator.
+#[derive(Clone, Copy)]
+struct Diagnosis {
+    kind: ErrorKind,
+    hint: &'static str,
+}
+
+impl Diagnosis {
+    fn new(kind: ErrorKind, hint: &'static str) -> Self {
+        Self { kind, hint }
+    }
+}
+
+fn source_chain<'e>(
     error: &'e (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'e (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |error: &&'e (dyn StdError + 'static)| (**error).source())
@@ -79,7 +92,7 @@ impl Failure {
         });
 
         let mut code = code.unwrap_or_default();
-        let mut text = element(&body, "Message").or_else(|| google(&body)).unwrap_or_default();
+        let mut text = element(&body, "Message").or_else(|| gcs_message(&body)).unwrap_or_default();
         // Garage and Backblaze B2 report an exhausted quota as a missing permission.
         if status == 403
             && ["quota is reached", "storage cap exceeded"].iter().any(|s| text.contains(s))
@@ -156,14 +169,14 @@ impl Failure {
     }
 
     /// Returns the error kind and the hint for the store at `location`.
-    fn classify(&self, location: &str) -> (ErrorKind, &'static str) {
+    fn classify(&self, location: &str) -> Diagnosis {
         if let Cause::Status(status, _) = self.cause
             && location.starts_with("webdav")
-            && let Some(classified) = webdav_status(status)
+            && let Some(diagnosis) = diagnose_webdav_status(status)
         {
-            return classified;
+            return diagnosis;
         }
-        (self.kind(), self.hint())
+        Diagnosis::new(self.kind(), self.hint())
     }
 
     /// Returns the corresponding backend error kind.
@@ -171,7 +184,7 @@ impl Failure {
         match &self.cause {
             // GCS has no error code for it.
             Cause::Status(400, _) if self.text.contains("MD5 hash") => ErrorKind::Corrupt,
-            Cause::Status(status, code) => of_status(*status, code).0,
+            Cause::Status(status, code) => diagnose_response(*status, code).kind,
             Cause::NoResponse(transport) => transport.kind(),
             Cause::Short | Cause::TooLong | Cause::Mismatch => ErrorKind::Corrupt,
         }
@@ -180,7 +193,7 @@ impl Failure {
     fn hint(&self) -> &'static str {
         match &self.cause {
             _ if self.is_about_object_lock() => "lock= needs a bucket with Object Lock enabled",
-            Cause::Status(status, code) => of_status(*status, code).1,
+            Cause::Status(status, code) => diagnose_response(*status, code).hint,
             Cause::NoResponse(TransportFailure::Refused) => {
                 "nothing is listening: check that the store is running and that the endpoint is \
                  correct"
@@ -202,7 +215,7 @@ pub(crate) fn element(text: &str, name: &str) -> Option<String> {
 }
 
 /// Extracts the message from a GCS error body (see "HTTP status and error codes for JSON").
-fn google(text: &str) -> Option<String> {
+fn gcs_message(text: &str) -> Option<String> {
     let value: serde_json::Value = serde_json::from_str(text).ok()?;
     value.get("error")?.get("message")?.as_str().map(str::to_owned)
 }
@@ -216,71 +229,100 @@ fn is_about_the_object(code: &str) -> bool {
     )
 }
 
-/// Returns the error kind and hint for an error response. The store's error code generally takes
-/// precedence over the HTTP status.
-fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
-    use ErrorKind::{
-        Corrupt, Denied, Full, Invalid, NotFound, Other, Throttled, Timeout, Unavailable,
-        Unsupported,
-    };
+/// Diagnoses the error codes that only Azure uses.
+fn diagnose_azure_code(code: &str) -> Option<Diagnosis> {
+    use ErrorKind::{Corrupt, Denied, Throttled, Timeout, Unavailable};
 
-    match (status, code) {
-        (_, "ContainerNotFound" | "ContainerBeingDeleted") => {
-            (Unavailable, "no such container: create it, or correct the name or account=")
-        }
-        (_, "AuthenticationFailed" | "AuthorizationFailure" | "InvalidAuthenticationInfo") => (
-            Denied,
-            "the key does not match the account, the token has expired, or this network is \
-             blocked: check the key and the account's network rules",
+    Some(match code {
+        "ContainerNotFound" | "ContainerBeingDeleted" => Diagnosis::new(
+            Unavailable,
+            "no such container: create it, or correct the name or account=",
         ),
-        (_, "AccountIsDisabled" | "ResourceNotFound") => (
+        "AuthenticationFailed" | "AuthorizationFailure" | "InvalidAuthenticationInfo" => {
+            Diagnosis::new(
+                Denied,
+                "the key does not match the account, the token has expired, or this network is \
+             blocked: check the key and the account's network rules",
+            )
+        }
+        "AccountIsDisabled" | "ResourceNotFound" => Diagnosis::new(
             Unavailable,
             "the account does not exist or is disabled: correct account= or endpoint=",
         ),
-        (_, "BlobArchived" | "BlobBeingRehydrated") => {
-            (Unavailable, "the object is in the archive tier: rehydrate it before reading")
+        "BlobArchived" | "BlobBeingRehydrated" => Diagnosis::new(
+            Unavailable,
+            "the object is in the archive tier: rehydrate it before reading",
+        ),
+        "Md5Mismatch" | "Crc64Mismatch" => {
+            Diagnosis::new(Corrupt, "the data was corrupted in transit; retrying")
         }
-        (_, "Md5Mismatch" | "Crc64Mismatch") => {
-            (Corrupt, "the data was corrupted in transit; retrying")
+        "ServerBusy" => Diagnosis::new(Throttled, "rate limited: set requests= or parallel="),
+        "OperationTimedOut" => Diagnosis::new(Timeout, "the store timed out; retrying"),
+        _ => return None,
+    })
+}
+
+/// Diagnoses the S3 error codes whose meaning does not depend on the HTTP status.
+fn diagnose_s3_code(code: &str) -> Option<Diagnosis> {
+    use ErrorKind::{Corrupt, Denied, Invalid, Unavailable};
+
+    Some(match code {
+        "NoSuchBucket" => Diagnosis::new(
+            Unavailable,
+            "no such bucket: create it, or correct the name or the endpoint",
+        ),
+        "InvalidAccessKeyId"
+        | "NotSignedUp"
+        | "UnrecognizedClientException"
+        | "XAdminUserNotFound" => {
+            Diagnosis::new(Denied, "unknown access key: check the credentials")
         }
-        (_, "ServerBusy") => (Throttled, "rate limited: set requests= or parallel="),
-        (_, "OperationTimedOut") => (Timeout, "the store timed out; retrying"),
-        (_, "NoSuchBucket") => {
-            (Unavailable, "no such bucket: create it, or correct the name or the endpoint")
-        }
-        (
-            _,
-            "InvalidAccessKeyId"
-            | "NotSignedUp"
-            | "UnrecognizedClientException"
-            | "XAdminUserNotFound",
-        ) => (Denied, "unknown access key: check the credentials"),
-        (_, "SignatureDoesNotMatch") => {
-            (Denied, "the secret key is wrong, or a proxy modifies requests: check both")
-        }
-        (_, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" | "ExpiredTokenException") => {
-            (
+        "SignatureDoesNotMatch" => Diagnosis::new(
+            Denied,
+            "the secret key is wrong, or a proxy modifies requests: check both",
+        ),
+        "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" | "ExpiredTokenException" => {
+            Diagnosis::new(
                 Denied,
                 "the session token has expired: get a new one, then run `cairn backend recover`",
             )
         }
-        (_, "RequestTimeTooSkewed") => (Denied, "this machine's clock is wrong: set it (NTP)"),
-        (
-            _,
-            "AuthorizationHeaderMalformed"
-            | "PermanentRedirect"
-            | "TemporaryRedirect"
-            | "IllegalLocationConstraintException",
-        ) => (Invalid, "the bucket is in another region: set region= and endpoint= to match"),
-        (_, "InvalidStorageClass") => (Invalid, "unsupported storage class: change storage_class="),
-        (
-            _,
-            "BadDigest"
-            | "XAmzContentChecksumMismatch"
-            | "XAmzContentSHA256Mismatch"
-            | "InvalidDigest"
-            | "IncompleteBody",
-        ) => (Corrupt, "the data was corrupted in transit; retrying"),
+        "RequestTimeTooSkewed" => {
+            Diagnosis::new(Denied, "this machine's clock is wrong: set it (NTP)")
+        }
+        "AuthorizationHeaderMalformed"
+        | "PermanentRedirect"
+        | "TemporaryRedirect"
+        | "IllegalLocationConstraintException" => Diagnosis::new(
+            Invalid,
+            "the bucket is in another region: set region= and endpoint= to match",
+        ),
+        "InvalidStorageClass" => {
+            Diagnosis::new(Invalid, "unsupported storage class: change storage_class=")
+        }
+        "BadDigest"
+        | "XAmzContentChecksumMismatch"
+        | "XAmzContentSHA256Mismatch"
+        | "InvalidDigest"
+        | "IncompleteBody" => {
+            Diagnosis::new(Corrupt, "the data was corrupted in transit; retrying")
+        }
+        _ => return None,
+    })
+}
+
+/// Diagnoses an error response. The store's error code generally takes precedence over the HTTP
+/// status.
+fn diagnose_response(status: u16, code: &str) -> Diagnosis {
+    use ErrorKind::{
+        Denied, Full, Invalid, NotFound, Other, Throttled, Timeout, Unavailable, Unsupported,
+    };
+
+    if let Some(diagnosis) = diagnose_azure_code(code).or_else(|| diagnose_s3_code(code)) {
+        return diagnosis;
+    }
+
+    match (status, code) {
         (
             _,
             "QuotaExceeded"
@@ -289,48 +331,51 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
             | "InsufficientCapacity"
             | "TooManyBuckets",
         )
-        | (507, _) => (Full, "the store is full: free space there, or add a backend"),
+        | (507, _) => Diagnosis::new(Full, "the store is full: free space there, or add a backend"),
         (_, "SlowDown" | "TooManyRequests" | "RequestLimitExceeded" | "Throttling")
-        | (429 | 503, _) => (Throttled, "rate limited: set requests= or parallel="),
-        (_, "NotImplemented") | (405 | 501, _) => (
+        | (429 | 503, _) => Diagnosis::new(Throttled, "rate limited: set requests= or parallel="),
+        (_, "NotImplemented") | (405 | 501, _) => Diagnosis::new(
             Unsupported,
             "the store does not support this request: try conditional=0 or checksum=none",
         ),
-        (_, "InvalidObjectState") => {
-            (Unavailable, "the object is archived: restore it, and use another storage class")
-        }
-        (401 | 403, _) => {
-            (Denied, "access denied: check the credentials, the bucket policy and sse=")
-        }
+        (_, "InvalidObjectState") => Diagnosis::new(
+            Unavailable,
+            "the object is archived: restore it, and use another storage class",
+        ),
+        (401 | 403, _) => Diagnosis::new(
+            Denied,
+            "access denied: check the credentials, the bucket policy and sse=",
+        ),
         // The missing resource is something other than the requested object.
         (404, _) if !is_about_the_object(code) => {
-            (Unavailable, "check the endpoint, the bucket and the credentials")
+            Diagnosis::new(Unavailable, "check the endpoint, the bucket and the credentials")
         }
-        (404 | 410, _) => (NotFound, "not found"),
+        (404 | 410, _) => Diagnosis::new(NotFound, "not found"),
         (408, _) | (_, "RequestTimeout") => {
-            (Timeout, "the store timed out waiting for the request")
+            Diagnosis::new(Timeout, "the store timed out waiting for the request")
         }
-        (409, _) => (Other, "another writer is modifying the object; retrying"),
-        (412, _) => (Other, "another writer modified the object; retrying"),
-        (416, _) => (Invalid, "the object is shorter than the requested range"),
-        (300..=399, _) => {
-            (Invalid, "unexpected redirect: set endpoint= and region= to the bucket's location")
-        }
-        (413, _) | (_, "EntityTooLarge") => (
+        (409, _) => Diagnosis::new(Other, "another writer is modifying the object; retrying"),
+        (412, _) => Diagnosis::new(Other, "another writer modified the object; retrying"),
+        (416, _) => Diagnosis::new(Invalid, "the object is shorter than the requested range"),
+        (300..=399, _) => Diagnosis::new(
+            Invalid,
+            "unexpected redirect: set endpoint= and region= to the bucket's location",
+        ),
+        (413, _) | (_, "EntityTooLarge") => Diagnosis::new(
             Invalid,
             "the request is too large: raise the limit of the server or its proxy to 17 MiB, or \
              lower pack_size=",
         ),
         (400..=499, _) => {
-            (Invalid, "the store rejected the request: check the settings in the URL")
+            Diagnosis::new(Invalid, "the store rejected the request: check the settings in the URL")
         }
-        _ => (Other, "server error; retrying"),
+        _ => Diagnosis::new(Other, "server error; retrying"),
     }
 }
 
 /// Returns the [`Failure`] in the source chain of an opendal error, if any.
 pub(crate) fn failure_of(error: &opendal::Error) -> Option<&Failure> {
-    causes(error).find_map(|cause| cause.downcast_ref::<Failure>())
+    source_chain(error).find_map(|cause| cause.downcast_ref::<Failure>())
 }
 
 /// Returns the HTTP status of the store's error response, if there was one.
@@ -369,14 +414,19 @@ pub(crate) fn is_broken(error: &opendal::Error) -> bool {
 
 /// Converts an opendal error to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
 pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> BackendError {
-    if let Some(cause) = causes(&error).find_map(|cause| cause.downcast_ref::<BackendError>()) {
+    if let Some(cause) = source_chain(&error).find_map(|cause| cause.downcast_ref::<BackendError>())
+    {
         return cause.duplicate().after(&format!("cannot {action} {location}"));
     }
 
     let failure = failure_of(&error);
-    let (text, (kind, hint)) = match failure {
-        Some(failure) => (failure.describe(), failure.classify(location)),
-        None => (printable_excerpt(error.message()), classify_library_error(location, &error)),
+    let text = match failure {
+        Some(failure) => failure.describe(),
+        None => printable_excerpt(error.message()),
+    };
+    let Diagnosis { kind, hint } = match failure {
+        Some(failure) => failure.classify(location),
+        None => classify_library_error(location, &error),
     };
 
     let mut explained =
@@ -389,21 +439,22 @@ pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> Ba
     explained
 }
 
-/// Like [`of_library`], with a hint about credentials that suits the store at `location`.
-fn classify_library_error(location: &str, error: &opendal::Error) -> (ErrorKind, &'static str) {
-    let (kind, hint) = of_library(error);
+/// Like [`diagnose_library_error`], with a hint about credentials that suits the store at `location`.
+fn classify_library_error(location: &str, error: &opendal::Error) -> Diagnosis {
+    let diagnosis = diagnose_library_error(error);
 
     // Signing errors read the same for every store, so choose the hint by URL scheme.
-    if kind == ErrorKind::Denied
-        && let Some((_, hint)) = UNSIGNED.iter().find(|(scheme, _)| location.starts_with(scheme))
+    if diagnosis.kind == ErrorKind::Denied
+        && let Some(&(_, hint)) =
+            MISSING_CREDENTIALS_HINTS.iter().find(|(scheme, _)| location.starts_with(scheme))
     {
-        return (kind, hint);
+        return Diagnosis { hint, ..diagnosis };
     }
-    (kind, hint)
+    diagnosis
 }
 
 /// Hints for missing credentials by URL scheme, for stores other than S3.
-const UNSIGNED: [(&str, &str); 2] = [
+const MISSING_CREDENTIALS_HINTS: [(&str, &str); 2] = [
     (
         "azblob:",
         "no credentials: write auth=file:PATH (of mode 0600) in the URL, with the line \
@@ -431,57 +482,65 @@ pub(crate) fn of_write(failed: BackendError) -> BackendError {
 }
 
 /// Returns the kind and hint for an error that opendal raised itself, or whose source it dropped.
-fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
+fn diagnose_library_error(error: &opendal::Error) -> Diagnosis {
     use opendal::ErrorKind as Kind;
 
     match error.kind() {
-        Kind::NotFound => (ErrorKind::NotFound, "not found"),
-        Kind::PermissionDenied => (ErrorKind::Denied, "check the credentials"),
-        Kind::RateLimited => (ErrorKind::Throttled, "rate limited"),
+        Kind::NotFound => Diagnosis::new(ErrorKind::NotFound, "not found"),
+        Kind::PermissionDenied => Diagnosis::new(ErrorKind::Denied, "check the credentials"),
+        Kind::RateLimited => Diagnosis::new(ErrorKind::Throttled, "rate limited"),
         Kind::ConfigInvalid | Kind::IsADirectory | Kind::NotADirectory => {
-            (ErrorKind::Invalid, "check the settings in the URL")
+            Diagnosis::new(ErrorKind::Invalid, "check the settings in the URL")
         }
-        Kind::Unsupported => (ErrorKind::Unsupported, "the store does not support this request"),
+        Kind::Unsupported => {
+            Diagnosis::new(ErrorKind::Unsupported, "the store does not support this request")
+        }
         Kind::ConditionNotMatch | Kind::AlreadyExists => {
-            (ErrorKind::Other, "another writer modified the object; retrying")
+            Diagnosis::new(ErrorKind::Other, "another writer modified the object; retrying")
         }
         Kind::RangeNotSatisfied => {
-            (ErrorKind::Invalid, "the object is shorter than the requested range")
+            Diagnosis::new(ErrorKind::Invalid, "the object is shorter than the requested range")
         }
-        _ if error.message().contains("sign") => (
+        _ if error.message().contains("sign") => Diagnosis::new(
             ErrorKind::Denied,
             "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write profile= \
              or auth=file: (of mode 0600) in the URL",
         ),
-        _ => (ErrorKind::Corrupt, "the response does not match the request; retrying"),
+        _ => {
+            Diagnosis::new(ErrorKind::Corrupt, "the response does not match the request; retrying")
+        }
     }
 }
 
 /// Returns the error kind and hint for statuses whose meaning in `WebDAV` differs from object
 /// stores.
-pub(crate) fn webdav_status(status: u16) -> Option<(ErrorKind, &'static str)> {
+fn diagnose_webdav_status(status: u16) -> Option<Diagnosis> {
     Some(match status {
-        300..=399 => {
-            (ErrorKind::Invalid, "unexpected redirect: use the final address (webdavs:// for TLS)")
-        }
-        401 => (
+        300..=399 => Diagnosis::new(
+            ErrorKind::Invalid,
+            "unexpected redirect: use the final address (webdavs:// for TLS)",
+        ),
+        401 => Diagnosis::new(
             ErrorKind::Denied,
             "authentication failed: check the auth= credentials (some servers require an app \
              password)",
         ),
-        403 => (ErrorKind::Denied, "check the folder's owner and permissions on the server"),
+        403 => Diagnosis::new(
+            ErrorKind::Denied,
+            "check the folder's owner and permissions on the server",
+        ),
         // rclone returns 405 for any failed write.
-        405 => (
+        405 => Diagnosis::new(
             ErrorKind::Other,
             "check that WebDAV is enabled for this folder, that it is writable and that its disk \
              is not full",
         ),
-        413 => (
+        413 => Diagnosis::new(
             ErrorKind::Invalid,
             "the request is too large: raise the server's limit (nginx: client_max_body_size) to \
              twice pack_size=, by default 16 MiB, or lower pack_size=",
         ),
-        423 => (ErrorKind::Other, "locked by another client; retrying"),
+        423 => Diagnosis::new(ErrorKind::Other, "locked by another client; retrying"),
         _ => return None,
     })
 }

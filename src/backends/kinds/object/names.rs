@@ -1,4 +1,8 @@
 //! Stores the names of an object store backend, one small object per name.
+//!
+//! A name is a mutable pointer to a CID. It is stored as `names/<name>`, with the CID as text.
+//! Writes are conditional where the store supports it, so that of two racing writers only one
+//! succeeds. A listing has to read every object, and caches the values by version tag.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -27,33 +31,53 @@ const SERIES_DIGITS: usize = 20;
 const LISTED_OF_SERIES: usize = 256;
 /// Maximum number of entries in the [`NameCache`].
 const NAME_CACHE_MAX: usize = 4096;
+/// The version tag of an unconditional read.
+const ANY_VERSION: Option<&str> = None;
 
 /// Caches the value of each name with its version tag. Listings include the tags, so unchanged
 /// names need not be read again.
 #[derive(Default)]
-pub(crate) struct NameCache(Mutex<HashMap<String, (String, Cid)>>);
+pub(crate) struct NameCache {
+    values: Mutex<HashMap<String, CachedValue>>,
+}
+
+/// The value that a name had at the version `tag`.
+struct CachedValue {
+    tag: String,
+    cid: Cid,
+}
 
 impl NameCache {
     fn get(&self, name: &str, tag: &str) -> Option<Cid> {
-        let cached = self.0.lock();
-        let (cached_tag, cid) = cached.get(name)?;
-        (cached_tag == tag).then_some(*cid)
+        let values = self.values.lock();
+        let cached = values.get(name)?;
+        (cached.tag == tag).then_some(cached.cid)
     }
 
     fn put(&self, name: &str, tag: String, cid: Cid) {
-        let mut cached = self.0.lock();
-        if cached.len() >= NAME_CACHE_MAX {
-            cached.clear();
+        let mut values = self.values.lock();
+        if values.len() >= NAME_CACHE_MAX {
+            values.clear();
         }
-        cached.insert(name.to_owned(), (tag, cid));
+        values.insert(name.to_owned(), CachedValue { tag, cid });
     }
+}
+
+/// A name that a listing has returned.
+struct ListedName {
+    name: String,
+    /// The version tag, which is empty if the listing has none.
+    tag: String,
 }
 
 /// The names of one listing, with their version tags.
 #[derive(Default)]
 struct Listing {
-    single: Vec<(String, String)>,
+    /// The names that belong to no series.
+    single: Vec<ListedName>,
+    /// For each series, its newest names and their tags.
     series: HashMap<String, BTreeMap<String, String>>,
+    /// The number of names in `single` and `series`.
     len: usize,
 }
 
@@ -61,7 +85,7 @@ impl Listing {
     fn add(&mut self, name: &str, tag: String) {
         self.len += 1;
         let Some(start) = series_of(name) else {
-            self.single.push((name.to_owned(), tag));
+            self.single.push(ListedName { name: name.to_owned(), tag });
             return;
         };
 
@@ -73,8 +97,9 @@ impl Listing {
         }
     }
 
-    fn into_names(self) -> impl Iterator<Item = (String, String)> {
-        self.single.into_iter().chain(self.series.into_values().flatten())
+    fn into_names(self) -> impl Iterator<Item = ListedName> {
+        let series = self.series.into_values().flatten();
+        self.single.into_iter().chain(series.map(|(name, tag)| ListedName { name, tag }))
     }
 }
 
@@ -97,25 +122,24 @@ impl Bucket {
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
         let text = bytes::Bytes::from(format!("{cid}\n"));
         if self.is_conditional() {
-            let new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-            match self.overwrite(&key, &text, new).await {
-                Ok(()) => return Ok(()),
-                Err(error) => match status_of(&error) {
-                    Some(409 | 412) if already_exists(&error) => {
-                        match self.replace_name(name, &key, cid).await? {
-                            Replaced::Done => return Ok(()),
-                            Replaced::NoTag => {}
-                        }
+            let if_absent = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+            let Err(error) = self.overwrite(&key, &text, if_absent).await else { return Ok(()) };
+            match status_of(&error) {
+                Some(409 | 412) if already_exists(&error) => {
+                    match self.replace_name(name, &key, cid).await? {
+                        Replaced::Done => return Ok(()),
+                        Replaced::NoTag => {}
                     }
-                    Some(501) => self.disable_conditions(),
-                    _ => return Err(fail(error)),
-                },
+                }
+                Some(501) => self.disable_conditions(),
+                _ => return Err(fail(error)),
             }
         }
 
         self.overwrite(&key, &text, WriteOptions::default()).await.map_err(fail)
     }
 
+    /// Overwrites an existing name, on condition that it does not change in the meantime.
     async fn replace_name(&self, name: &str, key: &str, cid: &Cid) -> Result<Replaced> {
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
         let current = match self.store.small.stat(key).await {
@@ -127,7 +151,7 @@ impl Bucket {
         };
 
         // This also covers an earlier attempt that succeeded but whose response was lost.
-        if self.read_name(name, None).await? == Some(*cid) {
+        if self.read_name(name, ANY_VERSION).await? == Some(*cid) {
             return Ok(Replaced::Done);
         }
 
@@ -182,7 +206,7 @@ impl Bucket {
                 continue;
             }
             if listed.len + oversized.len() >= NAMES_MAX {
-                let location = &self.store.about.location;
+                let location = &self.store.description.location;
                 let message =
                     format!("{location} has more than {NAMES_MAX} names under `{prefix}`");
                 return Err(BackendError::new(ErrorKind::Invalid, message));
@@ -192,22 +216,22 @@ impl Bucket {
             listed.add(name, tag);
         }
 
-        let reads = listed.into_names().map(|(name, tag)| async move {
+        let reads = listed.into_names().map(|ListedName { name, tag }| async move {
             let value = self.read_listed_name(&name, tag).await?;
             Ok::<_, BackendError>(value.map(|cid| (name, cid)))
         });
         let reads: Vec<_> = reads.collect();
         let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
-        let mut found: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
-        found.sort();
-        Ok(found)
+        let mut names: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
+        names.sort();
+        Ok(names)
     }
 
     /// Returns the value of a name that was listed with the version `tag`, from the cache if
     /// possible. The tag is empty if the listing has none.
     async fn read_listed_name(&self, name: &str, tag: String) -> Result<Option<Cid>> {
         if tag.is_empty() {
-            return self.read_name(name, None).await;
+            return self.read_name(name, ANY_VERSION).await;
         }
         if let Some(cid) = self.name_cache.get(name, &tag) {
             return Ok(Some(cid));
@@ -219,7 +243,7 @@ impl Bucket {
                 self.name_cache.put(name, tag, cid);
                 Ok(Some(cid))
             }
-            Err(error) if error.kind == ErrorKind::Other => self.read_name(name, None).await,
+            Err(error) if error.kind == ErrorKind::Other => self.read_name(name, ANY_VERSION).await,
             other => other,
         }
     }
@@ -255,7 +279,7 @@ mod tests {
         }
         assert_eq!(listing.len, 3 * LISTED_OF_SERIES + 1000);
 
-        let names: Vec<String> = listing.into_names().map(|(name, _)| name).collect();
+        let names: Vec<String> = listing.into_names().map(|listed| listed.name).collect();
         let has = |start: &str, number: usize| names.contains(&format!("{start}-{number:020}"));
         assert!(has("volumes/a/events", 0));
         for start in ["volumes/a/manifest", "volumes/b/manifest", "volumes/a/life"] {

@@ -1,5 +1,9 @@
 //! The pack store of an object store backend. Packs are stored as `packs/<name>`, and the head is
 //! updated with a conditional write (`If-Match`).
+//!
+//! A pack never changes, so it is written without preconditions. The head is the one mutable
+//! object. On a store without version tags or conditional writes, it is compared and then
+//! overwritten, and fencing through names covers the remaining race.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,28 +27,33 @@ const NEXT: &str = "packs/head.next";
 /// Maximum number of bytes fetched by one request. An encrypted range is aligned to 64 KiB chunks.
 pub(super) const PART: u64 = MAX_REQUEST_BYTES + (132 << 10);
 
+/// Maximum number of attempts to read a head that other writers keep replacing.
+const HEAD_READ_ATTEMPTS: usize = 8;
+
 pub(super) fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound
 }
 
 /// A [`PackStore`] on the `packs/` prefix of a backend.
-pub(crate) struct Packs(pub(super) Arc<Bucket>);
+pub(crate) struct Packs {
+    pub(super) bucket: Arc<Bucket>,
+}
 
 impl Packs {
     fn fail(&self, action: &str, name: &str, error: opendal::Error) -> BackendError {
-        self.0.fail(&format!("{action} {PACKS}{name} in"), error)
+        self.bucket.fail(&format!("{action} {PACKS}{name} in"), error)
     }
 }
 
 #[async_trait]
 impl PackStore for Packs {
     fn location(&self) -> String {
-        self.0.store.about.location.clone()
+        self.bucket.store.description.location.clone()
     }
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let len = bytes.len() as u64;
-        let store = &self.0.store;
+        let store = &self.bucket.store;
         let operator = if len < store.min_class_bytes { &store.small } else { &store.blocks };
         // No precondition is needed: a pack with this name always has the same content.
         match operator.write(&format!("{PACKS}{name}"), bytes).await {
@@ -71,29 +80,29 @@ impl PackStore for Packs {
 
         // Responses are buffered in memory and limited in size, so split the range.
         let starts = (range.start..range.end).step_by(PART as usize);
-        let parts = starts.map(|start| self.part(name, start..range.end.min(start + PART)));
-        let parts: Vec<_> = parts.collect();
-        let found: Vec<Option<Bytes>> =
-            stream::iter(parts).buffered(CONCURRENCY).try_collect().await?;
-        let Some(mut found) = found.into_iter().collect::<Option<Vec<Bytes>>>() else {
+        let requests: Vec<_> =
+            starts.map(|start| self.read_part(name, start..range.end.min(start + PART))).collect();
+        let responses: Vec<Option<Bytes>> =
+            stream::iter(requests).buffered(CONCURRENCY).try_collect().await?;
+        let Some(mut parts) = responses.into_iter().collect::<Option<Vec<Bytes>>>() else {
             return Ok(None);
         };
-        Ok(Some(if found.len() == 1 { found.remove(0) } else { found.concat().into() }))
+        Ok(Some(if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() }))
     }
 
     async fn length(&self, name: &str) -> Result<Option<u64>> {
-        match self.0.store.blocks.stat(&format!("{PACKS}{name}")).await {
-            Ok(found) => Ok(Some(found.content_length())),
-            Err(error) if is_missing(&error) => self.0.check().await.map(|()| None),
+        match self.bucket.store.blocks.stat(&format!("{PACKS}{name}")).await {
+            Ok(metadata) => Ok(Some(metadata.content_length())),
+            Err(error) if is_missing(&error) => self.bucket.check().await.map(|()| None),
             Err(error) if is_archived(&error) && is_pack(name) => Ok(None),
             Err(error) => Err(self.fail("ask for", name, error)),
         }
     }
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
-        let fail = |error| self.0.fail("list the packs of", error);
+        let fail = |error| self.bucket.fail("list the packs of", error);
         let start = Some(format!("{PACKS}{after}"));
-        let listing = self.0.paused.after(&self.0.store.blocks, PACKS, start, limit);
+        let listing = self.bucket.paused.after(&self.bucket.store.blocks, PACKS, start, limit);
         let mut listing = listing.await.map_err(fail)?;
         let mut page = Vec::new();
         while let Some(entry) = listing.next().await.map_err(fail)? {
@@ -109,8 +118,8 @@ impl PackStore for Packs {
         }
 
         // A deleted bucket may look empty. Every listing ends with a short page.
-        if page.len() < limit || self.0.store.is_filesystem {
-            self.0.check().await?;
+        if page.len() < limit || self.bucket.store.is_filesystem {
+            self.bucket.check().await?;
         }
         Ok(page)
     }
@@ -120,38 +129,39 @@ impl PackStore for Packs {
             return Ok(());
         }
         let keys: Vec<String> = names.iter().map(|name| format!("{PACKS}{name}")).collect();
-        self.0.check_disk().await?;
-        match self.0.remove(keys).await {
-            Err(error) if is_missing(&error) => self.0.check().await,
-            other => other.map_err(|error| self.0.fail("remove packs from", error)),
+        self.bucket.check_disk().await?;
+        match self.bucket.remove(keys).await {
+            Err(error) if is_missing(&error) => self.bucket.check().await,
+            other => other.map_err(|error| self.bucket.fail("remove packs from", error)),
         }
     }
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
-        if self.0.store.tags == VersionTags::None {
+        if self.bucket.store.tags == VersionTags::None {
             return Ok(HeadState::of(self.head_or_next().await?, known));
         }
 
         // The tag and the data must belong to the same version. Retry if the head changes between
         // the two requests.
-        for _ in 0..8 {
-            let found = match self.0.store.small.stat(HEAD).await {
+        for _ in 0..HEAD_READ_ATTEMPTS {
+            let metadata = match self.bucket.store.small.stat(HEAD).await {
                 Err(error) if is_missing(&error) => {
-                    return self.0.check().await.map(|()| HeadState::None);
+                    return self.bucket.check().await.map(|()| HeadState::None);
                 }
                 other => other.map_err(|error| self.fail("ask for", "head", error))?,
             };
 
-            let tags = self.0.store.tags;
-            let tag = tags.of(&found);
+            let tags = self.bucket.store.tags;
+            let tag = tags.of(&metadata);
             if tag.is_some() && known.map(|Tag(known)| known) == tag.as_ref() {
                 return Ok(HeadState::Same);
             }
 
-            if found.content_length() > PART {
+            if metadata.content_length() > PART {
                 // Only release 00105881 wrote such heads. They need several requests.
-                let data = self.read("head", None).await?;
-                let latest = self.0.store.small.stat(HEAD).await;
+                let whole_object = None;
+                let data = self.read("head", whole_object).await?;
+                let latest = self.bucket.store.small.stat(HEAD).await;
                 let is_unchanged = latest.is_ok_and(|latest| tags.of(&latest) == tag);
                 if is_unchanged && let Some(data) = data {
                     return Ok(HeadState::Is(data, Tag(tag.unwrap_or_default())));
@@ -160,7 +170,7 @@ impl PackStore for Packs {
             }
 
             let options = tags.read(tag.clone());
-            match self.0.store.small.read_options(HEAD, options).await {
+            match self.bucket.store.small.read_options(HEAD, options).await {
                 Ok(data) => {
                     return Ok(HeadState::Is(data.to_bytes(), Tag(tag.unwrap_or_default())));
                 }
@@ -174,7 +184,7 @@ impl PackStore for Packs {
     }
 
     async fn swap(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool> {
-        let bucket = &self.0;
+        let bucket = &self.bucket;
         if bucket.store.tags == VersionTags::None && expected.is_some() {
             return self.replace_head(expected, head).await;
         }
@@ -186,21 +196,14 @@ impl PackStore for Packs {
                 None => bucket.overwrite(HEAD, &head, if_new).await,
                 Some(Tag(tag)) => bucket.replace_if_unchanged(HEAD, &head, tag).await,
             };
-            match written {
-                Ok(()) => return Ok(true),
-                Err(error) => match status_of(&error) {
-                    Some(501) => bucket.disable_conditions(),
-                    // The head may already be ours, if an earlier attempt succeeded but its
-                    // response was lost.
-                    Some(404 | 409 | 412) => return self.is_head(&head).await,
-                    None if is_broken(&error) => {
-                        if self.is_head(&head).await? {
-                            return Ok(true);
-                        }
-                        return Err(self.fail("write", "head", error));
-                    }
-                    _ => return Err(self.fail("write", "head", error)),
-                },
+            let Err(error) = written else { return Ok(true) };
+            match status_of(&error) {
+                Some(501) => bucket.disable_conditions(),
+                // The head may already be ours, if an earlier attempt succeeded but its response
+                // was lost.
+                Some(404 | 409 | 412) => return self.is_head(&head).await,
+                None if is_broken(&error) && self.is_head(&head).await? => return Ok(true),
+                _ => return Err(self.fail("write", "head", error)),
             }
         }
 
@@ -215,15 +218,15 @@ impl PackStore for Packs {
     }
 
     async fn repair_marker(&self) -> Result<bool> {
-        self.0.repair_marker().await
+        self.bucket.repair_marker().await
     }
 
     fn hold(&self, bytes: u64) {
-        self.0.counter.hold(bytes);
+        self.bucket.counter.hold(bytes);
     }
 
     async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
-        refuse_beyond_capacity(&self.0, more).await
+        refuse_beyond_capacity(&self.bucket, more).await
     }
 }
 
@@ -232,15 +235,16 @@ impl Packs {
     /// briefly missing during an overwrite, and stays missing after a crash.
     async fn head_or_next(&self) -> Result<Option<Bytes>> {
         // Read the head a second time, in case a concurrent writer was replacing it.
-        let keys: &[&str] = if self.0.store.is_filesystem { &[HEAD] } else { &[HEAD, NEXT, HEAD] };
+        let keys: &[&str] =
+            if self.bucket.store.is_filesystem { &[HEAD] } else { &[HEAD, NEXT, HEAD] };
         for key in keys {
-            match self.0.store.small.read(key).await {
+            match self.bucket.store.small.read(key).await {
                 Ok(data) => return Ok(Some(data.to_bytes())),
                 Err(error) if is_missing(&error) => {}
                 Err(error) => return Err(self.fail("read", "head", error)),
             }
         }
-        self.0.check().await.map(|()| None)
+        self.bucket.check().await.map(|()| None)
     }
 
     /// Compares and replaces the head non-atomically. In a race the last writer wins, so this
@@ -251,30 +255,32 @@ impl Packs {
             return Ok(stored == Some(head));
         }
 
-        let is_atomic = self.0.store.is_on_chain || self.0.store.is_filesystem;
+        let is_atomic = self.bucket.store.is_on_chain || self.bucket.store.is_filesystem;
         let keys: &[&str] = if is_atomic { &[HEAD] } else { &[NEXT, HEAD] };
         for key in keys {
-            let written = self.0.overwrite(key, &head, WriteOptions::default()).await;
+            let written = self.bucket.overwrite(key, &head, WriteOptions::default()).await;
             written.map_err(|error| self.fail("write", "head", error))?;
         }
         Ok(true)
     }
 
     /// Downloads one range of a pack, truncated to the pack's length.
-    async fn part(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
+    async fn read_part(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
-        match self.0.store.blocks.read_options(&format!("{PACKS}{name}"), options).await {
+        match self.bucket.store.blocks.read_options(&format!("{PACKS}{name}"), options).await {
             Ok(data) => Ok(Some(data.to_bytes())),
             Err(error) if is_missing(&error) => {
                 // A deleted bucket produces the same response.
-                self.0.check().await.map(|()| None)
+                self.bucket.check().await.map(|()| None)
             }
             Err(error) if is_archived(&error) && is_pack(name) => Ok(None),
             Err(error) => Err(self.fail("read", name, error)),
         }
     }
 
+    /// Returns whether the stored head equals `candidate`.
     async fn is_head(&self, candidate: &Bytes) -> Result<bool> {
-        Ok(matches!(self.head(None).await?, HeadState::Is(found, _) if found == *candidate))
+        let known_tag = None;
+        Ok(matches!(self.head(known_tag).await?, HeadState::Is(stored, _) if stored == *candidate))
     }
 }

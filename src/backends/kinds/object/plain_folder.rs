@@ -17,7 +17,7 @@ pub(crate) struct ObjectFolder(pub Store);
 
 impl ObjectFolder {
     fn fail(&self, action: &str, path: &str, error: opendal::Error) -> BackendError {
-        explain(&self.0.about.location, &format!("{action} {path} in"), error)
+        explain(&self.0.description.location, &format!("{action} {path} in"), error)
     }
 
     /// Returns the path of a listed object if it is archived. Not every store says so in the response

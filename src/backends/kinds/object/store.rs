@@ -36,7 +36,7 @@ pub(crate) struct Store {
     pub small: Operator,
     /// A smaller pack is written with `small`, because a cold class would bill it at this size.
     pub min_class_bytes: u64,
-    pub about: Description,
+    pub description: Description,
     /// Whether writes use preconditions (create if absent, replace if unchanged).
     pub conditional: bool,
     pub tags: VersionTags,
@@ -63,12 +63,12 @@ pub(crate) struct Store {
 
 impl Store {
     /// Describes a store that behaves like S3. Each kind overrides what differs.
-    pub fn new(operator: Operator, about: Description, notices: Arc<Notices>) -> Self {
+    pub fn new(operator: Operator, description: Description, notices: Arc<Notices>) -> Self {
         Self {
             blocks: operator.clone(),
             small: operator,
             min_class_bytes: 0,
-            about,
+            description,
             conditional: true,
             tags: VersionTags::Etags,
             checksums: Arc::default(),

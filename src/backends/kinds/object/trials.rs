@@ -34,7 +34,10 @@ impl Bucket {
     }
 
     fn misbehaves(&self, problem: &str) -> BackendError {
-        BackendError::new(ErrorKind::Corrupt, format!("{} {problem}", self.store.about.location))
+        BackendError::new(
+            ErrorKind::Corrupt,
+            format!("{} {problem}", self.store.description.location),
+        )
     }
 
     async fn scratch_length(&self, key: &str) -> Result<Option<u64>> {

@@ -41,14 +41,14 @@ impl JournalStore for PeerBackend {
 
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let path = format!("v1/journal/{name}?length={len}");
-        match self.node.send(Method::GET, &path, RequestBody::EMPTY, None).await {
+        match self.node.send(Method::GET, &path, RequestBody::EMPTY).await {
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             response => self.node.read(response?, len as usize).await.map(Some),
         }
     }
 
     async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
-        let response = self.node.send(Method::GET, "v1/journal", RequestBody::EMPTY, None).await?;
+        let response = self.node.send(Method::GET, "v1/journal", RequestBody::EMPTY).await?;
         self.node.parse(&self.node.read(response, LISTING_MAX).await?)
     }
 

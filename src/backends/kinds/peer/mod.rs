@@ -76,7 +76,8 @@ struct NodeClient {
     client: Client,
     queues: SendQueues,
     base: Url,
-    at: String,
+    /// The node's address, for messages.
+    location: String,
     token: Option<HeaderValue>,
     /// ID of the store that was opened. Responses from any other store are rejected.
     store: Option<Uuid>,
@@ -99,13 +100,13 @@ impl NodeClient {
     /// Creates a client without contacting the node. Blocks while reading the token from a file or
     /// a program.
     fn new(address: &Address, endpoint: Option<&Endpoint>) -> Result<Self> {
-        let at = address.shown();
+        let location = address.shown();
         let invalid =
-            |reason: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {reason}"));
+            |reason: String| BackendError::new(ErrorKind::Invalid, format!("{location}: {reason}"));
         let denied = |reason: String| {
             BackendError::new(
                 ErrorKind::Denied,
-                format!("{at}: cannot load the auth= token: {reason}"),
+                format!("{location}: cannot load the auth= token: {reason}"),
             )
         };
 
@@ -119,7 +120,7 @@ impl NodeClient {
             value.set_sensitive(true);
             token = Some(value);
             if address.is_unencrypted() {
-                tracing::warn!(backend = %at, "the auth= token is sent unencrypted; use cairn+https://");
+                tracing::warn!(backend = %location, "the auth= token is sent unencrypted; use cairn+https://");
             }
         }
 
@@ -128,12 +129,18 @@ impl NodeClient {
         let queues = SendQueues::default();
         let client =
             http_client(address, endpoint, &queues).map_err(|error| invalid(error.into()))?;
-        Ok(Self { client, queues, base, at, token, store: None, term: OnceLock::new() })
+        Ok(Self { client, queues, base, location, token, store: None, term: OnceLock::new() })
     }
 
     /// Sends a request and converts unsuccessful responses to errors. `path` includes the query
     /// string.
-    async fn send(
+    async fn send(&self, method: Method, path: &str, body: RequestBody) -> Result<Response> {
+        let range = None;
+        self.send_ranged(method, path, body, range).await
+    }
+
+    /// Like [`Self::send`], with `range` as the value of the `Range` header.
+    async fn send_ranged(
         &self,
         method: Method,
         path: &str,
@@ -141,7 +148,7 @@ impl NodeClient {
         range: Option<String>,
     ) -> Result<Response> {
         let url = self.base.join(path).map_err(|error| {
-            BackendError::new(ErrorKind::Invalid, format!("{}: {path}: {error}", self.at))
+            BackendError::new(ErrorKind::Invalid, format!("{}: {path}: {error}", self.location))
         })?;
         let mut request = self.client.request(method, url);
         if let Some(token) = &self.token {
@@ -167,7 +174,7 @@ impl NodeClient {
         if response.status().is_success() {
             return Ok(response);
         }
-        Err(self.error_of(response, path).await)
+        Err(self.read_error(response, path).await)
     }
 
     /// Fails if the response may come from another store than the one that was opened. Only an error
@@ -183,15 +190,16 @@ impl NodeClient {
             return Ok(());
         }
 
-        let message = format!("{} is not the store that was opened: was it replaced?", self.at);
+        let message =
+            format!("{} is not the store that was opened: was it replaced?", self.location);
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
     /// Reads the unsuccessful response to a request for `path`, and converts it to an error.
-    async fn error_of(&self, response: Response, path: &str) -> BackendError {
+    async fn read_error(&self, response: Response, path: &str) -> BackendError {
         let status = response.status();
         let retry_after_ms = client::retry_after_ms(response.headers());
-        let total = total_of(&response);
+        let total = total_length(&response);
 
         // The request failed even if its error body cannot be read.
         let body = self.read(response, ERROR_BODY_MAX).await.unwrap_or_default();
@@ -200,7 +208,8 @@ impl NodeClient {
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             error.kind = ErrorKind::Invalid;
             let has = total.map(|total| format!(": it has {total} bytes")).unwrap_or_default();
-            error.message = format!("{}: the requested range is outside {path}{has}", self.at);
+            error.message =
+                format!("{}: the requested range is outside {path}{has}", self.location);
         }
         error
     }
@@ -209,17 +218,18 @@ impl NodeClient {
         let (failure, text) = TransportFailure::of(error);
         let kind = failure.kind();
         if kind == ErrorKind::Unavailable
-            && let Some(node) = members::node_of(&self.at)
+            && let Some(node) = members::node_of(&self.location)
         {
             return BackendError::new(kind, format!("cannot connect to node \"{node}\""));
         }
-        BackendError::new(kind, format!("{}: {text}; {}", self.at, failure.hint()))
+        BackendError::new(kind, format!("{}: {text}; {}", self.location, failure.hint()))
     }
 
     /// Converts an error response to a [`BackendError`].
     fn parse_error(&self, status: StatusCode, body: &[u8]) -> BackendError {
         if let Ok(ErrorBody { kind, message }) = serde_json::from_slice(body) {
-            let message = format!("{} reported: {}", self.at, client::printable_excerpt(&message));
+            let message =
+                format!("{} reported: {}", self.location, client::printable_excerpt(&message));
             return BackendError::new(wire::kind_of(&kind), message);
         }
 
@@ -233,23 +243,24 @@ impl NodeClient {
             500..=599 => (ErrorKind::Other, "check its log"),
             _ => (ErrorKind::Invalid, "check that it is a `cairn serve` node"),
         };
-        BackendError::new(kind, format!("{} answered {status}: {advice}", self.at))
+        BackendError::new(kind, format!("{} answered {status}: {advice}", self.location))
     }
 
     /// Reads the whole response body. Fails if it exceeds `max_bytes` bytes.
     async fn read(&self, mut response: Response, max_bytes: usize) -> Result<Bytes> {
         let mut data = BytesMut::new();
         let mut transfer = Transfer::begin();
-        while let Some(piece) =
+        while let Some(chunk) =
             response.chunk().await.map_err(|error| self.transport_error(error))?
         {
-            transfer.received(piece.len());
-            admit_download(piece.len()).await;
-            if data.len() + piece.len() > max_bytes {
-                let message = format!("{} sent a response of more than {max_bytes} bytes", self.at);
+            transfer.received(chunk.len());
+            admit_download(chunk.len()).await;
+            if data.len() + chunk.len() > max_bytes {
+                let message =
+                    format!("{} sent a response of more than {max_bytes} bytes", self.location);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
             }
-            data.extend_from_slice(&piece);
+            data.extend_from_slice(&chunk);
         }
 
         Ok(data.freeze())
@@ -257,20 +268,23 @@ impl NodeClient {
 
     fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T> {
         serde_json::from_slice(body).map_err(|error| {
-            let message =
-                format!("{} sent a response that is not valid for a Cairn node ({error})", self.at);
+            let message = format!(
+                "{} sent a response that is not valid for a Cairn node ({error})",
+                self.location
+            );
             BackendError::new(ErrorKind::Other, message)
         })
     }
 
-    async fn about(&self) -> Result<Description> {
-        let response = self.send(Method::GET, "v1/node", RequestBody::EMPTY, None).await?;
+    /// Fetches the node's description. Fails if the node uses a newer format.
+    async fn describe(&self) -> Result<Description> {
+        let response = self.send(Method::GET, "v1/node", RequestBody::EMPTY).await?;
         let description: Description = self.parse(&self.read(response, ERROR_BODY_MAX).await?)?;
         let about = &description.about;
         if about.format > FORMAT {
             let message = format!(
                 "{} uses format {}, but this version supports up to {FORMAT}: use a newer cairn",
-                self.at, about.format
+                self.location, about.format
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         }
@@ -279,8 +293,17 @@ impl NodeClient {
 }
 
 /// Returns the complete length from the `Content-Range` header (RFC 9110, 14.4).
-fn total_of(response: &Response) -> Option<u64> {
-    response.headers().get(CONTENT_RANGE)?.to_str().ok()?.rsplit_once('/')?.1.parse().ok()
+fn total_length(response: &Response) -> Option<u64> {
+    let content_range = response.headers().get(CONTENT_RANGE)?.to_str().ok()?;
+    let (_, total) = content_range.rsplit_once('/')?;
+    total.parse().ok()
+}
+
+/// The result of the first request to a node.
+struct Handshake {
+    description: Description,
+    /// The name of the node's machine, which becomes part of the failure domain.
+    machine: String,
 }
 
 /// A backend that stores blocks on a remote storage node.
@@ -309,11 +332,13 @@ impl PeerBackend {
         let handshake = move || async move {
             let client = http_client(&address, endpoint.as_ref(), &template.queues);
             let client = client.map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
-            NodeClient { client, ..template }.about().await.map(|about| (about, address.machine()))
+            let description = NodeClient { client, ..template }.describe().await?;
+            Ok(Handshake { description, machine: address.machine() })
         };
 
-        let (Description { about, journal }, machine) =
-            client::block_on_open(&node.at, OPEN_DEADLINE, handshake)?;
+        let Handshake { description, machine } =
+            client::block_on_open(&node.location, OPEN_DEADLINE, handshake)?;
+        let Description { about, journal } = description;
         let domain = format!("cairn:{machine}/{}", about.capabilities.failure_domain);
         let capabilities = Capabilities {
             // The node verifies blocks against their CIDs.
@@ -334,13 +359,14 @@ impl PeerBackend {
         })
     }
 
+    /// Sends a request and reads its whole response.
     async fn call(&self, method: Method, path: &str, body: RequestBody) -> Result<Bytes> {
-        let response = self.node.send(method, path, body, None).await?;
+        let response = self.node.send(method, path, body).await?;
         self.node.read(response, RESPONSE_MAX).await
     }
 
     fn refuse_writes(&self) -> Result<()> {
-        self.options.refuse_writes(&self.node.at)
+        self.options.refuse_writes(&self.node.location)
     }
 
     async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
@@ -356,19 +382,22 @@ impl PeerBackend {
 
         let message = format!(
             "{} holds {used} of the {capacity} bytes that its setting `capacity` allows",
-            self.node.at
+            self.node.location
         );
         Err(BackendError::new(ErrorKind::Full, message))
     }
 
     /// Encodes `blocks` as a CAR archive, preserving their order.
-    fn car(&self, blocks: &[Block]) -> Result<Bytes> {
+    fn encode_car(&self, blocks: &[Block]) -> Result<Bytes> {
         let fail = |error: &dyn std::fmt::Display| {
-            BackendError::new(ErrorKind::Other, format!("{}: invalid CAR: {error}", self.node.at))
+            BackendError::new(
+                ErrorKind::Other,
+                format!("{}: invalid CAR: {error}", self.node.location),
+            )
         };
         let roots: Vec<Cid> = blocks.last().map(|block| block.cid).into_iter().collect();
         let mut car = encode_header(&roots).map_err(|error| fail(&error))?;
-        let sections = blocks.iter().map(|b| section_len(&b.cid, b.data.len() as u64));
+        let sections = blocks.iter().map(|block| section_len(&block.cid, block.data.len() as u64));
         car.reserve(sections.sum::<u64>() as usize);
         for block in blocks {
             put_section(&mut car, &block.cid, &block.data).map_err(|error| fail(&error))?;
@@ -379,16 +408,16 @@ impl PeerBackend {
     async fn length(&self, cid: &Cid) -> Result<u64> {
         match self.presence(&[*cid]).await?.first() {
             Some(Presence::Present(len)) => Ok(*len),
-            _ => Err(self.missing(cid)),
+            _ => Err(self.not_found_error(cid)),
         }
     }
 
-    fn missing(&self, cid: &Cid) -> BackendError {
-        BackendError::new(ErrorKind::NotFound, format!("{} has no block {cid}", self.node.at))
+    fn not_found_error(&self, cid: &Cid) -> BackendError {
+        BackendError::new(ErrorKind::NotFound, format!("{} has no block {cid}", self.node.location))
     }
 }
 
-fn lines<'c>(cids: impl IntoIterator<Item = &'c Cid>) -> Bytes {
+fn cid_lines<'c>(cids: impl IntoIterator<Item = &'c Cid>) -> Bytes {
     cids.into_iter().flat_map(|cid| format!("{cid}\n").into_bytes()).collect()
 }
 
@@ -413,7 +442,7 @@ impl Backend for PeerBackend {
     }
 
     fn location(&self) -> String {
-        self.node.at.clone()
+        self.node.location.clone()
     }
 
     fn id(&self) -> Option<Uuid> {
@@ -441,13 +470,13 @@ impl Backend for PeerBackend {
         let mut rest = blocks;
         while !rest.is_empty() {
             let (part, others) = rest.split_at(upload_len(rest));
-            let archive = RequestBody { content_type: CAR, data: self.car(part)? };
+            let archive = RequestBody { content_type: CAR, data: self.encode_car(part)? };
             let body = self.call(Method::POST, "v1/blocks", archive).await?;
             let stored: Stored = self.node.parse(&body)?;
             if stored.blocks != part.len() {
                 let message = format!(
                     "{} reported success but stored only {} of {} blocks",
-                    self.node.at,
+                    self.node.location,
                     stored.blocks,
                     part.len()
                 );
@@ -470,8 +499,9 @@ impl Backend for PeerBackend {
 
         let path = format!("ipfs/{cid}?format=raw");
         let header = range.as_ref().map(|r| format!("bytes={}-{}", r.start, r.end - 1));
-        let response = self.node.send(Method::GET, &path, RequestBody::EMPTY, header).await?;
-        let total = total_of(&response);
+        let response =
+            self.node.send_ranged(Method::GET, &path, RequestBody::EMPTY, header).await?;
+        let total = total_length(&response);
         let data = self.node.read(response, Block::MAX_LEN).await?;
         let Some(range) = range else { return Ok(data) };
         // The server truncates a range that extends past the end, so check it against the total
@@ -481,25 +511,28 @@ impl Backend for PeerBackend {
             return Ok(data);
         }
 
-        let message = format!("block {cid} from {} is truncated", self.node.at);
+        let message = format!("block {cid} from {} is truncated", self.node.location);
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let mut found = Vec::with_capacity(cids.len());
+        let mut presences = Vec::with_capacity(cids.len());
         for part in cids.chunks(ASKED_MAX) {
-            let body = self.call(Method::POST, "v1/has", RequestBody::text(lines(part))).await?;
+            let body =
+                self.call(Method::POST, "v1/has", RequestBody::text(cid_lines(part))).await?;
             let text = String::from_utf8_lossy(&body);
-            let before = found.len();
-            found.extend(text.lines().map_while(wire::presence_of));
-            if found.len() - before != part.len() {
-                let message =
-                    format!("{} sent a response that does not match the request", self.node.at);
+            let before = presences.len();
+            presences.extend(text.lines().map_while(wire::presence_of));
+            if presences.len() - before != part.len() {
+                let message = format!(
+                    "{} sent a response that does not match the request",
+                    self.node.location
+                );
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
         }
 
-        Ok(found)
+        Ok(presences)
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
@@ -509,7 +542,7 @@ impl Backend for PeerBackend {
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         for part in cids.chunks(ASKED_MAX) {
-            self.call(Method::POST, "v1/delete", RequestBody::text(lines(part))).await?;
+            self.call(Method::POST, "v1/delete", RequestBody::text(cid_lines(part))).await?;
         }
         Ok(())
     }
@@ -529,7 +562,7 @@ impl Backend for PeerBackend {
             let cid = text.parse().map_err(|error| {
                 let message = format!(
                     "{} lists `{}`: {error}",
-                    self.node.at,
+                    self.node.location,
                     client::printable_excerpt(&text)
                 );
                 BackendError::new(ErrorKind::Other, message)
@@ -543,7 +576,7 @@ impl Backend for PeerBackend {
         check::name(name)?;
         self.refuse_writes()?;
         let path = format!("v1/names/{name}");
-        self.call(Method::PUT, &path, RequestBody::text(lines([cid]))).await.map(drop)
+        self.call(Method::PUT, &path, RequestBody::text(cid_lines([cid]))).await.map(drop)
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
@@ -556,7 +589,7 @@ impl Backend for PeerBackend {
             let cid = text.parse().map_err(|error| {
                 let message = format!(
                     "{}: the name {}: {error}",
-                    self.node.at,
+                    self.node.location,
                     client::printable_excerpt(&name)
                 );
                 BackendError::new(ErrorKind::Corrupt, message)
@@ -576,10 +609,12 @@ impl Backend for PeerBackend {
         let body = self.call(Method::GET, "v1/usage", RequestBody::EMPTY).await?;
         let usage: Usage = self.node.parse(&body)?;
         let Some(capacity) = self.options.capacity else { return Ok(usage) };
-        let left = usage.used_bytes.map(|used| capacity.saturating_sub(used));
+        let remaining = usage.used_bytes.map(|used| capacity.saturating_sub(used));
         Ok(Usage {
-            capacity_bytes: Some(usage.capacity_bytes.map_or(capacity, |of| of.min(capacity))),
-            available_bytes: left.into_iter().chain(usage.available_bytes).min(),
+            capacity_bytes: Some(
+                usage.capacity_bytes.map_or(capacity, |total| total.min(capacity)),
+            ),
+            available_bytes: remaining.into_iter().chain(usage.available_bytes).min(),
             ..usage
         })
     }

@@ -123,8 +123,8 @@ impl BackendConfig for RcloneSettings {
         let make_store = move || {
             let location = self.location();
             let domain = self.domain();
-            let about = Description { kind, location, container: "remote and path", domain };
-            let store = store_of(Arc::clone(&remote) as _, about, Arc::default())?;
+            let description = Description { kind, location, container: "remote and path", domain };
+            let store = store_of(Arc::clone(&remote) as _, description, Arc::default())?;
             Ok(Store {
                 durable,
                 packs_only: true,

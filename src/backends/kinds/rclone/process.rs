@@ -18,12 +18,12 @@ use uuid::Uuid;
 
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client::{self, printable_excerpt};
-use crate::backends::kinds::kubo::is_too_old;
+use crate::backends::kinds::kubo::{Release, is_too_old};
 use crate::runtime::Worker;
 use crate::types::Secret;
 
 /// The oldest supported version of rclone. Earlier ones lack Unix sockets, or write files in place.
-const MIN_VERSION: (u64, u64) = (1, 63);
+const MIN_VERSION: Release = Release { major: 1, minor: 63 };
 const START_DEADLINE: Duration = Duration::from_secs(25);
 const START_POLL: Duration = Duration::from_millis(20);
 /// The minimum time between two starts.
@@ -82,8 +82,8 @@ impl Launcher {
         let message = format!(
             "cannot run {}: {error}; install rclone {}.{} or newer, or set program=",
             self.program.display(),
-            MIN_VERSION.0,
-            MIN_VERSION.1
+            MIN_VERSION.major,
+            MIN_VERSION.minor
         );
         BackendError::new(ErrorKind::Unavailable, message)
     }
@@ -101,8 +101,8 @@ impl Launcher {
                     "rclone {} is too old: install {}.{} or newer from rclone.org or conda-forge, \
                      and set program= if it is not first in the PATH",
                     printable_excerpt(version),
-                    MIN_VERSION.0,
-                    MIN_VERSION.1
+                    MIN_VERSION.major,
+                    MIN_VERSION.minor
                 );
                 Err(BackendError::new(ErrorKind::Unsupported, message))
             }

@@ -64,13 +64,13 @@ impl BackendConfig for SftpSettings {
         let make_store = |is_plain_folder| {
             let remote = Arc::new(RemoteDir::new(Self::clone(&self), is_plain_folder));
             let domain = self.failure_domain();
-            let about = Description {
+            let description = Description {
                 kind: KIND.name,
                 location: self.shown(),
                 container: "folder",
                 domain,
             };
-            let store = store_of(Arc::clone(&remote) as _, about, Arc::default());
+            let store = store_of(Arc::clone(&remote) as _, description, Arc::default());
             store.map(|store| Store { is_filesystem: true, extension: Some(remote), ..store })
         };
         if let Some(slot) = context.plain_folder {
@@ -81,7 +81,7 @@ impl BackendConfig for SftpSettings {
         let OpenContext { options, create, cache_dir, deadline, .. } = context;
         let writable = !options.read_only;
         let open = move || async move { open_or_create(&self, create, writable).await };
-        let id = client::block_on_open(&store.about.location, deadline, open)?;
+        let id = client::block_on_open(&store.description.location, deadline, open)?;
         // Packs that the remote machine has made are read, but each new block is a file of its own.
         let backend = ObjectBackend::new(store, id, options);
         Ok(Arc::new(backend.with_packs(pack::Limits::none(pack::BYTES), cache_dir)?))

@@ -146,7 +146,7 @@ impl WebdavSettings {
         let (operator, transport) = self.common.operator(dav.clone(), &self.location())?;
         let name = self.common.endpoint.as_ref().and_then(Url::host_str).unwrap_or_default();
         let name = if self.common.is_loopback() { "localhost" } else { name };
-        let about = Description {
+        let description = Description {
             kind: "webdav",
             location: self.location(),
             container: "folder",
@@ -158,7 +158,7 @@ impl WebdavSettings {
             tags: VersionTags::None,
             durable: self.durable,
             extension: Some(std::sync::Arc::new(dav)),
-            ..Store::new(operator, about, transport.notices)
+            ..Store::new(operator, description, transport.notices)
         })
     }
 }

@@ -108,7 +108,7 @@ impl Checksums {
         matches!(&failure.cause, Cause::Status(400, code) if code == "InvalidRequest" || code == "InvalidArgument")
     }
 
-    pub(super) fn note_refusal_of_both(&self) {
+    pub(super) fn record_refusal_of_both(&self) {
         self.refuses_both.store(true, Ordering::Release);
     }
 

@@ -70,7 +70,7 @@ impl Concurrency {
     }
 
     /// Records a response, and raises the limit after enough of them.
-    pub fn note_response(&self) {
+    pub fn record_response(&self) {
         let mut state = self.state.lock();
         state.last_response = Some(Instant::now());
         state.responses += 1;
@@ -89,7 +89,7 @@ impl Concurrency {
 
     /// Records a refused request, and lowers the limit to the number of other requests in flight.
     /// If there are hardly any, the refusal says nothing about the server's limit and is ignored.
-    pub fn note_refusal(&self) {
+    pub fn record_refusal(&self) {
         let mut state = self.state.lock();
         let others = state.in_flight.saturating_sub(1);
         if others < MIN_REQUESTS || others >= state.limit {
@@ -131,13 +131,13 @@ mod tests {
             permits.push(concurrency.acquire().await.unwrap());
         }
         while permits.len() > 10 {
-            concurrency.note_refusal();
+            concurrency.record_refusal();
             permits.pop();
         }
         drop(permits);
         assert_eq!(concurrency.permits.available_permits(), 10);
 
-        (0..10_000).for_each(|_| concurrency.note_response());
+        (0..10_000).for_each(|_| concurrency.record_response());
         assert_eq!(concurrency.permits.available_permits(), MAX_REQUESTS);
     }
 }

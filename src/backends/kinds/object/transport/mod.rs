@@ -81,12 +81,12 @@ impl Transport {
         let (mut parts, body) = request.into_parts();
         let body = body.to_bytes();
         let has_two_checksums = self.checksums.add_to(&mut parts, &body);
-        let mut response = self.exchange(&parts, &body).await;
+        let mut response = self.send_with_retries(&parts, &body).await;
         if has_two_checksums && response.as_ref().is_err_and(Checksums::may_refuse_both) {
             parts.headers.remove(CONTENT_MD5);
-            response = self.exchange(&parts, &body).await;
+            response = self.send_with_retries(&parts, &body).await;
             if response.is_ok() {
-                self.checksums.note_refusal_of_both();
+                self.checksums.record_refusal_of_both();
             }
         }
 
@@ -104,7 +104,7 @@ impl Transport {
 
     /// Sends a request, and repeats it after transient failures. A conditional write can therefore
     /// fail because its own earlier attempt succeeded, which callers must allow for.
-    async fn exchange(
+    async fn send_with_retries(
         &self,
         parts: &Parts,
         body: &Bytes,
@@ -113,7 +113,7 @@ impl Transport {
         for attempt in 1..ATTEMPTS {
             let connections = self.pool.current();
             let client = if avoids_pool { connections.unpooled() } else { &connections.client };
-            let failure = match self.attempt(&connections, client, parts, body).await {
+            let failure = match self.send_once(&connections, client, parts, body).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
@@ -121,7 +121,7 @@ impl Transport {
             if failure.may_be_connection_limit() && self.pool.join_other(&connections, &parts.uri) {
                 continue;
             }
-            if !is_worth_repeating(&failure, &connections) {
+            if !should_retry(&failure, &connections) {
                 return Err(failure);
             }
             tracing::debug!(%failure, attempt, "repeating a request");
@@ -138,10 +138,12 @@ impl Transport {
         }
 
         let connections = self.pool.current();
-        self.attempt(&connections, &connections.client, parts, body).await
+        self.send_once(&connections, &connections.client, parts, body).await
     }
 
-    async fn attempt(
+    /// Sends a request once, after waiting for the upload window, the request rate and the
+    /// concurrency limit.
+    async fn send_once(
         &self,
         connections: &Arc<Connections>,
         client: &Client,
@@ -151,7 +153,6 @@ impl Transport {
         let unsent =
             |text: String| Failure::new(Cause::NoResponse(TransportFailure::Unsent), &text);
         let url = Url::parse(&parts.uri.to_string()).map_err(|error| unsent(error.to_string()))?;
-        let is_head = parts.method == Method::HEAD;
         let body = checksums::as_sent(body);
         let request = client.request(parts.method.clone(), url).headers(parts.headers.clone());
         let request = if body.is_empty() { request } else { request.body(body.clone()) };
@@ -175,44 +176,53 @@ impl Transport {
         let response = connections.queues.send(request).await.map_err(Failure::of_sending);
         match &response {
             Ok(response) if !matches!(response.status().as_u16(), 429 | 503) => {
-                connections.note_response(&parts.uri);
+                connections.record_response(&parts.uri);
             }
-            _ => concurrency.note_refusal(),
+            _ => concurrency.record_refusal(),
         }
 
         let response = response?;
         let status = response.status();
-        let headers = response.headers().clone();
         if !status.is_server_error() && status != http::StatusCode::TOO_MANY_REQUESTS {
             progress::report();
             slot.complete();
         }
 
-        let is_error = status.is_client_error()
-            || status.is_server_error()
-            || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
-        if is_error {
-            // The status is enough if the error body cannot be read.
-            let message = read_body(response, ERROR_BODY_MAX).await.unwrap_or_default();
-            return Err(Failure::of_status(status.as_u16(), &message, &headers));
-        }
-        if is_head && describes_archived_object(&headers) {
-            return Err(Failure::new(
-                Cause::Status(403, ARCHIVED.into()),
-                "the object is archived",
-            ));
-        }
-
-        let max = if parts.method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
-        let data = if is_head { Bytes::new() } else { read_body(response, max).await? };
-        let mut buffered = http::Response::new(data);
-        *buffered.status_mut() = status;
-        *buffered.headers_mut() = headers;
-        Ok(buffered)
+        buffer_response(&parts.method, response).await
     }
 }
 
-fn is_worth_repeating(failure: &Failure, connections: &Connections) -> bool {
+/// Reads the response to a `method` request into memory, or converts it to a failure.
+async fn buffer_response(
+    method: &Method,
+    response: reqwest::Response,
+) -> Result<http::Response<Bytes>, Failure> {
+    let status = response.status();
+    let headers = response.headers().clone();
+    let is_error = status.is_client_error()
+        || status.is_server_error()
+        || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
+    if is_error {
+        // The status is enough if the error body cannot be read.
+        let message = read_body(response, ERROR_BODY_MAX).await.unwrap_or_default();
+        return Err(Failure::of_status(status.as_u16(), &message, &headers));
+    }
+
+    let is_head = method == Method::HEAD;
+    if is_head && describes_archived_object(&headers) {
+        let cause = Cause::Status(403, ARCHIVED.into());
+        return Err(Failure::new(cause, "the object is archived"));
+    }
+
+    let max = if method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
+    let data = if is_head { Bytes::new() } else { read_body(response, max).await? };
+    let mut buffered = http::Response::new(data);
+    *buffered.status_mut() = status;
+    *buffered.headers_mut() = headers;
+    Ok(buffered)
+}
+
+fn should_retry(failure: &Failure, connections: &Connections) -> bool {
     match failure.cause {
         Cause::NoResponse(TransportFailure::Refused) => connections.concurrency.may_be_at_limit(),
         _ => failure.is_transient(),

@@ -46,8 +46,8 @@ impl Connections {
     }
 
     /// Records a response. The first one makes these connections available to other transports.
-    pub fn note_response(self: &Arc<Self>, uri: &Uri) {
-        self.concurrency.note_response();
+    pub fn record_response(self: &Arc<Self>, uri: &Uri) {
+        self.concurrency.record_response();
         if self.origin.get().is_none() && self.origin.set(origin_of(uri)).is_ok() {
             let mut joinable = JOINABLE.lock();
             joinable.retain(|other| other.strong_count() > 0);
