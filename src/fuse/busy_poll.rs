@@ -29,7 +29,7 @@ pub(super) struct BusyPoll {
     poll_time: Duration,
     device: OnceLock<OwnedFd>,
     state: Mutex<State>,
-    ended: Condvar,
+    streak_ended: Condvar,
     /// Held by the one thread that may block on a disk flush.
     flushing: Mutex<()>,
 }
@@ -44,6 +44,7 @@ struct State {
     serving: Option<ThreadId>,
     /// Number of parked threads.
     parked: usize,
+    /// Number of consecutive polls that have found no request, up to `MAX_MISSES`.
     misses: u32,
     /// Requests left before the next poll.
     skipped: u32,
@@ -51,7 +52,9 @@ struct State {
 
 /// A guard for a request in progress. Drop it after the reply; the drop returns when the thread
 /// should read the next request.
-pub(super) struct RequestGuard<'s>(&'s BusyPoll);
+pub(super) struct RequestGuard<'s> {
+    busy_poll: &'s BusyPoll,
+}
 
 impl BusyPoll {
     pub fn new(poll_time: Duration) -> Self {
@@ -59,7 +62,7 @@ impl BusyPoll {
             poll_time,
             device: OnceLock::new(),
             state: Mutex::default(),
-            ended: Condvar::new(),
+            streak_ended: Condvar::new(),
             flushing: Mutex::default(),
         }
     }
@@ -75,28 +78,29 @@ impl BusyPoll {
         let mut state = self.state.lock();
         if caller != 0 {
             if caller != state.caller {
-                self.end(&mut state);
+                self.end_streak(&mut state);
             }
             state.caller = caller;
             state.streak += 1;
         }
-        RequestGuard(self)
+        RequestGuard { busy_poll: self }
     }
 
     /// Ends the streak, so that the parked threads read requests again.
-    fn end(&self, state: &mut State) {
+    fn end_streak(&self, state: &mut State) {
         state.streak = 0;
         state.serving = None;
-        self.ended.notify_all();
+        self.streak_ended.notify_all();
     }
 
+    /// Blocks this thread until the streak ends, and ends it if no request arrives in time.
     fn park(&self, mut state: MutexGuard<'_, State>) {
         state.parked += 1;
         while state.serving.is_some() {
             let previous_streak = state.streak;
-            let has_timed_out = self.ended.wait_for(&mut state, IDLE_TIMEOUT).timed_out();
+            let has_timed_out = self.streak_ended.wait_for(&mut state, IDLE_TIMEOUT).timed_out();
             if has_timed_out && state.streak == previous_streak {
-                self.end(&mut state);
+                self.end_streak(&mut state);
             }
         }
 
@@ -122,22 +126,22 @@ impl BusyPoll {
 impl RequestGuard<'_> {
     /// Wakes all threads, because this caller sends concurrent requests.
     pub fn wake_all(&self) {
-        self.0.end(&mut self.0.state.lock());
+        self.busy_poll.end_streak(&mut self.busy_poll.state.lock());
     }
 
     /// Returns a permit to block on the disk on this thread, if a parked thread can take over.
     pub fn try_flush_permit(&self) -> Option<MutexGuard<'_, ()>> {
-        let has_spare_thread = self.0.state.lock().parked > 0;
+        let has_spare_thread = self.busy_poll.state.lock().parked > 0;
         if !has_spare_thread {
             return None;
         }
-        self.0.flushing.try_lock()
+        self.busy_poll.flushing.try_lock()
     }
 }
 
 impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        let busy_poll = self.0;
+        let busy_poll = self.busy_poll;
         let mut state = busy_poll.state.lock();
         if state.streak < MIN_STREAK || busy_poll.poll_time.is_zero() {
             return;

@@ -3,13 +3,15 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use fuser::{Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, Owner, RenameFlags, Request};
+use fuser::{
+    Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, Owner, RenameFlags, Request, WriteFlags,
+};
 
 use super::reply::errno;
 use crate::metadata::{NewNode, RenameMode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::caller::Caller;
-use crate::vfs::interface::{Position, parse_name};
+use crate::vfs::interface::{Position, WriteMode, parse_name};
 use crate::vfs::{HandleId, OpenOptions};
 
 pub(super) fn name(name: &OsStr) -> Result<Name, Errno> {
@@ -20,8 +22,16 @@ pub(super) fn caller(request: &Request) -> Caller {
     Caller::new(request.uid(), request.gid(), request.pid())
 }
 
+pub(super) fn inode(INodeNo(number): INodeNo) -> Ino {
+    Ino(number)
+}
+
+pub(super) fn handle_id(FileHandle(number): FileHandle) -> HandleId {
+    HandleId(number)
+}
+
 pub(super) fn position(ino: INodeNo, handle: FileHandle, offset: u64) -> Position {
-    Position { ino: Ino(ino.0), handle: HandleId(handle.0), offset }
+    Position { ino: inode(ino), handle: handle_id(handle), offset }
 }
 
 pub(super) fn new_node(kind: FileKind, mode: u32, umask: u32, owner: Owner) -> NewNode {
@@ -31,17 +41,31 @@ pub(super) fn new_node(kind: FileKind, mode: u32, umask: u32, owner: Owner) -> N
 }
 
 pub(super) fn open_options(flags: OpenFlags) -> OpenOptions {
+    let OpenFlags(bits) = flags;
     OpenOptions {
         write: flags.acc_mode() != OpenAccMode::O_RDONLY,
-        truncate: flags.0 & libc::O_TRUNC != 0,
-        append: flags.0 & libc::O_APPEND != 0,
-        no_access_time: flags.0 & libc::O_NOATIME != 0,
+        truncate: bits & libc::O_TRUNC != 0,
+        append: bits & libc::O_APPEND != 0,
+        no_access_time: bits & libc::O_NOATIME != 0,
     }
 }
 
 /// The options for a file that has just been created, and is empty.
 pub(super) fn create_options(flags: i32) -> OpenOptions {
     OpenOptions { truncate: false, ..open_options(OpenFlags(flags)) }
+}
+
+/// Converts the flags of a write request. `is_shared` says that other machines may write to the
+/// file too.
+pub(super) fn write_mode(flags: WriteFlags, open_flags: OpenFlags, is_shared: bool) -> WriteMode {
+    let OpenFlags(open_bits) = open_flags;
+    let appends = open_bits & libc::O_APPEND != 0;
+    WriteMode {
+        is_mapped: flags.contains(WriteFlags::FUSE_WRITE_CACHE),
+        revokes_privileges: flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+        // The kernel knows where a file ends, unless other machines write to it.
+        appends: (!appends || is_shared).then_some(appends),
+    }
 }
 
 /// Converts the flags of `renameat2`. `owner` is the owner of the whiteout, if one is requested.

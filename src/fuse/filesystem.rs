@@ -1,5 +1,8 @@
-//! The FUSE request handlers. Each decodes a request, calls one of the [`Operations`]
-//! and encodes the reply.
+//! The FUSE request handlers.
+//!
+//! Each handler decodes a request, calls one of the [`Operations`] and encodes the reply. Most go
+//! through `CairnFs::serve`. An operation that has to wait returns its remaining steps, which
+//! [`Requests`] completes later, so that the handler's thread can read the next request.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +19,10 @@ use fuser::{
 };
 
 use super::busy_poll::BusyPoll;
-use super::decode::{caller, create_options, name, new_node, open_options, position, rename_mode};
+use super::decode::{
+    caller, create_options, handle_id, inode, name, new_node, open_options, position, rename_mode,
+    write_mode,
+};
 use super::ioctl::Ioctl;
 use super::locks::{decode_lock, send_conflict};
 use super::owners::Owners;
@@ -24,20 +30,23 @@ use super::pages::StalePages;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
-    GENERATION, NEGATIVE_ENTRY, Reply, attributes, file_type, kind_of_mode, open_flags,
-    send_attributes, send_empty, send_entry, send_statfs, send_xattr, set_time,
+    GENERATION, NEGATIVE_ENTRY, Reply, attributes, file_handle, file_type, inode_number,
+    kind_of_mode, open_flags, send_attributes, send_empty, send_entry, send_statfs, send_xattr,
+    set_time,
 };
 use super::requests::{Call, Requests, timed};
 use crate::metadata::{InodeFlags, NewNode};
 use crate::runtime::failpoint;
 use crate::telemetry;
-use crate::types::{FileKind, Ino};
+use crate::types::FileKind;
 use crate::vfs::forward::{ForwardingVfs, Lock};
-use crate::vfs::interface::{Entry, Lookup, Operations, Response, WriteMode};
+use crate::vfs::interface::{Entry, Lookup, Operations, Response};
 use crate::vfs::{ActiveVfs, DirEntry, HandleId, SetAttr};
 
 /// Reads of at least this size are kernel readahead, which sends several requests concurrently.
 const READ_AHEAD: u32 = 128 << 10;
+/// The thread ID of a request that is attributed to no calling thread.
+const NO_THREAD: u32 = 0;
 
 /// The filesystem that the `fuser` crate calls for each kernel request.
 pub(super) struct CairnFs {
@@ -100,6 +109,7 @@ impl CairnFs {
         self.forwarding.as_deref().ok_or(Errno::ENOSYS)
     }
 
+    /// Serves a `setlk` or `flock`. If it `waits`, the reply is sent once the lock is granted.
     fn set_lock(
         &self,
         request: &Request,
@@ -110,10 +120,11 @@ impl CairnFs {
     ) {
         let _guard = self.busy_poll.enter(request.pid());
         // Any signal ends the wait for a lock, so FUSE interrupts replace the watch on the caller.
-        let call = Call { tid: 0, ..Call::new("setlk", request) };
+        let call = Call { tid: NO_THREAD, ..Call::new("setlk", request) };
         match (self.forwarding(), lock) {
             (Ok(fs), Ok(lock)) => {
-                let response = fs.set_lock(request.request_id().0, HandleId(handle.0), lock, waits);
+                let RequestId(request_id) = request.request_id();
+                let response = fs.set_lock(request_id, handle_id(handle), lock, waits);
                 self.requests.complete(call, response, reply, send_empty);
             }
             (Err(error), _) | (_, Err(error)) => reply.error(error),
@@ -122,7 +133,7 @@ impl CairnFs {
 
     fn stat(&self, ino: INodeNo) -> Response<Entry> {
         failpoint::reach("fuse.getattr.taken");
-        self.fs.attributes(Ino(ino.0))
+        self.fs.attributes(inode(ino))
     }
 }
 
@@ -145,14 +156,14 @@ impl Filesystem for CairnFs {
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, references: u64) {
-        let _guard = self.busy_poll.enter(0);
-        self.fs.forget(Ino(ino.0), references);
+        let _guard = self.busy_poll.enter(NO_THREAD);
+        self.fs.forget(inode(ino), references);
     }
 
     fn batch_forget(&self, _: &Request, inodes: &[Forget]) {
-        let _guard = self.busy_poll.enter(0);
-        for inode in inodes {
-            self.fs.forget(Ino(inode.ino().0), inode.nlookup());
+        let _guard = self.busy_poll.enter(NO_THREAD);
+        for forgotten in inodes {
+            self.fs.forget(inode(forgotten.ino()), forgotten.nlookup());
         }
     }
 
@@ -165,10 +176,11 @@ impl Filesystem for CairnFs {
             Lookup::Absent(lease) => reply.entry(&lease, &NEGATIVE_ENTRY, GENERATION),
         };
 
-        let response = self.fs.lookup(Ino(parent.0), os_name.as_bytes());
+        let response = self.fs.lookup(inode(parent), os_name.as_bytes());
         match &response {
             Response::Ready(Ok(Lookup::Absent(lease))) => {
-                telemetry::metrics().fuse_request("lookup", false, call.start.elapsed());
+                let succeeded = false;
+                telemetry::metrics().fuse_request("lookup", succeeded, call.start.elapsed());
                 return send(reply, Lookup::Absent(*lease));
             }
             Response::Ready(Ok(Lookup::Found(entry)))
@@ -184,7 +196,7 @@ impl Filesystem for CairnFs {
     fn getattr(&self, request: &Request, ino: INodeNo, file: Option<FileHandle>, reply: ReplyAttr) {
         let is_for_read = file.is_some() && self.fs.is_shared();
         self.serve("getattr", request, reply, self.owners.sending(send_attributes), || {
-            Ok(if is_for_read { self.fs.revalidate(Ino(ino.0)) } else { self.stat(ino) })
+            Ok(if is_for_read { self.fs.revalidate(inode(ino)) } else { self.stat(ino) })
         });
     }
 
@@ -227,23 +239,23 @@ impl Filesystem for CairnFs {
     ) {
         let atime = set_time(atime);
         let mtime = set_time(mtime);
-        let handle = handle.map(|handle| HandleId(handle.0));
+        let handle = handle.map(handle_id);
 
         // An empty request is a chown that keeps both IDs, which clears the bits like any other.
         let is_empty =
             mode.or(uid).or(gid).is_none() && size.is_none() && atime.or(mtime).is_none();
         let no_privileges = is_empty || (size.is_some() && kill_suid_gid);
-        let uid = uid.map(|uid| self.owners.0.stored_uid(uid));
-        let gid = gid.map(|gid| self.owners.0.stored_gid(gid));
+        let uid = uid.map(|uid| self.owners.map.stored_uid(uid));
+        let gid = gid.map(|gid| self.owners.map.stored_gid(gid));
         let set = SetAttr { mode, uid, gid, size, handle, atime, mtime, no_privileges };
         self.serve("setattr", request, reply, self.owners.sending(send_attributes), || {
-            Ok(self.fs.set_attributes(Ino(ino.0), set))
+            Ok(self.fs.set_attributes(inode(ino), set))
         });
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         let send = |reply: ReplyData, target: Vec<u8>| reply.data(&target);
-        self.serve("readlink", request, reply, send, || Ok(self.fs.read_link(Ino(ino.0))));
+        self.serve("readlink", request, reply, send, || Ok(self.fs.read_link(inode(ino))));
     }
 
     fn mknod(
@@ -260,7 +272,7 @@ impl Filesystem for CairnFs {
         self.serve("create", request, reply, self.owners.sending(send_entry), || {
             let kind = kind_of_mode(mode).ok_or(Errno::EINVAL)?;
             let node = new_node(kind, mode, umask, self.owners.stored(owner));
-            Ok(self.fs.make(Ino(parent.0), &name(os_name)?, NewNode { rdev, ..node }))
+            Ok(self.fs.make(inode(parent), &name(os_name)?, NewNode { rdev, ..node }))
         });
     }
 
@@ -276,7 +288,7 @@ impl Filesystem for CairnFs {
     ) {
         self.serve("create", request, reply, self.owners.sending(send_entry), || {
             let node = new_node(FileKind::Directory, mode, umask, self.owners.stored(owner));
-            Ok(self.fs.make(Ino(parent.0), &name(os_name)?, node))
+            Ok(self.fs.make(inode(parent), &name(os_name)?, node))
         });
     }
 
@@ -295,19 +307,19 @@ impl Filesystem for CairnFs {
                 target,
                 ..new_node(FileKind::Symlink, 0o777, 0, self.owners.stored(owner))
             };
-            Ok(self.fs.make(Ino(parent.0), &name(os_name)?, node))
+            Ok(self.fs.make(inode(parent), &name(os_name)?, node))
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, os_name: &OsStr, reply: ReplyEmpty) {
         self.serve("unlink", request, reply, send_empty, || {
-            Ok(self.fs.unlink(Ino(parent.0), name(os_name)?))
+            Ok(self.fs.unlink(inode(parent), name(os_name)?))
         });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, os_name: &OsStr, reply: ReplyEmpty) {
         self.serve("rmdir", request, reply, send_empty, || {
-            Ok(self.fs.remove_directory(Ino(parent.0), &name(os_name)?))
+            Ok(self.fs.remove_directory(inode(parent), &name(os_name)?))
         });
     }
 
@@ -324,7 +336,7 @@ impl Filesystem for CairnFs {
     ) {
         self.serve("rename", request, reply, send_empty, || {
             let mode = rename_mode(flags, owner.map(|owner| self.owners.stored(owner)))?;
-            Ok(self.fs.rename(Ino(parent.0), name(old)?, Ino(new_parent.0), name(new)?, mode))
+            Ok(self.fs.rename(inode(parent), name(old)?, inode(new_parent), name(new)?, mode))
         });
     }
 
@@ -337,20 +349,21 @@ impl Filesystem for CairnFs {
         reply: ReplyEntry,
     ) {
         self.serve("link", request, reply, self.owners.sending(send_entry), || {
-            Ok(self.fs.link(Ino(ino.0), Ino(parent.0), name(os_name)?))
+            Ok(self.fs.link(inode(ino), inode(parent), name(os_name)?))
         });
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let _guard = self.busy_poll.enter(request.pid());
         let call = Call::new("open", request);
-        match (self.fs.open(Ino(ino.0), open_options(flags)), &self.passthrough) {
+        match (self.fs.open(inode(ino), open_options(flags)), &self.passthrough) {
             (Response::Ready(Ok(opened)), Some(files)) => {
-                telemetry::metrics().fuse_request("open", true, call.start.elapsed());
-                files.open(self.fs.as_ref(), Ino(ino.0), opened, reply);
+                let succeeded = true;
+                telemetry::metrics().fuse_request("open", succeeded, call.start.elapsed());
+                files.open(self.fs.as_ref(), inode(ino), opened, reply);
             }
             (response, _) => self.requests.complete(call, response, reply, |reply, opened| {
-                reply.opened(FileHandle(opened.id.0), open_flags(opened));
+                reply.opened(file_handle(opened.id), open_flags(opened));
             }),
         }
     }
@@ -371,7 +384,7 @@ impl Filesystem for CairnFs {
             let node = new_node(FileKind::File, mode, umask, self.owners.stored(owner));
             let options = open_options(OpenFlags(flags));
             let is_exclusive = flags & libc::O_EXCL != 0;
-            Ok(self.fs.create(Ino(parent.0), &name(os_name)?, node, options, is_exclusive))
+            Ok(self.fs.create(inode(parent), &name(os_name)?, node, options, is_exclusive))
         });
     }
 
@@ -389,7 +402,7 @@ impl Filesystem for CairnFs {
         self.serve("create", request, reply, self.owners.sending_created(), || {
             let node = new_node(FileKind::File, mode, umask, self.owners.stored(owner));
             let is_linkable = flags & libc::O_EXCL == 0;
-            Ok(self.fs.create_unnamed(Ino(parent.0), node, create_options(flags), is_linkable))
+            Ok(self.fs.create_unnamed(inode(parent), node, create_options(flags), is_linkable))
         });
     }
 
@@ -412,7 +425,7 @@ impl Filesystem for CairnFs {
         let call = Call::new("read", request);
         let response = self.fs.read(position(ino, handle, offset), size as usize);
         let waits = !matches!(response, Response::Ready(_));
-        let waiting = waits.then(|| self.stale_pages.waiting_read(Ino(ino.0)));
+        let waiting = waits.then(|| self.stale_pages.waiting_read(inode(ino)));
         self.requests.complete(call, response, reply, move |reply, bytes| {
             reply.data(&bytes);
             drop(waiting);
@@ -431,13 +444,7 @@ impl Filesystem for CairnFs {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let appends = open_flags.0 & libc::O_APPEND != 0;
-        let mode = WriteMode {
-            is_mapped: flags.contains(WriteFlags::FUSE_WRITE_CACHE),
-            revokes_privileges: flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
-            // The kernel knows where a file ends, unless other machines write to it.
-            appends: (!appends || self.fs.is_shared()).then_some(appends),
-        };
+        let mode = write_mode(flags, open_flags, self.fs.is_shared());
 
         let len = data.len() as u32;
         let send = move |reply: ReplyWrite, ()| reply.written(len);
@@ -451,11 +458,11 @@ impl Filesystem for CairnFs {
         request: &Request,
         _: INodeNo,
         handle: FileHandle,
-        owner: LockOwner,
+        LockOwner(owner): LockOwner,
         reply: ReplyEmpty,
     ) {
-        self.sync(Call::new("flush", request), HandleId(handle.0), reply, |id| {
-            self.fs.flush(id, owner.0)
+        self.sync(Call::new("flush", request), handle_id(handle), reply, |id| {
+            self.fs.flush(id, owner)
         });
     }
 
@@ -471,19 +478,19 @@ impl Filesystem for CairnFs {
     ) {
         self.serve("release", request, reply, send_empty, || {
             if let Some(files) = &self.passthrough {
-                files.release(Ino(ino.0), HandleId(handle.0));
+                files.release(inode(ino), handle_id(handle));
             }
-            Ok(self.fs.release(HandleId(handle.0)))
+            Ok(self.fs.release(handle_id(handle)))
         });
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.sync(Call::new("fsync", request), HandleId(handle.0), reply, |id| self.fs.fsync(id));
+        self.sync(Call::new("fsync", request), handle_id(handle), reply, |id| self.fs.fsync(id));
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         self.serve("fsyncdir", request, reply, send_empty, || {
-            Ok(self.fs.sync_directory(Ino(ino.0)))
+            Ok(self.fs.sync_directory(inode(ino)))
         });
     }
 
@@ -506,7 +513,7 @@ impl Filesystem for CairnFs {
     ) {
         let is_full = |reply: &mut ReplyDirectory, entry: &DirEntry| {
             let os_name = OsStr::from_bytes(&entry.name);
-            reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), os_name)
+            reply.add(inode_number(entry.ino), entry.cookie, file_type(entry.kind), os_name)
         };
         if let Some(forwarding) = &self.forwarding {
             let send = move |mut reply: ReplyDirectory, entries: Vec<DirEntry>| {
@@ -518,13 +525,13 @@ impl Filesystem for CairnFs {
                 reply.ok();
             };
             return self.serve("readdir", request, reply, send, || {
-                Ok(forwarding.list(Ino(ino.0), offset))
+                Ok(forwarding.list(inode(ino), offset))
             });
         }
 
         let _guard = self.busy_poll.enter(request.pid());
         let mut add = |entry: DirEntry| is_full(&mut reply, &entry);
-        match timed("readdir", || self.active.get().list_until(Ino(ino.0), offset, &mut add)) {
+        match timed("readdir", || self.active.get().list_until(inode(ino), offset, &mut add)) {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
         }
@@ -551,7 +558,7 @@ impl Filesystem for CairnFs {
                 return true;
             }
 
-            let Some(found) = self.active.listed_entry(Ino(ino.0), &entry) else { return false };
+            let Some(found) = self.active.listed_entry(inode(ino), &entry) else { return false };
             let found = self.owners.shown(found);
             let os_name = OsStr::from_bytes(&entry.name);
             let attr = attributes(&found);
@@ -559,7 +566,7 @@ impl Filesystem for CairnFs {
             may_end = offset == 0;
 
             let is_full =
-                reply.add(INodeNo(entry.ino.0), entry.cookie, os_name, ttl, &attr, GENERATION);
+                reply.add(inode_number(entry.ino), entry.cookie, os_name, ttl, &attr, GENERATION);
             // The kernel owns the reference only if the entry is in the reply.
             if !entry.is_dot() {
                 if is_full {
@@ -571,7 +578,7 @@ impl Filesystem for CairnFs {
             is_full
         };
 
-        match timed("readdirplus", || self.active.get().list_until(Ino(ino.0), offset, &mut add)) {
+        match timed("readdirplus", || self.active.get().list_until(inode(ino), offset, &mut add)) {
             Ok(()) => reply.ok(),
             Err(error) => {
                 for ino in referenced {
@@ -583,7 +590,7 @@ impl Filesystem for CairnFs {
     }
 
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        self.serve("statfs", request, reply, send_statfs, || Ok(self.fs.stat_fs(Ino(ino.0))));
+        self.serve("statfs", request, reply, send_statfs, || Ok(self.fs.stat_fs(inode(ino))));
     }
 
     fn ioctl(
@@ -604,12 +611,12 @@ impl Filesystem for CairnFs {
                     output.resize(bytes, 0);
                     reply.ioctl(0, &output);
                 };
-                self.serve("ioctl", request, reply, send, || Ok(self.fs.flags(Ino(ino.0))));
+                self.serve("ioctl", request, reply, send, || Ok(self.fs.flags(inode(ino))));
             }
             Ok(Ioctl::SetFlags(flags)) => {
                 let send = |reply: ReplyIoctl, ()| reply.ioctl(0, &[]);
                 self.serve("ioctl", request, reply, send, || {
-                    Ok(self.fs.set_flags(Ino(ino.0), flags, caller(request)))
+                    Ok(self.fs.set_flags(inode(ino), flags, caller(request)))
                 });
             }
             Err(error) => reply.error(error),
@@ -628,33 +635,33 @@ impl Filesystem for CairnFs {
     ) {
         self.serve("setxattr", request, reply, send_empty, || {
             let key = key.as_bytes().to_vec();
-            Ok(self.fs.set_xattr(Ino(ino.0), key, value.to_vec(), flags, caller(request)))
+            Ok(self.fs.set_xattr(inode(ino), key, value.to_vec(), flags, caller(request)))
         });
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, key: &OsStr, size: u32, reply: ReplyXattr) {
         let send = move |reply, value: Vec<u8>| send_xattr(reply, size, &value);
         self.serve("getxattr", request, reply, send, || {
-            Ok(self.fs.get_xattr(Ino(ino.0), key.as_bytes(), caller(request)))
+            Ok(self.fs.get_xattr(inode(ino), key.as_bytes(), caller(request)))
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let send = move |reply, names: Vec<Vec<u8>>| {
-            let terminated = names.into_iter().flat_map(|name| name.into_iter().chain([0]));
+            let terminated = names.into_iter().flat_map(|name| name.into_iter().chain([b'\0']));
             send_xattr(reply, size, &terminated.collect::<Vec<u8>>());
         };
-        self.serve("listxattr", request, reply, send, || Ok(self.fs.list_xattrs(Ino(ino.0))));
+        self.serve("listxattr", request, reply, send, || Ok(self.fs.list_xattrs(inode(ino))));
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, key: &OsStr, reply: ReplyEmpty) {
         self.serve("removexattr", request, reply, send_empty, || {
-            Ok(self.fs.remove_xattr(Ino(ino.0), key.as_bytes().to_vec()))
+            Ok(self.fs.remove_xattr(inode(ino), key.as_bytes().to_vec()))
         });
     }
 
-    fn interrupt(&self, _: &Request, request: RequestId) -> Result<(), Errno> {
-        self.forwarding()?.interrupt(request.0);
+    fn interrupt(&self, _: &Request, RequestId(request_id): RequestId) -> Result<(), Errno> {
+        self.forwarding()?.interrupt(request_id);
         Ok(())
     }
 

@@ -2,13 +2,13 @@
 
 use fuser::{Errno, INodeNo, LockOwner, ReplyLock};
 
-use crate::types::Ino;
+use super::decode::inode;
 use crate::vfs::forward::{Lock, LockMode};
 
 /// Converts a request for a POSIX lock on the bytes `first..=last`.
 pub(super) fn decode_lock(
     ino: INodeNo,
-    owner: LockOwner,
+    LockOwner(owner): LockOwner,
     first: u64,
     last: u64,
     kind: i32,
@@ -20,7 +20,7 @@ pub(super) fn decode_lock(
         libc::F_UNLCK => LockMode::Unlocked,
         _ => return Err(Errno::EINVAL),
     };
-    Ok(Lock { ino: Ino(ino.0), owner: owner.0, is_flock: false, mode, first, last, pid })
+    Ok(Lock { ino: inode(ino), owner, is_flock: false, mode, first, last, pid })
 }
 
 /// Replies to `F_GETLK` with the conflicting lock, or with `F_UNLCK` if there is none.

@@ -4,22 +4,24 @@ use fuser::{Owner, ReplyCreate};
 
 use super::reply::send_created;
 use crate::config::OwnerMap;
-use crate::vfs::interface::{Entry, Opened};
+use crate::vfs::interface::{Entry, OpenedEntry};
 
 /// Translates between the user and group IDs that are stored and those that the kernel sees.
 #[derive(Clone, Copy)]
-pub(super) struct Owners(pub OwnerMap);
+pub(super) struct Owners {
+    pub map: OwnerMap,
+}
 
 impl Owners {
     /// Returns the owner to store for a file that `caller` creates.
     pub fn stored(self, caller: Owner) -> Owner {
-        Owner { uid: self.0.stored_uid(caller.uid), gid: self.0.stored_gid(caller.gid) }
+        Owner { uid: self.map.stored_uid(caller.uid), gid: self.map.stored_gid(caller.gid) }
     }
 
     /// Returns `entry` with the owner and group that the kernel is to see.
     pub fn shown(self, mut entry: Entry) -> Entry {
-        entry.record.uid = self.0.shown_uid(entry.record.uid);
-        entry.record.gid = self.0.shown_gid(entry.record.gid);
+        entry.record.uid = self.map.shown_uid(entry.record.uid);
+        entry.record.gid = self.map.shown_gid(entry.record.gid);
         entry
     }
 
@@ -29,7 +31,7 @@ impl Owners {
     }
 
     /// Like [`Self::sending`], for the reply to a creation.
-    pub fn sending_created(self) -> impl FnOnce(ReplyCreate, (Entry, Opened)) {
-        move |reply, (entry, opened)| send_created(reply, (self.shown(entry), opened))
+    pub fn sending_created(self) -> impl FnOnce(ReplyCreate, OpenedEntry) {
+        move |reply, OpenedEntry { entry, opened }| send_created(reply, &self.shown(entry), opened)
     }
 }

@@ -9,11 +9,16 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 
-use fuser::{INodeNo, Notifier};
+use fuser::Notifier;
 use parking_lot::Mutex;
 
+use super::reply::inode_number;
 use crate::runtime::Worker;
 use crate::types::Ino;
+
+/// The offset and the length with which an invalidation covers a whole file.
+pub(super) const FILE_START: i64 = 0;
+pub(super) const TO_FILE_END: i64 = 0;
 
 #[derive(Default)]
 struct State {
@@ -74,7 +79,7 @@ impl StalePages {
         while let Some(ino) = self.take_next() {
             let Some(kernel) = self.notifier.get() else { continue };
             // ENOENT means that the kernel has not cached the inode.
-            if let Err(error) = kernel.inval_inode(INodeNo(ino.0), 0, 0) {
+            if let Err(error) = kernel.inval_inode(inode_number(ino), FILE_START, TO_FILE_END) {
                 tracing::trace!(%error, "nothing to invalidate");
             }
         }

@@ -9,10 +9,10 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Once, OnceLock};
 
-use fuser::{BackingId, FileHandle, FopenFlags, InitFlags, KernelConfig, ReplyOpen};
+use fuser::{BackingId, FopenFlags, InitFlags, KernelConfig, ReplyOpen};
 use parking_lot::Mutex;
 
-use super::reply::open_flags;
+use super::reply::{file_handle, open_flags};
 use crate::telemetry;
 use crate::types::Ino;
 use crate::vfs::HandleId;
@@ -64,14 +64,14 @@ impl Passthrough {
         match backing.get_or_init(|| self.open_backing(fs, ino, &reply)) {
             Some(backing) => {
                 telemetry::metrics().fuse_passthrough_opens.inc();
-                reply.opened_passthrough(FileHandle(id.0), FopenFlags::FOPEN_NOFLUSH, backing);
+                reply.opened_passthrough(file_handle(id), FopenFlags::FOPEN_NOFLUSH, backing);
             }
-            None => reply.opened(FileHandle(id.0), open_flags(file)),
+            None => reply.opened(file_handle(id), open_flags(file)),
         }
     }
 
-    /// Errors are not passed to the reader: ordinary read requests find another replica or report
-    /// the problem.
+    /// Registers the backing file of an inode with the kernel, if it has one. Errors are not passed
+    /// to the reader: ordinary read requests find another replica or report the problem.
     fn open_backing(&self, fs: &dyn Operations, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
         let mut backing = None;
         let lent = fs.lend(ino, &mut |file| {

@@ -1,4 +1,7 @@
 //! Converts inode records and errors into FUSE replies.
+//!
+//! Each `send_*` function completes one kind of request with its result. The handlers pass these
+//! functions on as callbacks, because a result may arrive later and on another thread.
 
 use std::time::SystemTime;
 
@@ -7,9 +10,17 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr, TimeOrNow,
 };
 
-use crate::types::{FileKind, Timestamp};
+use crate::types::{FileKind, Ino, Timestamp};
 use crate::vfs::interface::{Entry, Opened};
-use crate::vfs::{StatFs, VfsError};
+use crate::vfs::{HandleId, StatFs, VfsError};
+
+/// The unit of `st_blocks`, in bytes.
+const STAT_BLOCK_BYTES: u64 = 512;
+/// The usual value of `st_blksize`, by which programs size their buffers.
+const DEFAULT_IO_BYTES: u32 = 4096;
+/// The value of `st_blksize` for a file whose small reads and writes are slow.
+const LARGE_IO_BYTES: u32 = 128 << 10;
+const MAX_NAME_BYTES: u32 = 255;
 
 /// Inode numbers are never reused, so one generation is enough.
 pub(super) const GENERATION: Generation = Generation(0);
@@ -35,7 +46,15 @@ pub(super) const NEGATIVE_ENTRY: FileAttr = FileAttr {
 };
 
 pub(super) fn errno(error: &VfsError) -> Errno {
-    Errno::from_i32(error.errno().0)
+    Errno::from_i32(error.raw_errno())
+}
+
+pub(super) fn inode_number(Ino(number): Ino) -> INodeNo {
+    INodeNo(number)
+}
+
+pub(super) fn file_handle(HandleId(number): HandleId) -> FileHandle {
+    FileHandle(number)
 }
 
 pub(super) fn file_type(kind: FileKind) -> FileType {
@@ -65,16 +84,18 @@ pub(super) fn kind_of_mode(mode: u32) -> Option<FileKind> {
     }
 }
 
+/// Converts an entry into the attributes that `stat` reports.
 pub(super) fn attributes(entry: &Entry) -> FileAttr {
     let row = &entry.record;
+    let is_file = row.kind == FileKind::File;
+    let allocated_bytes = if is_file { row.size.saturating_sub(row.holes) } else { 0 };
+    let io_bytes =
+        if entry.prefers_large_io && is_file { LARGE_IO_BYTES } else { DEFAULT_IO_BYTES };
 
     FileAttr {
-        ino: INodeNo(entry.ino.0),
+        ino: inode_number(entry.ino),
         size: row.size,
-        blocks: match row.kind {
-            FileKind::File => row.size.saturating_sub(row.holes).div_ceil(512),
-            _ => 0,
-        },
+        blocks: allocated_bytes.div_ceil(STAT_BLOCK_BYTES),
         atime: row.atime.to_system(),
         mtime: row.mtime.to_system(),
         ctime: row.ctime.to_system(),
@@ -85,11 +106,7 @@ pub(super) fn attributes(entry: &Entry) -> FileAttr {
         uid: row.uid,
         gid: row.gid,
         rdev: row.rdev,
-        blksize: if entry.prefers_large_io && row.kind == FileKind::File {
-            128 << 10
-        } else {
-            4096
-        },
+        blksize: io_bytes,
         flags: 0,
     }
 }
@@ -129,13 +146,12 @@ macro_rules! replies {
 replies!(ReplyAttr ReplyCreate ReplyData ReplyEmpty ReplyEntry ReplyIoctl ReplyLseek ReplyOpen);
 replies!(ReplyDirectory ReplyLock ReplyStatfs ReplyStatx ReplyWrite ReplyXattr);
 
-pub(super) fn send_created(reply: ReplyCreate, created: (Entry, Opened)) {
-    let (entry, opened) = created;
+pub(super) fn send_created(reply: ReplyCreate, entry: &Entry, opened: Opened) {
     reply.created(
         &entry.times.entry,
-        &attributes(&entry),
+        &attributes(entry),
         GENERATION,
-        FileHandle(opened.id.0),
+        file_handle(opened.id),
         open_flags(opened),
     );
 }
@@ -156,7 +172,8 @@ pub(super) fn send_statfs(reply: ReplyStatfs, stat: StatFs) {
     let used_inodes = stat.inodes.min(MAX_COUNT - 1);
     let free_inodes = stat.free_inodes.min(MAX_COUNT - used_inodes);
     let inodes = used_inodes + free_inodes;
-    reply.statfs(capacity, free, available, inodes, free_inodes, unit as u32, 255, unit as u32);
+    let unit = unit as u32;
+    reply.statfs(capacity, free, available, inodes, free_inodes, unit, MAX_NAME_BYTES, unit);
 }
 
 pub(super) fn send_entry(reply: ReplyEntry, entry: Entry) {
@@ -172,7 +189,7 @@ pub(super) fn send_empty(reply: ReplyEmpty, (): ()) {
     reply.ok();
 }
 
-/// A `size` of zero requests the length of the value.
+/// Sends a value that fits in `size` bytes. A `size` of zero requests only its length.
 pub(super) fn send_xattr(reply: ReplyXattr, size: u32, value: &[u8]) {
     match size {
         0 => reply.size(value.len() as u32),

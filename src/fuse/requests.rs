@@ -1,5 +1,8 @@
-//! Runs requests that may wait for a backend. A waiting request holds no thread, and is cancelled
-//! when its caller is signalled.
+//! Runs requests that may wait for a backend.
+//!
+//! Such a request is a series of steps. A step runs on the thread pool, and either yields the
+//! result or returns a future, which the async runtime awaits before the next step. A waiting
+//! request therefore holds no thread. It is cancelled when its caller is signalled.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -52,6 +55,7 @@ pub(super) struct Requests {
     pool: ThreadPool,
     callers: Callers,
     bridge: Bridge,
+    /// The mount forwards its calls to a cluster's leader.
     forwards: bool,
 }
 
@@ -77,6 +81,7 @@ struct Job<T> {
     call: Call,
     steps: Steps<T>,
     reply: Box<dyn FnOnce(Result<T, VfsError>) + Send>,
+    /// The watch for a signal to the caller, which begins with the first wait.
     watched: Option<Watched>,
 }
 
@@ -107,12 +112,12 @@ impl Requests {
         match response {
             Response::Ready(result) => reply(result),
             Response::Waiting(wait, steps) => self.resume(job(steps, reply), Ok(Step::Wait(wait))),
-            Response::Blocking(steps) => self.begin(job(steps, reply)),
+            Response::Blocking(steps) => self.schedule_step(job(steps, reply)),
         }
     }
 
     /// Runs the next step on the thread pool.
-    fn begin<T: Send + 'static>(self: &Arc<Self>, mut job: Job<T>) {
+    fn schedule_step<T: Send + 'static>(self: &Arc<Self>, mut job: Job<T>) {
         let this = Arc::clone(self);
         self.pool.run(move || {
             let step_result = (job.steps)();
@@ -150,7 +155,7 @@ impl Requests {
             };
 
             match waited {
-                Ok(()) => this.begin(job),
+                Ok(()) => this.schedule_step(job),
                 Err(error) => (job.reply)(Err(error)),
             }
         });

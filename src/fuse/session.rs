@@ -1,4 +1,8 @@
 //! Mounts and unmounts a filesystem, and checks the prerequisites of a mount.
+//!
+//! Root mounts and unmounts with the system calls, and any other user goes through `fusermount3`.
+//! Before a mount, one that a dead daemon has left at the mount point is detached. The mounted
+//! filesystem gets a [`KernelCache`], through which it invalidates what the kernel has cached.
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -6,16 +10,17 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, SessionACL};
+use fuser::{BackgroundSession, Config, MountOption, Notifier, SessionACL};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
 use super::busy_poll::BusyPoll;
 use super::filesystem::CairnFs;
 use super::owners::Owners;
-use super::pages::StalePages;
+use super::pages::{FILE_START, StalePages, TO_FILE_END};
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
+use super::reply::inode_number;
 use super::requests::Requests;
 use crate::config::OwnerMap;
 use crate::runtime::Reopened;
@@ -26,6 +31,8 @@ use crate::vfs::{ActiveVfs, KernelCache, Vfs};
 
 /// Kernel readahead in KiB: eight requests of the maximum size.
 const READ_AHEAD_KIB: u32 = 8 << 10;
+/// With a negative offset, an invalidation keeps the page cache (`fuse_reverse_inval_inode`).
+const ATTRIBUTES_ONLY: i64 = -1;
 
 /// Options of one mount.
 #[derive(Debug, Clone, Default)]
@@ -40,7 +47,7 @@ pub struct MountOptions {
     pub kernel_options: Vec<String>,
     /// Number of threads that read requests.
     pub threads: usize,
-    /// How long a thread busy-polls for the next request of a busy process. Zero disables polling.
+    /// The time for which a thread polls for a busy process's next request. Zero disables polling.
     pub poll: Duration,
     /// Let the kernel read large immutable files directly. Those reads are not verified.
     pub passthrough: bool,
@@ -77,6 +84,7 @@ impl Session {
     }
 }
 
+/// Invalidates the kernel's caches through the notifications of one mount.
 struct Kernel {
     notifier: Notifier,
     stale_pages: Arc<StalePages>,
@@ -84,15 +92,14 @@ struct Kernel {
 
 impl KernelCache for Kernel {
     fn invalidate_attributes(&self, ino: Ino) {
-        // A negative offset keeps the page cache (`fuse_reverse_inval_inode`). A file's pages may
-        // be locked by a read that is waiting for this daemon.
-        self.invalidate(ino, -1);
+        // A file's pages may be locked by a read that is waiting for this daemon.
+        self.invalidate(ino, ATTRIBUTES_ONLY);
     }
 
     fn invalidate_listing(&self, directory: Ino) {
         // Without `opendir`, the kernel caches listings. Those pages are never locked across a
         // request (fs/fuse/readdir.c), so dropping them is safe.
-        self.invalidate(directory, 0);
+        self.invalidate(directory, FILE_START);
     }
 
     fn invalidate_data(&self, ino: Ino) {
@@ -101,15 +108,15 @@ impl KernelCache for Kernel {
 }
 
 impl Kernel {
-    fn invalidate(&self, ino: Ino, from: i64) {
+    fn invalidate(&self, ino: Ino, offset: i64) {
         // ENOENT means that the kernel has not cached the inode.
-        if let Err(error) = self.notifier.inval_inode(INodeNo(ino.0), from, 0) {
+        if let Err(error) = self.notifier.inval_inode(inode_number(ino), offset, TO_FILE_END) {
             tracing::trace!(%error, "nothing to invalidate");
         }
     }
 }
 
-fn failed(mountpoint: &Path, reason: impl Into<String>) -> MountError {
+fn mount_error(mountpoint: &Path, reason: impl Into<String>) -> MountError {
     MountError { mountpoint: mountpoint.to_owned(), reason: reason.into() }
 }
 
@@ -121,37 +128,43 @@ fn failed(mountpoint: &Path, reason: impl Into<String>) -> MountError {
 pub fn clear_dead(mountpoint: &Path) -> Result<(), MountError> {
     super::stuck::abort_if_stuck(mountpoint).map_err(|error| {
         let advice = "run `umount -f` on it as root";
-        failed(mountpoint, format!("its daemon was killed, but cannot exit ({error}); {advice}"))
+        mount_error(
+            mountpoint,
+            format!("its daemon was killed, but cannot exit ({error}); {advice}"),
+        )
     })?;
 
     if super::stuck::is_hung(mountpoint) {
         let seconds = super::stuck::RESPONSE_TIMEOUT.as_secs();
         let advice = "`cairn status` names its daemon";
-        return Err(failed(mountpoint, format!("it has not responded for {seconds} s; {advice}")));
+        return Err(mount_error(
+            mountpoint,
+            format!("it has not responded for {seconds} s; {advice}"),
+        ));
     }
 
     // Use `statfs`, because a dead mount's attributes may still be cached.
     if matches!(rustix::fs::statfs(mountpoint), Err(Errno::NOTCONN)) {
         tracing::warn!(mountpoint = %mountpoint.display(), "unmounting a dead mount");
-        unmount(mountpoint, true)?;
+        detach(mountpoint)?;
     }
     Ok(())
 }
 
 /// Checks the prerequisites of a mount, to give better errors than the kernel would.
-fn check(mountpoint: &Path) -> Result<(), MountError> {
+fn check_prerequisites(mountpoint: &Path) -> Result<(), MountError> {
     clear_dead(mountpoint)?;
     match std::fs::metadata(mountpoint) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(failed(mountpoint, "no such directory; create it with mkdir -p"));
+            return Err(mount_error(mountpoint, "no such directory; create it with mkdir -p"));
         }
-        Err(error) => return Err(failed(mountpoint, error.to_string())),
-        Ok(meta) if !meta.is_dir() => return Err(failed(mountpoint, "not a directory")),
+        Err(error) => return Err(mount_error(mountpoint, error.to_string())),
+        Ok(meta) if !meta.is_dir() => return Err(mount_error(mountpoint, "not a directory")),
         Ok(_) => {}
     }
 
     check_support()
-        .map_err(|missing| failed(mountpoint, format!("{}; {}", missing.cause, missing.fix)))
+        .map_err(|missing| mount_error(mountpoint, format!("{}; {}", missing.cause, missing.fix)))
 }
 
 /// A missing prerequisite of FUSE mounts.
@@ -189,8 +202,8 @@ pub(crate) fn check_support() -> Result<(), MissingSupport> {
     Ok(())
 }
 
-fn kernel_option(word: &str) -> MountOption {
-    match word {
+fn kernel_option(name: &str) -> MountOption {
+    match name {
         "noatime" => MountOption::NoAtime,
         "nosuid" => MountOption::NoSuid,
         "nodev" => MountOption::NoDev,
@@ -211,13 +224,9 @@ pub fn mount(
     mountpoint: &Path,
     options: &MountOptions,
 ) -> Result<Session, MountError> {
-    mount_active(
-        &ActiveVfs::new(Arc::clone(vfs), vfs.is_following()),
-        None,
-        mountpoint,
-        options,
-        OwnerMap::default(),
-    )
+    let active = ActiveVfs::new(Arc::clone(vfs), vfs.is_following());
+    let forwarding = None;
+    mount_active(&active, forwarding, mountpoint, options, OwnerMap::default())
 }
 
 /// Like [`mount`], for a filesystem that may be replaced while it is mounted.
@@ -228,11 +237,11 @@ pub(crate) fn mount_active(
     options: &MountOptions,
     owners: OwnerMap,
 ) -> Result<Session, MountError> {
-    check(mountpoint)?;
+    check_prerequisites(mountpoint)?;
     let vfs = Arc::clone(&active.get());
 
     let requests = Requests::start(vfs.bridge().clone(), forwarding.is_some());
-    let requests = requests.map_err(|e| failed(mountpoint, e.to_string()))?;
+    let requests = requests.map_err(|e| mount_error(mountpoint, e.to_string()))?;
 
     // On a single CPU, the caller cannot run while a thread polls for its request.
     let has_several_cpus = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
@@ -253,7 +262,7 @@ pub(crate) fn mount_active(
         readdirplus: ReaddirplusHeuristic::default(),
         // A file that another machine writes is not immutable.
         passthrough: (options.passthrough && !fs.is_shared()).then(Passthrough::new),
-        owners: Owners(owners),
+        owners: Owners { map: owners },
         stale_pages: Arc::clone(&stale_pages),
     };
 
@@ -286,34 +295,46 @@ fn spawn_session(
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);
         session.spawn()
     };
-    let refused = |e| failed(mountpoint, format!("the kernel refused the mount: {e}"));
+    let refused = |e| mount_error(mountpoint, format!("the kernel refused the mount: {e}"));
 
     if rustix::process::geteuid().is_root() {
         let device = super::root_mount::mount(mountpoint, options).map_err(refused)?;
-        return match fuser::Session::from_fd(filesystem, device, config.acl, config).and_then(spawn)
-        {
+        let session = fuser::Session::from_fd(filesystem, device, config.acl, config);
+        return match session.and_then(spawn) {
             Ok(background) => Ok(background),
             Err(error) => {
                 // The device is closed, so the mount is dead.
-                unmount(mountpoint, true)?;
+                detach(mountpoint)?;
                 Err(refused(error))
             }
         };
     }
 
-    config.mount_options = vec![
+    config.mount_options = fusermount_options(options);
+
+    // `fusermount3` mounts only on a directory that the user can write to.
+    let _reopened = Reopened::at(mountpoint).map_err(|e| mount_error(mountpoint, e.to_string()))?;
+    fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)
+}
+
+/// Returns the options with which `fusermount3` mounts the filesystem.
+fn fusermount_options(options: &MountOptions) -> Vec<MountOption> {
+    let mut mount_options = vec![
         MountOption::FSName(options.source.clone()),
         MountOption::Subtype("cairn".into()),
         MountOption::DefaultPermissions,
     ];
     if options.read_only {
-        config.mount_options.push(MountOption::RO);
+        mount_options.push(MountOption::RO);
     }
-    config.mount_options.extend(options.kernel_options.iter().map(|word| kernel_option(word)));
+    mount_options.extend(options.kernel_options.iter().map(|name| kernel_option(name)));
+    mount_options
+}
 
-    // `fusermount3` mounts only on a directory that the user can write to.
-    let _reopened = Reopened::at(mountpoint).map_err(|e| failed(mountpoint, e.to_string()))?;
-    fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)
+/// Unmounts the filesystem even if it is busy.
+fn detach(mountpoint: &Path) -> Result<(), MountError> {
+    let lazy = true;
+    unmount(mountpoint, lazy)
 }
 
 /// Unmounts the filesystem. With `lazy`, detaches it even if it is busy.
@@ -322,34 +343,37 @@ fn spawn_session(
 /// Returns a [`MountError`] if the mount is busy or nothing is mounted there.
 pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
     if rustix::process::geteuid().is_root() {
-        let flags = if lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };
-        let unmounted = super::root_mount::unmount(mountpoint, flags);
-        return unmounted.map_err(|error| match Errno::from_io_error(&error) {
-            Some(Errno::BUSY) => failed(
-                mountpoint,
-                "busy: a process has open files or its working \
-                 directory in the mount (see `fuser -vm`)",
-            ),
-            Some(Errno::INVAL) => failed(mountpoint, "not mounted"),
-            _ => failed(mountpoint, error.to_string()),
-        });
+        unmount_as_root(mountpoint, lazy)
+    } else {
+        unmount_with_fusermount(mountpoint, lazy)
     }
+}
 
+fn unmount_as_root(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
+    let flags = if lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };
+    let unmounted = super::root_mount::unmount(mountpoint, flags);
+    unmounted.map_err(|error| match Errno::from_io_error(&error) {
+        Some(Errno::BUSY) => mount_error(
+            mountpoint,
+            "busy: a process has open files or its working \
+             directory in the mount (see `fuser -vm`)",
+        ),
+        Some(Errno::INVAL) => mount_error(mountpoint, "not mounted"),
+        _ => mount_error(mountpoint, error.to_string()),
+    })
+}
+
+fn unmount_with_fusermount(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
     let mut command = Command::new("fusermount3");
     command.arg("-u");
     if lazy {
         command.arg("-z");
     }
 
-    let output = command.arg("--").arg(mountpoint).output();
-    match output {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => {
-            Err(failed(mountpoint, String::from_utf8_lossy(&output.stderr).trim().to_owned()))
-        }
-        Err(error) => Err(failed(
-            mountpoint,
-            format!("cannot run fusermount3: {error}; install the package fuse3"),
-        )),
-    }
+    let reason = match command.arg("--").arg(mountpoint).output() {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) => format!("cannot run fusermount3: {error}; install the package fuse3"),
+    };
+    Err(mount_error(mountpoint, reason))
 }

@@ -15,7 +15,7 @@ use rustix::mount::UnmountFlags;
 use crate::runtime::Mount;
 use crate::runtime::own_mount::MountProbe;
 
-/// How long a mount may take for a request that no backend delays.
+/// The time that a mount may take for a request that no backend delays.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The kernel functions in which a thread waits for a reply, or for a page that a read has locked.

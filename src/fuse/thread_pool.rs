@@ -15,7 +15,9 @@ const THREADS: usize = 32;
 
 /// A fixed-size thread pool. The kernel's outstanding requests bound its queue: each job belongs to
 /// an application thread that waits for the reply.
-pub(super) struct ThreadPool(Arc<Mutex<Queue>>);
+pub(super) struct ThreadPool {
+    queue: Arc<Mutex<Queue>>,
+}
 
 #[derive(Default)]
 struct Queue {
@@ -27,9 +29,9 @@ struct Queue {
 
 impl ThreadPool {
     pub fn start() -> std::io::Result<Self> {
-        let pool = Self(Arc::default());
+        let pool = Self { queue: Arc::default() };
         for _ in 0..THREADS {
-            let queue = Arc::clone(&pool.0);
+            let queue = Arc::clone(&pool.queue);
             Worker::new("cairn-wait").run(move || work(&queue))?;
         }
         Ok(pool)
@@ -37,7 +39,7 @@ impl ThreadPool {
 
     /// Queues a job for one of the threads. Never blocks.
     pub fn run(&self, job: impl FnOnce() + Send + 'static) {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         queue.jobs.push_back(Box::new(job));
         if let Some(thread) = queue.idle.pop() {
             thread.notify_one();
@@ -47,7 +49,7 @@ impl ThreadPool {
 
 impl Drop for ThreadPool {
     fn drop(&mut self) {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         queue.closed = true;
         for thread in queue.idle.drain(..) {
             thread.notify_one();

@@ -1,5 +1,11 @@
-//! The filesystem behind a mount. On a cluster's node it is replaced when the node's role changes,
-//! while the kernel keeps its inodes and open files.
+//! The filesystem behind a mount, and the rules for what the kernel may cache of it.
+//!
+//! On a cluster's node the [`Vfs`] is replaced when the node's role changes, while the kernel keeps
+//! its inodes and open files. [`ActiveVfs`] therefore passes each request to the current one.
+//!
+//! If no other machine writes the tree, the kernel caches replies for long and keeps a file's pages
+//! across opens. On a shared mount, replies expire quickly, and each open checks whether the file
+//! has changed since the previous one.
 
 use std::fs::File;
 use std::io;
@@ -18,43 +24,60 @@ use super::error::{Result, VfsError};
 use super::filesystem::Vfs;
 use super::handle::{HandleId, OpenOptions};
 use super::interface::{
-    CacheTimes, Entry, Lookup, Opened, Operations, Position, Response, WriteMode, parse_name,
+    CacheTimes, Entry, Lookup, Opened, OpenedEntry, Operations, Position, Response, WriteMode,
+    parse_name,
 };
 use super::ops::attr::{SetAttr, StatFs};
 use super::ops::dir::DirEntry;
 use super::ops::graft::HIDDEN;
+use super::ops::orphans::ReferencedInode;
 use super::ops::xattr::VIRTUAL_PREFIX;
 use super::read::fetched_blocks::FetchedBlocks;
 use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::runtime::{Step, buffers};
 use crate::types::{Acl, Ino, Name, Timestamp, acl};
 
-/// How long the kernel may cache a reply on a mount that no other machine changes. It can be long,
-/// because this daemon notifies the kernel of the changes that bypass it.
+/// The cache time of a reply on a mount that no other machine changes. It can be long, because this
+/// daemon notifies the kernel of the changes that bypass it.
 const EXCLUSIVE_TTL: Duration = Duration::from_hours(1);
-/// How long the kernel may cache a reply on a mount that other machines share. They may change the
-/// tree only this long after this machine has stopped writing.
+/// The cache time of a reply on a mount that other machines share. They may change the tree only
+/// this long after this machine has stopped writing.
 pub(crate) const SHARED_TTL: Duration = Duration::from_secs(1);
 /// Number of files whose pages the kernel may keep from one open to the next.
 pub(super) const CACHED_FILES: usize = 65_536;
+
+/// Identifies a state of a file. If two stamps differ, pages cached under the first may be stale.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ChangeStamp {
+    version: u64,
+    ctime: Timestamp,
+}
+
+impl From<&InodeRecord> for ChangeStamp {
+    fn from(record: &InodeRecord) -> Self {
+        Self { version: record.version, ctime: record.ctime }
+    }
+}
 
 /// Implements [`Operations`] on the current [`Vfs`], and decides what the kernel may cache.
 pub(crate) struct ActiveVfs {
     /// The filesystem. Requests that wait share this, so that they continue on a replacement.
     current: Arc<RwLock<Arc<Vfs>>>,
-    /// On a mount whose tree other machines change: each file's version and ctime at its last open.
-    opened: Option<Cache<Ino, (u64, Timestamp)>>,
+    /// On a mount whose tree other machines change: each file's stamp at its last open.
+    open_stamps: Option<Cache<Ino, ChangeStamp>>,
+    /// The files that are being appended to. They are tracked only on a shared mount.
     appends: Option<Appends>,
+    /// The kernel can map a file whose handle bypasses the page cache.
     allows_direct_io: AtomicBool,
 }
 
 impl ActiveVfs {
     /// Wraps `vfs`. `is_shared` says that another machine writes the tree, or may do so later.
     pub fn new(vfs: Arc<Vfs>, is_shared: bool) -> Arc<Self> {
-        let opened = is_shared.then(|| Cache::new(CACHED_FILES));
+        let open_stamps = is_shared.then(|| Cache::new(CACHED_FILES));
         Arc::new(Self {
             current: Arc::new(RwLock::new(vfs)),
-            opened,
+            open_stamps,
             appends: is_shared.then(Appends::new),
             allows_direct_io: AtomicBool::default(),
         })
@@ -65,16 +88,13 @@ impl ActiveVfs {
         self.current.read_recursive()
     }
 
-    /// Returns the cache times of a reply, which are zero unless it `may_keep`.
-    fn cache_times(&self, may_keep: bool) -> CacheTimes {
-        match (may_keep, self.is_shared()) {
-            (false, _) => CacheTimes::default(),
-            (true, false) => CacheTimes { attributes: EXCLUSIVE_TTL, entry: EXCLUSIVE_TTL },
-            (true, true) => {
-                let entry = if self.may_cache_names() { SHARED_TTL } else { Duration::ZERO };
-                CacheTimes { attributes: SHARED_TTL, entry }
-            }
+    /// Returns the cache times of a reply that the kernel may keep.
+    fn cache_times(&self) -> CacheTimes {
+        if !self.is_shared() {
+            return CacheTimes { attributes: EXCLUSIVE_TTL, entry: EXCLUSIVE_TTL };
         }
+        let entry = if self.may_cache_names() { SHARED_TTL } else { Duration::ZERO };
+        CacheTimes { attributes: SHARED_TTL, entry }
     }
 
     fn may_cache_names(&self) -> bool {
@@ -83,33 +103,34 @@ impl ActiveVfs {
 
     /// Returns whether the pages that the kernel has of a file are valid for this new handle.
     fn keeps_pages(&self, id: HandleId) -> bool {
-        let Some(opened) = &self.opened else { return true };
+        let Some(open_stamps) = &self.open_stamps else { return true };
         let vfs = self.get();
         let Ok(ino) = vfs.shared.handles.get(id).map(|handle| handle.node.ino) else {
             return false;
         };
         let Ok(record) = vfs.attributes.get(ino) else { return false };
 
-        let last_open = opened.get(&ino);
-        opened.insert(ino, (record.version, record.ctime));
+        let stamp = ChangeStamp::from(&record);
+        let previous_stamp = open_stamps.get(&ino);
+        open_stamps.insert(ino, stamp);
         if !vfs.base.following.is_following()
             && let Some(appends) = &self.appends
             && appends.note_open(ino, &record)
         {
             return true;
         }
-        last_open == Some((record.version, record.ctime))
+        previous_stamp == Some(stamp)
     }
 
     /// Returns whether another machine may have changed an open file and set its mtime back, so
     /// that the kernel would keep its pages.
     fn hides_change(&self, ino: Ino, record: &InodeRecord) -> bool {
-        let Some(opened) = &self.opened else { return false };
+        let Some(open_stamps) = &self.open_stamps else { return false };
         let vfs = self.get();
         record.mtime != record.ctime
             && vfs.base.following.is_following()
             && vfs.shared.nodes.get(ino).is_some()
-            && opened.get(&ino) != Some((record.version, record.ctime))
+            && open_stamps.get(&ino) != Some(ChangeStamp::from(record))
     }
 
     /// Builds the reply for an inode, which the kernel may cache only if it `may_keep`.
@@ -119,13 +140,16 @@ impl ActiveVfs {
             self.get().base.kernel.invalidate_attributes(ino);
         }
 
-        let times = self.cache_times(may_keep && !self.hides_change(ino, &record));
-        Entry {
-            ino,
-            record,
-            times,
-            prefers_large_io: self.is_shared() && self.get().base.following.is_following(),
-        }
+        let is_cacheable = may_keep && !self.hides_change(ino, &record);
+        let times = if is_cacheable { self.cache_times() } else { CacheTimes::default() };
+        let prefers_large_io = self.is_shared() && self.get().base.following.is_following();
+        Entry { ino, record, times, prefers_large_io }
+    }
+
+    /// Builds the reply for an inode that this request has created.
+    fn created_entry(&self, ino: Ino, record: InodeRecord) -> Entry {
+        let may_keep = true;
+        self.entry(ino, record, may_keep)
     }
 
     /// Returns whether the reads and writes of a new handle must bypass the page cache.
@@ -148,6 +172,7 @@ impl ActiveVfs {
             .map_or(true, |record| may_grow(ino, &record, vfs.shared.clock.now()))
     }
 
+    /// Decides how the kernel is to treat a new handle.
     fn opened(&self, id: HandleId) -> Opened {
         let vfs = self.get();
         Opened {
@@ -163,7 +188,7 @@ impl ActiveVfs {
         let vfs = self.get();
         let created = vfs.create(parent, name, &NewNode { now: vfs.shared.clock.now(), ..node })?;
         vfs.orphans.add_reference(created.ino);
-        Ok(self.entry(created.ino, created.inode, true))
+        Ok(self.created_entry(created.ino, created.inode))
     }
 
     fn create_and_open(
@@ -172,12 +197,12 @@ impl ActiveVfs {
         name: &Name,
         node: NewNode,
         options: OpenOptions,
-    ) -> Result<(Entry, Opened)> {
+    ) -> Result<OpenedEntry> {
         let entry = self.make_referenced(parent, name, node)?;
         // The kernel learns of the reference only if the open succeeds.
         let id =
             self.get().open_file(entry.ino, options).inspect_err(|_| self.forget(entry.ino, 1))?;
-        Ok((entry, self.opened(id)))
+        Ok(OpenedEntry { entry, opened: self.opened(id) })
     }
 
     /// Serves a request that locks a file's state. While the file is being committed or a block is
@@ -194,13 +219,14 @@ impl ActiveVfs {
         })
     }
 
+    /// Serves a request that changes an inode, and replies with its new attributes.
     fn change_inode(
         &self,
         ino: Ino,
         change: impl Fn(&Vfs) -> Result<InodeRecord> + Send + 'static,
     ) -> Response<Entry> {
         let version = self.get().seen();
-        let times = self.cache_times(true);
+        let times = self.cache_times();
         self.retrying(move |vfs| {
             let record = change(vfs)?;
             Ok(Entry {
@@ -248,16 +274,45 @@ impl ActiveVfs {
     }
 }
 
-/// Whether the kernel may cache a name. Imports, snapshots and restore points are removed without
-/// its knowledge.
+/// Returns whether the kernel may cache a name. Imports, snapshots and restore points are removed
+/// without its knowledge.
 fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
     !matches!(directory, Ino::SNAPSHOTS | Ino::RESTORE_POINTS | Ino::POINTS_BY_TIME)
         && !name.starts_with(HIDDEN.as_bytes())
 }
 
+/// Finds a name, which may be `.` or `..`, and takes a kernel reference to its inode.
+fn lookup_referenced(vfs: &Vfs, parent: Ino, name: &[u8]) -> Result<ReferencedInode> {
+    let ino = match name {
+        b"." => parent,
+        b".." => {
+            let (_, directory) = vfs.by_number(parent)?;
+            directory.parent
+        }
+        _ => return vfs.orphans.lookup_referenced(parent, &parse_name(name)?),
+    };
+    let record = vfs.orphans.reference(ino)?.ok_or(Errno::NOENT)?;
+    Ok(ReferencedInode { ino, record })
+}
+
+/// Makes one attempt of a write, after clearing setuid and setgid if `mode` requires that.
+fn apply_write(vfs: &Vfs, position: Position, data: &[u8], mode: WriteMode) -> Result<()> {
+    let Position { ino, handle, offset } = position;
+    if mode.revokes_privileges {
+        vfs.revoke_privileges(ino)?;
+    }
+
+    if mode.is_mapped {
+        vfs.write_mapped(handle, offset, data)?;
+    } else {
+        vfs.writer.write_in_mode(handle, offset, data, mode.appends)?;
+    }
+    Ok(())
+}
+
 impl Operations for ActiveVfs {
     fn is_shared(&self) -> bool {
-        self.opened.is_some()
+        self.open_stamps.is_some()
     }
 
     fn allow_direct_io(&self) {
@@ -267,27 +322,22 @@ impl Operations for ActiveVfs {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup> {
         let vfs = self.get();
         let version = vfs.seen();
-        let by_number = |ino| Ok((ino, vfs.orphans.reference(ino)?.ok_or(Errno::NOENT)?));
-        let found = match name {
-            b"." => by_number(parent),
-            b".." => vfs.by_number(parent).and_then(|(_, record)| by_number(record.parent)),
-            _ => parse_name(name).and_then(|name| vfs.orphans.lookup_referenced(parent, &name)),
-        };
+        let found = lookup_referenced(&vfs, parent, name);
 
         let is_cacheable = is_cacheable(parent, name);
-        Response::Ready(match found {
-            Ok((ino, record)) => Ok(Lookup::Found(self.entry(
-                ino,
-                record,
-                is_cacheable && vfs.may_keep(ino, version),
-            ))),
+        let result = match found {
+            Ok(ReferencedInode { ino, record }) => {
+                let may_keep = is_cacheable && vfs.may_keep(ino, version);
+                Ok(Lookup::Found(self.entry(ino, record, may_keep)))
+            }
             Err(error)
-                if error.errno().0 == libc::ENOENT && is_cacheable && self.may_cache_names() =>
+                if error.has_errno(Errno::NOENT) && is_cacheable && self.may_cache_names() =>
             {
                 vfs.lease_absence(parent, name, version).map(Lookup::Absent).ok_or(error)
             }
             Err(error) => Err(error),
-        })
+        };
+        Response::Ready(result)
     }
 
     fn forget(&self, ino: Ino, references: u64) {
@@ -355,7 +405,7 @@ impl Operations for ActiveVfs {
         node: NewNode,
         options: OpenOptions,
         _: bool,
-    ) -> Response<(Entry, Opened)> {
+    ) -> Response<OpenedEntry> {
         let options = OpenOptions { truncate: false, ..options };
         Response::Ready(self.create_and_open(parent, name, node, options))
     }
@@ -366,11 +416,12 @@ impl Operations for ActiveVfs {
         node: NewNode,
         options: OpenOptions,
         is_linkable: bool,
-    ) -> Response<(Entry, Opened)> {
+    ) -> Response<OpenedEntry> {
         let created = self.get().files.open_unnamed(parent, node, options, is_linkable);
-        Response::Ready(
-            created.map(|(ino, record, id)| (self.entry(ino, record, true), self.opened(id))),
-        )
+        Response::Ready(created.map(|file| OpenedEntry {
+            entry: self.created_entry(file.ino, file.record),
+            opened: self.opened(file.handle),
+        }))
     }
 
     fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
@@ -424,37 +475,29 @@ impl Operations for ActiveVfs {
         self.get().lend(ino, accept).map(drop)
     }
 
-    fn read(&self, at: Position, len: usize) -> Response<Bytes> {
+    fn read(&self, position: Position, len: usize) -> Response<Bytes> {
+        let Position { handle, offset, .. } = position;
         self.retrying(move |vfs| {
             let mut read_len = 0;
             let buffer = buffers::filled(len, |buffer| {
-                vfs.read(at.handle, at.offset, buffer).map(|count| read_len = count)
+                vfs.read(handle, offset, buffer).map(|count| read_len = count)
             })?;
             Ok(buffer.slice(..read_len))
         })
     }
 
-    fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
+    fn write(&self, position: Position, data: &[u8], mode: WriteMode) -> Response<()> {
         if let Some(appends) = &self.appends {
-            if mode.is_mapped && self.get().files.may_only_append(at.handle) {
+            if mode.is_mapped && self.get().files.may_only_append(position.handle) {
                 return Response::Ready(Err(Errno::PERM.into()));
             }
-            appends.note_write(at.ino, at.offset, data.len());
+            appends.note_write(position.ino, position.offset, data.len());
         }
 
         let vfs = Arc::clone(&self.get());
         let fetched = FetchedBlocks::default();
         let attempt = move |vfs: &Vfs, data: &[u8]| {
-            vfs.base.fetch.with_fetched(&fetched, || {
-                if mode.revokes_privileges {
-                    vfs.revoke_privileges(at.ino)?;
-                }
-                if mode.is_mapped {
-                    vfs.write_mapped(at.handle, at.offset, data).map(drop)
-                } else {
-                    vfs.writer.write_in_mode(at.handle, at.offset, data, mode.appends).map(drop)
-                }
-            })
+            vfs.base.fetch.with_fetched(&fetched, || apply_write(vfs, position, data, mode))
         };
 
         let wait = match attempt(&vfs, data) {
@@ -467,18 +510,21 @@ impl Operations for ActiveVfs {
             Ok(buffered) => buffered,
             Err(error) => return Response::Ready(Err(error)),
         };
-        let retry =
-            move || attempt(&vfs, &buffered.bytes().map_err(|e| VfsError::Replication(e.into()))?);
+        let retry = move || {
+            let data = buffered.bytes().map_err(|error| VfsError::Replication(error.into()))?;
+            attempt(&vfs, &data)
+        };
         Response::Waiting(wait, Box::new(retry))
     }
 
-    fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
-        let revokes = self.revokes_privileges(at.ino, &caller);
+    fn fallocate(&self, position: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
+        let Position { ino, handle, offset } = position;
+        let revokes = self.revokes_privileges(ino, &caller);
         self.retrying(move |vfs| {
             if revokes {
-                vfs.revoke_privileges(at.ino)?;
+                vfs.revoke_privileges(ino)?;
             }
-            vfs.fallocate(at.handle, at.offset..at.offset.saturating_add(len), mode)
+            vfs.fallocate(handle, offset..offset.saturating_add(len), mode)
         })
     }
 
@@ -489,7 +535,7 @@ impl Operations for ActiveVfs {
     fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64> {
         let mut revokes = self.revokes_privileges(to.ino, &caller);
         let vfs = Arc::clone(&self.get());
-        let mut copy = vfs.copy_steps((from.handle, from.offset), (to.handle, to.offset), len);
+        let mut copy = vfs.files.copy_steps(from.handle, from.offset, to.handle, to.offset, len);
         Response::Blocking(Box::new(move || {
             if std::mem::take(&mut revokes) {
                 vfs.revoke_privileges(to.ino)?;
@@ -545,10 +591,11 @@ impl Operations for ActiveVfs {
         flags: i32,
         caller: Caller,
     ) -> Response<()> {
-        let modes = (flags & libc::XATTR_CREATE != 0, flags & libc::XATTR_REPLACE != 0);
+        let must_create = flags & libc::XATTR_CREATE != 0;
+        let must_replace = flags & libc::XATTR_REPLACE != 0;
         self.retrying(move |vfs| {
             if name != acl::ACCESS && name != acl::DEFAULT {
-                return vfs.set_xattr(ino, &name, &value, modes);
+                return vfs.xattrs.set_xattr(ino, &name, &value, must_create, must_replace);
             }
             let list = Acl::parse(&value).ok_or(Errno::INVAL)?;
             // Only root and members of the file's group keep its setgid bit.

@@ -18,7 +18,7 @@ use crate::types::{Ino, Timestamp};
 
 const TRACKED_FILES: usize = 16_384;
 const MIN_PAGE_BYTES: u64 = 4096;
-/// How long after an append the next one is expected. The kernel caches no attributes meanwhile.
+/// The time within which another append is expected. The kernel caches no attributes meanwhile.
 const QUIET: Duration = Duration::from_mins(1);
 
 /// A file that is unchanged for this long is worth caching.
@@ -35,14 +35,21 @@ pub(super) fn may_grow(ino: Ino, record: &InodeRecord, now: Timestamp) -> bool {
 struct Tracked {
     /// The mode, owner and group that the kernel is known to have.
     permissions: Permissions,
-    /// The time and end offset of the last write that began within a page.
-    last_write: Option<(Instant, u64)>,
+    /// The last write, from the first one on that began within a page.
+    last_write: Option<LastWrite>,
+}
+
+#[derive(Clone, Copy)]
+struct LastWrite {
+    time: Instant,
+    /// The offset after the last byte written.
+    end: u64,
 }
 
 impl Tracked {
     /// Returns the end offset of the last append, unless that is older than `QUIET`.
     fn recent_end(&self) -> Option<u64> {
-        let (time, end) = self.last_write?;
+        let LastWrite { time, end } = self.last_write?;
         (time.elapsed() < QUIET).then_some(end)
     }
 }
@@ -59,43 +66,46 @@ fn permissions(record: &InodeRecord) -> Permissions {
 }
 
 /// The recently opened files of a shared mount, and their last appends.
-pub(super) struct Appends(Cache<Ino, Tracked>);
+pub(super) struct Appends {
+    files: Cache<Ino, Tracked>,
+}
 
 impl Appends {
     pub fn new() -> Self {
-        Self(Cache::new(TRACKED_FILES))
+        Self { files: Cache::new(TRACKED_FILES) }
     }
 
     /// Notes an open on the writer. Returns whether there was an earlier one, since which every
     /// change to the data has passed through the kernel.
     pub fn note_open(&self, ino: Ino, record: &InodeRecord) -> bool {
-        let known = self.0.get(&ino);
-        if known.is_none_or(|file| file.recent_end().is_none()) {
-            self.0.insert(ino, Tracked { permissions: permissions(record), last_write: None });
+        let tracked = self.files.get(&ino);
+        if tracked.is_none_or(|file| file.recent_end().is_none()) {
+            self.files.insert(ino, Tracked { permissions: permissions(record), last_write: None });
         }
-        known.is_some()
+        tracked.is_some()
     }
 
     /// Notes a write to a file that is tracked. Appends are recorded from the first write on that
     /// begins within a page.
     pub fn note_write(&self, ino: Ino, offset: u64, len: usize) {
         let is_partial = !offset.is_multiple_of(MIN_PAGE_BYTES);
-        if let Some(file) = self.0.get(&ino)
+        if let Some(file) = self.files.get(&ino)
             && (is_partial || file.last_write.is_some())
         {
-            let last_write = Some((Instant::now(), offset.saturating_add(len as u64)));
-            self.0.insert(ino, Tracked { last_write, ..file });
+            let end = offset.saturating_add(len as u64);
+            let last_write = Some(LastWrite { time: Instant::now(), end });
+            self.files.insert(ino, Tracked { last_write, ..file });
         }
     }
 
     /// Returns whether a file is being appended to, and the kernel has its size and permissions.
     pub fn is_growing(&self, ino: Ino, record: &InodeRecord) -> bool {
-        self.0.get(&ino).is_some_and(|file| {
+        self.files.get(&ino).is_some_and(|file| {
             file.recent_end() == Some(record.size) && file.permissions == permissions(record)
         })
     }
 
     pub fn clear(&self) {
-        self.0.clear();
+        self.files.clear();
     }
 }

@@ -31,29 +31,33 @@ pub struct EngineIndex {
 fn to_store_error(error: MetadataError) -> StoreError {
     match error {
         MetadataError::NoSpace => StoreError::NoSpace,
-        other => failed(other),
+        other => index_error(other),
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> StoreError {
+fn index_error(error: impl std::fmt::Display) -> StoreError {
     StoreError::Index(error.to_string())
 }
 
 fn encode(location: &Location) -> Vec<u8> {
+    let SegmentId(segment) = location.segment;
     let mut bytes = Vec::with_capacity(LOCATION_BYTES);
-    bytes.extend_from_slice(&location.segment.0.to_be_bytes());
+    bytes.extend_from_slice(&segment.to_be_bytes());
     bytes.extend_from_slice(&location.offset.to_be_bytes());
     bytes.extend_from_slice(&location.len.to_be_bytes());
     bytes
 }
 
 fn decode(bytes: &[u8]) -> Result<Location, StoreError> {
-    let part =
-        |range: Range<usize>| bytes.get(range).ok_or_else(|| failed("truncated block location"));
+    let part = |range: Range<usize>| {
+        bytes.get(range).ok_or_else(|| index_error("truncated block location"))
+    };
     Ok(Location {
-        segment: SegmentId(u64::from_be_bytes(part(SEGMENT_FIELD)?.try_into().map_err(failed)?)),
-        offset: u64::from_be_bytes(part(OFFSET_FIELD)?.try_into().map_err(failed)?),
-        len: u32::from_be_bytes(part(LENGTH_FIELD)?.try_into().map_err(failed)?),
+        segment: SegmentId(u64::from_be_bytes(
+            part(SEGMENT_FIELD)?.try_into().map_err(index_error)?,
+        )),
+        offset: u64::from_be_bytes(part(OFFSET_FIELD)?.try_into().map_err(index_error)?),
+        len: u32::from_be_bytes(part(LENGTH_FIELD)?.try_into().map_err(index_error)?),
     })
 }
 
@@ -76,11 +80,11 @@ impl EngineIndex {
                             tx.put(&keys::of_cid(keys::BLOCK, cid), &row);
                         }
                         IndexChange::Remove(cid) => tx.delete(&keys::of_cid(keys::BLOCK, cid)),
-                        IndexChange::Mark(segment, 0) => {
-                            tx.delete(&keys::number(keys::PACK, segment.0));
+                        IndexChange::Mark(SegmentId(segment), 0) => {
+                            tx.delete(&keys::number(keys::PACK, *segment));
                         }
-                        IndexChange::Mark(segment, len) => {
-                            tx.put(&keys::number(keys::PACK, segment.0), &len.to_be_bytes());
+                        IndexChange::Mark(SegmentId(segment), len) => {
+                            tx.put(&keys::number(keys::PACK, *segment), &len.to_be_bytes());
                         }
                     }
                 }
@@ -96,12 +100,12 @@ impl EngineIndex {
 
 impl BlockIndex for EngineIndex {
     fn get(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
-        let value = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(failed)?;
+        let value = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(index_error)?;
         value.map(|value| decode(&value)).transpose()
     }
 
     fn checksum(&self, cid: &Cid) -> Result<Option<Checksum>, StoreError> {
-        let value = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(failed)?;
+        let value = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(index_error)?;
         let bytes = value.and_then(|value| value.get(LOCATION_BYTES..)?.first_chunk().copied());
         Ok(bytes.map(|bytes| Checksum(u64::from_be_bytes(bytes))))
     }
@@ -116,8 +120,8 @@ impl BlockIndex for EngineIndex {
         checksums: &HashMap<Cid, Checksum>,
     ) -> Result<(), StoreError> {
         self.write_rows(changes, |cid, row| {
-            if let Some(checksum) = checksums.get(cid) {
-                row.extend(checksum.0.to_be_bytes());
+            if let Some(Checksum(checksum)) = checksums.get(cid) {
+                row.extend(checksum.to_be_bytes());
             }
         })
     }
@@ -135,7 +139,8 @@ impl BlockIndex for EngineIndex {
     }
 
     fn range_checksums(&self, cid: &Cid) -> Result<Option<RangeChecksums>, StoreError> {
-        let Some(row) = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(failed)? else {
+        let Some(row) = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(index_error)?
+        else {
             return Ok(None);
         };
         let location = decode(&row)?;
@@ -154,24 +159,24 @@ impl BlockIndex for EngineIndex {
         };
 
         let mut rows = Vec::new();
-        let snapshot = self.engine.snapshot().map_err(failed)?;
+        let snapshot = self.engine.snapshot().map_err(index_error)?;
         snapshot
             .scan(&start, &[keys::BLOCK + 1], &mut |key, value| {
                 rows.push((key[1..].to_vec(), value.to_vec()));
                 if rows.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })
-            .map_err(failed)?;
+            .map_err(index_error)?;
 
         rows.iter()
             .map(|(key, value)| {
-                Ok((Cid::try_from(key.as_slice()).map_err(failed)?, decode(value)?))
+                Ok((Cid::try_from(key.as_slice()).map_err(index_error)?, decode(value)?))
             })
             .collect()
     }
 
     fn marks(&self) -> Result<Vec<IndexMark>, StoreError> {
         let mut marks = Vec::new();
-        let snapshot = self.engine.snapshot().map_err(failed)?;
+        let snapshot = self.engine.snapshot().map_err(index_error)?;
         snapshot
             .scan(&[keys::PACK], &[keys::PACK + 1], &mut |key, value| {
                 let len = value.try_into().map(u64::from_be_bytes);
@@ -182,7 +187,7 @@ impl BlockIndex for EngineIndex {
                 }
                 ControlFlow::Continue(())
             })
-            .map_err(failed)?;
+            .map_err(index_error)?;
         Ok(marks)
     }
 }

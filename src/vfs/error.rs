@@ -88,6 +88,17 @@ impl VfsError {
         };
         Errno(os.raw_os_error())
     }
+
+    /// Returns [`Self::errno`] as the number that the kernel uses.
+    pub(crate) fn raw_errno(&self) -> i32 {
+        let Errno(number) = self.errno();
+        number
+    }
+
+    /// Returns whether this error maps to `errno`.
+    pub(crate) fn has_errno(&self, errno: Os) -> bool {
+        self.raw_errno() == errno.raw_os_error()
+    }
 }
 
 fn errno_of_io(error: &std::io::Error) -> Os {

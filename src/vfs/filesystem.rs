@@ -1,4 +1,9 @@
 //! The [`Vfs`] type, which builds, starts and stops the filesystem's components.
+//!
+//! Each component holds references to those that it needs, so they are built in layers: the shared
+//! state, the base that every operation uses, the write path, and then the operations themselves.
+//! Most methods of [`Vfs`] only call one component, and are in `released` and `services`. This file
+//! has those that involve several, and the blocking forms of the operations that run in steps.
 
 use std::sync::Arc;
 
@@ -11,6 +16,7 @@ use super::cut::restore_point::PointMaker;
 use super::cut::seal::Cuts;
 use super::error::{Result, VfsError};
 use super::handle::HandleId;
+use super::journal::sealer::ReleaseCause;
 use super::node::Node;
 use super::ops::attr::Attributes;
 use super::ops::dir::Directories;
@@ -118,16 +124,21 @@ impl Vfs {
         });
         if vfs.base.following.is_following() {
             vfs.write.committer.start()?;
-            return Ok(vfs);
-        }
-
-        vfs.recover()?;
-        vfs.write.committer.start()?;
-        vfs.write.hasher.start()?;
-        if !vfs.shared.options.read_only {
-            vfs.base.policies.start_walks()?;
+        } else {
+            vfs.start_writer()?;
         }
         Ok(vfs)
+    }
+
+    /// Recovers from a crash, and starts the background threads of a mount that is not a follower.
+    fn start_writer(&self) -> Result<()> {
+        self.recover()?;
+        self.write.committer.start()?;
+        self.write.hasher.start()?;
+        if !self.is_read_only() {
+            self.base.policies.start_walks()?;
+        }
+        Ok(())
     }
 
     /// Adopts the files that a crash left uncommitted, and deletes its orphans.
@@ -198,7 +209,8 @@ impl Vfs {
     /// Fails if a commit fails, or with `BelowLevel` if a level is not reached and the policy says
     /// to fail.
     pub fn sync(&self, ino: Ino, progress: &mut dyn FnMut(u64, u64)) -> Result<WriteResult> {
-        self.syncs.sync_with(ino, Patience::FromStart, &|| (), progress)
+        let before_metadata = || ();
+        self.syncs.sync_with(ino, Patience::FromStart, &before_metadata, progress)
     }
 
     /// Returns the number of open file handles.
@@ -245,7 +257,8 @@ impl Vfs {
         let recorded =
             if committed.is_err() { self.write.committer.record_uncommitted() } else { Ok(()) };
         self.shared.journal.stop();
-        let released = self.write.sealer.release_chains(self.shared.namespace.chains.all(), false);
+        let chains = self.shared.namespace.chains.all();
+        let released = self.write.sealer.release_chains(chains, ReleaseCause::Cleanup);
 
         // No batch limit, so that every pending access time is written.
         let wrote_atimes = self.base.read_times.write_access_times(usize::MAX);

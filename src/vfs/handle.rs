@@ -1,4 +1,8 @@
 //! Open file handles, and the state that each keeps between requests.
+//!
+//! The data of a file belongs to its [`Node`], which all of its handles share. A handle has only
+//! what concerns one open: its options, its readahead, whether its close must flush, and which of
+//! the file's commit failures it has reported.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -92,6 +96,7 @@ impl Handle {
         (changes > self.flushed.load(Ordering::Acquire)).then_some(changes)
     }
 
+    /// Records that a flush has covered the first `changes` of this handle.
     pub fn mark_flushed(&self, changes: u64) {
         debug_assert!(
             changes <= self.changes.load(Ordering::Acquire),
@@ -159,7 +164,8 @@ impl HandleTable {
                     self.open.write().insert(id, Arc::new(handle));
                 }
                 Err(error) => {
-                    tracing::warn!(ino = %handle.node.ino, %error, "an open file has become invalid");
+                    let ino = handle.node.ino;
+                    tracing::warn!(%ino, %error, "an open file has become invalid");
                 }
             }
         }

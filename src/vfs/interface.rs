@@ -46,7 +46,7 @@ impl<T> Response<T> {
     }
 }
 
-/// How long the kernel may cache a reply.
+/// The times for which the kernel may cache the attributes and the name in a reply.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct CacheTimes {
     pub attributes: Duration,
@@ -91,6 +91,12 @@ pub(crate) struct Opened {
     pub is_direct: bool,
 }
 
+/// The attributes of a file, and the handle with which it was just opened.
+pub(crate) struct OpenedEntry {
+    pub entry: Entry,
+    pub opened: Opened,
+}
+
 /// An offset in an open file.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Position {
@@ -131,11 +137,13 @@ pub(crate) trait Operations: Send + Sync {
     fn forget(&self, ino: Ino, references: u64);
     /// Drops all of the kernel's references, as at an unmount.
     fn forget_all(&self);
+    /// Returns the attributes of an inode, including its uncommitted changes.
     fn attributes(&self, ino: Ino) -> Response<Entry>;
     /// Returns the attributes by which the kernel checks its pages before a read. No program sees
     /// them.
     fn revalidate(&self, ino: Ino) -> Response<Entry>;
     fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry>;
+    /// Returns the flags of chattr(1), such as immutable and append-only.
     fn flags(&self, ino: Ino) -> Response<InodeFlags>;
     fn set_flags(&self, ino: Ino, flags: InodeFlags, caller: Caller) -> Response<()>;
     fn read_link(&self, ino: Ino) -> Response<Vec<u8>>;
@@ -151,7 +159,7 @@ pub(crate) trait Operations: Send + Sync {
         node: NewNode,
         options: OpenOptions,
         is_exclusive: bool,
-    ) -> Response<(Entry, Opened)>;
+    ) -> Response<OpenedEntry>;
     /// Implements `O_TMPFILE`.
     fn create_unnamed(
         &self,
@@ -159,7 +167,7 @@ pub(crate) trait Operations: Send + Sync {
         node: NewNode,
         options: OpenOptions,
         is_linkable: bool,
-    ) -> Response<(Entry, Opened)>;
+    ) -> Response<OpenedEntry>;
     fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry>;
     fn unlink(&self, parent: Ino, name: Name) -> Response<()>;
     fn remove_directory(&self, parent: Ino, name: &Name) -> Response<()>;
@@ -174,18 +182,22 @@ pub(crate) trait Operations: Send + Sync {
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened>;
     /// Passes `accept` a local file with the same bytes, if there is one that cannot change.
     fn lend(&self, ino: Ino, accept: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()>;
-    fn read(&self, at: Position, len: usize) -> Response<Bytes>;
-    fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()>;
-    fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()>;
+    /// Reads up to `len` bytes. The result is shorter at the end of the file.
+    fn read(&self, position: Position, len: usize) -> Response<Bytes>;
+    fn write(&self, position: Position, data: &[u8], mode: WriteMode) -> Response<()>;
+    /// Allocates, zeroes or deallocates a range. `mode` is that of fallocate(2).
+    fn fallocate(&self, position: Position, len: u64, mode: i32, caller: Caller) -> Response<()>;
     /// Returns the offset of the next hole if `to_hole` is set, and otherwise that of the next
     /// data.
     fn seek(&self, from: Position, to_hole: bool) -> Response<u64>;
+    /// Copies up to `len` bytes between open files, and returns the number copied.
     fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64>;
     /// Serves a close by the process whose POSIX locks have this `owner`.
     fn flush(&self, id: HandleId, owner: u64) -> Response<()>;
     fn fsync(&self, id: HandleId) -> Response<()>;
     /// Records that a signal has ended the wait of a `flush` or `fsync`.
     fn interrupted(&self, id: HandleId);
+    /// Frees a handle after its last descriptor has been closed.
     fn release(&self, id: HandleId) -> Response<()>;
     fn sync_directory(&self, ino: Ino) -> Response<()>;
     fn stat_fs(&self, ino: Ino) -> Response<StatFs>;

@@ -1,4 +1,11 @@
 //! The in-memory state of inodes that are open or dirty, and the table that holds them.
+//!
+//! While an inode has a [`Node`], readers take its attributes from there, because they include the
+//! uncommitted writes. The node is dropped once the file is closed and clean, and no commit failure
+//! is left to report.
+//!
+//! A commit or sync holds the node's state lock during disk I/O. The node is then *busy*, and
+//! readers of its attributes use a snapshot instead of waiting.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -89,22 +96,53 @@ impl Node {
     fn is_idle(&self) -> bool {
         self.opens.load(Ordering::Acquire) == 0 && !self.queued.load(Ordering::Acquire)
     }
+
+    /// Returns whether the file is dirty. One that is locked for writing counts as dirty.
+    fn may_be_dirty(&self) -> bool {
+        self.state.try_read().is_none_or(|state| state.is_dirty())
+    }
+
+    /// Returns whether the node has uncommitted changes, or a failure that nobody has seen.
+    fn must_be_kept(&self) -> bool {
+        self.may_be_dirty() || self.failures.lock().is_unreported()
+    }
+}
+
+/// The error of a failed commit, in a form that can be reported more than once.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct CommitFailure {
+    errno: Errno,
+    message: String,
+}
+
+impl From<&VfsError> for CommitFailure {
+    fn from(error: &VfsError) -> Self {
+        Self { errno: error.errno(), message: error.to_string() }
+    }
+}
+
+impl From<CommitFailure> for VfsError {
+    fn from(failure: CommitFailure) -> Self {
+        Self::Latched(failure.errno, failure.message)
+    }
 }
 
 /// A file's commit failures, reported like Linux's `errseq_t`: each handle that was open at the
 /// time of a failure sees it once. If no handle has seen it, the next one to be opened does.
 #[derive(Default)]
 pub(crate) struct Failures {
+    /// The number of failures so far. Each handle remembers the number that it has seen.
     count: u64,
-    last: Option<(Errno, String)>,
+    last: Option<CommitFailure>,
+    /// Some caller has received the last failure.
     reported: bool,
 }
 
 impl Failures {
     /// Records a new failure, which each open handle will then report once.
-    pub fn add(&mut self, errno: Errno, text: String) {
+    pub fn add(&mut self, errno: Errno, message: String) {
         self.count += 1;
-        self.last = Some((errno, text));
+        self.last = Some(CommitFailure { errno, message });
         self.reported = false;
     }
 
@@ -121,9 +159,9 @@ impl Failures {
             None => self.is_unreported(),
         };
         match &self.last {
-            Some((errno, text)) if is_new => {
+            Some(failure) if is_new => {
                 self.reported = true;
-                Err(VfsError::Latched(*errno, text.clone()))
+                Err(failure.clone().into())
             }
             _ => Ok(()),
         }
@@ -157,8 +195,8 @@ impl Default for NodeTable {
 }
 
 impl NodeTable {
-    fn shard(&self, ino: Ino) -> &Mutex<HashMap<Ino, Arc<Node>>> {
-        &self.shards[(ino.0 as usize) % SHARDS]
+    fn shard(&self, Ino(number): Ino) -> &Mutex<HashMap<Ino, Arc<Node>>> {
+        &self.shards[number as usize % SHARDS]
     }
 
     pub fn get(&self, ino: Ino) -> Option<Arc<Node>> {
@@ -194,11 +232,9 @@ impl NodeTable {
     pub fn retire(&self, node: &Arc<Node>) {
         let mut shard = self.shard(node.ino).lock();
         // Only the table and the caller hold a reference.
-        if node.is_idle() && Arc::strong_count(node) <= 2 {
-            let is_clean = node.state.try_read().is_some_and(|state| !state.is_dirty());
-            if is_clean && !node.failures.lock().is_unreported() {
-                shard.remove(&node.ino);
-            }
+        let is_unused = node.is_idle() && Arc::strong_count(node) <= 2;
+        if is_unused && !node.must_be_kept() {
+            shard.remove(&node.ino);
         }
     }
 
@@ -208,9 +244,7 @@ impl NodeTable {
         for shard in &self.shards {
             shard.lock().retain(|_, node| {
                 let is_unused = node.is_idle() && Arc::strong_count(node) == 1;
-                !is_unused
-                    || node.state.try_read().is_none_or(|state| state.is_dirty())
-                    || node.failures.lock().is_unreported()
+                !is_unused || node.must_be_kept()
             });
         }
     }
@@ -231,10 +265,8 @@ impl NodeTable {
         self.shards.iter().map(|shard| shard.lock().len() as u64).sum()
     }
 
+    /// Returns the number of dirty files, including those that are locked for writing.
     pub fn dirty_count(&self) -> u64 {
-        self.all()
-            .iter()
-            .filter(|node| node.state.try_read().is_none_or(|state| state.is_dirty()))
-            .count() as u64
+        self.all().iter().filter(|node| node.may_be_dirty()).count() as u64
     }
 }

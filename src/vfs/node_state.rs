@@ -1,4 +1,8 @@
-//! The state of an open or dirty inode, and its transitions: changed, recorded, journaled, clean.
+//! The state of an open or dirty inode, which its node's lock protects.
+//!
+//! A write makes the file *dirty*, and puts its bytes into a staging on top of the committed
+//! content. A sync may then make the staging *recorded*, so that it survives a crash, or put its
+//! changes into the journal as a chain. A commit replaces the content and makes the file clean.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -25,9 +29,9 @@ pub(crate) struct NodeState {
     /// The changes that came after `chain`, or after the last commit.
     unjournaled: DirtyRanges,
     /// This file's share of the dirty-memory total, in bytes.
-    charged: u64,
+    memory_share: u64,
     /// This file's share of the bytes that still need disk space.
-    owed: u64,
+    disk_share: u64,
     /// Set once the file is synced after opening. A second sync predicts frequent syncs.
     synced: bool,
     /// Leaf hashes computed by write-behind.
@@ -51,8 +55,8 @@ impl NodeState {
             staging: None,
             chain: None,
             unjournaled: DirtyRanges::default(),
-            charged: 0,
-            owed: 0,
+            memory_share: 0,
+            disk_share: 0,
             hashes: LeafHashes::default(),
             synced: false,
             dirty: false,
@@ -86,6 +90,7 @@ impl NodeState {
         self.staging.as_mut()
     }
 
+    /// Returns the staged data, and calls `create` for it if there is none yet.
     pub fn staging_or(&mut self, create: impl FnOnce() -> Staging) -> &mut Staging {
         self.staging.get_or_insert_with(create)
     }
@@ -127,23 +132,27 @@ impl NodeState {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        self.charged
+        self.memory_share
     }
 
     /// Updates this file's shares of the volume's dirty memory and owed disk space.
     pub fn account(&mut self, memory_total: &AtomicU64, owed_total: &AtomicU64) {
-        let memory = self.staging().map_or(0, Staging::memory_bytes);
-        let owed = self.staging().map_or(0, Staging::owed_bytes);
+        let memory_share = self.staging().map_or(0, Staging::memory_bytes);
+        let disk_share = self.staging().map_or(0, Staging::owed_bytes);
 
         // The difference wraps around if a share shrinks, so that the addition subtracts it.
         let previous_memory =
-            memory_total.fetch_add(memory.wrapping_sub(self.charged), Ordering::Relaxed);
-        let previous_owed = owed_total.fetch_add(owed.wrapping_sub(self.owed), Ordering::Relaxed);
-        debug_assert!(previous_memory >= self.charged, "the dirty memory lacks a file's share");
-        debug_assert!(previous_owed >= self.owed, "the owed disk space lacks a file's share");
+            memory_total.fetch_add(memory_share.wrapping_sub(self.memory_share), Ordering::Relaxed);
+        let previous_owed =
+            owed_total.fetch_add(disk_share.wrapping_sub(self.disk_share), Ordering::Relaxed);
+        debug_assert!(
+            previous_memory >= self.memory_share,
+            "the dirty memory lacks a file's share"
+        );
+        debug_assert!(previous_owed >= self.disk_share, "the owed disk space lacks a file's share");
 
-        self.charged = memory;
-        self.owed = owed;
+        self.memory_share = memory_share;
+        self.disk_share = disk_share;
     }
 
     /// Returns the file's flags, and calls `load` for them if they are not cached yet.
@@ -176,13 +185,16 @@ impl NodeState {
         self.record.mtime = mtime;
     }
 
+    /// Notes that the metadata has a staged record of the file; see [`Self::is_recorded`].
     pub fn note_recorded(&mut self) {
         self.recorded = true;
     }
 
     /// Notes a sync, and returns whether the file was synced before.
     pub fn note_sync(&mut self) -> bool {
-        std::mem::replace(&mut self.synced, true)
+        let was_synced = self.synced;
+        self.synced = true;
+        was_synced
     }
 
     /// Marks the file as clean, after [`Self::take_staging`]. `commit` is the commit that has

@@ -1,4 +1,8 @@
 //! The public methods of [`Vfs`] that one component implements.
+//!
+//! The components are private to this layer, so each method here passes its call on to the one that
+//! owns the state. `forward!` generates those whose name and arguments are the same in both. The
+//! signatures are part of the released interface, and stay as they are when a component changes.
 
 use std::fs::File;
 use std::ops::Range;

@@ -9,6 +9,7 @@ use std::io;
 use super::cut::Cut;
 use super::error::Result;
 use super::filesystem::Vfs;
+use super::journal::sealer::ReleaseCause;
 use super::write::commit_interval::Uncommitted;
 use super::write::commit_timer::CommitIntervals;
 use super::write::crash_recovery::Rollback;
@@ -197,7 +198,9 @@ impl Vfs {
         chains: impl IntoIterator<Item = (Ino, Chain)>,
         acknowledging: bool,
     ) -> Result<()> {
-        self.write.sealer.release_chains(chains, acknowledging)
+        let cause =
+            if acknowledging { ReleaseCause::Acknowledgement } else { ReleaseCause::Cleanup };
+        self.write.sealer.release_chains(chains, cause)
     }
 
     /// Waits for the data at and below `ino`, calls `before_metadata`, and waits for the metadata.

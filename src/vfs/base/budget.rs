@@ -15,6 +15,12 @@ use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
+/// Returns the bytes that quotas count as staged for a file of `len` bytes.
+fn growth_to(state: &NodeState, len: u64) -> i64 {
+    // The staging itself rejects a length above its maximum.
+    state.growth_at(len.min(Staging::MAX_LEN))
+}
+
 component! {
     /// The totals of all dirty files. Each is the sum of their shares in `NodeState`.
     pub(crate) struct DirtyBudget(shared: &Shared) {
@@ -90,11 +96,16 @@ impl DirtyBudget {
         StagingOptions { memory_limit: self.options.memory_file_bytes.min(leaf_size), leaf_size }
     }
 
-    /// Charges quotas for a file that is, or is about to be, `len` bytes long.
-    pub fn count_growth(&self, ino: Ino, state: &NodeState, len: u64, forced: bool) -> Result<()> {
-        // The staging itself rejects a length above its maximum.
-        let growth = state.growth_at(len.min(Staging::MAX_LEN));
-        Ok(self.quota_meter.stage_growth(ino, growth, forced)?)
+    /// Charges quotas for a file that is about to be `len` bytes long. Fails if that exceeds one.
+    pub fn reserve_growth(&self, ino: Ino, state: &NodeState, len: u64) -> Result<()> {
+        let forced = false;
+        Ok(self.quota_meter.stage_growth(ino, growth_to(state, len), forced)?)
+    }
+
+    /// Charges quotas for the size that a file already has, even if that exceeds one.
+    pub fn charge_current_size(&self, ino: Ino, state: &NodeState) -> Result<()> {
+        let forced = true;
+        Ok(self.quota_meter.stage_growth(ino, growth_to(state, state.record().size), forced)?)
     }
 
     /// Buffers the data of a write that has to wait, in memory or on disk.
@@ -109,6 +120,7 @@ impl DirtyBudget {
 
     /// Returns the bytes of blocked writes that are buffered in memory.
     pub fn held_bytes(&self) -> u64 {
-        self.spool.held().0
+        let (bytes_in_memory, _disk_slots) = self.spool.held();
+        bytes_in_memory
     }
 }

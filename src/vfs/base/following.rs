@@ -28,9 +28,11 @@ use crate::vfs::handle::HandleTable;
 use crate::vfs::node::NodeTable;
 use crate::vfs::shared::Shared;
 
-/// How long and how many deleted inodes can still be opened.
-const DELETED_TIME: Duration = Duration::from_secs(10);
+/// The time for which a deleted inode can still be opened.
+const DELETED_RETENTION: Duration = Duration::from_secs(10);
+/// The maximum number of deleted inodes that are remembered.
 const MAX_DELETED: usize = 4096;
+/// The scope of an update, during which the kernel may cache no reply.
 const EVERY_INODE: CreateScope = CreateScope { parent: Ino::ROOT, first_ino: Ino(0) };
 
 /// The state that only a follower has.
@@ -38,6 +40,7 @@ const EVERY_INODE: CreateScope = CreateScope { parent: Ino::ROOT, first_ino: Ino
 struct Following {
     /// Locked for writing while an update becomes visible.
     barrier: RwLock<()>,
+    /// The files whose data must be read from their patches.
     files: RwLock<PatchedFiles>,
     /// The inodes that the update in progress changes, as they were before it.
     changing: Mutex<HashMap<Ino, LastState>>,
@@ -116,7 +119,7 @@ impl FollowedTree {
     }
 
     /// Remembers the inodes that the last update has deleted.
-    fn note_deletions(&self, following: &Following) -> Result<(), MetadataError> {
+    fn remember_deletions(&self, following: &Following) -> Result<(), MetadataError> {
         debug_assert!(following.barrier.is_locked_exclusive(), "an update is published unlocked");
 
         let now = Instant::now();
@@ -124,7 +127,7 @@ impl FollowedTree {
         deleted.retain(|_, last| last.expiry > now);
         for (ino, last) in std::mem::take(&mut *following.changing.lock()) {
             if deleted.len() < MAX_DELETED && self.tree.linked_inode(ino)?.is_none() {
-                deleted.insert(ino, LastState { expiry: now + DELETED_TIME, ..last });
+                deleted.insert(ino, LastState { expiry: now + DELETED_RETENTION, ..last });
             }
         }
         Ok(())
@@ -132,7 +135,10 @@ impl FollowedTree {
 
     /// Returns all of a follower's files whose data must be read from their patches.
     pub fn patched_files(&self) -> PatchedFiles {
-        self.following.as_ref().map(|following| following.files.read().clone()).unwrap_or_default()
+        match &self.following {
+            Some(following) => following.files.read().clone(),
+            None => PatchedFiles::default(),
+        }
     }
 
     /// Adds the changes that are only in the journal to a record.
@@ -193,10 +199,8 @@ impl TreeReader for FollowedTree {
         if changing.len() < MAX_DELETED
             && let Ok(Some(record)) = self.tree.linked_inode(ino)
         {
-            changing.insert(
-                ino,
-                LastState { record, patched: self.patched(ino), expiry: Instant::now() },
-            );
+            let patched = self.patched(ino);
+            changing.insert(ino, LastState { record, patched, expiry: Instant::now() });
         }
     }
 
@@ -212,7 +216,7 @@ impl TreeReader for FollowedTree {
 
         let mut files = committed?;
         let changed = self.reload_open_files(&mut files)?;
-        self.note_deletions(following)?;
+        self.remember_deletions(following)?;
         *following.files.write() = files;
         self.locks.wake_readers();
         for ino in changed {

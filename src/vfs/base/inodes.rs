@@ -1,4 +1,8 @@
 //! Reads inodes through the caches, and keeps those in step with the metadata.
+//!
+//! A record comes from the first source that has it: the in-memory node of an open or dirty file,
+//! the inode cache, or the metadata engine. Code that changes a stored record must then reload or
+//! invalidate it, so that the first two do not go stale.
 
 use std::sync::Arc;
 
@@ -22,6 +26,17 @@ const STRIPES: usize = 256;
 /// Maximum directory entries searched to find an inode's path for an event. In a large directory, a
 /// full search would take longer than the change itself.
 const MAX_PATH_SEARCH_ENTRIES: u64 = 4096;
+
+fn stripe_of(Ino(number): Ino) -> usize {
+    number as usize % STRIPES
+}
+
+/// The locks of two directories, which are released on drop.
+pub(crate) struct DirectoryPairGuard<'g> {
+    _lower: OrderedMutexGuard<'g, ()>,
+    /// `None` if the directories share a lock.
+    _higher: Option<OrderedMutexGuard<'g, ()>>,
+}
 
 component! {
     /// The inodes as readers see them, and the directories' locks.
@@ -53,25 +68,20 @@ impl Inodes {
     /// Takes the lock that serializes changes to a directory's entries. Several directories share
     /// each lock.
     pub fn lock_directory(&self, directory: Ino) -> OrderedMutexGuard<'_, ()> {
-        self.stripes[(directory.0 as usize) % STRIPES].lock()
+        self.stripes[stripe_of(directory)].lock()
     }
 
-    /// Locks two directories, in a fixed order to avoid deadlock. There is only one guard if they
-    /// share a lock.
-    pub fn lock_two_directories(
-        &self,
-        from: Ino,
-        to: Ino,
-    ) -> (OrderedMutexGuard<'_, ()>, Option<OrderedMutexGuard<'_, ()>>) {
-        let from_stripe = (from.0 as usize) % STRIPES;
-        let to_stripe = (to.0 as usize) % STRIPES;
+    /// Locks two directories, in a fixed order to avoid deadlock.
+    pub fn lock_two_directories(&self, from: Ino, to: Ino) -> DirectoryPairGuard<'_> {
+        let from_stripe = stripe_of(from);
+        let to_stripe = stripe_of(to);
         if from_stripe == to_stripe {
-            return (self.stripes[from_stripe].lock(), None);
+            return DirectoryPairGuard { _lower: self.stripes[from_stripe].lock(), _higher: None };
         }
 
         let lower = self.stripes[from_stripe.min(to_stripe)].lock();
         let higher = self.stripes[from_stripe.max(to_stripe)].lock();
-        (lower, Some(higher))
+        DirectoryPairGuard { _lower: lower, _higher: Some(higher) }
     }
 
     /// Returns the in-memory state of an inode, and loads it if there is none.

@@ -34,6 +34,10 @@ const BATCH_CONTENTS: usize = 512;
 /// Maximum number of shared pins that a walk remembers, at 8 bytes each. Beyond it, their policies
 /// are never lowered.
 const MAX_SHARED_CONTENTS: usize = 1 << 20;
+/// The number of directory entries that a walk reads at a time.
+const PAGE_ENTRIES: usize = 1024;
+/// The policy number that stands for the volume's own policy.
+const VOLUME_POLICY: u32 = 0;
 
 /// Returns the first 8 bytes of the digest, which is uniformly distributed. A collision can only
 /// keep an extra policy, never drop one.
@@ -49,6 +53,23 @@ fn has_one_name(record: &InodeRecord) -> bool {
     record.nlink <= 1 || record.kind == FileKind::Directory
 }
 
+/// Returns the directory whose rules an inode inherits. The root has none.
+fn parent_of(ino: Ino, record: &InodeRecord) -> Option<Ino> {
+    (ino != Ino::ROOT).then_some(record.parent)
+}
+
+/// Returns the policy numbers to store for one name. The volume's policy is stored as none.
+fn stored_numbers(number: u32) -> Vec<u32> {
+    if number == VOLUME_POLICY { Vec::new() } else { vec![number] }
+}
+
+/// A directory whose entries a walk has yet to visit.
+struct UnvisitedDirectory {
+    ino: Ino,
+    /// The rules in effect in the directory, root first.
+    rules: Arc<Vec<String>>,
+}
+
 /// A policy walk in progress.
 struct Walk<'v> {
     policies: &'v Policies,
@@ -56,16 +77,18 @@ struct Walk<'v> {
     is_from_root: bool,
     /// Digest prefixes of the shared pins visited so far.
     visited: HashSet<u64>,
+    /// The assignments that have not been written yet, by pin.
     batch: HashMap<Cid, Assignment>,
+    /// The number of pins visited so far.
     contents: u64,
 }
 
 impl Walk<'_> {
     /// Adds the policy `numbers` of one file to the pin `root`, and writes the batch when it is
     /// full.
-    fn content(&mut self, root: Cid, numbers: Vec<u32>) -> Result<()> {
-        if let Some(known) = self.batch.get_mut(&root) {
-            merge_policies(&mut known.numbers, &numbers);
+    fn add_pin(&mut self, root: Cid, numbers: Vec<u32>) -> Result<()> {
+        if let Some(assignment) = self.batch.get_mut(&root) {
+            merge_policies(&mut assignment.numbers, &numbers);
             return Ok(());
         }
 
@@ -76,13 +99,13 @@ impl Walk<'_> {
 
         debug_assert!(self.batch.len() <= BATCH_CONTENTS, "a full batch was not written");
         if self.batch.len() == BATCH_CONTENTS {
-            self.write()?;
+            self.write_batch()?;
         }
         Ok(())
     }
 
     /// Stores the policies of the pins in the batch.
-    fn write(&mut self) -> Result<()> {
+    fn write_batch(&mut self) -> Result<()> {
         if self.policies.policy_walker.is_stopped() {
             return Err(Errno::SHUTDOWN.into());
         }
@@ -119,7 +142,8 @@ impl Policies {
     pub fn start_walks(self: &Arc<Self>) -> Result<()> {
         let due = !self.policy_rows.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
-        let started = self.policy_walker.start(due, move || Some(weak.upgrade()?.walk_due()));
+        let started =
+            self.policy_walker.start(due, move || Some(weak.upgrade()?.run_requested_walks()));
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
@@ -145,6 +169,7 @@ impl Policies {
         self.policy_walker.wake();
     }
 
+    /// Returns the policy names that files or directories use but that are not defined.
     pub fn undefined_policies(&self) -> Vec<String> {
         let candidates = self.replicator.policies().undefined();
         self.policy_walker.undefined_among(&candidates)
@@ -154,7 +179,7 @@ impl Policies {
     /// ancestor and then by its own.
     pub fn policy_of(&self, ino: Ino) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
-        self.policy_below((ino != Ino::ROOT).then_some(inode.parent), &inode.policy)
+        self.policy_below(parent_of(ino, &inode), &inode.policy)
     }
 
     /// Returns the policy of an inode in `directory` whose own rule is `text`.
@@ -176,20 +201,23 @@ impl Policies {
     /// Returns the rules set on an inode and its ancestors, root first, each with the inode that it
     /// is set on.
     pub fn rules_at(&self, ino: Ino) -> Result<Vec<(Ino, String)>> {
-        Self::rules_by(ino, |current| self.inodes.record(current))
+        Self::collect_rules(ino, |current| self.inodes.record(current))
     }
 
     /// Like `rules_at`, but bypasses the caches. A walk can start before the caches see a new rule,
     /// and would then complete its request using the old one.
-    fn rules_stored(&self, ino: Ino) -> Result<Vec<String>> {
-        match Self::rules_by(ino, |current| Ok(self.tree.inode(current)?)) {
+    fn uncached_rules(&self, ino: Ino) -> Result<Vec<String>> {
+        match Self::collect_rules(ino, |current| Ok(self.tree.inode(current)?)) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(Vec::new()),
             rules => Ok(rules?.into_iter().map(|(_, rule)| rule).collect()),
         }
     }
 
     /// Like `rules_at`, with `load` supplying the inode records.
-    fn rules_by(ino: Ino, load: impl Fn(Ino) -> Result<InodeRecord>) -> Result<Vec<(Ino, String)>> {
+    fn collect_rules(
+        ino: Ino,
+        load: impl Fn(Ino) -> Result<InodeRecord>,
+    ) -> Result<Vec<(Ino, String)>> {
         let mut rules = Vec::new();
         let mut next = Some(ino);
         while let Some(current) = next {
@@ -199,7 +227,7 @@ impl Policies {
                 Err(VfsError::Metadata(MetadataError::NotFound)) if current != ino => break,
                 other => other?,
             };
-            next = (current != Ino::ROOT).then_some(inode.parent);
+            next = parent_of(current, &inode);
             if !inode.policy.is_empty() {
                 rules.push((current, inode.policy));
             }
@@ -236,7 +264,7 @@ impl Policies {
         match self.replicator.policy_number(&expression(mount, rules)) {
             Err(error @ ReplicationError::TooManyPolicies(_)) => {
                 tracing::warn!(%error, "too many policies; falling back to the volume's policy");
-                Ok(0)
+                Ok(VOLUME_POLICY)
             }
             other => Ok(other?),
         }
@@ -247,7 +275,7 @@ impl Policies {
         if self.options.mount_rule.is_empty() && !self.has_rules() {
             return Ok(Vec::new());
         }
-        self.numbers_by(ino, record, |parent| self.rules(Some(parent), ""))
+        self.collect_numbers(ino, record, |parent| self.rules(Some(parent), ""))
     }
 
     /// Like `policy_numbers`, by the rules in `view`.
@@ -262,10 +290,10 @@ impl Policies {
         }
 
         let rules_of = |directory| Self::rules_in(view, directory);
-        match self.numbers_by(ino, record, rules_of) {
+        match self.collect_numbers(ino, record, rules_of) {
             // Only the current tree knows all directories of a file with several names.
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
-                self.numbers_by(ino, &InodeRecord { nlink: 1, ..record.clone() }, rules_of)
+                self.collect_numbers(ino, &InodeRecord { nlink: 1, ..record.clone() }, rules_of)
             }
             numbers => numbers,
         }
@@ -273,7 +301,7 @@ impl Policies {
 
     fn rules_in(view: &TreeView<'_>, ino: Ino) -> Result<Vec<String>> {
         let load = |current| Ok(view.find_inode(current)?.ok_or(MetadataError::NotFound)?);
-        Ok(Self::rules_by(ino, load)?.into_iter().map(|(_, rule)| rule).collect())
+        Ok(Self::collect_rules(ino, load)?.into_iter().map(|(_, rule)| rule).collect())
     }
 
     /// Returns the policy that the rules in `view` give an inode.
@@ -302,12 +330,15 @@ impl Policies {
         // The limits are only valid together.
         let is_limit = |key: &str| matches!(key, "min" | "target" | "max");
         let has_limit = changed.iter().any(|(key, _)| is_limit(key));
-        let needed = saved.parts().into_iter().filter(|part| {
-            (changed.contains(part) || (has_limit && is_limit(part.0)))
-                && !inherited.parts().contains(part)
-        });
-        let rule =
-            needed.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
+        let mut needed = Vec::new();
+        for part in saved.parts() {
+            let (key, value) = &part;
+            let is_kept = changed.contains(&part) || (has_limit && is_limit(key));
+            if is_kept && !inherited.parts().contains(&part) {
+                needed.push(format!("{key}={value}"));
+            }
+        }
+        let rule = needed.join(",");
 
         // Registering a number turns on rule lookups for all inodes.
         self.replicator.policy_number(&expression("", &self.rules(Some(directory), &rule)?))?;
@@ -315,7 +346,7 @@ impl Policies {
     }
 
     /// Like `policy_numbers`, with `rules_of` supplying the rules in effect in a directory.
-    fn numbers_by(
+    fn collect_numbers(
         &self,
         ino: Ino,
         record: &InodeRecord,
@@ -332,7 +363,7 @@ impl Policies {
             }
 
             let number = self.number_of(&self.options.mount_rule, &rules)?;
-            let name_numbers = if number == 0 { Vec::new() } else { vec![number] };
+            let name_numbers = stored_numbers(number);
             match &mut numbers {
                 Some(merged) => merge_policies(merged, &name_numbers),
                 None => numbers = Some(name_numbers),
@@ -349,17 +380,17 @@ impl Policies {
             && self.rules(Some(from), "")? != self.rules(Some(to), "")?)
     }
 
-    /// Applies the destination's policy after a rename or link. `due` says that a walk has already
-    /// been requested.
+    /// Applies the destination's policy after a rename or link. Unless `is_walk_requested`, it
+    /// requests the walk itself.
     pub fn reapply_policy_after_move(
         &self,
         inos: &[Ino],
         old_parent: Ino,
         new_parent: Ino,
-        due: bool,
+        is_walk_requested: bool,
     ) -> Result<()> {
         // The walk for a rule that was set concurrently may have missed these inodes.
-        if !due {
+        if !is_walk_requested {
             if !self.have_different_rules(old_parent, new_parent)? {
                 return Ok(());
             }
@@ -376,7 +407,7 @@ impl Policies {
     /// Validates `rule` for an inode, and returns the policy that would result.
     pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
-        let inherited = self.policy_below((ino != Ino::ROOT).then_some(inode.parent), "")?;
+        let inherited = self.policy_below(parent_of(ino, &inode), "")?;
         let base = self.policy.read().clone();
         let checked = self.replicator.policies().check_rule(&base, &inherited, rule);
         checked.map_err(|error| VfsError::InvalidPolicy(error.to_string()))
@@ -400,7 +431,7 @@ impl Policies {
         self.locks.refuse_busy(ino)?;
 
         let inode = self.inodes.record(ino)?;
-        let rules = self.rules((ino != Ino::ROOT).then_some(inode.parent), rule)?;
+        let rules = self.rules(parent_of(ino, &inode), rule)?;
         // Registering a number turns on rule lookups for all inodes.
         self.replicator.policy_number(&expression("", &rules))?;
         self.policy_rows.set_policy(ino, rule)?;
@@ -414,7 +445,7 @@ impl Policies {
     /// has a rule.
     pub fn converge_recovered(&self, has_rules: bool) -> Result<()> {
         if has_rules {
-            self.walk_due()?;
+            self.run_requested_walks()?;
         }
 
         self.policy_walker.stop();
@@ -427,7 +458,7 @@ impl Policies {
     }
 
     /// Runs the requested walks until none is left.
-    fn walk_due(&self) -> Result<()> {
+    fn run_requested_walks(&self) -> Result<()> {
         let _exclusive = self.policy_walker.lock_walks();
         loop {
             let due = self.policy_rows.walks_due()?;
@@ -442,12 +473,14 @@ impl Policies {
         self.find_undefined_policies()
     }
 
+    /// Finds and logs the policy names that rules use but that are not defined.
     fn find_undefined_policies(&self) -> Result<()> {
         let candidates = self.replicator.policies().undefined();
         let mut used = BTreeSet::new();
         if !candidates.is_empty() {
             self.policy_rows.each_policy(&mut |_, text| {
-                let name = split_rule(text).0.filter(|name| candidates.contains(*name));
+                let (name, _) = split_rule(text);
+                let name = name.filter(|name| candidates.contains(*name));
                 used.extend(name.map(str::to_owned));
                 if used.len() == candidates.len() {
                     ControlFlow::Break(())
@@ -480,7 +513,7 @@ impl Policies {
         };
         match self.tree.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
-                self.walk_file(&mut walk, top, &inode, Some(&Arc::new(self.rules_stored(top)?)))?;
+                self.walk_file(&mut walk, top, &inode, Some(&Arc::new(self.uncached_rules(top)?)))?;
                 self.walk_directory(&mut walk, top, progress)?;
             }
             Ok(inode) => self.walk_file(&mut walk, top, &inode, None)?,
@@ -488,44 +521,33 @@ impl Policies {
             Err(error) => return Err(error.into()),
         }
 
-        walk.write()?;
+        walk.write_batch()?;
         if let Some(token) = token {
             self.policy_rows.walk_done(top, token)?;
         }
         Ok(walk.contents)
     }
 
+    /// Visits everything below the directory `top`. Entries that vanish meanwhile are skipped.
     fn walk_directory(
         &self,
         walk: &mut Walk<'_>,
         top: Ino,
         progress: &mut dyn FnMut(u64),
     ) -> Result<()> {
-        let mut stack = vec![(top, Arc::new(self.rules_stored(top)?))];
-        while let Some((directory, rules)) = stack.pop() {
+        let rules = Arc::new(self.uncached_rules(top)?);
+        let mut stack = vec![UnvisitedDirectory { ino: top, rules }];
+        while let Some(directory) = stack.pop() {
             let mut cookie = 0;
             loop {
-                let page = match self.tree.read_directory(directory, cookie, 1024) {
+                let page = match self.tree.read_directory(directory.ino, cookie, PAGE_ENTRIES) {
                     Err(MetadataError::NotFound) => break,
                     other => other?,
                 };
                 cookie = page.entries.last().map_or(cookie, |(_, dentry)| dentry.cookie);
 
                 for (_, dentry) in &page.entries {
-                    let inode = match self.tree.inode(dentry.ino) {
-                        Err(MetadataError::NotFound) => continue,
-                        other => other?,
-                    };
-
-                    let mut child_rules = Arc::clone(&rules);
-                    if !inode.policy.is_empty() {
-                        Arc::make_mut(&mut child_rules).push(inode.policy.clone());
-                    }
-
-                    self.walk_file(walk, dentry.ino, &inode, Some(&child_rules))?;
-                    if inode.kind == FileKind::Directory {
-                        stack.push((dentry.ino, child_rules));
-                    }
+                    stack.extend(self.walk_entry(walk, dentry.ino, &directory.rules)?);
                 }
 
                 progress(walk.contents);
@@ -541,8 +563,29 @@ impl Policies {
         Ok(())
     }
 
-    /// `rules` holds the inherited rules and the file's own, if the walk reached it through a
-    /// directory. They are used only for a file with a single link.
+    /// Visits one entry of a directory with the `inherited` rules. Returns it if it is a directory.
+    fn walk_entry(
+        &self,
+        walk: &mut Walk<'_>,
+        ino: Ino,
+        inherited: &Arc<Vec<String>>,
+    ) -> Result<Option<UnvisitedDirectory>> {
+        let inode = match self.tree.inode(ino) {
+            Err(MetadataError::NotFound) => return Ok(None),
+            other => other?,
+        };
+
+        let mut rules = Arc::clone(inherited);
+        if !inode.policy.is_empty() {
+            Arc::make_mut(&mut rules).push(inode.policy.clone());
+        }
+
+        self.walk_file(walk, ino, &inode, Some(&rules))?;
+        Ok((inode.kind == FileKind::Directory).then_some(UnvisitedDirectory { ino, rules }))
+    }
+
+    /// Adds the pin of one inode to the walk. `rules` holds the inherited rules and the inode's
+    /// own, if the walk reached it through a directory. They are used only if it has a single name.
     fn walk_file(
         &self,
         walk: &mut Walk<'_>,
@@ -552,13 +595,10 @@ impl Policies {
     ) -> Result<()> {
         let Some(root) = inode.content else { return Ok(()) };
         let numbers = match rules {
-            Some(rules) if has_one_name(inode) => match self.number_of("", rules)? {
-                0 => Vec::new(),
-                number => vec![number],
-            },
-            _ => self.numbers_by(ino, inode, |parent| self.rules_stored(parent))?,
+            Some(rules) if has_one_name(inode) => stored_numbers(self.number_of("", rules)?),
+            _ => self.collect_numbers(ino, inode, |parent| self.uncached_rules(parent))?,
         };
-        walk.content(root, numbers)
+        walk.add_pin(root, numbers)
     }
 
     /// Requests walks for inodes whose policy may have changed, such as files committed during a
@@ -566,7 +606,11 @@ impl Policies {
     pub fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
         for ino in inos {
             if let Err(error) = self.policy_rows.request_walk(ino) {
-                tracing::warn!(%error, %ino, "cannot request a walk; a file may keep its old policy");
+                tracing::warn!(
+                    %error,
+                    %ino,
+                    "cannot request a walk; a file may keep its old policy"
+                );
             }
         }
         self.policy_walker.wake();

@@ -87,8 +87,9 @@ impl ReadTimes {
 
         let pending_count =
             self.pending_atimes.put(ino, PendingAtime { stored: record.atime, now });
+        let max_batches = 1;
         if pending_count >= MAX_PENDING_ATIMES
-            && let Err(error) = self.write_access_times(1)
+            && let Err(error) = self.write_access_times(max_batches)
         {
             tracing::warn!(%error, "cannot write access times");
         }
@@ -105,19 +106,19 @@ impl ReadTimes {
         }
     }
 
-    /// Writes at most `pages` batches of pending access times.
-    pub fn write_access_times(&self, pages: usize) -> Result<(), VfsError> {
-        for _ in 0..pages {
-            let page = self.pending_atimes.next_batch();
-            if page.is_empty() {
+    /// Writes at most `max_batches` batches of pending access times.
+    pub fn write_access_times(&self, max_batches: usize) -> Result<(), VfsError> {
+        for _ in 0..max_batches {
+            let batch = self.pending_atimes.next_batch();
+            if batch.is_empty() {
                 return Ok(());
             }
 
             let rows: Vec<_> =
-                page.iter().map(|(ino, access)| (*ino, access.stored, access.now)).collect();
+                batch.iter().map(|(ino, access)| (*ino, access.stored, access.now)).collect();
             self.inode_editor.set_access_times(&rows)?;
-            let mut written = Vec::with_capacity(page.len());
-            for (ino, access) in page {
+            let mut written = Vec::with_capacity(batch.len());
+            for (ino, access) in batch {
                 self.inode_cache.invalidate(ino);
                 if let Some(node) = self.nodes.get(ino) {
                     // The lock holder is committing the file, so leave this time pending.
@@ -165,12 +166,12 @@ impl ReadTimes {
     pub fn write_reads(&self) -> Result<(), VfsError> {
         // The loop is bounded; times added meanwhile may stay pending.
         for _ in 0..MAX_PENDING_READS.div_ceil(READ_BATCH_ROWS) {
-            let page = self.pending_reads.next_batch();
-            if page.is_empty() {
+            let batch = self.pending_reads.next_batch();
+            if batch.is_empty() {
                 break;
             }
-            self.catalog.set_contents_read(&page, READ_RESOLUTION_S)?;
-            self.pending_reads.remove_written(&page);
+            self.catalog.set_contents_read(&batch, READ_RESOLUTION_S)?;
+            self.pending_reads.remove_written(&batch);
         }
 
         Ok(())

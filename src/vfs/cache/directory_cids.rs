@@ -18,10 +18,16 @@ use crate::types::Ino;
 const MAX_WALKS: usize = 2;
 const MIN_CAPACITY: usize = 16;
 
+#[derive(Clone, Copy)]
+struct CachedLink {
+    link: Link,
+    /// The version of the tree at which the link was computed.
+    version: u64,
+}
+
 /// The links of the directories whose CID has been computed and is still valid.
 pub(crate) struct DirectoryCidCache {
-    /// The link of each directory, with the tree version at which it was computed.
-    links: Cache<Ino, (Link, u64)>,
+    links: Cache<Ino, CachedLink>,
     tree_version: AtomicU64,
     walk_permits: Arc<Semaphore>,
 }
@@ -45,10 +51,8 @@ impl DirectoryCidCache {
 
     /// Returns a link that has been valid at least since version `walk_version`.
     pub fn get_since(&self, directory: Ino, walk_version: u64) -> Option<Link> {
-        self.links
-            .get(&directory)
-            .filter(|(_, version)| *version <= walk_version)
-            .map(|(link, _)| link)
+        let cached = self.links.get(&directory)?;
+        (cached.version <= walk_version).then_some(cached.link)
     }
 
     /// Waits for permission to walk a tree.
@@ -69,10 +73,10 @@ impl DirectoryCidCache {
         // A change raises the version before it removes entries. In this order, either the change
         // removes the new entry or the check below sees the change.
         if self.version() == walk_version {
-            self.links.insert(directory, (link, walk_version));
+            self.links.insert(directory, CachedLink { link, version: walk_version });
         }
         if self.version() != walk_version {
-            self.links.remove_if(&directory, |(_, version)| *version == walk_version);
+            self.links.remove_if(&directory, |cached| cached.version == walk_version);
         }
     }
 

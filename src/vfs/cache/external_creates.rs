@@ -70,7 +70,7 @@ impl ExternalCreates {
         !is_affected && self.version() == read_version
     }
 
-    /// How long the kernel may cache a lookup that failed at version `read_version`, if at all.
+    /// Returns how long the kernel may cache a lookup that failed at `read_version`, if at all.
     pub fn negative_lease(
         &self,
         directory: Ino,

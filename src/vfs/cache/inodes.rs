@@ -47,8 +47,9 @@ impl InodeCache {
         self.lock(ino).version()
     }
 
-    pub fn lock(&self, ino: Ino) -> VersionGuard<'_> {
-        let version = self.versions[(ino.0 as usize) % STRIPES].lock();
+    /// Locks the version that the inode shares with its group.
+    pub fn lock(&self, Ino(number): Ino) -> VersionGuard<'_> {
+        let version = self.versions[number as usize % STRIPES].lock();
         VersionGuard { records: &self.records, version }
     }
 

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::types::Ino;
 
-/// How long the kernel may cache a failed lookup.
+/// The time for which the kernel may cache a failed lookup.
 const LEASE: Duration = Duration::from_secs(1);
 /// Extra margin, because the kernel starts the lease only when the calling process runs again
 /// (`fuse_lookup`, fs/fuse/dir.c).
@@ -41,15 +41,19 @@ impl Default for NegativeDentries {
 }
 
 impl NegativeDentries {
-    fn slot(&self, directory: Ino, name: &[u8]) -> (MutexGuard<'_, Slot>, u64) {
-        let hash = self.hasher.hash_one((directory, name));
-        (self.slots[hash as usize % SLOTS].lock(), hash)
+    fn hash(&self, directory: Ino, name: &[u8]) -> u64 {
+        self.hasher.hash_one((directory, name))
+    }
+
+    fn lock_slot(&self, hash: u64) -> MutexGuard<'_, Slot> {
+        self.slots[hash as usize % SLOTS].lock()
     }
 
     /// Records a failed lookup. Grants a lease only from the second miss on, because every name is
     /// looked up once before it is created.
     pub fn miss(&self, directory: Ino, name: &[u8], now: Instant) -> Option<Duration> {
-        let (mut slot, hash) = self.slot(directory, name);
+        let hash = self.hash(directory, name);
+        let mut slot = self.lock_slot(hash);
         if slot.missed != hash {
             slot.missed = hash;
             return None;
@@ -61,7 +65,7 @@ impl NegativeDentries {
 
     /// Returns how long the kernel may still report that the name does not exist.
     pub fn left(&self, directory: Ino, name: &[u8], now: Instant) -> Duration {
-        let expiry = self.slot(directory, name).0.expiry;
+        let expiry = self.lock_slot(self.hash(directory, name)).expiry;
         expiry.unwrap_or(now).saturating_duration_since(now)
     }
 }

@@ -40,14 +40,21 @@ impl Default for References {
     }
 }
 
-/// The key of an inode's group, and its index in the group.
-fn slot(ino: Ino) -> (u64, usize) {
-    (ino.0 / GROUP, (ino.0 % GROUP) as usize)
+/// The position of an inode's count in the table.
+struct Slot {
+    /// The key of the inode's group.
+    group: u64,
+    /// The inode's index in that group.
+    index: usize,
+}
+
+fn slot(Ino(number): Ino) -> Slot {
+    Slot { group: number / GROUP, index: (number % GROUP) as usize }
 }
 
 impl References {
     fn shard(&self, ino: Ino) -> MutexGuard<'_, Shard> {
-        self.shards[(slot(ino).0 % SHARDS) as usize].lock()
+        self.shards[(slot(ino).group % SHARDS) as usize].lock()
     }
 
     /// Whether a kernel has ever taken a reference.
@@ -59,7 +66,7 @@ impl References {
         if !self.in_use() {
             self.in_use.store(true, Ordering::Release);
         }
-        let (group, index) = slot(ino);
+        let Slot { group, index } = slot(ino);
         let mut shard = self.shard(ino);
         let count = &mut shard.counts.entry(group).or_default()[index];
         *count = count.saturating_add(1);
@@ -67,7 +74,7 @@ impl References {
 
     /// Drops references. Returns true if they were the last ones of a retained orphan.
     pub fn remove(&self, ino: Ino, references: u64) -> bool {
-        let (group, index) = slot(ino);
+        let Slot { group, index } = slot(ino);
         let mut shard = self.shard(ino);
         let Some(counts) = shard.counts.get_mut(&group) else { return false };
         counts[index] = counts[index].saturating_sub(references.try_into().unwrap_or(u32::MAX));
@@ -87,7 +94,7 @@ impl References {
 
     /// Retains an orphan until its last reference is dropped. Returns false if it has none.
     pub fn retain_orphan(&self, ino: Ino) -> bool {
-        let (group, index) = slot(ino);
+        let Slot { group, index } = slot(ino);
         let mut shard = self.shard(ino);
         let referenced = shard.counts.get(&group).is_some_and(|counts| counts[index] > 0);
         if referenced {

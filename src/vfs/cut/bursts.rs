@@ -26,7 +26,7 @@ const NEW_FILES: u64 = 3;
 const MAX_PERMITS: u32 = 30;
 const PERMIT_INTERVAL: Duration = Duration::from_mins(1);
 
-/// How strongly a change suggests that a burst begins.
+/// The strength with which a change suggests that a burst begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BurstSign {
     /// The first removal after a quiet time.
@@ -44,11 +44,11 @@ fn ends_quiet_time(last: &mut Option<Instant>, now: Instant, quiet: Duration) ->
 #[derive(Default)]
 struct State {
     /// The time of the last removal.
-    removed: Option<Instant>,
+    last_removal: Option<Instant>,
     /// The time of the last removal of a file that was too old to be a temporary one.
-    removed_old: Option<Instant>,
+    last_old_removal: Option<Instant>,
     /// When a file that had not changed recently was last opened to be overwritten.
-    overwritten: Option<Instant>,
+    last_overwrite: Option<Instant>,
     /// The time at which all permits are available again.
     replenished: Option<Instant>,
     /// The number of restores in progress. The files that they replace do not count as losses.
@@ -66,11 +66,13 @@ impl State {
 }
 
 /// Suspends the detection of mass changes until it is dropped.
-pub(crate) struct IntendedLosses<'b>(&'b Bursts);
+pub(crate) struct IntendedLosses<'b> {
+    bursts: &'b Bursts,
+}
 
 impl Drop for IntendedLosses<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
+        let mut state = self.bursts.state.lock();
         debug_assert!(state.restores > 0, "more restores have ended than begun");
         state.restores -= 1;
     }
@@ -100,6 +102,11 @@ impl Bursts {
         self.quiet.get().is_some()
     }
 
+    /// Returns the quiet time that precedes a burst, or `None` if no change starts one.
+    fn quiet_time(&self) -> Option<Duration> {
+        self.quiet.get().copied().flatten()
+    }
+
     /// Counts a request that may change the tree.
     pub fn note_request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -126,13 +133,13 @@ impl Bursts {
 
     /// Notes a removal, and returns whether it starts a burst.
     pub(super) fn note_removal(&self, record: &InodeRecord, time: Timestamp) -> Option<BurstSign> {
-        let quiet = (*self.quiet.get()?)?;
+        let quiet = self.quiet_time()?;
         let now = Instant::now();
         let mut state = self.state.lock();
         let follows_new_files = self.new_files.swap(0, Ordering::Relaxed) >= NEW_FILES;
         let is_old = time.seconds.saturating_sub(record.mtime.seconds) >= TEMPORARY_S;
-        let is_first_old = is_old && ends_quiet_time(&mut state.removed_old, now, quiet);
-        if ends_quiet_time(&mut state.removed, now, quiet) || is_first_old {
+        let is_first_old = is_old && ends_quiet_time(&mut state.last_old_removal, now, quiet);
+        if ends_quiet_time(&mut state.last_removal, now, quiet) || is_first_old {
             return Some(BurstSign::Strong);
         }
         follows_new_files.then_some(BurstSign::Weak)
@@ -145,7 +152,7 @@ impl Bursts {
         record: &InodeRecord,
         time: Timestamp,
     ) -> Option<BurstSign> {
-        let quiet = (*self.quiet.get()?)?;
+        let quiet = self.quiet_time()?;
         let age_s = time.seconds.saturating_sub(record.mtime.seconds);
         let is_at_rest = record.size > 0 && age_s > quiet.as_secs().cast_signed();
         if !is_at_rest {
@@ -153,7 +160,7 @@ impl Bursts {
         }
 
         let starts_series =
-            ends_quiet_time(&mut self.state.lock().overwritten, Instant::now(), quiet);
+            ends_quiet_time(&mut self.state.lock().last_overwrite, Instant::now(), quiet);
         starts_series.then_some(BurstSign::Weak)
     }
 
@@ -177,7 +184,7 @@ impl Bursts {
     /// Declares the losses that follow to be what the user asked for.
     pub fn intend_losses(&self) -> IntendedLosses<'_> {
         self.state.lock().restores += 1;
-        IntendedLosses(self)
+        IntendedLosses { bursts: self }
     }
 
     pub fn are_losses_intended(&self) -> bool {

@@ -31,7 +31,7 @@ pub(super) struct FrozenData {
     pub record: InodeRecord,
     pub staging: FrozenStaging,
     /// The leaves that were already hashed, by index.
-    pub known: BTreeMap<u64, Link>,
+    pub hashed_leaves: BTreeMap<u64, Link>,
 }
 
 /// Freezes the staged data of a file. Returns `None` if it has no uncommitted data.
@@ -43,16 +43,15 @@ fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
     let staging = state.staging_mut()?.freeze();
     let hashes = state.hashes_mut().for_staging(staging.id()).iter();
     let current = hashes.filter(|(leaf, hash)| staging.generation(**leaf) == hash.generation);
-    let known = current.map(|(leaf, hash)| (*leaf, hash.link)).collect();
+    let hashed_leaves = current.map(|(leaf, hash)| (*leaf, hash.link)).collect();
     let record = state.record().clone();
-    Some(CapturedFile::Frozen(Box::new(FrozenData { record, staging, known })))
+    Some(CapturedFile::Frozen(Box::new(FrozenData { record, staging, hashed_leaves })))
 }
 
 /// The files that one cut has captured so far.
-#[derive(Default)]
 struct Files {
     /// Inodes from this number on were created after the cut.
-    first_new: u64,
+    first_new: Ino,
     /// `None` stands for a file whose stored record was up to date.
     captured: HashMap<Ino, Option<CapturedFile>>,
 }
@@ -72,14 +71,14 @@ impl Default for Captures {
 
 impl Captures {
     /// Gives the result of `file` to each active cut that has not captured `ino` yet.
-    fn note(&self, ino: Ino, mut file: impl FnMut() -> Option<CapturedFile>) {
+    fn capture(&self, ino: Ino, mut file: impl FnMut() -> Option<CapturedFile>) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
         }
 
         for files in self.active.read().iter() {
             let mut files = files.lock();
-            if ino.0 < files.first_new
+            if ino < files.first_new
                 && let Entry::Vacant(entry) = files.captured.entry(ino)
             {
                 entry.insert(file());
@@ -90,13 +89,13 @@ impl Captures {
     /// Freezes a file for the active cuts. It must be called under the file's lock, before its
     /// staged data is changed or discarded.
     pub fn before_change(&self, ino: Ino, state: &mut NodeState) {
-        self.note(ino, || freeze(state));
+        self.capture(ino, || freeze(state));
     }
 
     /// Gives a file's new content to the active cuts. It must be called after the commit, before
     /// the file's lock is released.
     pub fn committed(&self, commit: &ContentCommit) {
-        self.note(commit.ino, || Some(CapturedFile::Committed(Box::new(commit.clone()))));
+        self.capture(commit.ino, || Some(CapturedFile::Committed(Box::new(commit.clone()))));
     }
 }
 
@@ -108,14 +107,15 @@ pub(super) struct Capture {
 
 impl Capture {
     pub fn new(captures: &Arc<Captures>) -> Self {
-        let files = Arc::new(OrderedMutex::new(&CAPTURED_FILES, Files::default()));
+        let files = Files { first_new: Ino(0), captured: HashMap::new() };
+        let files = Arc::new(OrderedMutex::new(&CAPTURED_FILES, files));
         Self { captures: Arc::clone(captures), files }
     }
 
     /// Starts capturing the files below the inode number `first_new`. It must be called at the
     /// moment of the cut, while no metadata can be committed.
     pub fn begin(&self, first_new: Ino) {
-        self.files.lock().first_new = first_new.0;
+        self.files.lock().first_new = first_new;
         let mut active = self.captures.active.write();
         active.push(Arc::clone(&self.files));
         self.captures.count.store(active.len(), Ordering::SeqCst);

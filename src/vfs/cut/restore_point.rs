@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::bursts::{BurstSign, Bursts};
 use super::capture::{Capture, Captures};
 use super::delta::{DeltaWriter, Deltas};
-use super::seal::{Cuts, SealedFile};
+use super::seal::{Cuts, SealedEdit, SealedFile};
 use super::state::{BegunPoint, ChainTips, PointState};
 use super::{record_below, roots_of};
 use crate::content::{Link, Node, parse_node};
@@ -36,7 +36,7 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
 use crate::vfs::write::commit::Committer;
-use crate::vfs::write::content_builder::ContentBuilder;
+use crate::vfs::write::content_builder::{ContentBuilder, NewContent};
 
 /// The limits on the uncommitted files and bytes whose sealing a request may wait for.
 const QUICK_FILES: usize = 64;
@@ -49,6 +49,12 @@ const QUICK_DEADLINE: Duration = Duration::from_secs(5);
 fn without_replicas(mut commit: ContentCommit) -> ContentCommit {
     commit.record.copies.clear();
     ContentCommit { enqueue: false, ..commit }
+}
+
+/// A block of a file's DAG, with the file offset at which its data begins.
+struct Subtree {
+    cid: Cid,
+    offset: u64,
 }
 
 component! {
@@ -144,6 +150,7 @@ impl PointMaker {
         self.before_burst(self.bursts.note_overwrite(record, self.clock.now()));
     }
 
+    /// Begins a point if a change has given a `sign` of a burst. A failure is only logged.
     fn before_burst(self: &Arc<Self>, sign: Option<BurstSign>) {
         let Some(sign) = sign else { return };
         if let Err(error) = self.begin_point_before_burst(sign) {
@@ -181,8 +188,8 @@ impl PointMaker {
 
     /// Returns whether the local store has the first `length` bytes of a content intact.
     fn is_stored_locally(&self, root: Cid, length: u64) -> bool {
-        let mut stack = vec![(root, 0)];
-        while let Some((id, mut offset)) = stack.pop() {
+        let mut stack = vec![Subtree { cid: root, offset: 0 }];
+        while let Some(Subtree { cid: id, mut offset }) = stack.pop() {
             if offset >= length {
                 continue;
             }
@@ -194,7 +201,7 @@ impl PointMaker {
 
             let Ok(Node::File { links, .. }) = parse_node(&id, &block) else { return false };
             for link in links {
-                stack.push((link.cid, offset));
+                stack.push(Subtree { cid: link.cid, offset });
                 offset = offset.saturating_add(link.size);
             }
         }
@@ -257,12 +264,14 @@ impl PointMaker {
         Ok(BegunPoint { point, capture, writes, hold })
     }
 
+    /// Finishes the point that a request has begun, if any, after committing the closed files.
     fn finish_begun(&self, state: &mut PointState) -> Result<()> {
         let Some(begun) = state.begun.take() else { return Ok(()) };
         self.committer.commit_closed_files();
         self.finish_point(state, begun).map(drop)
     }
 
+    /// Stores a begun point and makes it durable. A point that cannot be stored is abandoned.
     fn finish_point(
         &self,
         state: &mut PointState,
@@ -315,19 +324,17 @@ impl PointMaker {
                 Ok(SealedFile { commit, .. }) if point.is_pinned() => commit,
                 // The file's own commit has queued its content.
                 Ok(SealedFile { commit, edit: None }) => ContentCommit { enqueue: false, ..commit },
-                Ok(SealedFile { commit, edit: Some(edit) }) => match deltas.add(&commit, &edit) {
-                    Ok(true) => without_replicas(commit),
-                    Ok(false) => commit,
-                    Err(error) => {
-                        let file = self.inodes.event_subject(ino);
-                        tracing::warn!(file, %error, "cannot store a delta; uploading whole blocks");
-                        commit
-                    }
-                },
+                Ok(SealedFile { commit, edit: Some(edit) }) => {
+                    self.store_as_delta(&mut deltas, ino, commit, &edit)
+                }
                 // One such file must not leave all others without restore points.
                 Err(error) if !point.is_pinned() => {
                     let file = self.inodes.event_subject(ino);
-                    tracing::warn!(file, %error, "a restore point lacks the content of an open file");
+                    tracing::warn!(
+                        file,
+                        %error,
+                        "a restore point lacks the content of an open file"
+                    );
                     self.lost_content(ino, &row)
                 }
                 Err(error) => return Err(error),
@@ -339,17 +346,38 @@ impl PointMaker {
         Ok(sealed)
     }
 
+    /// Tries to store a sealed file as a delta. Returns its commit, which needs no replicas if that
+    /// has succeeded.
+    fn store_as_delta(
+        &self,
+        deltas: &mut DeltaWriter<'_>,
+        ino: Ino,
+        commit: ContentCommit,
+        edit: &SealedEdit,
+    ) -> ContentCommit {
+        match deltas.add(&commit, edit) {
+            Ok(true) => without_replicas(commit),
+            Ok(false) => commit,
+            Err(error) => {
+                let file = self.inodes.event_subject(ino);
+                tracing::warn!(file, %error, "cannot store a delta; uploading whole blocks");
+                commit
+            }
+        }
+    }
+
     /// Returns a commit with a random CID that no store has, for a file whose data could not be
     /// read. A restore then reports the file as lost, instead of silently giving it content from
     /// another moment.
     fn lost_content(&self, ino: Ino, row: &InodeRecord) -> ContentCommit {
         let link =
             Link { cid: cid::of_raw(uuid::Uuid::new_v4().as_bytes()), size: row.size, tsize: 0 };
+        let content = NewContent { link, blocks: 0, is_all_local: false, profile: "" };
         ContentCommit {
             ino,
             version: row.version,
             root: Some(link.cid),
-            record: self.builder.new_record(Vec::new(), &link, 0, false, ""),
+            record: self.builder.new_record(Vec::new(), &content),
             shared: false,
             enqueue: false,
             size: row.size,

@@ -33,9 +33,11 @@ use crate::vfs::write::stranded::StrandedFiles;
 /// Minimum number of leaves that are worth a thread.
 const LEAVES_PER_THREAD: usize = 4;
 
-/// How the sealed data of a file differs from its committed content.
+/// The difference between the sealed data of a file and its committed content.
 pub(super) struct SealedEdit {
+    /// The file's record, which names the committed content.
     pub base: InodeRecord,
+    /// The size of the committed content.
     pub base_size: u64,
     pub changes: Changed,
 }
@@ -100,6 +102,7 @@ impl Cuts {
         Ok(self.store.sync_appended()?)
     }
 
+    /// Stores the leaves and nodes of a file that was dirty at the cut.
     fn seal_frozen(
         &self,
         ino: Ino,
@@ -133,10 +136,11 @@ impl Cuts {
             && let Some(mut state) = node.state.try_write()
             && state.staging().is_some_and(|live| live.id() == staging)
         {
-            let known = state.hashes_mut().for_staging(staging);
+            let live_hashes = state.hashes_mut().for_staging(staging);
             for (index, hash) in hashes {
-                if known.get(&index).is_none_or(|newest| newest.generation < hash.generation) {
-                    known.insert(index, hash);
+                if live_hashes.get(&index).is_none_or(|newest| newest.generation < hash.generation)
+                {
+                    live_hashes.insert(index, hash);
                 }
             }
         }
@@ -165,8 +169,9 @@ impl Cuts {
         Ok(changes)
     }
 
+    /// Hashes and stores one leaf, unless its hash is known and the store has its block.
     fn store_frozen_leaf(&self, data: &FrozenData, index: u64) -> Result<Link> {
-        if let Some(link) = data.known.get(&index)
+        if let Some(link) = data.hashed_leaves.get(&index)
             && self.store.contains(&link.cid)?
         {
             return Ok(*link);
@@ -212,18 +217,24 @@ impl Cuts {
         let mut sealed = Vec::new();
         for (ino, file) in self.end_capture(capture) {
             if let Some(record) = record_below(&view, ino, top)? {
-                let file = self.seal(&view, ino, &record, file).map_err(|error| {
-                    let text = format!("cannot read {}: {error}", self.inodes.event_subject(ino));
-                    VfsError::Latched(error.errno(), text)
-                })?;
+                let file = self
+                    .seal(&view, ino, &record, file)
+                    .map_err(|error| self.unreadable_file(ino, &error))?;
                 sealed.push(file.commit);
             }
         }
 
         if top.is_in_restore_points() {
-            sealed.extend(self.deltas.rebuild_below(&view, top, &|| false)?);
+            let never_cancelled = || false;
+            sealed.extend(self.deltas.rebuild_below(&view, top, &never_cancelled)?);
         }
         Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
+    }
+
+    /// Adds the path of a file to the error that has kept it from being sealed.
+    fn unreadable_file(&self, ino: Ino, error: &VfsError) -> VfsError {
+        let text = format!("cannot read {}: {error}", self.inodes.event_subject(ino));
+        VfsError::Latched(error.errno(), text)
     }
 
     /// Makes the content that a cut has sealed durable and known, so that files can refer to it.

@@ -49,6 +49,18 @@ impl Data {
         buffer.extend_from_slice(bytes);
         Self(buffer.freeze())
     }
+
+    pub fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    pub fn bytes_mut(&mut self) -> &mut Bytes {
+        &mut self.0
+    }
+
+    pub fn into_bytes(self) -> Bytes {
+        self.0
+    }
 }
 
 /// The file that a [`Call::Open`] opens or creates.
@@ -128,6 +140,13 @@ pub(super) struct CallNumber {
     pub attempt: Attempt,
 }
 
+impl CallNumber {
+    /// Returns the number of a logged change, which needs no slot.
+    pub fn logged(serial: u64, attempt: Attempt) -> Self {
+        Self { slot: 0, serial, attempt }
+    }
+}
+
 /// Says whether a numbered change has been sent before, and what became of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Attempt {
@@ -163,7 +182,7 @@ pub(super) enum Reclaim {
     End,
 }
 
-/// How much a leader knows of the earlier session of a client that reconnects.
+/// A leader's knowledge of the earlier session of a client that reconnects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Continuity {
     /// The leader does not know the client, so others may have taken its locks and changed its
@@ -305,7 +324,7 @@ impl Call {
     /// Estimates the memory of the call and its answer, in units of `BYTES_PER_WEIGHT`.
     pub fn weight(&self) -> u32 {
         let bytes = match self {
-            Self::Write { data, .. } => data.0.len(),
+            Self::Write { data, .. } => data.bytes().len(),
             Self::Query(Query::Read { len, .. }) => *len,
             Self::Query(Query::List { .. } | Query::GetXattr { .. } | Query::ListXattrs(_))
             | Self::Edit { edit: Edit::SetXattr { .. }, .. } => MAX_LIST_BYTES,
@@ -386,7 +405,7 @@ impl From<Errno> for Fault {
 
 impl From<VfsError> for Fault {
     fn from(error: VfsError) -> Self {
-        Self::Failed(error.errno().0)
+        Self::Failed(error.raw_errno())
     }
 }
 

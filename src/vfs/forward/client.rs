@@ -16,7 +16,7 @@ use super::call::{
     Answer, Attempt, Call, CallNumber, Creation, Edit, Fault, OpenTarget, Outcome, Query, Request,
     extract, io_error,
 };
-use super::files::{OpenFile, OpenFiles};
+use super::files::{DirtyHandle, OpenFile, OpenFiles};
 use super::held_locks::HeldLocks;
 use super::link::Link;
 use super::pages::{Pages, Sealed};
@@ -31,12 +31,14 @@ use crate::types::{FileKind, Ino};
 use crate::vfs::active::{ActiveVfs, SHARED_TTL};
 use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{CacheTimes, Entry, Opened, Operations, Position};
+use crate::vfs::interface::{CacheTimes, Entry, OpenedEntry, Operations, Position};
 
 /// The pause between two attempts of a call.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The kernel rejects a reply with a larger errno.
 pub(super) const MAX_ERRNO: i32 = 511;
+/// The thread ID of a call that is attributed to no calling thread.
+const NO_THREAD: u32 = 0;
 const UNKNOWN_OUTCOME: &str =
     "the leader was lost during the call, which may or may not have taken effect";
 
@@ -46,6 +48,33 @@ pub(super) enum SyncKind {
     /// A `close` or an unlock. The sync is skipped if the handle has no unflushed changes.
     Flush,
     Fsync,
+}
+
+/// Says whether a call may be sent again when the outcome of an attempt is unknown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repetition {
+    /// The call has no effect that outlasts its session, so any leader may run it again.
+    Harmless,
+    /// The call is repeated only in a session that resumes the one that it was sent in.
+    OnlyIfResumed,
+}
+
+/// The answers that a read accepts from the leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Accept {
+    Data,
+    DataOrCid,
+}
+
+/// A read that the handle's window could not serve.
+struct ReadMiss {
+    position: Position,
+    len: usize,
+    /// The file's [`Pages::generation`] before the leader was asked.
+    generation: u64,
+    requested_at: Instant,
+    /// The answer may be kept for later reads.
+    may_cache: bool,
 }
 
 /// The state of a forwarding mount that outlasts its links: its open files, locks and caches.
@@ -68,18 +97,20 @@ pub(super) struct Client {
     pub pages: Pages,
     pub windows: ReadWindows,
     pub xattrs: XattrPresence,
-    /// How long a call may find no leader that accepts it.
+    /// The time after which a call fails if no leader accepts it.
     patience: Duration,
     /// The mount exists, but its initial wait for a leader has not ended yet.
     pub is_starting: AtomicBool,
 }
 
 /// Removes the pending change from a write log on drop, also if its caller has stopped waiting.
-struct InFlight<'l>(&'l WriteLog);
+struct InFlight<'l> {
+    log: &'l WriteLog,
+}
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.abandon_pending();
+        self.log.abandon_pending();
     }
 }
 
@@ -130,11 +161,10 @@ impl Client {
     }
 
     /// Calls `attempt` with the current link until the call has certainly run, or no leader has
-    /// accepted it within the client's patience. Unless the call `is_repeatable`, an attempt with
-    /// an unknown outcome is repeated only in a session that resumes the one that it was sent in.
+    /// accepted it within the client's patience.
     pub async fn retry<T, F>(
         &self,
-        is_repeatable: bool,
+        repetition: Repetition,
         attempt: impl Fn(Arc<Link>, Attempt) -> F,
     ) -> Result<T>
     where
@@ -165,7 +195,7 @@ impl Client {
                     return Err(Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO)).into());
                 }
                 Err(Fault::NotRun) => {}
-                Err(Fault::Unknown) if is_repeatable => refused_since = None,
+                Err(Fault::Unknown) if repetition == Repetition::Harmless => refused_since = None,
                 Err(Fault::Unknown) if link.resumes() => {
                     link.ended().cancel();
                     unanswered = Some(breaks);
@@ -184,7 +214,7 @@ impl Client {
 
     /// Answers for the mountpoint from this node's own tree. A takeover examines the mountpoint
     /// when it opens a directory backend, and would otherwise wait for itself.
-    async fn without_leader(&self, call: &Call) -> Outcome {
+    async fn answer_without_leader(&self, call: &Call) -> Outcome {
         match call {
             Call::Query(Query::Attributes(Ino::ROOT)) => {
                 let entry = resolve(self.own_vfs.attributes(Ino::ROOT)).await?;
@@ -197,6 +227,7 @@ impl Client {
         }
     }
 
+    /// Returns whether `call` may be sent on `link` now.
     fn is_usable(&self, link: &Link, call: &Call) -> bool {
         // Queries need not wait: this node's own tree answers them.
         let must_wait = self.awaits_first_leader(link) && !matches!(call, Call::Query(_));
@@ -214,7 +245,7 @@ impl Client {
     ) -> Outcome {
         let Request { mut call, number } = request;
         if !self.is_usable(link, &call) {
-            return self.without_leader(&call).await;
+            return self.answer_without_leader(&call).await;
         }
         let changed = call.changed();
         if changed.is_some() && self.held.may_rely_on_lost_lock(thread) {
@@ -244,11 +275,11 @@ impl Client {
         if let Some(ino) = changed {
             self.pages.invalidate(ino);
         }
-        outcome.map(|answer| self.for_kernel(answer, sent))
+        outcome.map(|answer| self.apply_cache_times(answer, sent))
     }
 
     /// Notes the attributes in an answer, and sets how long the kernel may cache them.
-    fn for_kernel(&self, mut answer: Answer, sent: Instant) -> Answer {
+    fn apply_cache_times(&self, mut answer: Answer, sent: Instant) -> Answer {
         let (Answer::Entry(entry) | Answer::Opened { entry, .. } | Answer::Created(entry)) =
             &mut answer
         else {
@@ -285,14 +316,16 @@ impl Client {
             let attempt = |link: Arc<Link>, _| async move {
                 self.attempt(&link, call.clone().into(), files, thread).await
             };
-            return self.retry(call.is_repeatable(), attempt).await;
+            let repetition =
+                if call.is_repeatable() { Repetition::Harmless } else { Repetition::OnlyIfResumed };
+            return self.retry(repetition, attempt).await;
         }
 
         // The close of the thread's own handle will make the attributes durable.
         if let Call::Edit { ino, edit, writer: writer @ None } = &mut call
             && edit.can_be_replayed()
-            && let Some((file, _)) =
-                self.files.dirty(*ino).into_iter().find(|(_, last)| *last == thread)
+            && let Some(DirtyHandle { file, .. }) =
+                self.files.dirty_handles(*ino).into_iter().find(|dirty| dirty.last_writer == thread)
         {
             *writer = Some(file.id);
             files.push(file);
@@ -312,49 +345,59 @@ impl Client {
     ) -> Result<Answer> {
         let log = &file.log;
         let _permit = log.permit.lock().await;
-        let _in_flight = InFlight(log);
+        let _in_flight = InFlight { log };
         let serial = self.slots.next_serial();
-        let number = Some(CallNumber { slot: 0, serial, attempt: Attempt::First });
-        let files = std::slice::from_ref(file);
+        let attempt = |link, _| self.attempt_logged(link, call, file, serial, thread);
+        self.retry(Repetition::OnlyIfResumed, attempt).await
+    }
 
-        let attempt = |link: Arc<Link>, _| async move {
-            if !self.is_usable(&link, call) {
-                return Err(Fault::NotRun);
-            }
-            // The reconnection has repeated the change, unless its handle was released before.
-            if log.unanswered().is_some() {
-                return Err(Errno::IO.into());
-            }
-            match log.take_outcome() {
-                None | Some(Err(Fault::NotRun)) => {}
-                Some(outcome) => {
-                    self.files.note_change(file, thread);
-                    return outcome.map(|answer| self.for_kernel(answer, Instant::now()));
-                }
-            }
-
-            log.begin(serial, call);
-            let request = Request { call: call.clone(), number };
-            let outcome = self.attempt(&link, request, files, thread).await;
-            if matches!(outcome, Ok(_) | Err(Fault::Unknown)) {
+    /// Sends a logged change once, unless a reconnection has already found out its outcome. The
+    /// caller must hold the permit of the file's log.
+    async fn attempt_logged(
+        &self,
+        link: Arc<Link>,
+        call: &Call,
+        file: &Arc<OpenFile>,
+        serial: u64,
+        thread: u32,
+    ) -> Outcome {
+        let log = &file.log;
+        if !self.is_usable(&link, call) {
+            return Err(Fault::NotRun);
+        }
+        // The reconnection has repeated the change, unless its handle was released before.
+        if log.unanswered().is_some() {
+            return Err(Errno::IO.into());
+        }
+        match log.take_outcome() {
+            None | Some(Err(Fault::NotRun)) => {}
+            Some(outcome) => {
                 self.files.note_change(file, thread);
+                return outcome.map(|answer| self.apply_cache_times(answer, Instant::now()));
             }
+        }
 
-            if !link.resumes() {
-                log.abandon_pending();
-                if outcome.is_ok() {
-                    log.note_unlogged(serial);
-                }
-                return outcome;
+        log.begin(serial, call);
+        let number = Some(CallNumber::logged(serial, Attempt::First));
+        let request = Request { call: call.clone(), number };
+        let outcome = self.attempt(&link, request, std::slice::from_ref(file), thread).await;
+        if matches!(outcome, Ok(_) | Err(Fault::Unknown)) {
+            self.files.note_change(file, thread);
+        }
+
+        if !link.resumes() {
+            log.abandon_pending();
+            if outcome.is_ok() {
+                log.note_unlogged(serial);
             }
-            if matches!(outcome, Err(Fault::Unknown)) {
-                link.ended().cancel();
-                return Err(Fault::NotRun);
-            }
-            log.resolve(serial, call, outcome);
-            log.take_outcome().unwrap_or(Err(Fault::Unknown))
-        };
-        self.retry(false, attempt).await
+            return outcome;
+        }
+        if matches!(outcome, Err(Fault::Unknown)) {
+            link.ended().cancel();
+            return Err(Fault::NotRun);
+        }
+        log.resolve(serial, call, outcome);
+        log.take_outcome().unwrap_or(Err(Fault::Unknown))
     }
 
     /// Makes a change that the leader answers when it is durable.
@@ -389,7 +432,7 @@ impl Client {
             }
             Ok(answer)
         };
-        self.retry(false, attempt).await
+        self.retry(Repetition::OnlyIfResumed, attempt).await
     }
 
     /// Opens or creates a file at the leader, and adds it to this mount's open files.
@@ -398,7 +441,7 @@ impl Client {
         target: OpenTarget,
         options: OpenOptions,
         thread: u32,
-    ) -> Result<(Entry, Opened)> {
+    ) -> Result<OpenedEntry> {
         let creates = matches!(target, OpenTarget::New { .. });
         let slot = if creates { Some(self.slots.take().await?) } else { None };
         let serial = self.slots.next_serial();
@@ -433,9 +476,10 @@ impl Client {
 
             let now = self.own_vfs.get().shared.clock.now();
             let opened = self.pages.open(file.id, &entry, options, is_append_only, now);
-            Ok((entry, opened))
+            Ok(OpenedEntry { entry, opened })
         };
-        self.retry(!creates, attempt).await
+        let repetition = if creates { Repetition::OnlyIfResumed } else { Repetition::Harmless };
+        self.retry(repetition, attempt).await
     }
 
     /// Opens the files that a new session has not reclaimed, before another node can delete them.
@@ -469,7 +513,7 @@ impl Client {
         let logged = file.log.last_serial();
 
         let call = if is_fsync { Call::Fsync(id) } else { Call::Flush(id) };
-        let answer = self.call(call, 0).await;
+        let answer = self.call(call, NO_THREAD).await;
         let is_durable = answer.and_then(extract!(Answer::Synced(is_durable) => is_durable))?;
         if is_durable {
             file.note_durable(changes);
@@ -480,34 +524,21 @@ impl Client {
 
     /// Reads from the first source that has the data: the handle's read window, the stores, or the
     /// leader.
-    pub async fn read(&self, at: Position, len: usize) -> Result<Bytes> {
-        let file = self.files.get(at.handle)?;
-        let generation = self.pages.generation(at.ino);
-        if let Some(data) = self.windows.get(at, len, generation) {
+    pub async fn read(&self, position: Position, len: usize) -> Result<Bytes> {
+        let file = self.files.get(position.handle)?;
+        let generation = self.pages.generation(position.ino);
+        if let Some(data) = self.windows.get(position, len, generation) {
             return Ok(data);
         }
 
         let may_cache = !file.options.write && matches!(**self.link.read(), Link::Remote(_));
         let requested_at = Instant::now();
-        let request = |accepts_cid| {
-            let len = self.windows.request_len(at, len);
-            self.call(Call::Query(Query::Read { at, len, accepts_cid }), 0)
-        };
-        // The response may have more than this read needs. The window keeps that for the next ones.
-        let take_data = |answer| {
-            let data = Ok(answer).and_then(extract!(Answer::Data(data) => data.0))?;
-            let bytes = data.slice(..len.min(data.len()));
-            if may_cache {
-                let window = Window { offset: at.offset, data, generation, requested_at };
-                self.windows.insert(at.handle, window);
-            }
-            Ok(bytes)
-        };
+        let miss = ReadMiss { position, len, generation, requested_at, may_cache };
 
         let mut content = file.sealed.current(generation);
         if content.is_none() && may_cache {
-            let answer = request(true).await?;
-            let Answer::Sealed { cid, size } = answer else { return take_data(answer) };
+            let answer = self.read_from_leader(&miss, Accept::DataOrCid).await?;
+            let Answer::Sealed { cid, size } = answer else { return self.take_data(&miss, answer) };
             let record = self.own_vfs.get().namespace().content(&cid)?;
             let is_reachable = record.is_some_and(|record| record.is_elsewhere());
             content = Some(Sealed { cid, size, generation, requested_at, is_reachable });
@@ -516,23 +547,55 @@ impl Client {
 
         if let Some(content) = content
             && content.is_reachable
-            && at.offset < content.size
+            && position.offset < content.size
+            && let Some(bytes) = self.read_from_stores(&file, content, position.offset, len).await
         {
-            let reading = Arc::clone(&file);
-            let response = self
-                .own_vfs
-                .retrying(move |vfs| reading.sealed.read(vfs, &content, at.offset, len));
-            match resolve(response).await {
-                Ok(bytes) => return Ok(bytes),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot read from the stores; asking the leader");
-                }
-            }
-
-            *file.sealed.content.lock() =
-                Some(Sealed { is_reachable: false, requested_at: Instant::now(), ..content });
+            return Ok(bytes);
         }
 
-        request(false).await.and_then(take_data)
+        let answer = self.read_from_leader(&miss, Accept::Data).await?;
+        self.take_data(&miss, answer)
+    }
+
+    async fn read_from_leader(&self, miss: &ReadMiss, accept: Accept) -> Result<Answer> {
+        let len = self.windows.request_len(miss.position, miss.len);
+        let query =
+            Query::Read { at: miss.position, len, accepts_cid: accept == Accept::DataOrCid };
+        self.call(Call::Query(query), NO_THREAD).await
+    }
+
+    /// Returns the bytes of a read from the leader's answer. The answer may have more than the read
+    /// needs, which the handle's window keeps for the next ones.
+    fn take_data(&self, miss: &ReadMiss, answer: Answer) -> Result<Bytes> {
+        let ReadMiss { position, len, generation, requested_at, may_cache } = *miss;
+        let data = Ok(answer).and_then(extract!(Answer::Data(data) => data.into_bytes()))?;
+        let bytes = data.slice(..len.min(data.len()));
+        if may_cache {
+            let window = Window { offset: position.offset, data, generation, requested_at };
+            self.windows.insert(position.handle, window);
+        }
+        Ok(bytes)
+    }
+
+    /// Reads committed content without the leader. On a failure, marks the content as unreachable
+    /// and returns `None`.
+    async fn read_from_stores(
+        &self,
+        file: &Arc<OpenFile>,
+        content: Sealed,
+        offset: u64,
+        len: usize,
+    ) -> Option<Bytes> {
+        let reading = Arc::clone(file);
+        let response =
+            self.own_vfs.retrying(move |vfs| reading.sealed.read(vfs, &content, offset, len));
+        match resolve(response).await {
+            Ok(bytes) => return Some(bytes),
+            Err(error) => tracing::warn!(%error, "cannot read from the stores; asking the leader"),
+        }
+
+        *file.sealed.content.lock() =
+            Some(Sealed { is_reachable: false, requested_at: Instant::now(), ..content });
+        None
     }
 }

@@ -17,18 +17,26 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::call::{Fault, MAX_WEIGHT, Outcome, Request};
 use super::frame::{
-    Decoder, FromLeader, HEARTBEAT, Outgoing, Sender, ToLeader, channel, encode, malformed,
+    Decoder, FromLeader, HEARTBEAT, Outgoing, QueuedFrame, Sender, ToLeader, channel, encode,
+    malformed,
 };
 use crate::runtime::Cancel;
 
 /// Changes are held back after this many missed heartbeats, so that they can go to the next leader.
 const MISSED_HEARTBEATS: u32 = 3;
 
+/// A call that has been sent and not answered.
+struct PendingCall {
+    caller: oneshot::Sender<Outcome>,
+    /// The call's share of `MAX_WEIGHT`, which is returned on drop.
+    _weight: OwnedSemaphorePermit,
+}
+
 struct State {
     /// Sends frames to the leader. It is `None` once the connection has ended.
     frames: Option<Sender>,
-    /// The unanswered calls by ID, each with its caller and the weight that it holds.
-    pending: HashMap<u64, (oneshot::Sender<Outcome>, OwnedSemaphorePermit)>,
+    /// The unanswered calls by ID.
+    pending: HashMap<u64, PendingCall>,
     last_received: Instant,
     /// The leader has ended the session in order; see [`FromLeader::Drained`].
     is_drained: bool,
@@ -58,7 +66,7 @@ impl Drop for CallGuard<'_> {
             && let Ok(frame) = encode(ToLeader::Cancel(self.id))
         {
             // The end of the connection cancels the call too.
-            drop(frames.send((frame, None)));
+            drop(frames.send(QueuedFrame::unweighted(frame)));
         }
     }
 }
@@ -112,8 +120,9 @@ impl Connection {
         {
             let mut state = self.state.lock();
             let Some(frames) = &state.frames else { return Err(Fault::NotRun) };
-            frames.send((frame, None)).map_err(|_| Fault::NotRun)?;
-            let previous = state.pending.insert(id, (sender, weight));
+            frames.send(QueuedFrame::unweighted(frame)).map_err(|_| Fault::NotRun)?;
+            let previous =
+                state.pending.insert(id, PendingCall { caller: sender, _weight: weight });
             debug_assert!(previous.is_none(), "two calls have one number");
         }
 
@@ -157,7 +166,8 @@ impl Connection {
                 };
 
                 let pending = self.state.lock().pending.remove(&id);
-                let (caller, _) = pending.ok_or_else(|| malformed("an answer to no call"))?;
+                let PendingCall { caller, .. } =
+                    pending.ok_or_else(|| malformed("an answer to no call"))?;
                 // The caller may have been interrupted.
                 drop(caller.send(outcome));
             }

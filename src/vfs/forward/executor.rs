@@ -12,17 +12,17 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::call::{Answer, Call, Data, Edit, MAX_DATA_BYTES, OpenTarget, Query, io_error};
-use super::lock_table::{Lock, LockMode, RELEASE_DELAY};
+use super::lock_table::{Lock, LockMode, RELEASE_DELAY, session_of_client};
 use super::resume::durability::TemporaryHandle;
 use super::resume::term::Term;
 use super::task::resolve;
-use crate::metadata::{ClientId, NewNode};
+use crate::metadata::{ClientId, InodeRecord, NewNode};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{Handle, HandleId, OpenOptions};
-use crate::vfs::interface::{Entry, Lookup, Operations, Position, WriteMode};
+use crate::vfs::interface::{Entry, Lookup, OpenedEntry, Operations, Position, WriteMode};
 
 /// The number of files that one session may have open.
 pub(super) const MAX_HANDLES: usize = 65_536;
@@ -40,9 +40,30 @@ const MIN_SEALED_BYTES_WITH_STORE: u64 = 1 << 10;
 /// Each connection to a database in WAL mode has a lock on this byte of its `-shm` file, for as
 /// long as it has that file mapped (sqlite.org/walformat.html).
 const WAL_INDEX_BYTE: u64 = 128;
-/// How often a creation restarts because other nodes create and remove the name meanwhile.
+/// The limit on the attempts of a creation whose name other nodes create and remove meanwhile.
 const CREATE_ATTEMPTS: usize = 16;
 const RELEASE_POLL: Duration = Duration::from_millis(2);
+
+/// A file that the session has open.
+#[derive(Clone, Copy)]
+struct LeaderHandle {
+    /// The handle in the leader's filesystem.
+    id: HandleId,
+    ino: Ino,
+}
+
+/// A reference that keeps an inode alive for the node's next call.
+struct InodeReference {
+    ino: Ino,
+    taken_at: Instant,
+}
+
+/// The file that a creation has resulted in.
+struct CreatedFile {
+    ino: Ino,
+    /// False if another node had created the file already.
+    is_new: bool,
+}
 
 /// The open files and inode references of one session on the leader.
 pub(super) struct Executor {
@@ -52,14 +73,10 @@ pub(super) struct Executor {
     fs: Arc<ActiveVfs>,
     term: Arc<Term>,
     min_sealed_bytes: u64,
-    /// The leader's handle and the inode of each open file, by the node's number for that handle.
-    handles: Mutex<HashMap<HandleId, (HandleId, Ino)>>,
-    /// The inode references that the session holds, oldest first, each with the time it was taken.
-    references: Mutex<VecDeque<(Instant, Ino)>>,
-}
-
-fn has_errno(error: &VfsError, errno: Errno) -> bool {
-    error.errno().0 == errno.raw_os_error()
+    /// The open files, by the node's number for each handle.
+    handles: Mutex<HashMap<HandleId, LeaderHandle>>,
+    /// The inode references that the session holds, oldest first.
+    references: Mutex<VecDeque<InodeReference>>,
 }
 
 /// Returns the inode that the node's kernel has found for a call.
@@ -77,6 +94,17 @@ fn target_inode(call: &Call) -> Option<Ino> {
         | Call::Open { target: OpenTarget::Existing(ino), .. } => Some(*ino),
         _ => call.changed(),
     }
+}
+
+/// Returns whether the user `uid` may open a file that its kernel has not checked: a regular file
+/// of that user, which the owner can read and write, and which is neither setuid nor setgid.
+fn may_open_unchecked(record: &InodeRecord, uid: u32) -> bool {
+    const OWNER_READ_WRITE: u32 = 0o600;
+    const SETUID_AND_SETGID: u32 = 0o6000;
+
+    record.kind == FileKind::File
+        && record.uid == uid
+        && record.mode & (SETUID_AND_SETGID | OWNER_READ_WRITE) == OWNER_READ_WRITE
 }
 
 impl Executor {
@@ -115,13 +143,13 @@ impl Executor {
     /// Returns the number under which the lock table knows this session. That is the client's ID if
     /// there is one, because the locks of a client outlast its session.
     fn lock_owner(&self) -> u64 {
-        self.client().map_or(self.session, |client| client.0)
+        self.client().map_or(self.session, session_of_client)
     }
 
     /// Returns the handle that the node knows as `id`.
     pub fn handle(&self, id: HandleId) -> Result<Arc<Handle>> {
-        let (leader_id, _) = *self.handles.lock().get(&id).ok_or(Errno::BADF)?;
-        self.vfs().shared.handles.get(leader_id)
+        let handle = *self.handles.lock().get(&id).ok_or(Errno::BADF)?;
+        self.vfs().shared.handles.get(handle.id)
     }
 
     /// Returns whether the call is a write at the end of its file.
@@ -143,7 +171,7 @@ impl Executor {
     /// Writes at the given offset, even if the file permits only appends. `at` has the leader's
     /// handle.
     pub async fn overwrite(&self, at: Position, data: &Data, mode: WriteMode) -> Result<()> {
-        resolve(self.fs.write(at, &data.0, WriteMode { is_mapped: true, ..mode })).await
+        resolve(self.fs.write(at, data.bytes(), WriteMode { is_mapped: true, ..mode })).await
     }
 
     pub fn is_fenced(&self) -> bool {
@@ -152,23 +180,27 @@ impl Executor {
 
     /// Takes over the reference that `entry` carries, until `REFERENCE_TIME` has passed.
     fn hold_reference(&self, entry: Entry) -> Box<Entry> {
-        self.references.lock().push_back((Instant::now(), entry.ino));
+        self.references
+            .lock()
+            .push_back(InodeReference { ino: entry.ino, taken_at: Instant::now() });
         Box::new(entry)
     }
 
     /// Drops the inode references that are older than `REFERENCE_TIME`, or exceed their limit.
     pub fn expire_references(&self) {
         let mut references = self.references.lock();
-        let overdue = references.partition_point(|(taken, _)| taken.elapsed() >= REFERENCE_TIME);
+        let overdue =
+            references.partition_point(|reference| reference.taken_at.elapsed() >= REFERENCE_TIME);
         let count = overdue.max(references.len().saturating_sub(MAX_REFERENCES));
         let expired: Vec<_> = references.drain(..count).collect();
         drop(references);
-        for (_, ino) in expired {
+        for InodeReference { ino, .. } in expired {
             self.fs.forget(ino, 1);
         }
     }
 
-    fn release(&self, id: HandleId, ino: Ino) -> Result<()> {
+    /// Closes a file, and removes the rows that the client needed for it.
+    fn release(&self, LeaderHandle { id, ino }: LeaderHandle) -> Result<()> {
         let noted = match self.client() {
             Some(client) => self.term.note_release(ino, client),
             None => Ok(()),
@@ -182,8 +214,8 @@ impl Executor {
         self.term.locks.lock().remove_session(self.session);
 
         let handles = std::mem::take(&mut *self.handles.lock());
-        for (id, ino) in handles.into_values() {
-            if let Err(error) = self.release(id, ino) {
+        for handle in handles.into_values() {
+            if let Err(error) = self.release(handle) {
                 tracing::warn!(%error, "cannot close a file that a node had open");
             }
         }
@@ -191,14 +223,14 @@ impl Executor {
     }
 
     pub fn forget_references(&self) {
-        for (_, ino) in self.references.lock().drain(..) {
+        for InodeReference { ino, .. } in self.references.lock().drain(..) {
             self.fs.forget(ino, 1);
         }
     }
 
     /// Syncs every file that the session has open for writing, and then the names.
     pub async fn sync_all(&self) -> Result<()> {
-        let handles: Vec<_> = self.handles.lock().values().map(|(id, _)| *id).collect();
+        let handles: Vec<_> = self.handles.lock().values().map(|handle| handle.id).collect();
         let is_writing =
             |id| self.vfs().shared.handles.get(id).is_ok_and(|handle| handle.options.write);
         for id in handles {
@@ -219,7 +251,7 @@ impl Executor {
     /// Runs a call that names the node's handles.
     pub async fn run(&self, mut call: Call) -> Result<Answer> {
         for id in call.handles() {
-            *id = self.handles.lock().get(id).ok_or(Errno::BADF)?.0;
+            *id = self.handles.lock().get(id).ok_or(Errno::BADF)?.id;
         }
 
         if call.changed().is_some() {
@@ -230,7 +262,7 @@ impl Executor {
         let is_gone = |ino| !self.vfs().attributes(ino).is_ok_and(|record| record.nlink > 0);
         match self.dispatch(call).await {
             // This makes the node's kernel resolve the path again.
-            Err(error) if has_errno(&error, Errno::NOENT) && subject.is_some_and(is_gone) => {
+            Err(error) if error.has_errno(Errno::NOENT) && subject.is_some_and(is_gone) => {
                 Err(Errno::STALE.into())
             }
             result => result,
@@ -250,15 +282,15 @@ impl Executor {
             }
             Call::Release(id) => {
                 let handle = self.handles.lock().remove(&id);
-                if let Some((id, ino)) = handle {
-                    self.release(id, ino)?;
+                if let Some(handle) = handle {
+                    self.release(handle)?;
                 }
             }
             Call::Write { at, data, mode } => {
                 if mode.is_mapped && self.vfs().files.may_only_append(at.handle) {
                     return Err(Errno::PERM.into());
                 }
-                resolve(fs.write(at, &data.0, mode)).await?;
+                resolve(fs.write(at, data.bytes(), mode)).await?;
             }
             Call::Allocate { at, len, mode, caller } => {
                 resolve(fs.fallocate(at, len, mode, caller)).await?;
@@ -269,7 +301,9 @@ impl Executor {
             Call::Flush(id) => {
                 let node = Arc::clone(&self.vfs().shared.handles.get(id)?.node);
                 let waits = node.row().nlink > 0 && self.vfs().syncs.waits_on_close(node.ino)?;
-                return resolve(fs.flush(id, 0)).await.map(|()| Answer::Synced(waits));
+                // The node releases the caller's locks with calls of their own.
+                let lock_owner = 0;
+                return resolve(fs.flush(id, lock_owner)).await.map(|()| Answer::Synced(waits));
             }
             Call::Fsync(id) => return resolve(fs.fsync(id)).await.map(|()| Answer::Synced(true)),
             Call::SyncDirectory(ino) => resolve(fs.sync_directory(ino)).await?,
@@ -282,6 +316,8 @@ impl Executor {
         Ok(Answer::Done)
     }
 
+    /// Takes or releases a lock. Without a `ticket`, it waits only for a `flock` whose descriptor
+    /// is being closed.
     async fn set_lock(&self, lock: Lock, ticket: Option<u64>) -> Result<Answer> {
         let owner = self.lock_owner();
         let start = Instant::now();
@@ -337,7 +373,7 @@ impl Executor {
 
     /// Returns the answer that names the CID of a handle's file, if the node should read the data
     /// from the stores.
-    fn sealed(&self, id: HandleId) -> Option<Answer> {
+    fn sealed_answer(&self, id: HandleId) -> Option<Answer> {
         let handle = self.vfs().shared.handles.get(id).ok()?;
         let state = handle.node.state.try_read()?;
         let size = state.record().size;
@@ -365,7 +401,7 @@ impl Executor {
             Query::ListXattrs(ino) => Answer::Names(resolve(fs.list_xattrs(ino)).await?),
             Query::Read { len, .. } if len > MAX_DATA_BYTES => return Err(Errno::INVAL.into()),
             Query::Read { at, len, accepts_cid } => {
-                if accepts_cid && let Some(sealed) = self.sealed(at.handle) {
+                if accepts_cid && let Some(sealed) = self.sealed_answer(at.handle) {
                     sealed
                 } else {
                     Answer::Data(Data(resolve(fs.read(at, len)).await?))
@@ -431,30 +467,28 @@ impl Executor {
     }
 
     /// Creates a file, or finds the one that another node has created since the caller's lookup.
-    /// Returns its inode, and whether it is new.
     async fn create(
         &self,
         parent: Ino,
         name: &Name,
         node: NewNode,
         is_exclusive: bool,
-    ) -> Result<(Ino, bool)> {
+    ) -> Result<CreatedFile> {
         for _ in 0..CREATE_ATTEMPTS {
             match resolve(self.fs.make(parent, name, node.clone())).await {
-                Err(error) if has_errno(&error, Errno::EXIST) && !is_exclusive => {}
-                created => return Ok((self.hold_reference(created?).ino, true)),
+                Err(error) if error.has_errno(Errno::EXIST) && !is_exclusive => {}
+                created => {
+                    let ino = self.hold_reference(created?).ino;
+                    return Ok(CreatedFile { ino, is_new: true });
+                }
             }
 
             let found = match self.lookup(parent, name.as_bytes()).await {
-                Err(error) if has_errno(&error, Errno::NOENT) => continue,
+                Err(error) if error.has_errno(Errno::NOENT) => continue,
                 found => found?,
             };
-            let record = &found.record;
-            if record.kind == FileKind::File
-                && record.uid == node.uid
-                && record.mode & 0o6600 == 0o600
-            {
-                return Ok((found.ino, false));
+            if may_open_unchecked(&found.record, node.uid) {
+                return Ok(CreatedFile { ino: found.ino, is_new: false });
             }
             break;
         }
@@ -463,6 +497,7 @@ impl Executor {
         Err(Errno::STALE.into())
     }
 
+    /// Opens or creates a file under the node's handle number `id`.
     async fn open(&self, id: HandleId, target: OpenTarget, options: OpenOptions) -> Result<Answer> {
         if self.handles.lock().len() >= MAX_HANDLES {
             return Err(Errno::NFILE.into());
@@ -474,15 +509,16 @@ impl Executor {
         let (ino, opened) = match target {
             OpenTarget::Existing(ino) => (ino, resolve(fs.open(ino, options)).await?),
             OpenTarget::New { parent, name: None, node, is_exclusive } => {
-                let (entry, opened) =
+                let OpenedEntry { entry, opened } =
                     resolve(fs.create_unnamed(parent, node, options, !is_exclusive)).await?;
                 (self.hold_reference(entry).ino, opened)
             }
             OpenTarget::New { parent, name: Some(name), node, is_exclusive } => {
-                let (ino, is_created) = self.create(parent, &name, node, is_exclusive).await?;
-                is_new = is_created;
+                let created = self.create(parent, &name, node, is_exclusive).await?;
+                let ino = created.ino;
+                is_new = created.is_new;
                 match resolve(fs.open(ino, options)).await {
-                    Err(error) if has_errno(&error, Errno::ROFS) => {
+                    Err(error) if error.has_errno(Errno::ROFS) => {
                         return Err(io_error("the leader was deposed while it created a file"));
                     }
                     opened => (ino, opened?),
@@ -493,9 +529,9 @@ impl Executor {
         if let Some(client) = self.client() {
             self.term.files.note_open(ino, client);
         }
-        let replaced = self.handles.lock().insert(id, (opened.id, ino));
-        if let Some((old_id, old_ino)) = replaced {
-            self.release(old_id, old_ino)?;
+        let replaced = self.handles.lock().insert(id, LeaderHandle { id: opened.id, ino });
+        if let Some(replaced) = replaced {
+            self.release(replaced)?;
         }
 
         let vfs = self.vfs();

@@ -26,6 +26,7 @@ pub(super) struct Binding {
     link: Arc<Link>,
     pub id: HandleId,
     bridge: Bridge,
+    /// The handle has been released explicitly, so the drop has nothing to do.
     is_released: bool,
 }
 
@@ -50,6 +51,7 @@ impl Drop for Binding {
     }
 }
 
+/// The part of an [`OpenFile`] that changes while it is open.
 struct State {
     binding: Binding,
     /// The number of changes that were made through the handle.
@@ -93,6 +95,7 @@ impl OpenFile {
         (state.changes > state.durable).then_some(state.changes)
     }
 
+    /// Records that a sync has made the first `changes` of this handle durable.
     pub fn note_durable(&self, changes: u64) {
         let mut state = self.state.lock();
         debug_assert!(changes <= state.changes, "more changes are durable than were made");
@@ -124,6 +127,13 @@ impl OpenFile {
     }
 }
 
+/// A handle with changes that its close must flush.
+pub(super) struct DirtyHandle {
+    pub file: Arc<OpenFile>,
+    /// The ID of the thread that made the last change.
+    pub last_writer: u32,
+}
+
 /// The table of a forwarding mount's open files.
 #[derive(Default)]
 pub(super) struct OpenFiles {
@@ -141,6 +151,7 @@ impl OpenFiles {
         Binding { link: Arc::clone(link), id, bridge: bridge.clone(), is_released: false }
     }
 
+    /// Adds a file that has been opened at the leader under `binding`.
     pub fn insert(&self, ino: Ino, options: OpenOptions, binding: Binding) -> Arc<OpenFile> {
         let id = binding.id;
         let state = Mutex::new(State { binding, changes: 0, durable: 0, has_failed: false });
@@ -152,6 +163,7 @@ impl OpenFiles {
         file
     }
 
+    /// Returns the file of a handle. Fails with `EBADF` if it is not open.
     pub fn get(&self, id: HandleId) -> Result<Arc<OpenFile>> {
         Ok(self.open.read().get(&id).cloned().ok_or(Errno::BADF)?)
     }
@@ -160,6 +172,7 @@ impl OpenFiles {
         self.open.read().values().cloned().collect()
     }
 
+    /// Removes a released handle from the table, and gives up its share of the file's write log.
     pub fn remove(&self, file: &OpenFile) {
         if self.open.write().remove(&file.id).is_some() {
             self.logs.close(file.ino);
@@ -183,15 +196,18 @@ impl OpenFiles {
         file.state.lock().changes += 1;
     }
 
-    /// Returns the dirty handles of `ino`, each with the thread that wrote last.
-    pub fn dirty(&self, ino: Ino) -> Vec<(Arc<OpenFile>, u32)> {
+    /// Returns the handles of `ino` that have unflushed changes and have lost none in a failover.
+    pub fn dirty_handles(&self, ino: Ino) -> Vec<DirtyHandle> {
         let writers = self.writers.lock().get(&ino).cloned().unwrap_or_default();
-        let dirty = |(id, thread)| {
-            let file = self.get(id).ok().filter(|file| file.unflushed().is_some())?;
-            let has_failed = file.state.lock().has_failed;
-            (!has_failed).then_some((file, thread))
-        };
-        writers.into_iter().filter_map(dirty).collect()
+
+        let mut handles = Vec::new();
+        for (id, last_writer) in writers {
+            let Ok(file) = self.get(id) else { continue };
+            if file.unflushed().is_some() && !file.state.lock().has_failed {
+                handles.push(DirtyHandle { file, last_writer });
+            }
+        }
+        handles
     }
 
     /// Returns any handle of `ino` that has not lost changes in a failover.

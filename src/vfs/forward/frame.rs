@@ -29,7 +29,7 @@ const HEADER_BYTES: usize = 4;
 const MAX_FRAME_BYTES: usize = MAX_DATA_BYTES + 4096;
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
 /// A connection ends after this long without a byte, even if both nodes have their leases.
-const SILENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A message from a node. Each begins with the ID that the connection has given the call.
 #[derive(Serialize, Deserialize)]
@@ -60,14 +60,14 @@ impl Message for ToLeader {
     fn payload(&mut self) -> Option<&mut Bytes> {
         let (Self::Call(_, call) | Self::Numbered(_, _, call)) = self else { return None };
         let Call::Write { data, .. } = &mut **call else { return None };
-        Some(&mut data.0)
+        Some(data.bytes_mut())
     }
 }
 
 impl Message for FromLeader {
     fn payload(&mut self) -> Option<&mut Bytes> {
         let Self::Answer(_, Ok(Answer::Data(data))) = self else { return None };
-        Some(&mut data.0)
+        Some(data.bytes_mut())
     }
 }
 
@@ -89,6 +89,7 @@ pub(super) struct Encoded {
     payload: Bytes,
 }
 
+/// Encodes a message as a frame. Fails if the frame would exceed `MAX_FRAME_BYTES`.
 pub(super) fn encode(mut message: impl Message) -> io::Result<Encoded> {
     let payload = message.payload().cloned().unwrap_or_default();
     let mut head = postcard::to_extend(&message, vec![0; HEADER_BYTES]).map_err(malformed)?;
@@ -97,6 +98,7 @@ pub(super) fn encode(mut message: impl Message) -> io::Result<Encoded> {
     Ok(Encoded { head: head.into(), payload })
 }
 
+/// Decodes a frame without its header. The message's payload shares the memory of `frame`.
 fn decode<T: Message>(frame: &Bytes) -> io::Result<T> {
     let (mut message, rest) = postcard::take_from_bytes::<T>(frame).map_err(malformed)?;
     match message.payload() {
@@ -108,7 +110,7 @@ fn decode<T: Message>(frame: &Bytes) -> io::Result<T> {
 }
 
 /// Moves bytes from `input` until `part` has `len`, or the input is used up.
-fn top_up(part: &mut Vec<u8>, len: usize, input: &mut Bytes) {
+fn fill_from(part: &mut Vec<u8>, len: usize, input: &mut Bytes) {
     debug_assert!(part.len() <= len, "a part of a frame has outgrown its length");
     part.extend_from_slice(&input.split_to(input.len().min(len - part.len())));
 }
@@ -116,7 +118,9 @@ fn top_up(part: &mut Vec<u8>, len: usize, input: &mut Bytes) {
 /// Reassembles messages from a body that arrives in chunks of any size.
 #[derive(Default)]
 pub(super) struct Decoder {
+    /// The rest of the chunk that arrived last.
     input: Bytes,
+    /// The part of the current frame's header that has arrived.
     header: Vec<u8>,
     /// The part of the frame that has arrived after its header.
     partial: Option<Buffer>,
@@ -128,7 +132,7 @@ impl Decoder {
         &mut self,
         input: &mut (impl Stream<Item = io::Result<Bytes>> + Unpin),
     ) -> io::Result<bool> {
-        let chunk = tokio::time::timeout(SILENCE, input.next()).await?.transpose()?;
+        let chunk = tokio::time::timeout(IDLE_TIMEOUT, input.next()).await?.transpose()?;
         let Some(chunk) = chunk else { return Ok(false) };
         self.input = chunk;
         Ok(true)
@@ -137,11 +141,11 @@ impl Decoder {
     /// Returns the next message, if it is complete.
     pub fn take<T: Message>(&mut self) -> io::Result<Option<T>> {
         loop {
-            top_up(&mut self.header, HEADER_BYTES, &mut self.input);
+            fill_from(&mut self.header, HEADER_BYTES, &mut self.input);
             let Some(header) = self.header.first_chunk() else { return Ok(None) };
             let len = check_length(u32::from_le_bytes(*header) as usize)?;
             let mut frame = self.partial.take().unwrap_or_else(|| Buffer::with_capacity(len));
-            top_up(&mut frame, len, &mut self.input);
+            fill_from(&mut frame, len, &mut self.input);
             if frame.len() < len {
                 self.partial = Some(frame);
                 return Ok(None);
@@ -155,14 +159,30 @@ impl Decoder {
     }
 }
 
-/// A frame, and the weight that it holds until it is sent. The calls' weights bound the queue.
-type Queued = (Encoded, Option<OwnedSemaphorePermit>);
-pub(super) type Sender = mpsc::UnboundedSender<Queued>;
+/// A frame that waits to be sent.
+pub(super) struct QueuedFrame {
+    frame: Encoded,
+    /// The weight that the frame holds until it is sent. The calls' weights bound the queue.
+    weight: Option<OwnedSemaphorePermit>,
+}
+
+impl QueuedFrame {
+    pub fn weighted(frame: Encoded, weight: OwnedSemaphorePermit) -> Self {
+        Self { frame, weight: Some(weight) }
+    }
+
+    pub fn unweighted(frame: Encoded) -> Self {
+        Self { frame, weight: None }
+    }
+}
+
+/// Queues frames for an [`Outgoing`] body.
+pub(super) type Sender = mpsc::UnboundedSender<QueuedFrame>;
 
 /// An HTTP body that sends the queued frames, and heartbeats. It ends when its last [`Sender`] is
 /// dropped.
 pub(crate) struct Outgoing {
-    frames: mpsc::UnboundedReceiver<Queued>,
+    frames: mpsc::UnboundedReceiver<QueuedFrame>,
     /// The rest of the frame whose head was sent last.
     payload: Bytes,
     heartbeat: Interval,
@@ -188,14 +208,15 @@ impl Body for Outgoing {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.payload)))));
         }
         if let Poll::Ready(next) = self.frames.poll_recv(context) {
-            let Some((frame, _weight)) = next else { return Poll::Ready(None) };
+            let Some(QueuedFrame { frame, weight: _weight }) = next else {
+                return Poll::Ready(None);
+            };
             self.payload = frame.payload;
             return Poll::Ready(Some(Ok(Frame::data(frame.head))));
         }
 
-        self.heartbeat
-            .poll_tick(context)
-            .map(|_| Some(Ok(Frame::data(Bytes::from_static(&[0; HEADER_BYTES])))))
+        let empty_frame = Bytes::from_static(&[0; HEADER_BYTES]);
+        self.heartbeat.poll_tick(context).map(|_| Some(Ok(Frame::data(empty_frame))))
     }
 }
 
@@ -207,7 +228,9 @@ fn decoder_of(input: &[u8]) -> Decoder {
 /// Decodes `input` as each direction of a forwarding connection, and as the content of one frame.
 #[cfg(any(test, fuzzing))]
 pub fn fuzz_forwarding(input: &[u8]) {
-    for stream in [input, &[&(input.len() as u32).to_le_bytes(), input].concat()] {
+    let header = (input.len() as u32).to_le_bytes();
+    let framed = [header.as_slice(), input].concat();
+    for stream in [input, framed.as_slice()] {
         let mut calls = decoder_of(stream);
         while let Ok(Some(_)) = calls.take::<ToLeader>() {}
         let mut answers = decoder_of(stream);

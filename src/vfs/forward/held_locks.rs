@@ -34,7 +34,7 @@ pub(super) struct Held {
 
 impl Held {
     pub fn has_owner_of(&self, lock: &Lock) -> bool {
-        (self.lock.owner, self.lock.is_flock) == (lock.owner, lock.is_flock)
+        self.lock.has_same_owner(*lock)
     }
 }
 
@@ -82,6 +82,7 @@ impl State {
 #[derive(Default)]
 pub(super) struct HeldLocks {
     state: Mutex<State>,
+    /// Signalled when a close has released the locks of an owner.
     closed: Notify,
 }
 
@@ -137,8 +138,7 @@ impl HeldLocks {
         }
 
         for held in ranges.locks_on(requested.ino) {
-            let is_own = (held.owner, held.is_flock) == (requested.owner, requested.is_flock);
-            if !is_own || held.mode == requested.mode {
+            if !held.has_same_owner(requested) || held.mode == requested.mode {
                 continue;
             }
 
@@ -155,15 +155,15 @@ impl HeldLocks {
     /// Records a request that has succeeded, and whether its owner now has any lock on the file.
     pub fn update(&self, mut held: Held, holds: bool) {
         let mut state = self.state.lock();
-        if state.owner_of(&held.lock).is_some_and(|known| known.order > held.order) {
+        if state.owner_of(&held.lock).is_some_and(|recorded| recorded.order > held.order) {
             // A later response has already reported that the owner has locks.
             return state.ranges.record(held.lock);
         }
         state.ranges.record(if holds { held.lock } else { held.lock.to_full_unlock() });
 
-        if let Some(known) = state.remove_owner(&held.lock) {
+        if let Some(recorded) = state.remove_owner(&held.lock) {
             // A request to unlock names no process.
-            held.lock.pid = known.lock.pid;
+            held.lock.pid = recorded.lock.pid;
         }
         if holds {
             state.by_inode.entry(held.lock.ino).or_default().push(held);
@@ -200,12 +200,14 @@ impl HeldLocks {
         }
     }
 
+    /// Marks the locks of every owner as lost.
     pub fn mark_all_lost(&self) {
         let locks: Vec<Lock> =
             self.state.lock().by_inode.values().flatten().map(|held| held.lock).collect();
         self.mark_lost(&locks);
     }
 
+    /// Returns the owners whose locks were lost, and have not been unlocked or closed since.
     pub fn lost(&self) -> Vec<Held> {
         let mut state = self.state.lock();
         if !state.may_have_lost {
@@ -228,13 +230,16 @@ impl HeldLocks {
             return false;
         }
 
-        let family = ancestry(thread);
+        let ancestors = ancestry(thread);
         let open = open_inodes(thread);
         let has_locked = |ino| {
-            self.owners_on(ino).iter().any(|held| !held.is_lost && family.contains(&held.lock.pid))
+            self.owners_on(ino)
+                .iter()
+                .any(|held| !held.is_lost && ancestors.contains(&held.lock.pid))
         };
         lost.iter().any(|Held { lock, .. }| {
-            family.first() == Some(&lock.pid) || (open.contains(&lock.ino) && !has_locked(lock.ino))
+            ancestors.first() == Some(&lock.pid)
+                || (open.contains(&lock.ino) && !has_locked(lock.ino))
         })
     }
 }

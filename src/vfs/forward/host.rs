@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
+use rustix::io::Errno;
 
 use super::resume::term::{Leadership, Term};
 use super::session::{Applicant, Session};
@@ -76,9 +77,13 @@ impl Host {
     pub fn admit_reader(&self, own_node: &str) -> Option<Arc<Session>> {
         let has_lease = Arc::new(|| true);
         let node = own_node.to_owned();
-        self.begin_session(Applicant { node, has_lease, has_store: false, resumes: false }, None)
+        let applicant = Applicant { node, has_lease, has_store: false, resumes: false };
+        let term = None;
+        self.begin_session(applicant, term)
     }
 
+    /// Ends the earlier sessions of the node, and begins a new one. Without a `term`, it only
+    /// reads.
     fn begin_session(&self, applicant: Applicant, term: Option<Arc<Term>>) -> Option<Arc<Session>> {
         let mut last = self.admission.try_lock()?;
         *last += 1;
@@ -98,7 +103,7 @@ impl Host {
     pub fn sweep(&self, has_lease: &dyn Fn(&str) -> bool) {
         if let Some(term) = self.current_term()
             && let Err(error) = self.review_clients(&term, has_lease)
-            && error.errno().0 != libc::EROFS
+            && !error.has_errno(Errno::ROFS)
         {
             tracing::warn!(%error, "cannot update the list of the mounts; retrying");
         }

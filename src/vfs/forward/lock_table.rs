@@ -1,5 +1,11 @@
-//! The POSIX and `flock` locks of a whole cluster. A released lock goes to its longest waiter, so
-//! the leader's own programs cannot starve the others.
+//! The POSIX and `flock` locks of a whole cluster.
+//!
+//! The table has the locked byte ranges of each file. A range belongs to an owner, which is a
+//! process or an open file in one node's session. A new lock replaces those of the same owner in
+//! its range, and is merged with neighbours of the same mode.
+//!
+//! A blocked request fails, or waits in a queue. A released lock goes to its longest waiter, so the
+//! leader's own programs cannot starve the others.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -8,6 +14,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+use crate::metadata::ClientId;
 use crate::types::Ino;
 
 /// Ranges that one session may hold.
@@ -15,8 +22,15 @@ const MAX_LOCKS: usize = 16_384;
 /// Waiting requests that one session may have. They must leave part of `MAX_WEIGHT` for other
 /// calls.
 const MAX_WAITERS: usize = 1024;
-/// How long after a close the release of its `flock` is expected.
+/// The time after a close within which the release of its `flock` is expected.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_millis(500);
+/// The session of every lock in a node's copy of its own locks.
+const OWN_SESSION: u64 = 0;
+
+/// Returns the session number under which the table has the locks of a client that can resume.
+pub(super) fn session_of_client(ClientId(number): ClientId) -> u64 {
+    number
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LockMode {
@@ -40,10 +54,16 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
+    /// The last byte of a lock that extends to the end of its file.
     pub const END: u64 = i64::MAX as u64;
 
     fn is_valid(self) -> bool {
         self.first <= self.last && self.last <= Self::END
+    }
+
+    /// Returns whether both locks have the same owner, given that they come from one node.
+    pub(super) fn has_same_owner(self, other: Self) -> bool {
+        self.owner == other.owner && self.is_flock == other.is_flock
     }
 
     /// Returns the request that releases every lock that this lock's owner has on the file.
@@ -63,14 +83,14 @@ struct OwnerId {
 
 /// A held or requested lock, with the session that it belongs to.
 #[derive(Clone, Copy)]
-struct Claim {
+struct SessionLock {
     session: u64,
     lock: Lock,
     /// When its owner last closed a descriptor that has the lock.
     closed: Option<Instant>,
 }
 
-impl Claim {
+impl SessionLock {
     fn new(session: u64, lock: Lock) -> Self {
         Self { session, lock, closed: None }
     }
@@ -79,6 +99,7 @@ impl Claim {
         OwnerId { session: self.session, owner: self.lock.owner, is_flock: self.lock.is_flock }
     }
 
+    /// Returns whether this lock conflicts with the request of another owner.
     fn blocks(&self, requested: &Self) -> bool {
         requested.lock.mode != LockMode::Unlocked
             && self.owner() != requested.owner()
@@ -91,7 +112,7 @@ impl Claim {
 
 /// A request that waits until no other lock blocks it.
 struct Waiter {
-    claim: Claim,
+    request: SessionLock,
     ticket: u64,
     granted: oneshot::Sender<()>,
 }
@@ -100,7 +121,7 @@ struct Waiter {
 /// keeps one as a copy of its own locks.
 #[derive(Default)]
 pub(super) struct LockTable {
-    held: HashMap<Ino, Vec<Claim>>,
+    held: HashMap<Ino, Vec<SessionLock>>,
     /// The number of ranges of each session.
     counts: HashMap<u64, usize>,
     /// The waiting requests, oldest first.
@@ -110,111 +131,126 @@ pub(super) struct LockTable {
 }
 
 impl LockTable {
-    fn blockers(&self, requested: Claim) -> impl Iterator<Item = &Claim> {
-        self.claims_on(requested.lock.ino).filter(move |held| held.blocks(&requested))
+    fn blockers(&self, requested: SessionLock) -> impl Iterator<Item = &SessionLock> {
+        self.held_on(requested.lock.ino).filter(move |held| held.blocks(&requested))
     }
 
-    fn claims_on(&self, ino: Ino) -> impl Iterator<Item = &Claim> {
+    fn held_on(&self, ino: Ino) -> impl Iterator<Item = &SessionLock> {
         self.held.get(&ino).into_iter().flatten()
     }
 
     /// Returns a lock that conflicts with `lock`, if any. A lock of another session is reported
     /// with the process ID 0.
     pub fn test(&self, session: u64, lock: Lock) -> Option<Lock> {
-        let found = self.blockers(Claim::new(session, lock)).next()?;
+        let found = self.blockers(SessionLock::new(session, lock)).next()?;
         Some(Lock { pid: if found.session == session { found.lock.pid } else { 0 }, ..found.lock })
     }
 
     /// Returns whether the owner of `lock` has any lock on that file.
     pub fn holds(&self, session: u64, lock: Lock) -> bool {
-        let owner = Claim::new(session, lock).owner();
-        self.claims_on(lock.ino).any(|held| held.owner() == owner)
+        let owner = SessionLock::new(session, lock).owner();
+        self.held_on(lock.ino).any(|held| held.owner() == owner)
     }
 
     /// Notes that the owner of `lock` is closing a descriptor, so its locks may soon be released.
     pub fn note_close(&mut self, session: u64, lock: Lock) {
-        let owner = Claim::new(session, lock).owner();
-        let claims = self.held.get_mut(&lock.ino).into_iter().flatten();
-        for held in claims.filter(|held| held.owner() == owner) {
+        let owner = SessionLock::new(session, lock).owner();
+        let locks = self.held.get_mut(&lock.ino).into_iter().flatten();
+        for held in locks.filter(|held| held.owner() == owner) {
             held.closed = Some(Instant::now());
         }
     }
 
     /// Returns whether a request is blocked, but only by locks that may have ended with a close.
     pub fn awaits_release(&self, session: u64, lock: Lock) -> bool {
-        let mut blockers = self.blockers(Claim::new(session, lock)).peekable();
+        let mut blockers = self.blockers(SessionLock::new(session, lock)).peekable();
         blockers.peek().is_some()
             && blockers
                 .all(|held| held.closed.is_some_and(|closed| closed.elapsed() < RELEASE_DELAY))
     }
 
     /// Replaces the owner's locks in the range, and merges neighbours of one mode.
-    fn apply(&mut self, claim: Claim) {
-        let Claim { session, lock, .. } = claim;
+    fn apply(&mut self, request: SessionLock) {
+        let SessionLock { session, lock, .. } = request;
         debug_assert!(lock.is_valid(), "a lock with an invalid range is applied");
         self.changes += 1;
 
-        let old_claims = self.held.remove(&lock.ino).unwrap_or_default();
+        let old_locks = self.held.remove(&lock.ino).unwrap_or_default();
         let mut merged = lock;
-        let mut new_claims = Vec::new();
-        for held in &old_claims {
+        let mut new_locks = Vec::new();
+        for held in &old_locks {
             let old = held.lock;
             let is_apart = old.last + 1 < lock.first || lock.last + 1 < old.first;
-            if held.owner() != claim.owner() || is_apart {
-                new_claims.push(*held);
+            if held.owner() != request.owner() || is_apart {
+                new_locks.push(*held);
             } else if old.mode == lock.mode {
                 merged.first = merged.first.min(old.first);
                 merged.last = merged.last.max(old.last);
             } else {
                 // The parts of the old range before and after the new one keep their mode.
                 if old.first < lock.first {
-                    new_claims.push(Claim::new(session, Lock { last: lock.first - 1, ..old }));
+                    new_locks.push(SessionLock::new(session, Lock { last: lock.first - 1, ..old }));
                 }
                 if old.last > lock.last {
-                    new_claims.push(Claim::new(session, Lock { first: lock.last + 1, ..old }));
+                    new_locks.push(SessionLock::new(session, Lock { first: lock.last + 1, ..old }));
                 }
             }
         }
         if lock.mode != LockMode::Unlocked {
-            new_claims.push(Claim::new(session, merged));
+            new_locks.push(SessionLock::new(session, merged));
         }
 
         let count = self.counts.entry(session).or_default();
         debug_assert!(
-            *count + new_claims.len() >= old_claims.len(),
+            *count + new_locks.len() >= old_locks.len(),
             "a session's ranges are miscounted"
         );
-        *count = *count + new_claims.len() - old_claims.len();
-        if !new_claims.is_empty() {
-            self.held.insert(lock.ino, new_claims);
+        *count = *count + new_locks.len() - old_locks.len();
+        if !new_locks.is_empty() {
+            self.held.insert(lock.ino, new_locks);
         }
     }
 
+    /// Grants the waiting requests that nothing blocks any more, oldest first.
     fn grant_waiters(&mut self) {
         while let Some(index) =
-            self.waiters.iter().position(|waiter| self.blockers(waiter.claim).next().is_none())
+            self.waiters.iter().position(|waiter| self.blockers(waiter.request).next().is_none())
         {
             let waiter = self.waiters.remove(index);
             if waiter.granted.send(()).is_ok() {
-                self.apply(waiter.claim);
+                self.apply(waiter.request);
             }
         }
     }
 
     /// Returns whether the owners that block `requested` wait, directly or not, for its owner.
-    fn would_deadlock(&self, requested: Claim) -> bool {
+    fn would_deadlock(&self, requested: SessionLock) -> bool {
         let mut reached = HashSet::new();
         let mut requests = vec![requested];
         while let Some(request) = requests.pop() {
-            for owner in self.blockers(request).map(Claim::owner) {
+            for owner in self.blockers(request).map(SessionLock::owner) {
                 if reached.insert(owner) {
-                    let waiting = self.waiters.iter().map(|waiter| waiter.claim);
-                    requests.extend(waiting.filter(|claim| claim.owner() == owner));
+                    let waiting = self.waiters.iter().map(|waiter| waiter.request);
+                    requests.extend(waiting.filter(|request| request.owner() == owner));
                 }
             }
         }
 
         reached.contains(&requested.owner())
+    }
+
+    /// Returns whether a request may add a range to a session that has `MAX_LOCKS` already.
+    fn would_exceed_limit(&self, requested: SessionLock) -> bool {
+        let SessionLock { session, lock, .. } = requested;
+        let is_at_limit = self.counts.get(&session).is_some_and(|count| *count >= MAX_LOCKS);
+
+        // An unlock adds a range only if it splits one.
+        let is_split = |held: &SessionLock| {
+            held.owner() == requested.owner()
+                && held.lock.first < lock.first
+                && lock.last < held.lock.last
+        };
+        is_at_limit && (lock.mode != LockMode::Unlocked || self.held_on(lock.ino).any(is_split))
     }
 
     /// Takes, changes or releases a lock. A blocked request fails with `EAGAIN`, unless it has a
@@ -230,41 +266,32 @@ impl LockTable {
             return Err(Errno::INVAL);
         }
 
-        let claim = Claim::new(session, lock);
-        let is_split = |held: &Claim| {
-            held.owner() == claim.owner()
-                && held.lock.first < lock.first
-                && lock.last < held.lock.last
-        };
-        // An unlock adds a range only if it splits one.
-        let is_at_limit = self.counts.get(&session).is_some_and(|count| *count >= MAX_LOCKS);
-        if is_at_limit
-            && (lock.mode != LockMode::Unlocked || self.claims_on(lock.ino).any(is_split))
-        {
+        let request = SessionLock::new(session, lock);
+        if self.would_exceed_limit(request) {
             return Err(Errno::NOLCK);
         }
 
-        if self.blockers(claim).next().is_none() {
-            self.apply(claim);
+        if self.blockers(request).next().is_none() {
+            self.apply(request);
             self.grant_waiters();
             return Ok(None);
         }
 
         let ticket = ticket.ok_or(Errno::AGAIN)?;
-        let own_waiters = self.waiters.iter().filter(|waiter| waiter.claim.session == session);
+        let own_waiters = self.waiters.iter().filter(|waiter| waiter.request.session == session);
         if own_waiters.count() >= MAX_WAITERS {
             return Err(Errno::NOLCK);
         }
 
         if lock.is_flock {
             // As flock(2) describes, a conversion first releases the old lock.
-            self.apply(Claim::new(session, lock.to_full_unlock()));
-        } else if self.would_deadlock(claim) {
+            self.apply(SessionLock::new(session, lock.to_full_unlock()));
+        } else if self.would_deadlock(request) {
             return Err(Errno::DEADLK);
         }
 
         let (granted, wait) = oneshot::channel();
-        self.waiters.push(Waiter { claim, ticket, granted });
+        self.waiters.push(Waiter { request, ticket, granted });
         self.grant_waiters();
         Ok(Some(wait))
     }
@@ -272,7 +299,7 @@ impl LockTable {
     /// Returns whether another session has a lock of any kind on one byte of a file.
     pub fn is_locked_elsewhere(&self, session: u64, ino: Ino, byte: u64) -> bool {
         let covers = |lock: Lock| !lock.is_flock && (lock.first..=lock.last).contains(&byte);
-        self.claims_on(ino).any(|held| held.session != session && covers(held.lock))
+        self.held_on(ino).any(|held| held.session != session && covers(held.lock))
     }
 
     /// Replaces all locks of a session. Returns those that conflict with another session's.
@@ -281,10 +308,10 @@ impl LockTable {
 
         let mut refused = Vec::new();
         for lock in locks {
-            let claim = Claim::new(session, lock);
+            let request = SessionLock::new(session, lock);
             let is_within_limit = self.counts.get(&session).is_none_or(|count| *count <= MAX_LOCKS);
-            if lock.is_valid() && is_within_limit && self.blockers(claim).next().is_none() {
-                self.apply(claim);
+            if lock.is_valid() && is_within_limit && self.blockers(request).next().is_none() {
+                self.apply(request);
             } else {
                 refused.push(lock);
             }
@@ -296,30 +323,32 @@ impl LockTable {
     /// Records a lock without regard to the others, in a node's copy of its own locks.
     pub fn record(&mut self, lock: Lock) {
         if lock.is_valid() {
-            self.apply(Claim::new(0, lock));
+            self.apply(SessionLock::new(OWN_SESSION, lock));
         }
     }
 
     /// Returns the ranges that are locked in a file.
     pub fn locks_on(&self, ino: Ino) -> Vec<Lock> {
-        self.claims_on(ino).map(|held| held.lock).collect()
+        self.held_on(ino).map(|held| held.lock).collect()
     }
 
+    /// Ends the wait of the request with this `ticket`, whose receiver then fails.
     pub fn cancel(&mut self, session: u64, ticket: u64) {
-        self.waiters.retain(|waiter| (waiter.claim.session, waiter.ticket) != (session, ticket));
+        self.waiters.retain(|waiter| waiter.request.session != session || waiter.ticket != ticket);
     }
 
+    /// Drops the locks and waiting requests of a session, and grants those that it has blocked.
     pub fn remove_session(&mut self, session: u64) {
         self.forget_session(session);
         self.grant_waiters();
     }
 
     fn forget_session(&mut self, session: u64) {
-        self.waiters.retain(|waiter| waiter.claim.session != session);
+        self.waiters.retain(|waiter| waiter.request.session != session);
         self.counts.remove(&session);
-        self.held.retain(|_, claims| {
-            claims.retain(|held| held.session != session);
-            !claims.is_empty()
+        self.held.retain(|_, locks| {
+            locks.retain(|held| held.session != session);
+            !locks.is_empty()
         });
     }
 }

@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::call::{Answer, Call, Fault, Outcome, extract, io_error};
-use super::client::{Client, RETRY_DELAY, SyncKind};
+use super::client::{Client, RETRY_DELAY, Repetition, SyncKind};
+use super::files::DirtyHandle;
 use super::held_locks::Held;
 use super::link::Link;
 use super::lock_table::{Lock, LockMode};
@@ -45,7 +46,7 @@ impl LockRequest {
         let mut flushed = Ok(());
         if lock.mode == LockMode::Unlocked {
             let Some(held) = client.held.owner_of(lock) else { return Ok(()) };
-            for (file, _) in client.files.dirty(lock.ino) {
+            for DirtyHandle { file, .. } in client.files.dirty_handles(lock.ino) {
                 // A handle that is released meanwhile was flushed by its close.
                 let synced = client.sync(file.id, SyncKind::Flush).await;
                 if client.files.get(file.id).is_ok() {
@@ -58,9 +59,10 @@ impl LockRequest {
             }
         }
 
-        flushed.and(client.retry(true, |link, _| self.attempt(link)).await)
+        flushed.and(client.retry(Repetition::Harmless, |link, _| self.attempt(link)).await)
     }
 
+    /// Sends the request once, and records the lock if the leader grants it.
     async fn attempt(&self, link: Arc<Link>) -> Outcome<()> {
         let Self { handle, lock, ticket, .. } = *self;
         if self.client.held.owner_of(&lock).is_some_and(|held| held.is_lost) {
@@ -115,7 +117,7 @@ async fn release(client: &Client, held: Held) -> Result<()> {
         }
         link.call(Call::SetLock { lock, ticket: None }).await
     };
-    client.retry(true, unlock).await?;
+    client.retry(Repetition::Harmless, unlock).await?;
 
     if was_lost || client.breaks() != breaks {
         return Err(io_error("the lock was lost in a failover"));
@@ -143,21 +145,25 @@ impl Drop for ClosingOwner {
 }
 
 /// The locks that end with a close. They are released even if a signal ends its flush.
-pub(super) struct Closing(Vec<ClosingOwner>);
+pub(super) struct Closing {
+    owners: Vec<ClosingOwner>,
+}
 
 impl Closing {
     /// Collects the owners on `ino` for which `is_ended` holds. Their new requests wait until their
     /// locks are released.
     pub fn begin(client: &Arc<Client>, ino: Ino, is_ended: impl Fn(&Held) -> bool) -> Self {
-        let owners = client.held.begin_close(ino, is_ended).into_iter();
-        Self(owners.map(|held| ClosingOwner { client: Arc::clone(client), held }).collect())
+        let ended = client.held.begin_close(ino, is_ended).into_iter();
+        let owners = ended.map(|held| ClosingOwner { client: Arc::clone(client), held }).collect();
+        Self { owners }
     }
 
+    /// Releases the locks of every owner, and returns the first failure.
     pub async fn release(mut self) -> Result<()> {
         let mut result = Ok(());
-        while let Some(owner) = self.0.last() {
+        while let Some(owner) = self.owners.last() {
             result = result.and(owner.release().await);
-            self.0.pop();
+            self.owners.pop();
         }
         result
     }
@@ -165,7 +171,7 @@ impl Closing {
 
 impl Drop for Closing {
     fn drop(&mut self) {
-        for owner in self.0.drain(..) {
+        for owner in self.owners.drain(..) {
             let bridge = owner.client.bridge.clone();
             bridge.spawn(off_runtime(bridge.clone(), async move { owner.release().await }));
         }

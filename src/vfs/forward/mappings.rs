@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::client::Client;
-use crate::types::{Ino, Timestamp};
-use crate::vfs::active::SHARED_TTL;
+use crate::types::Ino;
+use crate::vfs::active::{ChangeStamp, SHARED_TTL};
 
 /// The state of the open files at the last check for changes.
 #[derive(Default)]
 pub(super) struct Mappings {
     checked: Option<Instant>,
-    /// The version and the ctime of each open file at the last check.
-    stamps: HashMap<Ino, (u64, Timestamp)>,
+    /// The stamp of each open file at the last check.
+    stamps: HashMap<Ino, ChangeStamp>,
 }
 
 impl Mappings {
@@ -32,7 +32,7 @@ impl Mappings {
         for ino in client.files.logs.open_files() {
             // A new file may not have reached this node's tree yet.
             let Ok(record) = vfs.attributes(ino) else { continue };
-            let stamp = (record.version, record.ctime);
+            let stamp = ChangeStamp::from(&record);
             self.stamps.insert(ino, stamp);
 
             let has_changed = match previous_stamps.get(&ino) {

@@ -30,14 +30,14 @@ use crate::vfs::caller::{CALLING_THREAD, Caller};
 use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::{
-    CacheTimes, Entry, Lookup, Opened, Operations, Position, Response, WriteMode,
+    CacheTimes, Entry, Lookup, Opened, OpenedEntry, Operations, Position, Response, WriteMode,
 };
 use crate::vfs::ops::attr::{SetAttr, StatFs};
 use crate::vfs::ops::dir::DirEntry;
 use crate::vfs::ops::xattr::VIRTUAL_PREFIX;
 
-/// How long a request keeps its thread while it waits for the leader.
-const THREAD_PATIENCE: Duration = Duration::from_millis(2);
+/// The time for which a request keeps its thread while it waits for the leader.
+const INLINE_WAIT: Duration = Duration::from_millis(2);
 
 /// Whether a request may block on a disk flush when this node runs it as the leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,11 +104,8 @@ impl ForwardingVfs {
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let steps = steps_of(
-            &self.client.bridge,
-            THREAD_PATIENCE,
-            work(Arc::clone(&self.client), CALLING_THREAD.get()),
-        );
+        let future = work(Arc::clone(&self.client), CALLING_THREAD.get());
+        let steps = steps_of(&self.client.bridge, INLINE_WAIT, future);
         if disk_use == DiskUse::MaySync && matches!(*self.current_link(), Link::Local(_)) {
             Response::Blocking(steps)
         } else {
@@ -144,11 +141,12 @@ impl ForwardingVfs {
         self.call(Call::Edit { ino, edit, writer: None }, extract!(Answer::Done => ()))
     }
 
-    fn edit_entry(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Response<Entry> {
-        self.call(Call::Edit { ino, edit, writer }, extract!(Answer::Entry(entry) => *entry))
+    /// Forwards an edit whose answer has the attributes of an inode.
+    fn edit_entry(&self, ino: Ino, edit: Edit) -> Response<Entry> {
+        self.call(Call::Edit { ino, edit, writer: None }, extract!(Answer::Entry(entry) => *entry))
     }
 
-    fn open_new(&self, target: OpenTarget, options: OpenOptions) -> Response<(Entry, Opened)> {
+    fn open_new(&self, target: OpenTarget, options: OpenOptions) -> Response<OpenedEntry> {
         self.run(DiskUse::NoSync, |client, thread| async move {
             client.open(target, options, thread).await
         })
@@ -159,6 +157,7 @@ impl ForwardingVfs {
         self.query(Query::List { ino, cookie }, extract!(Answer::Listing(entries) => entries))
     }
 
+    /// Returns a lock that would block `lock`, if any.
     pub fn test_lock(&self, lock: Lock) -> Response<Option<Lock>> {
         self.query(Query::TestLock(lock), extract!(Answer::Conflict(found) => found))
     }
@@ -233,7 +232,8 @@ impl Operations for ForwardingVfs {
     fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry> {
         // A truncation through a handle becomes durable with that handle's close.
         let writer = if set.size.is_some() { set.handle } else { None };
-        self.edit_entry(ino, Edit::SetAttributes(SetAttr { handle: None, ..set }), writer)
+        let edit = Edit::SetAttributes(SetAttr { handle: None, ..set });
+        self.call(Call::Edit { ino, edit, writer }, extract!(Answer::Entry(entry) => *entry))
     }
 
     fn flags(&self, ino: Ino) -> Response<InodeFlags> {
@@ -245,11 +245,14 @@ impl Operations for ForwardingVfs {
     }
 
     fn read_link(&self, ino: Ino) -> Response<Vec<u8>> {
-        self.query(Query::ReadLink(ino), extract!(Answer::Data(target) => target.0.into()))
+        self.query(
+            Query::ReadLink(ino),
+            extract!(Answer::Data(target) => target.into_bytes().into()),
+        )
     }
 
     fn make(&self, parent: Ino, name: &Name, node: NewNode) -> Response<Entry> {
-        self.edit_entry(parent, Edit::Make { name: name.clone(), node }, None)
+        self.edit_entry(parent, Edit::Make { name: name.clone(), node })
     }
 
     fn create(
@@ -259,7 +262,7 @@ impl Operations for ForwardingVfs {
         node: NewNode,
         options: OpenOptions,
         is_exclusive: bool,
-    ) -> Response<(Entry, Opened)> {
+    ) -> Response<OpenedEntry> {
         let target = OpenTarget::New { parent, name: Some(name.clone()), node, is_exclusive };
         self.open_new(target, options)
     }
@@ -270,13 +273,13 @@ impl Operations for ForwardingVfs {
         node: NewNode,
         options: OpenOptions,
         is_linkable: bool,
-    ) -> Response<(Entry, Opened)> {
+    ) -> Response<OpenedEntry> {
         let target = OpenTarget::New { parent, name: None, node, is_exclusive: !is_linkable };
         self.open_new(target, options)
     }
 
     fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
-        self.edit_entry(parent, Edit::Link { source: ino, name }, None)
+        self.edit_entry(parent, Edit::Link { source: ino, name })
     }
 
     fn unlink(&self, parent: Ino, name: Name) -> Response<()> {
@@ -295,16 +298,14 @@ impl Operations for ForwardingVfs {
         new_name: Name,
         mode: RenameMode,
     ) -> Response<()> {
-        self.edit(
-            new_parent,
-            Edit::Rename { old_parent: parent, old_name: name, name: new_name, mode },
-        )
+        let edit = Edit::Rename { old_parent: parent, old_name: name, name: new_name, mode };
+        self.edit(new_parent, edit)
     }
 
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {
         self.run(DiskUse::NoSync, |client, thread| async move {
-            let (_, opened) = client.open(OpenTarget::Existing(ino), options, thread).await?;
-            Ok(opened)
+            let file = client.open(OpenTarget::Existing(ino), options, thread).await?;
+            Ok(file.opened)
         })
     }
 
@@ -313,20 +314,18 @@ impl Operations for ForwardingVfs {
         Ok(())
     }
 
-    fn read(&self, at: Position, len: usize) -> Response<Bytes> {
-        self.run(DiskUse::NoSync, |client, _| async move { client.read(at, len).await })
+    fn read(&self, position: Position, len: usize) -> Response<Bytes> {
+        self.run(DiskUse::NoSync, |client, _| async move { client.read(position, len).await })
     }
 
-    fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
-        let call = Call::Write { at, data: Data::copy_of(data), mode };
+    fn write(&self, position: Position, data: &[u8], mode: WriteMode) -> Response<()> {
+        let call = Call::Write { at: position, data: Data::copy_of(data), mode };
         self.call(call, extract!(Answer::Done | Answer::Written { .. } => ()))
     }
 
-    fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
-        self.call(
-            Call::Allocate { at, len, mode, caller: caller.resolved() },
-            extract!(Answer::Done | Answer::Written { .. } => ()),
-        )
+    fn fallocate(&self, position: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
+        let call = Call::Allocate { at: position, len, mode, caller: caller.resolved() };
+        self.call(call, extract!(Answer::Done | Answer::Written { .. } => ()))
     }
 
     fn seek(&self, from: Position, to_hole: bool) -> Response<u64> {
@@ -404,7 +403,7 @@ impl Operations for ForwardingVfs {
         let caller = if is_virtual { caller.resolved() } else { caller };
         self.query(
             Query::GetXattr { ino, name: name.to_vec(), caller },
-            extract!(Answer::Data(value) => value.0.into()),
+            extract!(Answer::Data(value) => value.into_bytes().into()),
         )
     }
 

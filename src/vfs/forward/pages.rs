@@ -16,7 +16,7 @@ use crate::content::{LeafSpan, Link};
 use crate::metadata::InodeRecord;
 use crate::runtime::buffers;
 use crate::types::{Cid, Ino, Timestamp};
-use crate::vfs::active::{CACHED_FILES, SHARED_TTL};
+use crate::vfs::active::{CACHED_FILES, ChangeStamp, SHARED_TTL};
 use crate::vfs::appends::may_grow;
 use crate::vfs::error::Result;
 use crate::vfs::filesystem::Vfs;
@@ -33,8 +33,8 @@ const LISTING_BACKOFF: u32 = 100;
 /// Tracks whether the data that this node has cached of each file is still valid.
 pub(super) struct Pages {
     pub allows_direct_io: AtomicBool,
-    /// Each file's version and ctime at its last open.
-    opened: Cache<Ino, (u64, Timestamp)>,
+    /// Each file's stamp at its last open.
+    opened: Cache<Ino, ChangeStamp>,
     /// Counts the occasions on which a program may have learnt of a change to a file. Files share
     /// the counters by their inode numbers.
     generations: Vec<AtomicU64>,
@@ -52,14 +52,18 @@ impl Pages {
         }
     }
 
+    fn generation_counter(&self, Ino(number): Ino) -> &AtomicU64 {
+        &self.generations[number as usize % STRIPES]
+    }
+
     /// Returns the file's generation. Data that was cached in an earlier one must not be used.
     pub fn generation(&self, ino: Ino) -> u64 {
-        self.generations[ino.0 as usize % STRIPES].load(Ordering::Acquire)
+        self.generation_counter(ino).load(Ordering::Acquire)
             + self.global_generation.load(Ordering::Acquire)
     }
 
     pub fn invalidate(&self, ino: Ino) {
-        self.generations[ino.0 as usize % STRIPES].fetch_add(1, Ordering::AcqRel);
+        self.generation_counter(ino).fetch_add(1, Ordering::AcqRel);
     }
 
     pub fn invalidate_all(&self) {
@@ -68,7 +72,7 @@ impl Pages {
 
     /// Returns whether the kernel's pages of a file may be from another version than `record`.
     pub fn has_changed_since_open(&self, ino: Ino, record: &InodeRecord) -> bool {
-        self.opened.get(&ino) != Some((record.version, record.ctime))
+        self.opened.get(&ino) != Some(ChangeStamp::from(record))
     }
 
     /// Notes an open, and decides whether the kernel keeps its pages or bypasses its cache.
@@ -80,7 +84,7 @@ impl Pages {
         is_append_only: bool,
         now: Timestamp,
     ) -> Opened {
-        let stamp = (entry.record.version, entry.record.ctime);
+        let stamp = ChangeStamp::from(&entry.record);
         let keeps_pages = self.opened.get(&entry.ino) == Some(stamp);
         self.opened.insert(entry.ino, stamp);
         let may_change = options.write || is_append_only || may_grow(entry.ino, &entry.record, now);
@@ -139,7 +143,8 @@ impl SealedReader {
             return Ok(list.spans.clone());
         }
 
-        let spans = vfs.base.reader.list_leaves(content.cid, content.size, 0)?;
+        let known_hole_bytes = 0;
+        let spans = vfs.base.reader.list_leaves(content.cid, content.size, known_hole_bytes)?;
         *cached = Some(LeafList {
             root: content.cid,
             spans: spans.clone(),
@@ -161,12 +166,8 @@ impl SealedReader {
             reader.read_content(&Link { cid, size, tsize: 0 }, leaves, offset, buffer)
         });
         let missed = result.is_err() && DemandFetch::has_missing_blocks();
-        reader.read_ahead(
-            &self.readahead,
-            &PrefetchSource { root: cid, size, leaves },
-            &(offset..offset + len),
-            missed,
-        );
+        let source = PrefetchSource { root: cid, size, leaves };
+        reader.read_ahead(&self.readahead, &source, &(offset..offset + len), missed);
         result
     }
 }

@@ -14,7 +14,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::call::{Fault, MAX_WEIGHT, Request};
-use super::frame::{Decoder, FromLeader, Outgoing, Sender, ToLeader, channel, encode, malformed};
+use super::frame::{
+    Decoder, FromLeader, Outgoing, QueuedFrame, Sender, ToLeader, channel, encode, malformed,
+};
 use super::session::Session;
 use super::task::off_runtime;
 use crate::runtime::Cancel;
@@ -70,7 +72,9 @@ impl Server {
             finished??;
         }
 
-        if session.is_drained() && self.frames.send((encode(FromLeader::Drained)?, None)).is_ok() {
+        if session.is_drained()
+            && self.frames.send(QueuedFrame::unweighted(encode(FromLeader::Drained)?)).is_ok()
+        {
             // Closing with unread input would reset the connection, and could discard that frame.
             while matches!(Decoder::default().fill(&mut input).await, Ok(true)) {}
         }
@@ -139,7 +143,9 @@ impl Server {
             let outcome = work.await.unwrap_or(Err(Fault::Unknown));
             let frame = encode(FromLeader::Answer(id, outcome))
                 .or_else(|_| encode(FromLeader::Answer(id, Err(Errno::TOOBIG.into()))))?;
-            frames.send((frame, Some(weight))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+            frames
+                .send(QueuedFrame::weighted(frame, weight))
+                .map_err(|_| io::ErrorKind::BrokenPipe)?;
             Ok(id)
         });
         Ok(())

@@ -39,7 +39,9 @@ pub(crate) struct Session {
     number: u64,
     pub(super) is_writable: bool,
     pub(super) bridge: Bridge,
+    /// Cancelled when the session ends.
     pub(super) ended: Cancel,
+    /// Cancelled when the node's connection has closed.
     pub(super) disconnected: Cancel,
     /// When the end of the session was first noticed.
     ended_at: OnceLock<Instant>,
@@ -48,9 +50,10 @@ pub(crate) struct Session {
     sequencer: Sequencer,
     /// Held for reading during each poll of a call, and for writing when the session ends, so that
     /// no call overlaps the release of the session's locks.
-    steps: RwLock<()>,
+    poll_lock: RwLock<()>,
     /// Held for reading during each call that is not repeatable, and for writing during a pause.
-    changes: tokio::sync::RwLock<()>,
+    pause_lock: tokio::sync::RwLock<()>,
+    /// The session has ended in order, with all of its changes durable.
     is_drained: AtomicBool,
 }
 
@@ -77,8 +80,8 @@ impl Session {
             ended_at: OnceLock::new(),
             has_lease,
             term,
-            steps: RwLock::default(),
-            changes: tokio::sync::RwLock::default(),
+            poll_lock: RwLock::default(),
+            pause_lock: tokio::sync::RwLock::default(),
             is_drained: AtomicBool::default(),
         })
     }
@@ -117,14 +120,14 @@ impl Session {
         let _change = if request.call.is_repeatable() {
             None
         } else {
-            Some(self.changes.try_read().map_err(|_| Fault::NotRun)?)
+            Some(self.pause_lock.try_read().map_err(|_| Fault::NotRun)?)
         };
         if !self.is_writable && request.call.changed().is_some() {
             return Err(Errno::ROFS.into());
         }
 
         let result = self.run_in_steps(request).await?;
-        result.map_err(|error| match error.errno().0 {
+        result.map_err(|error| match error.raw_errno() {
             // A client finds out for itself how far the call has come.
             libc::EROFS | libc::EIO if self.is_deposed() && self.client().is_some() => {
                 Fault::Unknown
@@ -138,6 +141,7 @@ impl Session {
         })
     }
 
+    /// Returns whether this node has been fenced since it admitted the session as the leader.
     fn is_deposed(&self) -> bool {
         self.is_writable && self.sequencer.executor.is_fenced()
     }
@@ -149,7 +153,7 @@ impl Session {
         let mut ended = std::pin::pin!(self.ended.cancelled());
         let mut fault = Fault::NotRun;
         poll_fn(|context| {
-            let _step = self.steps.read();
+            let _step = self.poll_lock.read();
             if self.has_ended() || ended.as_mut().poll(context).is_ready() {
                 return Poll::Ready(Err(fault));
             }
@@ -167,7 +171,7 @@ impl Session {
 
     /// Lets the running changes finish. New ones do not run while the guard exists.
     pub(super) async fn pause(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
-        self.changes.write().await
+        self.pause_lock.write().await
     }
 
     /// Lets the running changes finish, makes all changes durable, and ends the session.
@@ -184,7 +188,7 @@ impl Session {
     /// Ends the session, and returns once no call of it can have a further effect.
     pub(super) fn end(&self) {
         self.ended.cancel();
-        drop(self.steps.write());
+        drop(self.poll_lock.write());
     }
 
     /// Returns the session's client if the session has ended and the client is not expected to
@@ -217,7 +221,7 @@ impl Session {
             return false;
         }
 
-        let Some(_no_steps) = self.steps.try_write() else { return false };
+        let Some(_no_steps) = self.poll_lock.try_write() else { return false };
         executor.release_all();
         true
     }

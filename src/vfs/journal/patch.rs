@@ -12,6 +12,7 @@ use crate::metadata::{Chain, Chains, InodeRecord};
 use crate::replication::{Edit, Journal, Quorum, Replicator};
 use crate::runtime::failpoint;
 use crate::store::Staging;
+use crate::types::Cid;
 use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -36,6 +37,7 @@ const MAX_AMPLIFICATION: u64 = 2;
 const CHEAP_BYTES: u64 = 4 << 20;
 /// The longest time that a change stays in the journal, which the scrub does not read.
 const MAX_AGE: Duration = Duration::from_hours(6);
+/// The time for which a tick waits for a file's lock, before it leaves the file to the next one.
 const LOCK_WAIT: Duration = Duration::from_millis(100);
 
 /// The result of trying to put a file's changes into the journal.
@@ -96,11 +98,10 @@ impl Patcher {
         }
 
         // A patch is useless without the content that it applies to.
-        if let Some(base) = &state.record().content {
-            let copies = self.journal.progress(base, &quorum.policy)?;
-            if copies.is_none_or(|copies| copies.have < copies.want) {
-                return Ok(Patched::NeedsBase);
-            }
+        if let Some(base) = &state.record().content
+            && !self.is_replicated(base, quorum)?
+        {
+            return Ok(Patched::NeedsBase);
         }
         if let Some(chain) = state.chain()
             && node.pending.is_journaled()
@@ -111,14 +112,7 @@ impl Patcher {
         let data = self.read_changed_bytes(state.record(), staging, &edit)?;
 
         // The local disk comes first: a backend must never have a change that it lacks.
-        if let Some(staging) = state.staging_mut() {
-            staging.allow_large_row();
-        }
-        if !state.staging().is_some_and(Staging::fits_record) {
-            sync(state)?;
-        }
-        self.flusher.record_staged(node, state)?;
-        self.budget.account_dirty_bytes(state);
+        self.record_locally(node, state, sync)?;
         failpoint::reach("journal.patch.staged");
 
         let chain = self.journal.add_patch(
@@ -131,6 +125,30 @@ impl Patcher {
         state.set_chain(Some(chain.clone()));
         node.pending.update(|changes| changes.journaled = true);
         Ok(Patched::Added(chain))
+    }
+
+    /// Returns whether `content` has as many copies as the quorum's policy requires.
+    fn is_replicated(&self, content: &Cid, quorum: &Quorum) -> Result<bool> {
+        let copies = self.journal.progress(content, &quorum.policy)?;
+        Ok(copies.is_some_and(|copies| copies.have >= copies.want))
+    }
+
+    /// Records a file's staged data in the metadata, after a `sync` unless it fits in the record.
+    fn record_locally(
+        &self,
+        node: &Node,
+        state: &mut NodeState,
+        sync: impl FnOnce(&mut NodeState) -> Result<()>,
+    ) -> Result<()> {
+        if let Some(staging) = state.staging_mut() {
+            staging.allow_large_row();
+        }
+        if !state.staging().is_some_and(Staging::fits_record) {
+            sync(state)?;
+        }
+        self.flusher.record_staged(node, state)?;
+        self.budget.account_dirty_bytes(state);
+        Ok(())
     }
 
     /// Returns the bytes in the ranges of `edit`, one range after the other.

@@ -25,15 +25,26 @@ use crate::vfs::write::commit_queue::CommitQueue;
 use crate::vfs::write::pending::Changes;
 
 const TICK: Duration = Duration::from_millis(250);
-/// Closed files are sealed when none has been closed for `QUIET`, or when they reach a limit.
-const QUIET: Duration = Duration::from_secs(1);
+/// Closed files are sealed when none has been closed for `QUIET_PERIOD`, or when they reach a
+/// limit.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 const BATCH_AGE: Duration = Duration::from_secs(10);
 const BATCH_FILES: usize = 1024;
 const BATCH_BYTES: u64 = 8 << 20;
 /// The shortest interval between checkpoints that only serve to trim or bridge the journal.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
-/// How long an admin request waits for closed files to be sealed and replicated.
-const SETTLE_DEADLINE: Duration = Duration::from_secs(5);
+/// The time for which an admin request waits for closed files to be sealed and replicated.
+const SEAL_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The occasion for releasing chains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReleaseCause {
+    /// Routine work. A chain stays until every reachable backend has the copy that is due to it.
+    Cleanup,
+    /// Newer content is about to be acknowledged. A chain that ends before that content must go, or
+    /// a recovery might return to it.
+    Acknowledgement,
+}
 
 component! {
     /// Ends the journal chains of files.
@@ -92,7 +103,6 @@ impl Sealer {
 
         let mut nodes: Vec<_> = chains.keys().filter_map(|ino| self.nodes.get(*ino)).collect();
         if !seal_all {
-            let awaits_seal = |changes: Changes| changes.closed.is_some() && !changes.commit_queued;
             nodes.retain(|node| node.pending.get().is_some_and(awaits_seal));
         }
         if seal_all || self.is_batch_due(&nodes) {
@@ -105,7 +115,7 @@ impl Sealer {
         if chains.is_empty() {
             self.sealing_is_slow.store(false, Ordering::Relaxed);
         }
-        self.release_chains(chains, false)?;
+        self.release_chains(chains, ReleaseCause::Cleanup)?;
 
         let fills_gap = self.may_checkpoint(*last_checkpoint)
             && self.is_checkpoint_due.swap(false, Ordering::Relaxed);
@@ -164,17 +174,14 @@ impl Sealer {
     }
 
     /// Releases those of `chains` that a recovery does not need any more.
-    ///
-    /// A chain stays until every reachable backend has the copy that is due to it. But before newer
-    /// content is acknowledged (`acknowledging`), it must go, or a recovery might return to it.
     pub fn release_chains(
         &self,
         chains: impl IntoIterator<Item = (Ino, Chain)>,
-        acknowledging: bool,
+        cause: ReleaseCause,
     ) -> Result<()> {
         let mut released = BTreeMap::new();
         for (ino, chain) in chains {
-            if self.is_obsolete(ino, &chain, acknowledging)? {
+            if self.is_obsolete(ino, &chain, cause)? {
                 released.insert(ino, chain);
             }
         }
@@ -190,7 +197,7 @@ impl Sealer {
     }
 
     /// Returns whether a chain may be released; see [`Self::release_chains`].
-    fn is_obsolete(&self, ino: Ino, chain: &Chain, acknowledging: bool) -> Result<bool> {
+    fn is_obsolete(&self, ino: Ino, chain: &Chain, cause: ReleaseCause) -> Result<bool> {
         let Some(inode) = self.tree.linked_inode(ino)? else { return Ok(true) };
         if !chain.is_sealed(&inode) {
             return Ok(false);
@@ -200,7 +207,8 @@ impl Sealer {
         let policy = self.policies.policy_of_locked(&inode)?;
         let Some(copies) = self.journal.progress(&root, &policy)? else { return Ok(false) };
         let meets_level = copies.have >= copies.want;
-        let is_outdated = acknowledging && !chain.ends_at(inode.size, inode.mtime);
+        let is_outdated =
+            cause == ReleaseCause::Acknowledgement && !chain.ends_at(inode.size, inode.mtime);
         let has_due_copies = copies.held >= copies.reachable.min(policy.target.into());
         Ok(meets_level && (is_outdated || has_due_copies))
     }
@@ -221,33 +229,43 @@ impl Sealer {
         let closed =
             nodes.filter(|node| node.pending.get().is_some_and(|changes| changes.closed.is_some()));
         let commits: Vec<_> = closed.map(|node| self.committer.begin_commit(&node)).collect();
-        let settle = async {
+        let replicated = async {
             futures_util::future::try_join_all(commits).await?;
             for (ino, chain) in &chains {
-                if let Some(inode) = self.tree.linked_inode(*ino)?
-                    && chain.is_sealed(&inode)
-                    && let Some(root) = inode.content
-                {
-                    let policy = self.policies.policy_of_locked(&inode)?;
-                    self.replicator.level_of_write(&root, &policy).await?;
-                }
+                self.await_sealed_content(*ino, chain).await?;
             }
-
-            self.release_chains(chains, false)
+            self.release_chains(chains, ReleaseCause::Cleanup)
         };
 
-        match self.replicator.bridge().wait(SETTLE_DEADLINE, settle) {
+        match self.replicator.bridge().wait(SEAL_DEADLINE, replicated) {
             Ok(Ok(())) => {}
             // The file keeps the failure, and the status reports missing replicas.
             Ok(Err(error)) => tracing::debug!(%error, "cannot seal a journaled file yet"),
             Err(_) => self.sealing_is_slow.store(true, Ordering::Relaxed),
         }
     }
+
+    /// Waits until the content that has sealed `chain`, if any, reaches its policy's level.
+    async fn await_sealed_content(&self, ino: Ino, chain: &Chain) -> Result<()> {
+        if let Some(inode) = self.tree.linked_inode(ino)?
+            && chain.is_sealed(&inode)
+            && let Some(root) = inode.content
+        {
+            let policy = self.policies.policy_of_locked(&inode)?;
+            self.replicator.level_of_write(&root, &policy).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a file has been closed, and its commit has not been queued yet.
+fn awaits_seal(changes: Changes) -> bool {
+    changes.closed.is_some() && !changes.commit_queued
 }
 
 /// Returns whether a batch of closed files has reached a limit, or has been quiet for long enough.
 fn is_batch_due_at(files: &[Changes], now: Instant) -> bool {
-    let is_quiet = |closed: Instant| now.saturating_duration_since(closed) >= QUIET;
+    let is_quiet = |closed: Instant| now.saturating_duration_since(closed) >= QUIET_PERIOD;
     files.len() >= BATCH_FILES
         || files.iter().map(|changes| changes.written).sum::<u64>() >= BATCH_BYTES
         || files.iter().any(|changes| changes.age(now) >= BATCH_AGE)
@@ -256,7 +274,7 @@ fn is_batch_due_at(files: &[Changes], now: Instant) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{BATCH_AGE, QUIET, is_batch_due_at};
+    use super::{BATCH_AGE, QUIET_PERIOD, is_batch_due_at};
     use crate::runtime::{Clock, PausedClock};
     use crate::vfs::write::pending::Pending;
 
@@ -270,7 +288,7 @@ mod tests {
         file.note_change(clock.instant());
         close();
         assert!(!is_due());
-        clock.advance(QUIET);
+        clock.advance(QUIET_PERIOD);
         assert!(is_due());
 
         close();

@@ -1,4 +1,9 @@
 //! Attribute operations: `getattr`, `setattr`, `statfs`, the flags of chattr(1), and quotas.
+//!
+//! The attributes that a program sees are the stored record, overlaid with what is still in memory:
+//! the size and times of uncommitted writes, and a pending access time. A change of size goes to
+//! the file's staging, like a write. Any other change is stored in the metadata, and then applied
+//! to the open file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,6 +11,7 @@ use std::sync::atomic::Ordering;
 use serde::{Deserialize, Serialize};
 
 use super::write::FileWriter;
+use super::xattr::CREATE_OR_REPLACE;
 use crate::metadata::{
     Chains, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
     QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, TreeNode, XattrEditor,
@@ -28,7 +34,8 @@ use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::cache::pending_atimes::overlay_atime;
 use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, HandleTable};
-use crate::vfs::node::NodeTable;
+use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::node_state::NodeState;
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
 use crate::vfs::write::commit::Committer;
@@ -36,6 +43,8 @@ use crate::vfs::write::commit::Committer;
 const SETUID: u32 = 0o4000;
 const SETGID: u32 = 0o2000;
 const GROUP_EXEC: u32 = 0o010;
+const GROUP_AND_OTHERS: u32 = 0o077;
+const PERMISSION_BITS: u32 = 0o7777;
 
 /// Returns the mode bits that a write or a change of owner clears. Setgid without group execute
 /// marks mandatory locking and grants no privilege, so it is kept (chown(2)).
@@ -69,8 +78,46 @@ pub struct SetAttr {
 impl SetAttr {
     /// Returns whether the request changes no more than a write would, like `touch` without a date.
     fn is_touch(&self) -> bool {
-        (self.mode, self.uid, self.gid, self.size) == (None, None, None, None)
+        let changes_only_times =
+            self.mode.is_none() && !self.changes_owner() && self.size.is_none();
+        changes_only_times
             && matches!((self.atime, self.mtime), (None, None) | (Some(None), Some(None)))
+    }
+
+    fn changes_owner(&self) -> bool {
+        self.uid.is_some() || self.gid.is_some()
+    }
+
+    /// Returns whether the request changes anything but the size.
+    fn changes_record(&self) -> bool {
+        self.mode.is_some()
+            || self.changes_owner()
+            || self.no_privileges
+            || self.atime.is_some()
+            || self.mtime.is_some()
+    }
+
+    /// Applies the mode, owner and times to a record, as a change at the time `now`.
+    fn apply_to(&self, inode: &mut InodeRecord, now: Timestamp) {
+        if let Some(mode) = self.mode {
+            inode.mode = mode & PERMISSION_BITS;
+        }
+        inode.uid = self.uid.unwrap_or(inode.uid);
+        inode.gid = self.gid.unwrap_or(inode.gid);
+
+        // Linux clears the bits even for root (chown(2)).
+        let is_revoked = self.no_privileges || (self.changes_owner() && self.mode.is_none());
+        if is_revoked && inode.kind == FileKind::File {
+            inode.mode &= !privileges(inode.mode);
+        }
+
+        if let Some(atime) = self.atime {
+            inode.atime = atime.unwrap_or(now);
+        }
+        if let Some(mtime) = self.mtime {
+            inode.mtime = mtime.unwrap_or(now);
+        }
+        inode.ctime = now;
     }
 }
 
@@ -87,6 +134,25 @@ pub struct StatFs {
     pub inodes: u64,
     /// Number of inodes that can still be created.
     pub free_inodes: u64,
+}
+
+impl StatFs {
+    /// Reduces the figures to what a quota allows.
+    fn limit_to(&mut self, quota: &QuotaUsage) {
+        if let Some(limit) = quota.limits.bytes {
+            let remaining = limit.saturating_sub(quota.bytes);
+            self.available = self.available.min(remaining);
+            if limit < self.capacity {
+                self.capacity = limit;
+                self.free = remaining;
+            }
+        }
+
+        if let Some(limit) = quota.limits.inodes {
+            self.inodes = quota.inodes;
+            self.free_inodes = self.free_inodes.min(limit.saturating_sub(quota.inodes));
+        }
+    }
 }
 
 component! {
@@ -132,33 +198,36 @@ impl Attributes {
         Ok(record)
     }
 
+    /// Returns the attributes with this mount's own uncommitted changes, but without the patches
+    /// that a follower has received.
     fn own_attributes(&self, ino: Ino) -> Result<InodeRecord> {
         // Fetch the pending atime first: if it is written in between, the record has it.
         let pending_atime = self.read_times.pending_atime(ino);
-        if let Some(node) = self.nodes.get(ino) {
-            let mut record = match node.read_or_snapshot() {
-                Ok(state) => {
-                    let mut record = state.record().clone();
-                    if let Some(staging) = state.staging() {
-                        // Until the commit counts the zero leaves, report the allocation on the
-                        // local disk.
-                        let data = staging.data_bytes(record.holes)?;
-                        record.holes = record.size.saturating_sub(data);
-                        node.reported_holes.store(record.holes, Ordering::Release);
-                    }
-                    record
-                }
-                Err(snapshot) => {
-                    node.reported_holes.store(snapshot.holes, Ordering::Release);
-                    snapshot
-                }
-            };
-            overlay_atime(pending_atime, &mut record);
-            return Ok(record);
-        }
-
-        let mut record = self.inodes.record(ino)?;
+        let mut record = match self.nodes.get(ino) {
+            Some(node) => Self::node_attributes(&node)?,
+            None => self.inodes.record(ino)?,
+        };
         overlay_atime(pending_atime, &mut record);
+        Ok(record)
+    }
+
+    /// Returns the attributes of an open or dirty file, and remembers the holes that they report.
+    fn node_attributes(node: &Node) -> Result<InodeRecord> {
+        let state = match node.read_or_snapshot() {
+            Ok(state) => state,
+            Err(snapshot) => {
+                node.reported_holes.store(snapshot.holes, Ordering::Release);
+                return Ok(snapshot);
+            }
+        };
+
+        let mut record = state.record().clone();
+        if let Some(staging) = state.staging() {
+            // Until the commit counts the zero leaves, report the allocation on the local disk.
+            let data_bytes = staging.data_bytes(record.holes)?;
+            record.holes = record.size.saturating_sub(data_bytes);
+            node.reported_holes.store(record.holes, Ordering::Release);
+        }
         Ok(record)
     }
 
@@ -203,16 +272,7 @@ impl Attributes {
     /// Applies the mode, owner and times of `set` to the stored record and to the open file.
     fn update_record(&self, ino: Ino, set: &SetAttr) -> Result<()> {
         let now = self.clock.now();
-        let time = |time: Option<Option<Timestamp>>| time.map(|time| time.unwrap_or(now));
-        let atime = time(set.atime);
-        let mtime = time(set.mtime);
-        let owner_changes = set.uid.is_some() || set.gid.is_some();
-        let changes_record = set.mode.is_some()
-            || owner_changes
-            || set.no_privileges
-            || atime.is_some()
-            || mtime.is_some();
-        if !changes_record {
+        if !set.changes_record() {
             return Ok(());
         }
 
@@ -220,26 +280,12 @@ impl Attributes {
         // would be missing from the record applied below.
         let node = self.nodes.get(ino);
         let mut state = node.as_ref().map(|node| self.locks.write_node(node)).transpose()?;
-        if atime.is_some() {
+        if set.atime.is_some() {
             self.read_times.forget_atime(ino);
         }
 
         let row = self.inode_editor.update_inode(ino, &mut |inode| {
-            if let Some(mode) = set.mode {
-                inode.mode = mode & 0o7777;
-            }
-            inode.uid = set.uid.unwrap_or(inode.uid);
-            inode.gid = set.gid.unwrap_or(inode.gid);
-
-            // Linux clears the bits even for root (chown(2)).
-            let revoked = set.no_privileges || (owner_changes && set.mode.is_none());
-            if revoked && inode.kind == FileKind::File {
-                inode.mode &= !privileges(inode.mode);
-            }
-
-            inode.atime = atime.unwrap_or(inode.atime);
-            inode.mtime = mtime.unwrap_or(inode.mtime);
-            inode.ctime = now;
+            set.apply_to(inode, now);
             Ok(())
         })?;
 
@@ -248,20 +294,26 @@ impl Attributes {
             && let Some(mut state) = state.take()
         {
             state.apply_stored_record(row);
-            if let Some(mtime) = mtime {
-                state.set_mtime(mtime);
-                if node.pending.is_journaled() {
-                    self.chains.set_mtime(ino, mtime)?;
-                } else if state.is_dirty() {
-                    // The staged record has an mtime of its own.
-                    node.pending.note_change(self.clock.instant());
-                }
+            if let Some(mtime) = set.mtime {
+                self.set_open_mtime(node, &mut state, mtime.unwrap_or(now))?;
             }
         } else {
             // It may have been opened meanwhile.
             self.inodes.reload(&[ino])?;
         }
 
+        Ok(())
+    }
+
+    /// Gives an open file its new mtime, which its chain or its staged record must get too.
+    fn set_open_mtime(&self, node: &Node, state: &mut NodeState, mtime: Timestamp) -> Result<()> {
+        state.set_mtime(mtime);
+        if node.pending.is_journaled() {
+            self.chains.set_mtime(node.ino, mtime)?;
+        } else if state.is_dirty() {
+            // The staged record has an mtime of its own.
+            node.pending.note_change(self.clock.instant());
+        }
         Ok(())
     }
 
@@ -324,19 +376,7 @@ impl Attributes {
             other => other?,
         };
         for quota in quotas.iter().rev() {
-            if let Some(limit) = quota.limits.bytes {
-                let left = limit.saturating_sub(quota.bytes);
-                stat.available = stat.available.min(left);
-                if limit < stat.capacity {
-                    stat.capacity = limit;
-                    stat.free = left;
-                }
-            }
-
-            if let Some(limit) = quota.limits.inodes {
-                stat.inodes = quota.inodes;
-                stat.free_inodes = stat.free_inodes.min(limit.saturating_sub(quota.inodes));
-            }
+            stat.limit_to(quota);
         }
 
         Ok(stat)
@@ -358,7 +398,7 @@ impl Attributes {
                 ino,
                 name,
                 &flags.letters(),
-                (false, false),
+                CREATE_OR_REPLACE,
                 self.clock.now(),
             )?;
         }
@@ -375,7 +415,8 @@ impl Attributes {
                 let state = node.state.write();
                 let growth = state.growth_at(state.record().size);
                 if state.is_dirty() && growth != 0 {
-                    self.quota_meter.stage_growth(node.ino, growth, true)?;
+                    let forced = true;
+                    self.quota_meter.stage_growth(node.ino, growth, forced)?;
                 }
             }
             Ok(())
@@ -409,9 +450,10 @@ impl Attributes {
         let list = if has_acl { Some(self.tree.get_xattr(ino, acl::ACCESS)?) } else { None };
         let saved = old.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, list)| list);
         let has_same_users =
-            (present.uid, present.gid) == (old.inode.uid, old.inode.gid) && list.as_ref() == saved;
+            present.uid == old.inode.uid && present.gid == old.inode.gid && list.as_ref() == saved;
 
-        let removed = 0o077 & if has_same_users { !old.inode.mode } else { u32::MAX };
+        let removed =
+            if has_same_users { GROUP_AND_OTHERS & !old.inode.mode } else { GROUP_AND_OTHERS };
         if present.mode & removed == 0 {
             return Ok(false);
         }
@@ -447,7 +489,7 @@ impl Attributes {
         }
 
         for (name, value) in &old.without_flags().xattrs {
-            self.xattr_editor.set_xattr(ino, name, value, (false, false), now)?;
+            self.xattr_editor.set_xattr(ino, name, value, CREATE_OR_REPLACE, now)?;
         }
 
         let attributes = SetAttributes {

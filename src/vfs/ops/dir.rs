@@ -1,4 +1,9 @@
 //! Directory operations: lookup, create, link, unlink, rename and listing.
+//!
+//! A change of a name is a metadata transaction under its directory's lock. Before the lock is
+//! released, the cached records of the inodes involved are refreshed, and the cached CIDs of the
+//! directory and its ancestors are invalidated. An inode that loses its last name goes to
+//! [`Orphans`], which deletes it once nothing refers to it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,8 +37,8 @@ use crate::vfs::write::WritePath;
 use crate::vfs::write::commit::Committer;
 
 /// Cookies of `.` and `..`; real entries start at 16.
-const DOT: u64 = 1;
-const DOT_DOT: u64 = 2;
+const DOT_COOKIE: u64 = 1;
+const DOT_DOT_COOKIE: u64 = 2;
 /// Entries read per page: slightly more than the 128 short names that fit in a page of the kernel's
 /// buffer.
 const PAGE_ENTRIES: usize = 130;
@@ -92,11 +97,22 @@ component! {
 }
 
 impl Directories {
+    /// Returns the inode number and the attributes of `name` in `parent`.
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord)> {
         let dentry = self.tree.lookup(parent, name)?;
         Ok((dentry.ino, self.attributes.get(dentry.ino)?))
     }
 
+    /// Returns the inode that has `name` in `parent`, if any.
+    fn find(&self, parent: Ino, name: &Name) -> Result<Option<Ino>> {
+        match self.tree.lookup(parent, name) {
+            Ok(dentry) => Ok(Some(dentry.ino)),
+            Err(MetadataError::NotFound) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Creates a file, directory, symlink or special file under a new inode number.
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.access.refuse_read_only(&[parent])?;
         self.create_as(self.db.next_ino()?, parent, name, node)
@@ -156,6 +172,7 @@ impl Directories {
         }
     }
 
+    /// Gives an inode another name, and returns its new attributes.
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord> {
         self.access.refuse_read_only(&[ino, parent])?;
         self.locks.refuse_busy(ino)?;
@@ -172,11 +189,13 @@ impl Directories {
             self.committer.commit_later(&node);
         }
 
-        self.policies.reapply_policy_after_move(&[ino], old_parent, parent, false)?;
+        let is_walk_requested = false;
+        self.policies.reapply_policy_after_move(&[ino], old_parent, parent, is_walk_requested)?;
         self.inodes.invalidate_directory_cids(parent)?;
         self.attributes.get(ino)
     }
 
+    /// Removes a name that is not a directory's. An inode that is left unused is deleted with it.
     pub fn unlink(&self, parent: Ino, name: &Name) -> Result<()> {
         self.access.refuse_read_only(&[parent])?;
         self.locks.refuse_busy_name(parent, name)?;
@@ -193,7 +212,9 @@ impl Directories {
             self.nodes.get(ino).is_none() && !self.orphans.has_references()
         };
         let unlinked = self.entries.unlink_unused(parent, name, self.clock.now(), is_unused);
-        if let (Some(mut guard), Ok((removed, _))) = (version_guard, &unlinked) {
+        if let Some(mut guard) = version_guard.take()
+            && let Ok((removed, _)) = &unlinked
+        {
             guard.invalidate(removed.ino);
         }
 
@@ -218,6 +239,7 @@ impl Directories {
         self.orphans.after_unlink(removed)
     }
 
+    /// Implements `renameat2`. `from` and `to` are each a directory and a name in it.
     pub fn rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> Result<()> {
         let (old_parent, old_name) = from;
         let (new_parent, new_name) = to;
@@ -225,7 +247,7 @@ impl Directories {
         self.locks.refuse_busy_name(old_parent, old_name)?;
         self.locks.refuse_busy_name(new_parent, new_name)?;
         if matches!(mode, RenameMode::Replace) {
-            self.commit_replacement(from, to)?;
+            self.commit_replacement(old_parent, old_name, new_parent, new_name)?;
             self.restore_points.before_unlink(new_parent, new_name);
         }
 
@@ -235,12 +257,8 @@ impl Directories {
 
         // An exchange has moved two inodes, and any other rename one.
         let mut changed = vec![old_parent, new_parent];
-        for (parent, name) in [from, to] {
-            match self.tree.lookup(parent, name) {
-                Err(MetadataError::NotFound) => {}
-                dentry => changed.push(dentry?.ino),
-            }
-        }
+        changed.extend(self.find(old_parent, old_name)?);
+        changed.extend(self.find(new_parent, new_name)?);
 
         self.inodes.reload(&changed)?;
         let moved = &changed[2..];
@@ -257,18 +275,20 @@ impl Directories {
     /// Commits a file that is about to replace a non-empty one, as `auto_da_alloc` does on ext4.
     /// Otherwise the rename could become durable first, and a crash would leave an empty file.
     /// If the commit fails, so does the rename, and the target keeps its content.
-    fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Result<()> {
-        let lookup = |(parent, name)| match self.tree.lookup(parent, name) {
-            Err(MetadataError::NotFound) => Ok(None),
-            entry => entry.map(|entry| Some(entry.ino)),
-        };
-        let Some(source) = lookup(from)? else { return Ok(()) };
+    fn commit_replacement(
+        &self,
+        old_parent: Ino,
+        old_name: &Name,
+        new_parent: Ino,
+        new_name: &Name,
+    ) -> Result<()> {
+        let Some(source) = self.find(old_parent, old_name)? else { return Ok(()) };
         let Some(node) = self.nodes.get(source) else { return Ok(()) };
         if node.pending.get().is_none_or(|changes| changes.journaled) {
             return Ok(());
         }
 
-        match lookup(to)? {
+        match self.find(new_parent, new_name)? {
             Some(target) if self.inodes.record(target)?.size > 0 => {
                 self.replicator.block_on(self.committer.begin_commit(&node))
             }
@@ -298,7 +318,7 @@ impl Directories {
     /// `..` precede them.
     pub fn read_directory(&self, ino: Ino, cookie: u64, limit: usize) -> Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
-        if cookie < DOT_DOT {
+        if cookie < DOT_DOT_COOKIE {
             let record = self.inodes.record(ino)?;
             if record.kind != FileKind::Directory {
                 return Err(rustix::io::Errno::NOTDIR.into());
@@ -306,19 +326,19 @@ impl Directories {
 
             self.read_times.note_access(ino, &record);
             let kind = FileKind::Directory;
-            if cookie < DOT {
-                entries.push(DirEntry { name: b".".to_vec(), ino, kind, cookie: DOT });
+            if cookie < DOT_COOKIE {
+                entries.push(DirEntry { name: b".".to_vec(), ino, kind, cookie: DOT_COOKIE });
             }
 
             entries.push(DirEntry {
                 name: b"..".to_vec(),
                 ino: record.parent,
                 kind,
-                cookie: DOT_DOT,
+                cookie: DOT_DOT_COOKIE,
             });
         }
 
-        let page = self.tree.read_directory(ino, cookie.max(DOT_DOT), limit)?;
+        let page = self.tree.read_directory(ino, cookie.max(DOT_DOT_COOKIE), limit)?;
         for (name, DentryRecord { ino, kind, cookie }) in page.entries {
             entries.push(DirEntry { name: name.into_bytes(), ino, kind, cookie });
         }

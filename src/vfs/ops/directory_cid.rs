@@ -1,4 +1,8 @@
-//! Computes the CID of a file, or of a directory tree at one cut. An imported inode keeps its
+//! Computes the CID of a file, or of a directory tree at one cut.
+//!
+//! A file gets its CID from its commit, but a directory's is computed only on request. A walk
+//! builds the directory nodes bottom-up and writes them to the local store. Its results are cached,
+//! so the next walk enters only the directories that have changed. An imported inode keeps its
 //! original CID while it is unchanged.
 
 use std::collections::HashSet;
@@ -36,6 +40,7 @@ use crate::vfs::write::staged::Flusher;
 /// A directory on the stack of a tree walk, whose entries are partly processed.
 struct Frame {
     ino: Ino,
+    /// The directory's escaped name in its parent, or empty at the top of the walk.
     name: String,
     /// The rest of the current page of entries.
     page: std::vec::IntoIter<(Name, DentryRecord)>,
@@ -50,7 +55,11 @@ impl Frame {
         Self { ino, name, page: Vec::new().into_iter(), after: None, built: Vec::new() }
     }
 
-    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, DentryRecord)>, MetadataError> {
+    /// Returns the next name with its entry, and reads another page when necessary.
+    fn next_entry(
+        &mut self,
+        view: &TreeView<'_>,
+    ) -> Result<Option<(Name, DentryRecord)>, MetadataError> {
         if self.page.len() == 0 {
             let page = view.dentries_after(self.ino, self.after.as_ref())?;
             self.after = page.last().map(|(name, _)| name.clone());
@@ -98,10 +107,10 @@ impl CidCalculator {
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<Link, VfsError>> + Send + use<> {
         let cids = Arc::clone(self);
-        let walked = Arc::new(Mutex::new(None));
+        let walk_result = Arc::new(Mutex::new(None));
         let mut is_committed = self.options.read_only;
         move || {
-            if let Some(link) = walked.lock().take() {
+            if let Some(link) = walk_result.lock().take() {
                 return Ok(Step::Done(link));
             }
 
@@ -113,10 +122,10 @@ impl CidCalculator {
                 }
 
                 let walk = cids.walk_on_thread(ino);
-                let walked = Arc::clone(&walked);
+                let walk_result = Arc::clone(&walk_result);
                 return Ok(Step::wait(async move {
                     let link = walk.await?;
-                    *walked.lock() = Some(link);
+                    *walk_result.lock() = Some(link);
                     Ok(())
                 }));
             }
@@ -199,7 +208,11 @@ impl CidCalculator {
     ) -> Result<WideCid> {
         let record = cut.view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
         let link = match record.kind {
-            FileKind::Directory => self.walk_tree(&cut.view, ino, None, unreadable, &|| false)?,
+            FileKind::Directory => {
+                let cache = None;
+                let never_cancelled = || false;
+                self.walk_tree(&cut.view, ino, cache, unreadable, &never_cancelled)?
+            }
             _ => self.leaf_link(&cut.view, ino, &record)?.ok_or(Errno::INVAL)?,
         };
         Ok(shown_cid(cut.view.origin(ino, &record)?.as_ref(), &link))
@@ -220,8 +233,14 @@ impl CidCalculator {
         let profile = &self.options.profile;
         let own_cid = match (record.kind, record.content) {
             (FileKind::File, Some(root)) => root,
-            (FileKind::File, None) => leaf(profile, &[]).0.cid,
-            (FileKind::Symlink, _) => symlink(profile, &record.target).0.cid,
+            (FileKind::File, None) => {
+                let (link, _) = leaf(profile, &[]);
+                link.cid
+            }
+            (FileKind::Symlink, _) => {
+                let (link, _) = symlink(profile, &record.target);
+                link.cid
+            }
             _ => return Ok(None),
         };
         let applies = |origin: &Origin| origin.state == Origin::state_of(record.content.as_ref());
@@ -332,7 +351,7 @@ impl CidCalculator {
         let mut frame = Frame::new(top, String::new());
         let mut ancestors = Vec::new();
         while !is_cancelled() {
-            let Some((name, DentryRecord { ino, kind, .. })) = frame.next(view)? else {
+            let Some((name, DentryRecord { ino, kind, .. })) = frame.next_entry(view)? else {
                 let has_original_nodes = !unreadable.contains(&frame.ino);
                 let link = self.directory_link(view, frame.ino, frame.built, has_original_nodes)?;
                 if let Some(version) = version_for(frame.ino) {

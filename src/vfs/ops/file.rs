@@ -1,4 +1,8 @@
 //! Operations on regular files: open, read, seek, copy and close.
+//!
+//! An open creates a handle on the inode's in-memory node, which all handles of the file share.
+//! Reads see the node's staged writes on top of its committed content. The release of the last
+//! handle queues the file's commit, or frees the file if it has no name.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,6 +46,13 @@ const COPY_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum bytes per copy request. The caller cannot be interrupted during a request, and sends
 /// another for the remainder.
 const MAX_COPY_BYTES: u64 = 32 << 20;
+
+/// A file that `O_TMPFILE` has created and opened.
+pub(crate) struct UnnamedFile {
+    pub ino: Ino,
+    pub record: InodeRecord,
+    pub handle: HandleId,
+}
 
 component! {
     /// Opens and releases handles, and reads through them.
@@ -91,7 +102,9 @@ impl OpenFiles {
             }
         }
 
-        self.open_retaining(ino, options, self.deltas.rebuild_browsed(ino, &|| false)?)
+        let never_cancelled = || false;
+        let rebuilt = self.deltas.rebuild_browsed(ino, &never_cancelled)?;
+        self.open_retaining(ino, options, rebuilt)
     }
 
     /// Creates the handle. It keeps the `rebuilt` blocks in the store for as long as it is open.
@@ -113,7 +126,8 @@ impl OpenFiles {
 
         if options.write && self.db.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
-            self.entries.charge_orphan(ino, true)?;
+            let is_charged = true;
+            self.entries.charge_orphan(ino, is_charged)?;
         }
 
         node.opens.fetch_add(1, Ordering::AcqRel);
@@ -131,21 +145,25 @@ impl OpenFiles {
             handle.note_change();
         }
 
-        // Reads from the page cache never reach the daemon, so the open counts as a read. The
-        // kernel must then be notified that its cached atime is stale.
-        if !options.write && !options.no_access_time {
-            let has_new_atime = self.read_times.note_access(ino, &handle.node.row());
+        if !options.write {
+            self.count_open_as_read(&handle);
+        }
+        Ok(id)
+    }
+
+    /// Updates the read times at an open, because reads from the page cache never reach the daemon.
+    fn count_open_as_read(&self, handle: &Handle) {
+        let node = &handle.node;
+        if !handle.options.no_access_time {
+            let has_new_atime = self.read_times.note_access(node.ino, &node.row());
             if has_new_atime {
-                self.kernel.invalidate_attributes(ino);
+                self.kernel.invalidate_attributes(node.ino);
             }
         }
 
-        if !options.write
-            && let Ok(state) = handle.node.read_or_snapshot()
-        {
+        if let Ok(state) = node.read_or_snapshot() {
             self.read_times.note_content_read(&handle.read_throttle, &state);
         }
-        Ok(id)
     }
 
     /// Reads up to `buf.len()` bytes and returns the count, which is smaller at the end of the
@@ -169,13 +187,13 @@ impl OpenFiles {
             drop(state);
             let leaves = self.reader.leaves_of(&record)?;
             handle.node.state.write().set_leaves(record.content, leaves);
-            return self.read_through(&handle, &handle.node.state.read(), offset, buf);
+            return self.read_with_readahead(&handle, &handle.node.state.read(), offset, buf);
         }
-        self.read_through(&handle, &state, offset, buf)
+        self.read_with_readahead(&handle, &state, offset, buf)
     }
 
-    /// Reads, and starts readahead.
-    fn read_through(
+    /// Reads from the file's locked `state`, and prefetches what is likely to be read next.
+    fn read_with_readahead(
         &self,
         handle: &Handle,
         state: &NodeState,
@@ -401,7 +419,7 @@ impl OpenFiles {
         node: NewNode,
         options: OpenOptions,
         linkable: bool,
-    ) -> Result<(Ino, InodeRecord, HandleId)> {
+    ) -> Result<UnnamedFile> {
         self.access.refuse_read_only(&[parent])?;
         let node = NewNode { now: self.clock.now(), ..node };
         let created = self.entries.create_unnamed(parent, &node)?;
@@ -410,7 +428,7 @@ impl OpenFiles {
             self.open_file(ino, options).inspect_err(|_| self.orphans.release_forgotten(ino))?;
         self.handles.get(id)?.node.linkable.store(linkable, Ordering::Release);
         self.orphans.add_reference(ino);
-        Ok((ino, created.inode, id))
+        Ok(UnnamedFile { ino, record: created.inode, handle: id })
     }
 
     /// Returns the steps of a copy between files, which wait for missing blocks without a thread.
@@ -425,9 +443,8 @@ impl OpenFiles {
         let files = Arc::clone(self);
         let fetched = FetchedBlocks::default();
         move || {
-            files
-                .fetch
-                .with_fetched(&fetched, || files.copy_part(from, from_offset, to, to_offset, len))
+            let copy = || files.copy_part(from, from_offset, to, to_offset, len);
+            files.fetch.with_fetched(&fetched, copy)
         }
     }
 }

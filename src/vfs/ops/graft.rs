@@ -8,10 +8,11 @@
 use std::sync::Arc;
 
 use super::snapshots::Progress;
+use super::xattr::CREATE_OR_REPLACE;
 use crate::metadata::{
-    Catalog, Created, DIRECTORY_PROFILE, Database, Entries, InodeEditor, InodeRecord, NewNode,
-    Origin, Restoration, SetAttributes, SnapshotTrees, Tree, TreeCounts, TreeView, Views,
-    XattrEditor,
+    Catalog, ContentCommit, Created, DIRECTORY_PROFILE, Database, Entries, InodeEditor,
+    InodeRecord, NewNode, Origin, Restoration, SetAttributes, SnapshotTrees, Tree, TreeCounts,
+    TreeView, Views, XattrEditor,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -31,6 +32,9 @@ use crate::vfs::write::content_builder::{ContentBuilder, GraftContent};
 /// Name prefix of an incomplete import. The kernel must not cache such names, because they are
 /// removed without its knowledge.
 pub const HIDDEN: &str = ".cairn-import-";
+
+const OWNER_BITS: u32 = 0o700;
+const GROUP_AND_OTHERS: u32 = 0o077;
 
 /// A guard for a creation that bypasses the kernel. Dropping it ends the creation.
 pub struct Making {
@@ -66,7 +70,8 @@ impl Making {
         // Until it has its ACL and its group, the mode would let in the wrong users. Setting
         // the ACL restores the rest of the mode.
         let has_acl = xattrs.iter().any(|(key, _)| key == acl::ACCESS);
-        let mode = if has_acl || times.mode.is_some() { node.mode & !0o077 } else { node.mode };
+        let mode =
+            if has_acl || times.mode.is_some() { node.mode & !GROUP_AND_OTHERS } else { node.mode };
         let created = grafts.entries.create(parent, name, &NewNode { mode, ..node.clone() })?;
         let filled = grafts.fill_graft(&created, node, times.gid, xattrs, content);
         if let Err(error) = filled {
@@ -97,12 +102,7 @@ impl Making {
         let grafts = &self.grafts;
         if let Some(blocks) = blocks {
             let blocks = GraftContent { profile: DIRECTORY_PROFILE.to_owned(), ..blocks };
-            let commit = grafts.builder.content_commit(
-                ino,
-                &grafts.tree.inode(ino)?,
-                &blocks,
-                grafts.clock.now(),
-            )?;
+            let commit = grafts.content_commit(ino, &blocks)?;
             grafts.catalog.set_directory_blocks(ino, Some(&commit))?;
             grafts.replicator.submit(&[blocks.link.cid]);
         }
@@ -127,12 +127,7 @@ impl Making {
         times: &SetAttributes,
     ) -> Result<()> {
         let grafts = &self.grafts;
-        let commit = grafts.builder.content_commit(
-            ino,
-            &grafts.tree.inode(ino)?,
-            content,
-            grafts.clock.now(),
-        )?;
+        let commit = grafts.content_commit(ino, content)?;
         grafts.catalog.commit_contents(&[commit])?;
         grafts.replicator.submit(&[content.link.cid]);
         grafts.inode_editor.set_attributes(ino, times)?;
@@ -155,7 +150,7 @@ impl Making {
             ..SetAttributes::default()
         };
 
-        grafts.inode_editor.set_attributes(new, &with_mode(row.mode & 0o700))?;
+        grafts.inode_editor.set_attributes(new, &with_mode(row.mode & OWNER_BITS))?;
         let mut names = grafts.tree.list_xattrs(old)?;
         // The new inode may have inherited an ACL that the old one lacks.
         if !names.iter().any(|name| name == acl::ACCESS)
@@ -167,7 +162,7 @@ impl Making {
         names.retain(|name| name != acl::CAPABILITIES.as_bytes());
         for name in names {
             let value = grafts.tree.get_xattr(old, &name)?;
-            grafts.xattr_editor.set_xattr(new, &name, &value, (false, false), now)?;
+            grafts.xattr_editor.set_xattr(new, &name, &value, CREATE_OR_REPLACE, now)?;
         }
         grafts.inode_editor.set_attributes(new, &with_mode(row.mode & !acl::SETUID_AND_SETGID))?;
         grafts.inodes.reload(&[new])
@@ -208,6 +203,13 @@ impl Grafts {
         Making { grafts: Arc::clone(self), scope }
     }
 
+    /// Builds the commit that gives `content` to an existing inode now.
+    fn content_commit(&self, ino: Ino, content: &GraftContent) -> Result<ContentCommit> {
+        let record = self.tree.inode(ino)?;
+        self.builder.content_commit(ino, &record, content, self.clock.now())
+    }
+
+    /// Gives a new inode its group, extended attributes and content.
     fn fill_graft(
         &self,
         created: &Created,
@@ -223,7 +225,7 @@ impl Grafts {
         }
 
         for (key, value) in xattrs {
-            self.xattr_editor.set_xattr(created.ino, key, value, (false, false), node.now)?;
+            self.xattr_editor.set_xattr(created.ino, key, value, CREATE_OR_REPLACE, node.now)?;
         }
 
         if let Some(content) = content.filter(|content| content.link.size > 0) {

@@ -25,8 +25,14 @@ use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::NodeTable;
 use crate::vfs::shared::Shared;
 
-/// How often a lookup restarts because the name was replaced while it ran.
+/// The limit on the attempts of a lookup whose name is replaced while it runs.
 const LOOKUP_ATTEMPTS: usize = 64;
+
+/// An inode to which a kernel reference has been taken.
+pub(crate) struct ReferencedInode {
+    pub ino: Ino,
+    pub record: InodeRecord,
+}
 
 component! {
     /// Counts the kernel's references, and deletes the inodes that nothing refers to.
@@ -48,11 +54,11 @@ component! {
 
 impl Orphans {
     /// Finds a name and takes a kernel reference to its inode.
-    pub fn lookup_referenced(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord)> {
+    pub fn lookup_referenced(&self, parent: Ino, name: &Name) -> Result<ReferencedInode> {
         for _ in 0..LOOKUP_ATTEMPTS {
             let ino = self.tree.lookup(parent, name)?.ino;
             if let Some(record) = self.reference(ino)? {
-                return Ok((ino, record));
+                return Ok(ReferencedInode { ino, record });
             }
         }
         Err(MetadataError::NotFound.into())
@@ -98,7 +104,7 @@ impl Orphans {
         }
     }
 
-    /// Called after an inode has lost a name.
+    /// Reloads an inode that has lost a name, and releases it if that was its last one.
     pub fn after_unlink(&self, removed: Removed) -> Result<()> {
         self.inodes.reload(&[removed.ino])?;
         if removed.inode.nlink > 0 {
@@ -121,7 +127,8 @@ impl Orphans {
         }
         if self.references.retain_orphan(ino) {
             // FORGET is asynchronous, but a program expects the space back when `unlink` returns.
-            return Ok(self.entries.charge_orphan(ino, false)?);
+            let is_charged = false;
+            return Ok(self.entries.charge_orphan(ino, is_charged)?);
         }
         if self.clients.is_kept(ino)? {
             return Ok(());

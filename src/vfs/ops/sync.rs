@@ -31,7 +31,7 @@ use crate::vfs::base::policies::Policies;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::handle::{Handle, HandleId, HandleTable};
 use crate::vfs::journal::patch::{Patched, Patcher};
-use crate::vfs::journal::sealer::Sealer;
+use crate::vfs::journal::sealer::{ReleaseCause, Sealer};
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
 use crate::vfs::write::commit::Committer;
@@ -40,6 +40,10 @@ use crate::vfs::write::staged::Flusher;
 /// Maximum number of times that a sync waits for content that other writers keep replacing, or for
 /// a file that they keep busy.
 const MAX_ROUNDS: u32 = 64;
+/// The number of directory entries that a sync of a tree reads at a time.
+const PAGE_ENTRIES: usize = 1024;
+/// The bytes of file data in a wait that concerns only metadata.
+const NO_FILE_DATA: u64 = 0;
 
 /// The progress of a sync.
 enum Stage {
@@ -60,7 +64,9 @@ struct SyncRequest {
     stage: Stage,
     /// The root whose replicas were last waited for.
     awaited_root: Option<Cid>,
+    /// The number of contents whose replicas have been waited for.
     rounds: u32,
+    /// The number of waits for a commit or another sync that held the file's lock.
     busy_waits: u32,
 }
 
@@ -185,10 +191,10 @@ impl Syncs {
 
         let mut worst = WriteResult::TargetAchieved;
         let mut stack = vec![ino];
-        let mut done = 0;
+        let mut synced_inodes = 0;
         while let Some(current) = stack.pop() {
             if let Some(error) = failures.remove(&current) {
-                return Err(self.committer.naming_file(current, error));
+                return Err(self.committer.with_path(current, error));
             }
 
             let inode = self.inodes.record(current)?;
@@ -201,11 +207,11 @@ impl Syncs {
                     self.replicator.level_with(root, &self.policies.policy_of(current)?, patience);
                 worst = worst.max(self.replicator.block_on(level)?);
             }
-            done += 1;
-            progress(done, done + stack.len() as u64);
+            synced_inodes += 1;
+            progress(synced_inodes, synced_inodes + stack.len() as u64);
         }
 
-        self.sealer.release_chains(self.chains.all(), true)?;
+        self.sealer.release_chains(self.chains.all(), ReleaseCause::Acknowledgement)?;
         before_metadata();
         let policy = self.policies.policy_of(ino)?;
         Ok(worst.max(self.checkpointer.acknowledge_with(&policy, patience)?))
@@ -214,7 +220,7 @@ impl Syncs {
     fn push_children(&self, directory: Ino, stack: &mut Vec<Ino>) -> Result<()> {
         let mut cookie = 0;
         loop {
-            let page = self.tree.read_directory(directory, cookie, 1024)?;
+            let page = self.tree.read_directory(directory, cookie, PAGE_ENTRIES)?;
             stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
             cookie = page.entries.last().map_or(cookie, |(_, dentry)| dentry.cookie);
             if page.last {
@@ -249,7 +255,7 @@ impl Syncs {
 
     /// Returns a function that turns a failed wait for `bytes` of file data into ENOSPC, if full
     /// backends are the cause.
-    fn explainer(
+    fn full_backend_mapper(
         &self,
         quorum: &Quorum,
         bytes: u64,
@@ -305,6 +311,7 @@ impl SyncRequest {
         })
     }
 
+    /// Takes the next step of a `close`.
     fn flush(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             if self.has_no_name() {
@@ -330,6 +337,7 @@ impl SyncRequest {
         Ok(next)
     }
 
+    /// Takes the next step of an `fsync`.
     fn fsync(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             self.quorum.with_metadata = true;
@@ -347,30 +355,30 @@ impl SyncRequest {
             if self.is_local() && self.syncs.sync_staged(&self.handle)? {
                 self.syncs.flusher.persist()?;
                 self.syncs.checkpointer.note_local_sync();
-                return self.synced();
+                return self.complete();
             }
         }
 
         match self.replicate()? {
-            Step::Done(()) => self.synced(),
+            Step::Done(()) => self.complete(),
             wait @ Step::Wait(_) => Ok(wait),
         }
     }
 
+    /// Takes the next step of a sync that always commits the file.
     fn seal(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             self.quorum.with_metadata = true;
             return Ok(self.commit());
         }
         match self.replicate()? {
-            Step::Done(()) => self.synced(),
+            Step::Done(()) => self.complete(),
             wait @ Step::Wait(_) => Ok(wait),
         }
     }
 
     /// Takes the next step towards the policy's level.
     fn replicate(&mut self) -> SyncStep {
-        let ino = self.handle.node.ino;
         loop {
             match &mut self.stage {
                 Stage::Begin => return self.journal_or_commit(),
@@ -387,20 +395,8 @@ impl SyncRequest {
                         return Ok(wait);
                     }
 
-                    let chain = self.syncs.chains.get(ino).map(|chain| (ino, chain));
-                    self.syncs.sealer.release_chains(chain, true)?;
-
-                    // Without a journal, a checkpoint for each `close` would cost too much.
-                    if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
-                        if self.is_local() {
-                            self.syncs.flusher.persist()?;
-                        }
+                    if !self.prepare_naming()? {
                         return Ok(Step::Done(()));
-                    }
-
-                    if self.awaited_root.is_none() && self.quorum.with_metadata && !self.is_local()
-                    {
-                        self.syncs.catalog.settle_empty(ino)?;
                     }
                     self.stage = Stage::Naming(NameSync::Begin);
                 }
@@ -410,6 +406,27 @@ impl SyncRequest {
                 },
             }
         }
+    }
+
+    /// Does the local work that follows the replication of the content. Returns whether the file's
+    /// name must be replicated too.
+    fn prepare_naming(&self) -> Result<bool> {
+        let ino = self.handle.node.ino;
+        let chain = self.syncs.chains.get(ino).map(|chain| (ino, chain));
+        self.syncs.sealer.release_chains(chain, ReleaseCause::Acknowledgement)?;
+
+        // Without a journal, a checkpoint for each `close` would cost too much.
+        if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
+            if self.is_local() {
+                self.syncs.flusher.persist()?;
+            }
+            return Ok(false);
+        }
+
+        if self.awaited_root.is_none() && self.quorum.with_metadata && !self.is_local() {
+            self.syncs.catalog.settle_empty(ino)?;
+        }
+        Ok(true)
     }
 
     /// Puts the file's changes into the journal if it can, and otherwise starts a commit.
@@ -458,12 +475,13 @@ impl SyncRequest {
     }
 
     /// Completes a sync. Later closes need not report an earlier interruption.
-    fn synced(&self) -> SyncStep {
+    fn complete(&self) -> SyncStep {
         self.syncs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
         self.handle.interrupted.store(false, Ordering::Release);
         Ok(Step::Done(()))
     }
 
+    /// Queues the file's commit, and returns the wait for it.
     fn commit(&mut self) -> Step<(), VfsError> {
         self.stage = Stage::Committed;
         let handle = Arc::clone(&self.handle);
@@ -501,7 +519,10 @@ impl SyncRequest {
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
             let text = "concurrent writers replace the file faster than it can be replicated";
-            let waiter = self.syncs.replicator.registry().waiter(&self.quorum.policy, false, true);
+            let is_on_backend = false;
+            let is_late = true;
+            let registry = self.syncs.replicator.registry();
+            let waiter = registry.waiter(&self.quorum.policy, is_on_backend, is_late);
             if waiter.accepts_degraded() {
                 return Ok(None);
             }
@@ -510,9 +531,10 @@ impl SyncRequest {
 
         let level = self.syncs.replicator.level_of_write(&root, &self.quorum.policy);
         let row = self.handle.node.row();
-        let explain = self.syncs.explainer(&self.quorum, row.size.saturating_sub(row.holes));
+        let map_error =
+            self.syncs.full_backend_mapper(&self.quorum, row.size.saturating_sub(row.holes));
         Ok(Some(Step::wait(async move {
-            level.await.map_err(explain)?;
+            level.await.map_err(map_error)?;
             failpoint::reach("vfs.fsync.replicated");
             Ok(())
         })))
@@ -524,7 +546,10 @@ pub(crate) type SyncStep = Result<Step<(), VfsError>>;
 
 /// The outcome of a wait for a record, for the step that follows it.
 #[derive(Clone, Default)]
-struct RecordWait(Arc<OnceLock<Receipt>>);
+struct RecordWait {
+    /// Set when the wait has ended.
+    receipt: Arc<OnceLock<Receipt>>,
+}
 
 impl RecordWait {
     /// Writes a record of all changes so far, and returns the wait for it and for `chain`.
@@ -533,16 +558,16 @@ impl RecordWait {
         let journal = Arc::clone(&syncs.journal);
         let quorum = quorum.clone();
         let outcome = self.clone();
-        let explain = syncs.explainer(&quorum, 0);
+        let map_error = syncs.full_backend_mapper(&quorum, NO_FILE_DATA);
         Ok(Step::wait(async move {
-            let receipt = journal.wait(ticket, &quorum).await.map_err(explain)?;
-            outcome.0.get_or_init(|| receipt);
+            let receipt = journal.wait(ticket, &quorum).await.map_err(map_error)?;
+            outcome.receipt.get_or_init(|| receipt);
             Ok(())
         }))
     }
 
     pub fn receipt(&self) -> Receipt {
-        self.0.get().copied().unwrap_or(Receipt::Refused)
+        self.receipt.get().copied().unwrap_or(Receipt::Refused)
     }
 }
 
@@ -574,7 +599,7 @@ fn checkpoint(syncs: &Syncs, quorum: &Quorum) -> SyncStep {
     let Some(sequence) = recorded else { return Ok(Step::Done(())) };
 
     let reached = syncs.checkpointer.reached(sequence, &quorum.policy);
-    let explain = syncs.explainer(quorum, 0);
+    let map_error = syncs.full_backend_mapper(quorum, NO_FILE_DATA);
     // A checkpoint that is only queued is reported through the volume's status.
-    Ok(Step::wait(async move { Ok(reached.await.map(drop).map_err(explain)?) }))
+    Ok(Step::wait(async move { Ok(reached.await.map(drop).map_err(map_error)?) }))
 }

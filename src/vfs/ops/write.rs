@@ -1,4 +1,8 @@
 //! Changes the data of regular files: write, truncate, allocate, and share content.
+//!
+//! A change goes into the file's staging, and leaves the committed content as it is until the next
+//! commit. It runs under the file's state lock, and charges any growth to the quotas before it is
+//! applied. Sharing content is the exception: it commits another file's root CID directly.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -107,6 +111,7 @@ impl FileWriter {
         self.write_to(&handle, &mut state, offset, data)
     }
 
+    /// Writes to a file whose `state` the caller has locked, and returns its new size.
     fn write_to(
         &self,
         handle: &Handle,
@@ -120,7 +125,7 @@ impl FileWriter {
 
         let end = offset.saturating_add(data.len() as u64);
         let len = end.max(state.record().size);
-        self.change(&handle.node, state, len, |staging, base| {
+        self.change_staging(&handle.node, state, len, |staging, base| {
             staging.write_at(offset, data, base)
         })?;
 
@@ -133,7 +138,7 @@ impl FileWriter {
 
     /// Applies a change that makes the staged file `len` bytes long, creating the staging if
     /// needed. Maintains the size, times, quotas and memory budget.
-    fn change(
+    fn change_staging(
         &self,
         node: &Arc<Node>,
         state: &mut NodeState,
@@ -148,7 +153,7 @@ impl FileWriter {
         let record = state.record().clone();
         let is_resized = len != record.size;
         if is_resized {
-            self.budget.count_growth(node.ino, state, len, false)?;
+            self.budget.reserve_growth(node.ino, state, len)?;
         }
 
         let is_new_staging = state.staging().is_none();
@@ -174,7 +179,7 @@ impl FileWriter {
             }
 
             if is_resized {
-                self.budget.count_growth(node.ino, state, state.record().size, true)?;
+                self.budget.charge_current_size(node.ino, state)?;
             }
             self.budget.account_dirty_bytes(state);
             return Err(error.into());
@@ -202,7 +207,8 @@ impl FileWriter {
         }
     }
 
-    /// Truncates or extends a file, which need not be open.
+    /// Truncates or extends a file, which need not be open. `failures_seen` belongs to the handle
+    /// through which that is done, if any.
     pub fn truncate_node(
         &self,
         node: &Arc<Node>,
@@ -225,7 +231,7 @@ impl FileWriter {
         {
             return Ok(());
         }
-        self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
+        self.change_staging(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
         state.unjournaled_mut().note_truncation(size);
 
         // The data whose commit failed is gone. If that failed on every retry, as the edit of a
@@ -267,15 +273,15 @@ impl FileWriter {
         let len = if keep_size || range.is_empty() { size } else { size.max(range.end) };
         let node = &handle.node;
         let changed = match operation {
-            _ if only_allocates => self.change(node, &mut state, len, |staging, base| {
+            _ if only_allocates => self.change_staging(node, &mut state, len, |staging, base| {
                 staging.allocate(range, keep_size, base)
             }),
             Flags::PUNCH_HOLE if keep_size => {
-                self.change(node, &mut state, len, |staging, base| {
-                    staging.zero_range(range, true, base)
+                self.change_staging(node, &mut state, len, |staging, base| {
+                    staging.zero_range(range, keep_size, base)
                 })
             }
-            Flags::ZERO_RANGE => self.change(node, &mut state, len, |staging, base| {
+            Flags::ZERO_RANGE => self.change_staging(node, &mut state, len, |staging, base| {
                 staging.zero_range(range, keep_size, base)
             }),
             _ => Err(Errno::OPNOTSUPP.into()),
@@ -336,7 +342,8 @@ impl FileWriter {
         };
 
         let enqueued = commit.enqueue;
-        if self.catalog.commit_contents(&[commit])? != [true] {
+        let is_applied = self.catalog.commit_contents(&[commit])? == [true];
+        if !is_applied {
             return Ok(None);
         }
 

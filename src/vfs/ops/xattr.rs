@@ -1,4 +1,8 @@
 //! Extended attributes: stored ones, ACLs, and the virtual `user.cairn.*` attributes.
+//!
+//! Stored attributes and ACLs are rows in the metadata. A virtual attribute is computed when it is
+//! read, and shows a file's CID, replicas, state or policy. Only the policy can be set. A CID may
+//! need a commit or a tree walk first, so virtual attributes are read in steps.
 
 use std::sync::Arc;
 
@@ -32,6 +36,8 @@ const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 const MAX_VALUE: usize = 65_536;
 /// Longest name (Linux `XATTR_NAME_MAX`).
 const MAX_NAME: usize = 255;
+/// Neither `XATTR_CREATE` nor `XATTR_REPLACE`: the attribute is set whether or not it exists.
+pub(super) const CREATE_OR_REPLACE: (bool, bool) = (false, false);
 
 /// An element of `user.cairn.copies`.
 #[derive(Serialize)]
@@ -43,7 +49,7 @@ struct ShownCopy<'c> {
 }
 
 impl<'c> ShownCopy<'c> {
-    fn of(copy: &'c CopyRecord, states: &CopyStates) -> Self {
+    fn new(copy: &'c CopyRecord, states: &CopyStates) -> Self {
         Self { backend: &copy.backend, state: states.name(copy), at: copy.at, method: copy.method }
     }
 }
@@ -136,24 +142,27 @@ impl Xattrs {
         }
     }
 
+    /// Returns a virtual attribute other than the CID. `name` is without [`VIRTUAL_PREFIX`].
     fn virtual_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         match name {
             b"policy" => Ok(self.policies.policy_of(ino)?.to_string().into_bytes()),
-            b"copies" => {
-                let content = match &self.inodes.record(ino)?.content {
-                    Some(root) => self.catalog.content(root)?,
-                    None => None,
-                };
-                let copies = content.map(|content| content.copies).unwrap_or_default();
-                let states = self.replicator.copy_states();
-                let shown: Vec<_> =
-                    copies.iter().map(|copy| ShownCopy::of(copy, &states)).collect();
-                serde_json::to_vec(&shown).map_err(|_| Errno::IO.into())
-            }
+            b"copies" => self.copies_json(ino),
             b"state" => self.state_text(ino).map(String::into_bytes),
             b"volume" if ino == Ino::ROOT => Ok(self.options.volume_dir.clone()),
             _ => Err(Errno::NODATA.into()),
         }
+    }
+
+    /// Returns the value of `user.cairn.copies`: a JSON array with one element for each replica.
+    fn copies_json(&self, ino: Ino) -> Result<Vec<u8>> {
+        let content = match &self.inodes.record(ino)?.content {
+            Some(root) => self.catalog.content(root)?,
+            None => None,
+        };
+        let copies = content.map(|content| content.copies).unwrap_or_default();
+        let states = self.replicator.copy_states();
+        let shown: Vec<_> = copies.iter().map(|copy| ShownCopy::new(copy, &states)).collect();
+        serde_json::to_vec(&shown).map_err(|_| Errno::IO.into())
     }
 
     /// Returns the value of `user.cairn.state`: the local state (`clean`, `dirty`, `staged` or
@@ -207,7 +216,8 @@ impl Xattrs {
         }
         if name == acl::ACCESS || name == acl::DEFAULT {
             let list = Acl::parse(value).ok_or(Errno::INVAL)?;
-            return self.set_acl(ino, name, &list, false);
+            let drop_setgid = false;
+            return self.set_acl(ino, name, &list, drop_setgid);
         }
 
         // Other `system.` attributes belong to the kernel or are undefined.
@@ -237,6 +247,7 @@ impl Xattrs {
         Ok(names)
     }
 
+    /// Removes a stored attribute. Removing `user.cairn.policy` clears the inode's rule.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;

@@ -1,4 +1,8 @@
 //! Reads committed content, directly or as the base beneath staged changes, and prefetches it.
+//!
+//! Content is a DAG whose leaves hold the file's bytes. A read finds the leaves of its range by
+//! walking the DAG, or by a binary search if the open file has cached its *leaf list*. Ranges
+//! without a leaf are holes. A leaf that the local store lacks is loaded through [`DemandFetch`].
 
 use std::fs::File;
 use std::ops::{ControlFlow, Range};
@@ -26,7 +30,7 @@ use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
-/// How long a read waits for patches that are on no backend yet.
+/// The time for which a read waits for patches that are on no backend yet.
 const PATCH_WAIT: Duration = Duration::from_mins(1);
 /// Replaces `PATCH_WAIT` on a node that is cut off from its cluster, where only its own store can
 /// have the patches.
@@ -105,12 +109,12 @@ impl ContentReader {
     pub fn read_content(
         &self,
         root: &Link,
-        listed: Option<&[LeafSpan]>,
+        leaf_list: Option<&[LeafSpan]>,
         offset: u64,
         buf: &mut [u8],
     ) -> Result<()> {
-        let mut read = self.read_local(root, listed, offset, buf);
-        if read.is_err() && listed.is_some() && self.needs_nodes_for_downloads() {
+        let mut read = self.read_local(root, leaf_list, offset, buf);
+        if read.is_err() && leaf_list.is_some() && self.needs_nodes_for_downloads() {
             read = self.read_local(root, None, offset, buf);
         }
         if read.is_err() && DemandFetch::has_missing_blocks() {
@@ -126,10 +130,11 @@ impl ContentReader {
         self.store.budget().is_some()
     }
 
+    /// Makes one attempt to read a range, through the `leaf_list` if there is one.
     fn read_local(
         &self,
         root: &Link,
-        listed: Option<&[LeafSpan]>,
+        leaf_list: Option<&[LeafSpan]>,
         offset: u64,
         buf: &mut [u8],
     ) -> Result<()> {
@@ -140,7 +145,7 @@ impl ContentReader {
             return self.read_leaf(&root.cid, offset, buf);
         }
 
-        match listed {
+        match leaf_list {
             Some(leaves) => self.read_by_list(leaves, offset, buf),
             None => self.read_by_walk(root, offset, buf),
         }
@@ -347,8 +352,8 @@ impl ContentReader {
             Some(root) => {
                 self.store.note_read(root);
                 let link = Link { cid: *root, size: state.record().size, tsize: 0 };
-                let listed = state.leaves();
-                self.read_content(&link, listed, offset, buf)?;
+                let leaf_list = state.leaves();
+                self.read_content(&link, leaf_list, offset, buf)?;
             }
             None => buf.fill(0),
         }
@@ -369,10 +374,20 @@ impl ContentReader {
         let Some(batch) = readahead.next_batch(range, source.size, leaf, missed) else { return };
         let replica_locations =
             readahead.locations(source.root, || self.locations_of(&source.root));
-        let upcoming = readahead.upcoming(&self.store);
-        let (reached, has_fetched) =
-            self.prefetch_batch(source, &batch, &replica_locations, upcoming);
-        readahead.record_prefetch(&batch, reached, has_fetched);
+        let mut prefetch = BatchPrefetch {
+            replicator: &self.replicator,
+            batch: &batch,
+            replica_locations: &replica_locations,
+            upcoming: readahead.upcoming(&self.store),
+            reached: batch.end,
+            has_fetched: false,
+        };
+
+        match source.leaves {
+            Some(leaves) if !self.needs_nodes_for_downloads() => prefetch.request_by_list(leaves),
+            _ => prefetch.request_by_walk(source, &self.zeros),
+        }
+        readahead.record_prefetch(&batch, prefetch.reached, prefetch.has_fetched);
         readahead.limit_to(self.store.readahead_share());
     }
 
@@ -382,78 +397,6 @@ impl ContentReader {
             tracing::debug!(%error, cid = %root, "cannot look up replica locations");
             ReplicaLocations::default()
         })
-    }
-
-    /// Prefetches the missing leaves that start in `batch`. Returns the offset reached, and whether
-    /// any leaf was missing.
-    fn prefetch_batch(
-        &self,
-        source: &PrefetchSource<'_>,
-        batch: &Range<u64>,
-        replica_locations: &ReplicaLocations,
-        upcoming: Option<&UpcomingLeaves>,
-    ) -> (u64, bool) {
-        let mut has_fetched = false;
-        let mut prefetch = |wanted: Wanted| {
-            // Leave local disk errors for the read itself to report.
-            if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
-                return true;
-            }
-            has_fetched = true;
-            self.replicator.ahead(&wanted, false)
-        };
-
-        let wanted =
-            |cid: Cid| Wanted { whereabouts: replica_locations.clone(), ..Wanted::new(cid) };
-        let mut reached = batch.end;
-        let mut prefetch_leaf = |span: &LeafSpan| {
-            let wanted = Wanted { bytes: span.len, ..wanted(span.cid) };
-            if span.offset < batch.start || prefetch(wanted) {
-                if let Some(upcoming) = upcoming {
-                    upcoming.push(span.offset..span.offset + span.len, span.cid);
-                }
-                return ControlFlow::Continue(());
-            }
-            reached = span.offset;
-            ControlFlow::Break(())
-        };
-
-        if let Some(leaves) = source.leaves
-            && !self.needs_nodes_for_downloads()
-        {
-            let first = leaves.partition_point(|span| span.offset < batch.start);
-            for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
-                if prefetch_leaf(leaf).is_break() {
-                    break;
-                }
-            }
-            return (reached, has_fetched);
-        }
-
-        let link = Link { cid: source.root, size: source.size, tsize: 0 };
-        let mut missing_node = None;
-        let mut load = |id: &Cid| {
-            if let Ok(Some(data)) = self.replicator.here(id) {
-                return Ok(data);
-            }
-            missing_node = Some(*id);
-            Err(ContentError::Missing(*id))
-        };
-
-        let walked = runs(&link, from_ref(batch), Some(&self.zeros), &mut load, &mut |run| {
-            Ok(match run {
-                Run::Leaf(leaf) => prefetch_leaf(&leaf),
-                Run::Hole(_) => ControlFlow::Continue(()),
-            })
-        });
-        if walked.is_err()
-            && let Some(missing_node) = missing_node
-        {
-            // The node's children are unknown until the node itself is fetched.
-            prefetch(wanted(missing_node));
-            reached = batch.start;
-        }
-        (reached, has_fetched)
     }
 
     /// Reads a follower's file from its patches. Returns `None` if it has none.
@@ -500,6 +443,7 @@ impl ContentReader {
         Ok(len)
     }
 
+    /// Returns a reader of the content `root`, which is `size` bytes long. `None` reads as zeros.
     pub fn content_of(&self, root: Option<Cid>, size: u64) -> BaseContent<'_> {
         BaseContent { reader: self, root, size }
     }
@@ -511,4 +455,87 @@ pub(crate) struct PrefetchSource<'r> {
     pub size: u64,
     /// The leaf list, if it is cached.
     pub leaves: Option<&'r [LeafSpan]>,
+}
+
+/// The prefetch of the missing leaves that start in one range of a file.
+struct BatchPrefetch<'p> {
+    replicator: &'p Replicator,
+    batch: &'p Range<u64>,
+    replica_locations: &'p ReplicaLocations,
+    /// The leaves that a cache should keep for this reader.
+    upcoming: Option<&'p UpcomingLeaves>,
+    /// The offset up to which the batch is local or in flight.
+    reached: u64,
+    /// Some block was missing locally.
+    has_fetched: bool,
+}
+
+impl BatchPrefetch<'_> {
+    /// Requests the leaves of the batch from a file's leaf list.
+    fn request_by_list(&mut self, leaves: &[LeafSpan]) {
+        let Range { start, end } = *self.batch;
+        let first = leaves.partition_point(|span| span.offset < start);
+        for leaf in leaves[first..].iter().take_while(|span| span.offset < end) {
+            if self.request_leaf(leaf).is_break() {
+                break;
+            }
+        }
+    }
+
+    /// Requests the leaves of the batch by walking the DAG, as far as its nodes are local.
+    fn request_by_walk(&mut self, source: &PrefetchSource<'_>, zeros: &Zeros) {
+        let Self { replicator, batch, .. } = *self;
+        let link = Link { cid: source.root, size: source.size, tsize: 0 };
+        let mut missing_node = None;
+        let mut load = |id: &Cid| {
+            if let Ok(Some(data)) = replicator.here(id) {
+                return Ok(data);
+            }
+            missing_node = Some(*id);
+            Err(ContentError::Missing(*id))
+        };
+
+        let walked = runs(&link, from_ref(batch), Some(zeros), &mut load, &mut |run| {
+            Ok(match run {
+                Run::Leaf(leaf) => self.request_leaf(&leaf),
+                Run::Hole(_) => ControlFlow::Continue(()),
+            })
+        });
+        if walked.is_err()
+            && let Some(missing_node) = missing_node
+        {
+            // The node's children are unknown until the node itself is fetched.
+            self.request_block(&self.wanted(missing_node));
+            self.reached = batch.start;
+        }
+    }
+
+    /// Requests one leaf, unless it starts before the batch. Breaks if there is no space for it.
+    fn request_leaf(&mut self, span: &LeafSpan) -> ControlFlow<()> {
+        let wanted = Wanted { bytes: span.len, ..self.wanted(span.cid) };
+        if span.offset >= self.batch.start && !self.request_block(&wanted) {
+            self.reached = span.offset;
+            return ControlFlow::Break(());
+        }
+
+        if let Some(upcoming) = self.upcoming {
+            upcoming.push(span.offset..span.offset + span.len, span.cid);
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Starts fetching a block that is not local. Returns false if memory or disk space is short.
+    fn request_block(&mut self, wanted: &Wanted) -> bool {
+        // Leave local disk errors for the read itself to report.
+        if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
+            return true;
+        }
+        self.has_fetched = true;
+        let is_whole_file = false;
+        self.replicator.ahead(wanted, is_whole_file)
+    }
+
+    fn wanted(&self, cid: Cid) -> Wanted {
+        Wanted { whereabouts: self.replica_locations.clone(), ..Wanted::new(cid) }
+    }
 }

@@ -33,10 +33,12 @@ struct Scope {
 
 /// Maximum number of blocks that one request waits for at a time.
 const MAX_MISSING_BLOCKS: usize = 64;
+/// The pause before a write checks again whether the cache has freed disk space.
 const SPACE_POLL: std::time::Duration = std::time::Duration::from_millis(25);
 
 /// The reason why the work in a scope was aborted.
 pub(crate) enum Missing {
+    /// These blocks are not available locally.
     Blocks(Vec<Wanted>),
     /// The file is being committed. The receiver fires when a commit ends.
     Commit(watch::Receiver<u64>),
@@ -77,6 +79,23 @@ pub(crate) fn defer(missing: Missing) {
             scope.missing = Some(missing);
         }
     });
+}
+
+/// Fetches `blocks`, and returns whether all of them can now be read locally.
+async fn fetch_into_store(
+    replicator: &Replicator,
+    store: &LocalStore,
+    blocks: &[Wanted],
+) -> Result<bool> {
+    let fetches = blocks.iter().map(|wanted| replicator.await_readable(wanted.clone()));
+    try_join_all(fetches).await?;
+
+    for Wanted { cid, .. } in blocks {
+        if replicator.downloaded(cid).is_none() && !store.contains(cid)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 component! {
@@ -146,22 +165,10 @@ impl DemandFetch {
             if !fetched.has_permit() {
                 // Fetch into the store first, so that waiting requests hold blocks in memory only
                 // during the transfer.
-                if !is_missing_again {
-                    let fetches = missing_blocks
-                        .iter()
-                        .map(|wanted| replicator.await_readable(wanted.clone()));
-                    try_join_all(fetches).await?;
-
-                    let mut are_all_local = true;
-                    for wanted in &missing_blocks {
-                        let id = &wanted.cid;
-                        are_all_local = are_all_local
-                            && (replicator.downloaded(id).is_some() || store.contains(id)?);
-                    }
-
-                    if are_all_local {
-                        return Ok(());
-                    }
+                if !is_missing_again
+                    && fetch_into_store(&replicator, &store, &missing_blocks).await?
+                {
+                    return Ok(());
                 }
 
                 let permit = permits.acquire_owned().await.map_err(|_| Errno::SHUTDOWN)?;
@@ -236,7 +243,7 @@ impl Scope {
         let wanted = Wanted::new(id);
         match &mut self.missing {
             Some(Missing::Blocks(missing_blocks)) => {
-                if missing_blocks.iter().all(|known| known.cid != id) {
+                if missing_blocks.iter().all(|block| block.cid != id) {
                     missing_blocks.push(wanted);
                 }
             }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::replication::Wanted;
-use crate::types::Cid;
+use crate::types::{Block, Cid};
 
 /// Maximum bytes that a request keeps in memory when the store has no space. Only one request at a
 /// time may do so.
@@ -24,8 +24,11 @@ pub struct FetchedBlocks(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    kept: VecDeque<(Cid, Bytes)>,
+    /// The blocks that are kept in memory, oldest first.
+    kept: VecDeque<Block>,
+    /// The total size of `kept`.
     bytes: usize,
+    /// The blocks that any attempt has found missing.
     ever_missing: HashSet<Cid>,
     /// The permit to keep blocks in memory.
     permit: Option<OwnedSemaphorePermit>,
@@ -34,7 +37,7 @@ struct State {
 impl FetchedBlocks {
     pub(super) fn get(&self, id: &Cid) -> Option<Bytes> {
         let blocks = self.0.lock();
-        blocks.kept.iter().find(|(kept, _)| kept == id).map(|(_, data)| data.clone())
+        blocks.kept.iter().find(|block| block.cid == *id).map(|block| block.data.clone())
     }
 
     pub(super) fn has_permit(&self) -> bool {
@@ -45,9 +48,9 @@ impl FetchedBlocks {
     pub(super) fn put(&self, id: Cid, data: Bytes) {
         let mut blocks = self.0.lock();
         blocks.bytes += data.len();
-        blocks.kept.push_back((id, data));
+        blocks.kept.push_back(Block { cid: id, data });
         while blocks.bytes > MAX_KEPT_BYTES && blocks.kept.len() > 1 {
-            let dropped_bytes = blocks.kept.pop_front().map_or(0, |(_, data)| data.len());
+            let dropped_bytes = blocks.kept.pop_front().map_or(0, |block| block.data.len());
             debug_assert!(blocks.bytes >= dropped_bytes, "a kept block was not counted");
             blocks.bytes -= dropped_bytes;
         }

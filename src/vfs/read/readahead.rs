@@ -21,8 +21,8 @@ use crate::types::Cid;
 
 /// Maximum window size in bytes.
 const MAX_WINDOW: u64 = 8 << 20;
-/// How much earlier a window may be requested. With it, up to 40 MiB are requested, so that the
-/// line stays busy while some of them are verified and stored.
+/// The largest lead with which a window is requested. With it, up to 40 MiB are requested, so that
+/// the network stays busy while some of them are verified and stored.
 const MAX_LEAD: u64 = 24 << 20;
 /// A full window ends at a multiple of this, so that its range requests do not straddle packs.
 const ALIGNMENT: u64 = 4 << 20;
@@ -32,12 +32,23 @@ const REORDER_TOLERANCE: u64 = 8 << 20;
 /// Readahead stops after this many consecutive batches that were already local.
 const MAX_LOCAL_BATCHES: u32 = 2;
 
+/// The replica locations of the content that a handle has read last.
+struct CachedLocations {
+    root: Cid,
+    locations: ReplicaLocations,
+}
+
+/// The bounds on one reader's readahead, in bytes.
+struct Limits {
+    max_window: u64,
+    max_lead: u64,
+}
+
 /// The readahead state of one handle.
 #[derive(Default)]
 pub(crate) struct Readahead {
     stream: Mutex<SequentialStream>,
-    /// Cached replica locations, with the root CID that they belong to.
-    locations: Mutex<Option<(Cid, ReplicaLocations)>>,
+    locations: Mutex<Option<CachedLocations>>,
     /// Set at the first prefetch. It stays empty unless the store is a cache.
     upcoming: OnceLock<Option<Arc<UpcomingLeaves>>>,
 }
@@ -68,8 +79,8 @@ impl Readahead {
     }
 
     /// Records how much of a batch was requested. See [`SequentialStream::record_prefetch`].
-    pub fn record_prefetch(&self, batch: &Range<u64>, until: u64, sent: bool) {
-        self.stream.lock().record_prefetch(batch, until, sent);
+    pub fn record_prefetch(&self, batch: &Range<u64>, until: u64, has_fetched: bool) {
+        self.stream.lock().record_prefetch(batch, until, has_fetched);
     }
 
     /// Returns the replica locations of `root`. `find` runs only when the root has changed.
@@ -78,11 +89,13 @@ impl Readahead {
         root: Cid,
         find: impl FnOnce() -> ReplicaLocations,
     ) -> ReplicaLocations {
-        let mut known = self.locations.lock();
-        if known.as_ref().is_none_or(|(cached, _)| *cached != root) {
-            *known = Some((root, find()));
+        let mut cache = self.locations.lock();
+        if let Some(cached) = &*cache
+            && cached.root == root
+        {
+            return cached.locations.clone();
         }
-        known.as_ref().map(|(_, locations)| locations.clone()).unwrap_or_default()
+        cache.insert(CachedLocations { root, locations: find() }).locations.clone()
     }
 }
 
@@ -96,12 +109,13 @@ struct SequentialStream {
     next: u64,
     /// Size of the last window, in bytes.
     window: u64,
-    /// How many bytes before the last window the next one is requested.
+    /// The distance in bytes before the last window at which the next one is requested.
     lead: u64,
     /// End offset of the prefetches so far.
     requested: u64,
     /// A read that reaches this offset triggers the next batch.
     trigger_offset: u64,
+    /// The number of consecutive batches that were already local.
     local_batches: u32,
     /// The reader's share of a cache, in bytes.
     share: Option<u64>,
@@ -109,11 +123,12 @@ struct SequentialStream {
 
 impl SequentialStream {
     /// Returns the largest window and lead. A reader has two windows and the lead ahead of it.
-    fn limits(&self, leaf: u64) -> (u64, u64) {
+    fn limits(&self, leaf: u64) -> Limits {
         let share = self.share.unwrap_or(u64::MAX);
         let leaf = leaf.max(1);
-        let window = (share / 2 / leaf * leaf).min(MAX_WINDOW).max(leaf);
-        (window, share.saturating_sub(2 * window).min(MAX_LEAD))
+        let max_window = (share / 2 / leaf * leaf).min(MAX_WINDOW).max(leaf);
+        let max_lead = share.saturating_sub(2 * max_window).min(MAX_LEAD);
+        Limits { max_window, max_lead }
     }
 
     /// Records a read of a file of `size` bytes with leaves of `leaf` bytes, and returns the range
@@ -146,7 +161,12 @@ impl SequentialStream {
             return None;
         }
 
-        let (max_window, max_lead) = self.limits(leaf);
+        self.grow_window(size, leaf)
+    }
+
+    /// Enlarges the window and its lead, and returns the next range to prefetch, if any.
+    fn grow_window(&mut self, size: u64, leaf: u64) -> Option<Range<u64>> {
+        let Limits { max_window, max_lead } = self.limits(leaf);
         if self.window >= MAX_WINDOW {
             self.lead += MAX_WINDOW;
         }
@@ -168,9 +188,9 @@ impl SequentialStream {
         Some(from..to)
     }
 
-    /// Records that `batch` is local or in flight up to `until`. `sent` says that some of it had to
-    /// be fetched.
-    fn record_prefetch(&mut self, batch: &Range<u64>, until: u64, sent: bool) {
+    /// Records that `batch` is local or in flight up to `until`. `has_fetched` says that some of it
+    /// was not local.
+    fn record_prefetch(&mut self, batch: &Range<u64>, until: u64, has_fetched: bool) {
         debug_assert!(until <= batch.end, "a prefetch reaches beyond its batch");
 
         if until < batch.end {
@@ -178,7 +198,7 @@ impl SequentialStream {
             self.requested = until;
             let pause = self.next + (self.window / 2).min(until.saturating_sub(self.next) / 2);
             self.trigger_offset = pause.max(until.saturating_sub(self.lead + self.window));
-        } else if sent {
+        } else if has_fetched {
             self.local_batches = 0;
         } else {
             self.local_batches += 1;

@@ -10,7 +10,7 @@ fn reference_survives_unlink_not_removal_or_unmount() {
     let name = Name::new("file").unwrap();
     let create_referenced = || {
         vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
-        vfs.orphans.lookup_referenced(Ino::ROOT, &name).unwrap().0
+        vfs.orphans.lookup_referenced(Ino::ROOT, &name).unwrap().ino
     };
 
     let unlinked = create_referenced();

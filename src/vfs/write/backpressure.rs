@@ -32,9 +32,10 @@ use crate::vfs::shared::Shared;
 const MAX_ROUNDS: u32 = 6;
 /// A round ends after this long if the evictor does not respond.
 const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
-/// How long writes do not wait again after a wait that freed nothing, unless an upload succeeds.
+/// The time for which writes do not wait after a wait that freed nothing, unless an upload
+/// succeeds.
 const STALL_PAUSE: Duration = Duration::from_secs(30);
-/// How long writes wait for uploads that fail, once in each outage.
+/// The time for which writes wait for uploads that fail, once in each outage.
 const OUTAGE_PATIENCE: Duration = Duration::from_mins(1);
 
 #[derive(Default)]

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-/// How long a batch waits for another file, so that many files share one flush.
+/// The time for which a batch waits for another file, so that many files share one flush.
 const QUIET_PERIOD: Duration = Duration::from_millis(50);
 /// Maximum delay while small files keep arriving. A crash loses files that were closed but not
 /// synced within this window.

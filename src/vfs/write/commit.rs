@@ -40,14 +40,17 @@ use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::cut::capture::Captures;
 use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::node::{CommitFailure, Node, NodeTable};
 use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::shared::Shared;
 
 /// A file of a batch, with the write lock of its state.
-type LockedFile<'n> = (&'n Arc<Node>, OrderedWriteGuard<'n, NodeState>);
+struct LockedFile<'n> {
+    node: &'n Arc<Node>,
+    state: OrderedWriteGuard<'n, NodeState>,
+}
 
 /// The loop of a commit thread. It also does the periodic work that has no thread of its own.
 fn run_committer(weak: &Weak<Committer>) {
@@ -168,7 +171,7 @@ impl Committer {
             let Some(outcome) = outcome else { return Ok(()) };
             match outcome.await {
                 Ok(Ok(())) => Ok(()),
-                Ok(Err((errno, text))) => Err(VfsError::Latched(errno, text)),
+                Ok(Err(failure)) => Err(failure.into()),
                 // The committer has stopped.
                 Err(_) => Err(rustix::io::Errno::SHUTDOWN.into()),
             }
@@ -178,7 +181,7 @@ impl Committer {
     /// Commits every dirty file that has a name. The error is that of the first one that fails.
     pub fn commit_all(&self) -> Result<()> {
         match self.commit_named_files().pop_first() {
-            Some((ino, error)) => Err(self.naming_file(ino, error)),
+            Some((ino, error)) => Err(self.with_path(ino, error)),
             None => self.flusher.persist(),
         }
     }
@@ -199,7 +202,7 @@ impl Committer {
     }
 
     /// Adds a file's path to the failure of its commit, for a caller that did not name that file.
-    pub fn naming_file(&self, ino: Ino, error: VfsError) -> VfsError {
+    pub fn with_path(&self, ino: Ino, error: VfsError) -> VfsError {
         match error {
             VfsError::Latched(errno, text) => {
                 VfsError::Latched(errno, format!("{}: {text}", self.inodes.event_subject(ino)))
@@ -233,10 +236,9 @@ impl Committer {
         let roots = match self.make_durable(&mut locked, &hashed) {
             Ok(applied) => self.finish_files(&mut locked, &hashed, applied, &mut failures),
             Err(error) => {
-                let errno = error.errno();
-                let text = error.to_string();
+                let failure = CommitFailure::from(&error);
                 for ino in hashed.keys() {
-                    failures.insert(*ino, VfsError::Latched(errno, text.clone()));
+                    failures.insert(*ino, failure.clone().into());
                 }
                 Vec::new()
             }
@@ -270,15 +272,15 @@ impl Committer {
         );
 
         let locked: Vec<LockedFile<'n>> =
-            nodes.iter().map(|node| (node, node.state.write())).collect();
-        for (node, state) in &locked {
+            nodes.iter().map(|node| LockedFile { node, state: node.state.write() }).collect();
+        for LockedFile { node, state } in &locked {
             self.locks.mark_busy(node, state);
         }
         locked
     }
 
     fn unlock_files(&self, locked: Vec<LockedFile<'_>>) {
-        for (node, _) in &locked {
+        for LockedFile { node, .. } in &locked {
             self.locks.clear_busy(node);
         }
         drop(locked);
@@ -295,7 +297,7 @@ impl Committer {
     ) -> BTreeMap<Ino, HashedFile> {
         let mut hashed = BTreeMap::new();
         let mut fetches = Vec::new();
-        for (node, state) in locked {
+        for LockedFile { node, state } in locked {
             let ino = node.ino;
             let Some(request) = requests.get(&ino) else { continue };
             // An unlinked file is committed only if a caller waits for it.
@@ -340,10 +342,10 @@ impl Committer {
 
         let mut roots = Vec::new();
         for ((&ino, file), result) in hashed.iter().zip(applied) {
-            let Ok(position) = locked.binary_search_by_key(&ino, |(node, _)| node.ino) else {
+            let Ok(position) = locked.binary_search_by_key(&ino, |file| file.node.ino) else {
                 continue;
             };
-            let (node, state) = &mut locked[position];
+            let LockedFile { node, state } = &mut locked[position];
 
             let is_applied = match result {
                 Ok(is_applied) => is_applied,
@@ -375,7 +377,7 @@ impl Committer {
 
     /// Schedules a retry for each file that failed, and ends the retries of those that need none.
     fn schedule_retries(&self, locked: &[LockedFile<'_>], failures: &BTreeMap<Ino, VfsError>) {
-        for (node, state) in locked {
+        for LockedFile { node, state } in locked {
             if let Some(error) = failures.get(&node.ino) {
                 self.commit_failed(node, error);
             } else if !state.is_dirty() || state.record().nlink == 0 {
@@ -387,7 +389,11 @@ impl Committer {
     fn invalidate_directory_cids(&self, hashed: &BTreeMap<Ino, HashedFile>) {
         for ino in hashed.keys() {
             if let Err(error) = self.inodes.content_changed(*ino) {
-                tracing::warn!(%error, %ino, "cannot invalidate a file's parent CIDs; clearing the cache");
+                tracing::warn!(
+                    %error,
+                    %ino,
+                    "cannot invalidate a file's parent CIDs; clearing the cache"
+                );
                 self.directory_cids.clear();
             }
         }
@@ -401,7 +407,7 @@ impl Committer {
     ) {
         for (ino, CommitRequest { node, waiters, .. }) in requests {
             let outcome = match failures.get(&ino) {
-                Some(error) => Err((error.errno(), error.to_string())),
+                Some(error) => Err(CommitFailure::from(error)),
                 None => Ok(()),
             };
             notify_waiters(waiters, &outcome);
@@ -477,7 +483,7 @@ impl Committer {
         hashed: &BTreeMap<Ino, HashedFile>,
     ) -> Result<()> {
         let mut sealed: Vec<(&mut Staging, Vec<SealedLeaf>)> = Vec::new();
-        for (node, state) in locked {
+        for LockedFile { node, state } in locked {
             if let Some(file) = hashed.get(&node.ino)
                 && let Some(staging) = state.staging_mut()
                 && !file.blocks.sealed.is_empty()
@@ -528,7 +534,10 @@ impl Committer {
         state.mark_clean(is_applied.then_some(commit));
         self.inode_cache.invalidate(commit.ino);
         if !is_applied {
-            self.quota_meter.stage_growth(commit.ino, 0, true)?;
+            // The file is deleted, so its staged bytes no longer count towards any quota.
+            let growth = 0;
+            let forced = true;
+            self.quota_meter.stage_growth(commit.ino, growth, forced)?;
         } else if let Some(old_root) = old_root
             && let Some(new_root) = commit.root
         {
@@ -545,7 +554,11 @@ impl Committer {
     /// Latches a commit failure for the file's open handles and schedules a retry. The caller
     /// notifies the waiters directly.
     fn commit_failed(&self, node: &Node, error: &VfsError) {
-        tracing::error!(ino = %node.ino, %error, "cannot commit a file; keeping its data and retrying");
+        tracing::error!(
+            ino = %node.ino,
+            %error,
+            "cannot commit a file; keeping its data and retrying"
+        );
         node.failures.lock().add(error.errno(), error.to_string());
         self.retries.note_failure(node.ino);
     }
@@ -569,7 +582,11 @@ impl Committer {
         for node in self.nodes.all() {
             let recorded = self.record_node(&node);
             if let Err(error) = &recorded {
-                tracing::error!(ino = %node.ino, %error, "cannot save a file at shutdown; its uncommitted writes are lost");
+                tracing::error!(
+                    ino = %node.ino,
+                    %error,
+                    "cannot save a file at shutdown; its uncommitted writes are lost"
+                );
             }
             result = result.and(recorded);
         }
@@ -615,7 +632,7 @@ impl Committer {
                 Ok(()) => committer.commit_queue.push_request(request),
                 Err(error) => {
                     committer.commit_failed(&request.node, &error);
-                    notify_waiters(request.waiters, &Err((error.errno(), error.to_string())));
+                    notify_waiters(request.waiters, &Err(CommitFailure::from(&error)));
                 }
             }
         });

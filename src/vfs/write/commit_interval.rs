@@ -33,8 +33,8 @@ use crate::vfs::shared::Shared;
 /// tick after the change, which leaves one tick for the disk. Files that are closed sooner cost no
 /// extra flush.
 const FLUSH_AFTER_TICKS: u32 = 3;
-/// How long a tick waits for a file's lock. A write holds that lock only briefly. A commit holds it
-/// longer, but makes the file durable itself.
+/// The time for which a tick waits for a file's lock. A write holds that lock only briefly. A
+/// commit holds it longer, but makes the file durable itself.
 const LOCK_WAIT: Duration = Duration::from_millis(100);
 
 /// Changes to files that are neither committed nor journaled, and therefore on no backend.
@@ -50,6 +50,12 @@ pub(crate) struct Uncommitted {
     pub overdue: u64,
     /// An `fsync` has acknowledged some of the changes.
     pub acknowledged: bool,
+}
+
+/// A dirty file, with a snapshot of its pending changes.
+struct ChangedFile {
+    node: Arc<Node>,
+    changes: Changes,
 }
 
 component! {
@@ -98,9 +104,9 @@ impl IntervalFlush {
     pub fn commit_tick(&self, intervals: CommitIntervals, now: Instant) -> Result<(), VfsError> {
         let flush_age = intervals.local / TICKS * FLUSH_AFTER_TICKS;
         let mut persisted_at = self.clock.instant();
-        for (node, changes) in self.changed_files() {
+        for ChangedFile { node, changes } in self.changed_files() {
             if changes.unflushed_since.is_some_and(|since| now - since >= flush_age) {
-                self.flush_timed(&node, &changes);
+                self.flush_file(&node, &changes);
             }
 
             if changes.age(now) >= intervals.replication
@@ -123,12 +129,12 @@ impl IntervalFlush {
     }
 
     /// Returns the dirty files that have a name. A crash deletes the others anyway.
-    fn changed_files(&self) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
+    fn changed_files(&self) -> impl Iterator<Item = ChangedFile> + use<> {
         self.nodes.all().into_iter().filter_map(|node| {
             let changes = node.pending.get()?;
             let row = node.row();
             let changes = Changes { written: changes.written.min(row.size), ..changes };
-            (row.nlink > 0).then_some((node, changes))
+            (row.nlink > 0).then_some(ChangedFile { node, changes })
         })
     }
 
@@ -143,7 +149,7 @@ impl IntervalFlush {
 
     /// Makes a file's staged data durable, unless the file is busy. A failure is latched in the
     /// file.
-    fn flush_timed(&self, node: &Node, changes: &Changes) {
+    fn flush_file(&self, node: &Node, changes: &Changes) {
         if node.is_busy() {
             return;
         }
@@ -161,7 +167,11 @@ impl IntervalFlush {
         if let Err(error) = recorded
             && !changes.flush_failed
         {
-            tracing::error!(ino = %node.ino, %error, "cannot flush an open file; its bytes are kept");
+            tracing::error!(
+                ino = %node.ino,
+                %error,
+                "cannot flush an open file; its bytes are kept"
+            );
             node.failures.lock().add(error.errno(), error.to_string());
             node.pending.update(|changes| changes.flush_failed = true);
         }
@@ -179,7 +189,9 @@ impl IntervalFlush {
         };
 
         let mut total = Uncommitted::default();
-        for (node, changes) in self.changed_files().filter(|(_, changes)| !changes.journaled) {
+        for ChangedFile { node, changes } in
+            self.changed_files().filter(|file| !file.changes.journaled)
+        {
             total.files += 1;
             total.bytes += changes.written;
             total.acknowledged |= changes.acknowledged;

@@ -15,8 +15,7 @@ use tokio::sync::oneshot;
 use super::batch_delay::BatchDelay;
 use crate::runtime::Worker;
 use crate::store::Staging;
-use crate::vfs::error::Errno;
-use crate::vfs::node::Node;
+use crate::vfs::node::{CommitFailure, Node};
 use crate::vfs::node_state::NodeState;
 use crate::vfs::read::fetched_blocks::FetchedBlocks;
 
@@ -34,11 +33,14 @@ const BUDGET_PER_FILE: u64 = 4096;
 /// With this few free slots, commit immediately instead of waiting for a larger batch.
 const HEADROOM_FILES: usize = 4 * BATCH_FILES;
 const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(2);
+/// The time after which an idle commit thread returns to its periodic work.
+const IDLE_WAIT: Duration = Duration::from_millis(500);
 
 /// The result of a commit, as sent to its waiters.
-pub(crate) type CommitOutcome = Result<(), (Errno, String)>;
+pub(crate) type CommitOutcome = Result<(), CommitFailure>;
 pub(crate) type CommitWaiter = oneshot::Sender<CommitOutcome>;
 
+/// A file that is queued for commit, with the callers that wait for the outcome.
 pub(crate) struct CommitRequest {
     pub node: Arc<Node>,
     pub waiters: Vec<CommitWaiter>,
@@ -59,7 +61,7 @@ struct Queue {
 
 impl Queue {
     /// Returns the remaining batching delay, or `None` if a batch is due.
-    fn delay(&self) -> Option<Duration> {
+    fn remaining_delay(&self) -> Option<Duration> {
         let is_nearly_full = self.waiting.len() + HEADROOM_FILES >= self.capacity;
         if self.urgent || self.stopped || is_nearly_full {
             return None;
@@ -96,12 +98,14 @@ impl Queue {
 /// The queue of files to commit.
 pub(crate) struct CommitQueue {
     queue: Mutex<Queue>,
+    /// Signalled when a commit thread may have work.
     wake: Condvar,
     /// Signalled when the queue shrinks.
     space_freed: Condvar,
 }
 
 impl CommitQueue {
+    /// Creates a queue whose capacity depends on the memory budget for commits.
     pub fn new(commit_bytes: u64) -> Self {
         let capacity =
             ((commit_bytes / BUDGET_PER_FILE) as usize).clamp(MIN_CAPACITY, MAX_CAPACITY);
@@ -128,6 +132,7 @@ impl CommitQueue {
         self.queue.lock().stopped
     }
 
+    /// Tells the commit threads to end once the queue is empty, and wakes the blocked writers.
     pub fn stop(&self) {
         self.queue.lock().stopped = true;
         self.wake.notify_all();
@@ -175,6 +180,7 @@ impl CommitQueue {
         }
     }
 
+    /// Appends a request without waiting for capacity.
     pub fn push_request(&self, request: CommitRequest) {
         let in_memory = |state: &NodeState| state.staging().is_none_or(Staging::is_in_memory);
         let is_small = request.node.state.try_read().is_some_and(|state| in_memory(&state));
@@ -184,7 +190,7 @@ impl CommitQueue {
         queue.waiting.push_back(request);
 
         // A thread in the batching delay wakes on its own timeout.
-        if queue.waiting.len() == 1 || queue.delay().is_none() {
+        if queue.waiting.len() == 1 || queue.remaining_delay().is_none() {
             self.wake.notify_one();
         }
     }
@@ -201,11 +207,11 @@ impl CommitQueue {
     pub fn take(&self, max_bytes: u64) -> Option<Vec<CommitRequest>> {
         let mut queue = self.queue.lock();
         if queue.waiting.is_empty() && !queue.stopped {
-            self.wake.wait_for(&mut queue, Duration::from_millis(500));
+            self.wake.wait_for(&mut queue, IDLE_WAIT);
         }
 
         while !queue.waiting.is_empty()
-            && let Some(left) = queue.delay()
+            && let Some(left) = queue.remaining_delay()
         {
             self.wake.wait_for(&mut queue, left);
         }

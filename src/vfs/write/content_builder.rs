@@ -40,6 +40,42 @@ pub(crate) struct Rebuild<'r> {
     pub changes: &'r Changed,
 }
 
+/// The commit of a changed file, and the blocks that must be stored for it.
+pub(crate) struct BuiltContent {
+    pub commit: ContentCommit,
+    /// The new blocks, apart from the changed leaves.
+    pub nodes: Vec<Block>,
+}
+
+/// The description of content that needs a record.
+pub(crate) struct NewContent<'c> {
+    pub link: Link,
+    /// Number of blocks in the DAG.
+    pub blocks: u64,
+    /// The local store has all of the blocks.
+    pub is_all_local: bool,
+    /// The name of the content profile, or empty for the volume's own.
+    pub profile: &'c str,
+}
+
+/// The committed content whose unchanged parts a new DAG reuses.
+struct ReusedContent {
+    link: Link,
+    is_local: bool,
+    /// The time at which the local replica was last verified.
+    verified_at: Option<Timestamp>,
+}
+
+/// The DAG of a changed file. The default is that of an empty file.
+#[derive(Default)]
+struct Dag {
+    root: Option<Link>,
+    blocks: u64,
+    hole_bytes: u64,
+    /// The interior nodes that the base content does not have.
+    new_nodes: Vec<Block>,
+}
+
 /// File content that an import has already written to the store.
 #[derive(Debug, Clone)]
 pub struct GraftContent {
@@ -73,14 +109,14 @@ impl ContentBuilder {
         &self,
         rebuild: &Rebuild<'_>,
         policy_numbers: Vec<u32>,
-    ) -> Result<(ContentCommit, Vec<Block>)> {
-        let (commit, mut nodes) = self.rebuild_content(rebuild, policy_numbers)?;
+    ) -> Result<BuiltContent> {
+        let mut built = self.rebuild_content(rebuild, policy_numbers)?;
         if let Some(link) = self.zeros.full(0)
             && !rebuild.changes.zeros.is_empty()
         {
-            nodes.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
+            built.nodes.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
         }
-        Ok((commit, nodes))
+        Ok(built)
     }
 
     /// Like [`Self::changed_nodes`], but appends the new blocks to the local store.
@@ -89,7 +125,7 @@ impl ContentBuilder {
         rebuild: &Rebuild<'_>,
         policy_numbers: Vec<u32>,
     ) -> Result<ContentCommit> {
-        let (commit, nodes) = self.changed_nodes(rebuild, policy_numbers)?;
+        let BuiltContent { commit, nodes } = self.changed_nodes(rebuild, policy_numbers)?;
         self.store.append(&nodes)?;
         Ok(commit)
     }
@@ -110,81 +146,94 @@ impl ContentBuilder {
 
     pub fn count_hashed(&self, bytes: u64) {
         self.hashed_bytes.fetch_add(bytes, Ordering::Relaxed);
-        crate::telemetry::metrics().vfs_hashed_bytes.inc_by(bytes);
+        telemetry::metrics().vfs_hashed_bytes.inc_by(bytes);
     }
 
     /// Builds the DAG of a changed file. Returns its commit and the new interior nodes.
     pub fn rebuild_content(
         &self,
-        &Rebuild { ino, record, original_size, size, changes }: &Rebuild<'_>,
+        file: &Rebuild<'_>,
         policy_numbers: Vec<u32>,
-    ) -> Result<(ContentCommit, Vec<Block>)> {
-        let profile = self.options.profile;
-        let base = match &record.content {
-            Some(root) if record.profile.is_empty() => {
-                self.catalog.content(root)?.map(|base| (*root, base))
-            }
-            _ => None,
-        };
-
+    ) -> Result<BuiltContent> {
+        let base = self.reused_content(file)?;
         // The unchanged parts are local only if the base content was.
-        let is_all_local = base.as_ref().is_none_or(|(_, base)| base.is_here());
-        let base_verified_at = base.as_ref().and_then(|(_, base)| {
-            base.good_copies().find(|copy| copy.backend.is_local()).map(|copy| copy.at)
-        });
-        let old =
-            base.map(|(root, base)| Link { cid: root, size: original_size, tsize: base.tsize });
-        let metrics = telemetry::metrics();
-        metrics.vfs_leaves_hashed.inc_by(changes.leaves.len() as u64);
+        let is_all_local = base.as_ref().is_none_or(|base| base.is_local);
+        telemetry::metrics().vfs_leaves_hashed.inc_by(file.changes.leaves.len() as u64);
 
-        let mut nodes = Vec::new();
-        let (root, block_count, holes) = if size == 0 {
-            (None, 0, 0)
-        } else {
-            let rebuilt = rebuild(
-                &profile,
-                old.as_ref(),
-                size,
-                (changes, &self.zeros),
-                &mut |id| self.fetch.load(id),
-                &mut |cid, data| {
-                    self.count_hashed(data.len() as u64);
-                    nodes.push(Block { cid, data });
-                    Ok::<(), ContentError>(())
-                },
-            )?;
-            metrics.vfs_nodes_hashed.inc_by(rebuilt.nodes_hashed);
-            let holes = self.holes_after(record.holes, old.as_ref(), changes, size)?;
-            (Some(rebuilt.root), rebuilt.blocks, holes)
-        };
-        let link = root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
+        let base_link = base.as_ref().map(|base| &base.link);
+        let dag = if file.size == 0 { Dag::default() } else { self.build_dag(file, base_link)? };
+
+        let link = dag.root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
+        let new_content = NewContent { link, blocks: dag.blocks, is_all_local, profile: "" };
+        let mut record = self.new_record(policy_numbers.clone(), &new_content);
+        record.holes = dag.hole_bytes;
 
         // The unchanged leaves were not read, so they keep their time of verification for the
         // scrub.
-        let mut content = ContentRecord {
-            holes,
-            ..self.new_record(policy_numbers.clone(), &link, block_count, is_all_local, "")
-        };
-        let old_leaves = original_size.min(size).div_ceil(profile.chunk_size.into());
-        let keeps_leaves = (changes.leaves.range(..old_leaves).count() as u64) < old_leaves;
-        if keeps_leaves && let Some(verified_at) = base_verified_at {
-            for copy in &mut content.copies {
+        if self.keeps_base_leaves(file)
+            && let Some(verified_at) = base.and_then(|base| base.verified_at)
+        {
+            for copy in &mut record.copies {
                 copy.at = verified_at;
             }
         }
 
         let commit = ContentCommit {
             shared: false,
-            ino,
-            version: record.version,
-            root: root.map(|root| root.cid),
+            ino: file.ino,
+            version: file.record.version,
+            root: dag.root.map(|root| root.cid),
             // Content that is not fully local has no replica yet.
             enqueue: self.wants_copies(&policy_numbers) || !is_all_local,
-            record: content,
-            size,
-            mtime: record.mtime,
+            record,
+            size: file.size,
+            mtime: file.record.mtime,
         };
-        Ok((commit, nodes))
+        Ok(BuiltContent { commit, nodes: dag.new_nodes })
+    }
+
+    /// Returns the base content of a file, unless it has no record or is of another profile.
+    fn reused_content(&self, file: &Rebuild<'_>) -> Result<Option<ReusedContent>> {
+        let Some(root) = file.record.content else { return Ok(None) };
+        if !file.record.profile.is_empty() {
+            return Ok(None);
+        }
+        let Some(record) = self.catalog.content(&root)? else { return Ok(None) };
+
+        let is_local = record.is_here();
+        let verified_at =
+            record.good_copies().find(|copy| copy.backend.is_local()).map(|copy| copy.at);
+        let link = Link { cid: root, size: file.original_size, tsize: record.tsize };
+        Ok(Some(ReusedContent { link, is_local, verified_at }))
+    }
+
+    /// Hashes the interior nodes of a file that is not empty, and counts its holes.
+    fn build_dag(&self, file: &Rebuild<'_>, base: Option<&Link>) -> Result<Dag> {
+        let mut new_nodes = Vec::new();
+        let rebuilt = rebuild(
+            &self.options.profile,
+            base,
+            file.size,
+            (file.changes, &self.zeros),
+            &mut |id| self.fetch.load(id),
+            &mut |cid, data| {
+                self.count_hashed(data.len() as u64);
+                new_nodes.push(Block { cid, data });
+                Ok::<(), ContentError>(())
+            },
+        )?;
+        telemetry::metrics().vfs_nodes_hashed.inc_by(rebuilt.nodes_hashed);
+
+        let hole_bytes = self.holes_after(file.record.holes, base, file.changes, file.size)?;
+        Ok(Dag { root: Some(rebuilt.root), blocks: rebuilt.blocks, hole_bytes, new_nodes })
+    }
+
+    /// Returns whether any leaf of the base content is missing from the file's changed leaves.
+    fn keeps_base_leaves(&self, file: &Rebuild<'_>) -> bool {
+        let leaf_size = u64::from(self.options.profile.chunk_size);
+        let base_leaves = file.original_size.min(file.size).div_ceil(leaf_size);
+        let changed_leaves = file.changes.leaves.range(..base_leaves).count() as u64;
+        changed_leaves < base_leaves
     }
 
     /// Returns `commit` under the policies `policy_numbers`.
@@ -248,16 +297,9 @@ impl ContentBuilder {
         self.replicator.wants_copies(&self.replicator.policies().of(policy_numbers))
     }
 
-    /// Returns the record of content that was just written. `is_all_local` says that the local
-    /// store has all of its blocks.
-    pub fn new_record(
-        &self,
-        policy_numbers: Vec<u32>,
-        link: &Link,
-        blocks: u64,
-        is_all_local: bool,
-        profile: &str,
-    ) -> ContentRecord {
+    /// Returns the record of content that was just written.
+    pub fn new_record(&self, policy_numbers: Vec<u32>, content: &NewContent<'_>) -> ContentRecord {
+        let NewContent { link, blocks, is_all_local, profile } = *content;
         let policy = self.replicator.policies().of(&policy_numbers);
         let now: Timestamp = self.clock.now();
         let local = CopyRecord {
@@ -310,8 +352,13 @@ impl ContentBuilder {
         let whole_file = 0..content.link.size;
         let holes = holes(&content.link, &[whole_file], &self.zeros, &mut load).unwrap_or_default();
         let enqueue = self.wants_copies(&policy_numbers);
-        let content_record =
-            self.new_record(policy_numbers, &content.link, content.blocks, true, &content.profile);
+        let new_content = NewContent {
+            link: content.link,
+            blocks: content.blocks,
+            is_all_local: true,
+            profile: &content.profile,
+        };
+        let content_record = self.new_record(policy_numbers, &new_content);
         Ok(ContentCommit {
             shared: false,
             ino,

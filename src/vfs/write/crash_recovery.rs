@@ -10,6 +10,7 @@
 
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -39,6 +40,15 @@ use crate::vfs::node::{Failures, Node, NodeTable};
 use crate::vfs::node_state::NodeState;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
+
+/// The treatment of a staging file that is found damaged after a crash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDamage {
+    /// The file is held, because the journal on a backend may repair it.
+    Hold,
+    /// The file is adopted as it is, and the damage is reported.
+    Adopt,
+}
 
 component! {
     /// Replays, adopts and rolls back the files that a crash has left uncommitted.
@@ -92,7 +102,11 @@ impl CrashRecovery {
             if self.can_rebuild(ino, &chain, &staged, &patches)?
                 && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
             {
-                tracing::warn!(%error, %ino, "cannot rebuild a synced file from the journal; keeping the local copy");
+                tracing::warn!(
+                    %error,
+                    %ino,
+                    "cannot rebuild a synced file from the journal; keeping the local copy"
+                );
             }
         }
 
@@ -121,7 +135,7 @@ impl CrashRecovery {
                 // A rebuild has replaced the record, so read it again.
                 let records = self.staged_rows.staged()?;
                 for (_, staged) in records.iter().filter(|(owner, _)| *owner == ino) {
-                    self.adopt_record(ino, staged, false)?;
+                    self.adopt_record(ino, staged, OnDamage::Adopt)?;
                 }
 
                 self.db.persist()?;
@@ -249,7 +263,7 @@ impl CrashRecovery {
     ) -> Result<()> {
         let replayed = self.replay_chain(ino, chain, patches)?;
         let ranges = patches.of(chain.id).iter().flat_map(|saved| &saved.edit.ranges);
-        let difference = match self.is_staged_as(ino, staged, &replayed, ranges) {
+        let difference = match self.staged_bytes_match(ino, staged, &replayed, ranges) {
             Ok(true) => None,
             Ok(false) => Some("was damaged, or had later writes that were never synced".to_owned()),
             Err(error) => Some(format!("was unreadable ({error})")),
@@ -259,18 +273,14 @@ impl CrashRecovery {
         if let Some(difference) = difference {
             let detail =
                 format!("rebuilt from the journal; after a crash, the local copy {difference}");
-            self.replicator.events().emit(
-                EventKind::CopyRepaired,
-                &self.inodes.event_subject(ino),
-                &detail,
-            );
+            self.emit_event(EventKind::CopyRepaired, ino, &detail);
         }
 
         Ok(())
     }
 
     /// Returns whether the bytes that `staged` records equal those of `expected` in `ranges`.
-    fn is_staged_as<'r>(
+    fn staged_bytes_match<'r>(
         &self,
         ino: Ino,
         staged: &StagedRecord,
@@ -341,7 +351,7 @@ impl CrashRecovery {
     /// Rebuilds the content `lost` of an inode from its chain, or else restores its previous one.
     pub fn roll_back(&self, ino: Ino, lost: &Cid, patches: &SavedPatches) -> Result<Rollback> {
         let node = self.inodes.node(ino)?;
-        let is_stuck = self.is_stuck_on_its_base(&node);
+        let is_stuck = self.has_unreadable_base(&node);
         let mut state = node.state.write();
         let inode = self.tree.inode(ino)?;
         let is_rewritten =
@@ -390,14 +400,14 @@ impl CrashRecovery {
 
     /// Returns whether a file has changes, such as patches from the journal, that cannot be
     /// committed because its content cannot be read.
-    fn is_stuck_on_its_base(&self, node: &Arc<Node>) -> bool {
+    fn has_unreadable_base(&self, node: &Arc<Node>) -> bool {
         let has_base = node.state.read().staging().is_some_and(|staging| staging.base_size() > 0);
         if !has_base {
             return false;
         }
 
         let committed = self.replicator.block_on(self.committer.begin_commit(node));
-        committed.is_err_and(|error| error.errno().0 == Errno::IO.raw_os_error())
+        committed.is_err_and(|error| error.has_errno(Errno::IO))
     }
 
     /// Drops the changes to a content that has been replaced, and the errors that they have caused.
@@ -414,8 +424,8 @@ impl CrashRecovery {
         Ok(staging.discard()?)
     }
 
-    /// Whether a crash has left staged bytes that this mount could not adopt: it is read-only,
-    /// or their row or staging file is damaged.
+    /// Returns whether a crash has left staged bytes that this mount could not adopt, because it is
+    /// read-only, or their row or staging file is damaged.
     pub fn has_stranded_bytes(&self) -> Result<bool> {
         let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
         self.stranded.has_stranded_data(|| {
@@ -447,7 +457,9 @@ impl CrashRecovery {
 
         let mut kept = Vec::new();
         for (ino, staged) in self.staged_rows.staged()? {
-            kept.extend(self.adopt_record(ino, &staged, repairable.contains(&ino))?);
+            let on_damage =
+                if repairable.contains(&ino) { OnDamage::Hold } else { OnDamage::Adopt };
+            kept.extend(self.adopt_record(ino, &staged, on_damage)?);
         }
 
         if !kept.is_empty() {
@@ -458,13 +470,12 @@ impl CrashRecovery {
         Ok(())
     }
 
-    /// Adopts one file, and returns the staging file that must be kept. A damaged file is held
-    /// instead if it `is_repairable`.
+    /// Adopts one file, and returns the staging file that must be kept.
     fn adopt_record(
         &self,
         ino: Ino,
         staged: &StagedRecord,
-        is_repairable: bool,
+        on_damage: OnDamage,
     ) -> Result<Option<SegmentId>> {
         let id = Staging::id_in(&staged.pages);
         let record: InodeRecord = match self.tree.inode(ino) {
@@ -478,22 +489,20 @@ impl CrashRecovery {
                 if id.is_none() && !Staging::has_bytes(&staged.pages) {
                     return Err(error.into());
                 }
-                tracing::error!(%ino, %error, "inode is damaged; keeping its synced data until repair");
+                tracing::error!(
+                    %ino,
+                    %error,
+                    "inode is damaged; keeping its synced data until repair"
+                );
                 return Ok(id);
             }
             Err(error) => return Err(error.into()),
         };
 
         let opened = self.open_staging(ino, staged, record.size);
-        if is_repairable && !opened.as_ref().is_ok_and(|staging| staging.damage().is_none()) {
-            self.stranded.hold(ino);
-            let detail = "its synced data is damaged on this disk; it cannot be opened until the \
-                          backends are reachable or removed";
-            self.replicator.events().emit(
-                EventKind::CopyLost,
-                &self.inodes.event_subject(ino),
-                detail,
-            );
+        let is_intact = || opened.as_ref().is_ok_and(|staging| staging.damage().is_none());
+        if on_damage == OnDamage::Hold && !is_intact() {
+            self.hold_damaged(ino);
             return Ok(id);
         }
 
@@ -501,27 +510,13 @@ impl CrashRecovery {
             // A missing staging file must not make other files unreadable. Keep the record, so
             // that the next mount adopts the file if it is restored.
             Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
-                let subject = self.inodes.event_subject(ino);
-                let path = path.display();
-                tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
-                let detail =
-                    format!("{path} is missing; restore it and mount again, or rewrite the file");
-                self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
+                self.report_missing_staging(ino, &path);
                 return Ok(None);
             }
             opened => opened?,
         };
-
-        if let Some(Range { start, end }) = staging.damage() {
-            let detail = format!(
-                "bytes {start} to {end} differ from what was synced, and no journal has them; the \
-                 disk damaged them, or a power cut interrupted a later write"
-            );
-            self.replicator.events().emit(
-                EventKind::CopyCorrupt,
-                &self.inodes.event_subject(ino),
-                &detail,
-            );
+        if let Some(damage) = staging.damage() {
+            self.report_damage(ino, damage);
         }
 
         let mut kept = None;
@@ -535,6 +530,35 @@ impl CrashRecovery {
         self.adopt_staging(&node, &mut node.state.write(), staging, staged.mtime)?;
         self.committer.commit_later(&node);
         Ok(kept)
+    }
+
+    /// Keeps a file with damaged staged data from being opened, and reports that.
+    fn hold_damaged(&self, ino: Ino) {
+        self.stranded.hold(ino);
+        let detail = "its synced data is damaged on this disk; it cannot be opened until the \
+                  backends are reachable or removed";
+        self.emit_event(EventKind::CopyLost, ino, detail);
+    }
+
+    fn report_missing_staging(&self, ino: Ino, path: &Path) {
+        let subject = self.inodes.event_subject(ino);
+        let path = path.display();
+        tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
+        let detail = format!("{path} is missing; restore it and mount again, or rewrite the file");
+        self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
+    }
+
+    fn report_damage(&self, ino: Ino, Range { start, end }: &Range<u64>) {
+        let detail = format!(
+            "bytes {start} to {end} differ from what was synced, and no journal has them; the \
+         disk damaged them, or a power cut interrupted a later write"
+        );
+        self.emit_event(EventKind::CopyCorrupt, ino, &detail);
+    }
+
+    /// Emits an event whose subject is the path of `ino`.
+    fn emit_event(&self, kind: EventKind, ino: Ino, detail: &str) {
+        self.replicator.events().emit(kind, &self.inodes.event_subject(ino), detail);
     }
 
     /// Makes `staging` the acknowledged, uncommitted changes of a file.
@@ -552,7 +576,7 @@ impl CrashRecovery {
             changes.acknowledged = true;
             changes.written = size;
         });
-        self.budget.count_growth(node.ino, state, state.record().size, true)?;
+        self.budget.charge_current_size(node.ino, state)?;
 
         // Record the adopted state, so that it survives another crash.
         match self.flusher.record_staged(node, state) {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::commit_queue::CommitQueue;
-use super::content_builder::{ContentBuilder, Rebuild};
+use super::content_builder::{BuiltContent, ContentBuilder, NewContent, Rebuild};
 use super::leaf_hashes::{LeafHash, LeafHashes};
 use super::write_behind::{HashedLeaf, LeafHasher};
 use crate::content::{Changed, Link, Zeros};
@@ -41,7 +41,7 @@ pub(super) struct NewBlocks {
     pub appended: PackTicket,
     /// Leaves that stay in the staging file.
     pub sealed: Vec<SealedLeaf>,
-    /// The checksums of the large ones among them.
+    /// The checksums of the large ones among them, by CID.
     pub checksums: Vec<(Cid, RangeChecksums)>,
 }
 
@@ -78,6 +78,8 @@ impl FileHasher {
         hashed
     }
 
+    /// Does the work of [`Self::hash`], using and extending the `hashes` taken from the file's
+    /// state.
     fn hash_with(
         &self,
         ino: Ino,
@@ -87,14 +89,14 @@ impl FileHasher {
         let record = state.record().clone();
         let policy_numbers = self.policies.policy_numbers(ino, &record)?;
         let Some(staging) = state.staging_mut() else {
-            let commit = self.commit_of_times(ino, &record, policy_numbers)?;
+            let commit = self.commit_without_data(ino, &record, policy_numbers)?;
             return Ok(HashedFile { commit, blocks: NewBlocks::default() });
         };
 
         let StagedLeaves { data: dirty, zeros } = self.complete_leaves(staging, &record)?;
-        let known = hashes.for_staging(staging.id());
+        let cached_hashes = hashes.for_staging(staging.id());
         let mut changes = Changed { leaves: BTreeMap::new(), zeros };
-        let mut blocks = self.hash_dirty_leaves(staging, &dirty, known, &mut changes)?;
+        let mut blocks = self.hash_dirty_leaves(staging, &dirty, cached_hashes, &mut changes)?;
         self.punch_zero_leaves(staging, &changes)?;
 
         let rebuild = Rebuild {
@@ -104,13 +106,14 @@ impl FileHasher {
             size: staging.len(),
             changes: &changes,
         };
-        let (commit, interior_nodes) = self.builder.rebuild_content(&rebuild, policy_numbers)?;
-        blocks.to_append.extend(interior_nodes);
+        let BuiltContent { commit, nodes } =
+            self.builder.rebuild_content(&rebuild, policy_numbers)?;
+        blocks.to_append.extend(nodes);
         Ok(HashedFile { commit, blocks })
     }
 
     /// Returns the commit of a file of which only the times have changed.
-    fn commit_of_times(
+    fn commit_without_data(
         &self,
         ino: Ino,
         record: &InodeRecord,
@@ -121,7 +124,9 @@ impl FileHasher {
             None => None,
         };
         let link = Link { cid: record.content.unwrap_or_default(), size: record.size, tsize: 0 };
-        let fallback = self.builder.new_record(policy_numbers, &link, 1, true, &record.profile);
+        let new_content =
+            NewContent { link, blocks: 1, is_all_local: true, profile: &record.profile };
+        let fallback = self.builder.new_record(policy_numbers, &new_content);
 
         Ok(ContentCommit {
             shared: false,
@@ -154,13 +159,13 @@ impl FileHasher {
         Ok(leaves)
     }
 
-    /// Hashes those of the `dirty` leaves that are not `known`, and adds all of them to `changes`.
-    /// Returns their blocks, each of them once.
+    /// Hashes those of the `dirty` leaves that are not among the `cached_hashes`, and adds all of
+    /// them to `changes`. Returns their blocks, each of them once.
     fn hash_dirty_leaves(
         &self,
         staging: &Staging,
         dirty: &[u64],
-        known: &mut BTreeMap<u64, LeafHash>,
+        cached_hashes: &mut BTreeMap<u64, LeafHash>,
         changes: &mut Changed,
     ) -> Result<NewBlocks> {
         let mut blocks = NewBlocks::default();
@@ -186,7 +191,7 @@ impl FileHasher {
                 blocks.appended = ticket.max(blocks.appended);
             }
 
-            let leaves = self.leaf_hasher.hash_leaves(staging, indexes, known)?;
+            let leaves = self.leaf_hasher.hash_leaves(staging, indexes, cached_hashes)?;
             for HashedLeaf { index, hash, block } in leaves {
                 let cid = hash.link.cid;
                 changes.leaves.insert(index, hash.link);
@@ -198,7 +203,7 @@ impl FileHasher {
                     Some(data) => blocks.to_append.push(Block { cid, data }),
                     None if stays_in_file => {
                         blocks.keep_in_file(&hash, index * self.leaf_size());
-                        known.insert(index, hash);
+                        cached_hashes.insert(index, hash);
                     }
                     None => {
                         let mut data = Vec::new();

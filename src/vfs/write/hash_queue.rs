@@ -1,5 +1,9 @@
-//! The queue and threads of write-behind: they hash full leaves in batches, and free large unlinked
-//! files.
+//! The queue and threads of write-behind, which hash full leaves and free large unlinked files.
+//!
+//! Writers queue ranges of leaves. A thread takes a batch once enough leaves are queued or the
+//! first has waited for `BATCH_DELAY`, because leaves are hashed faster together. A commit moves
+//! the ranges of its files to the front and waits for them. Hashing here is optional: the commit
+//! hashes whatever leaves were dropped or are late.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -18,7 +22,7 @@ use crate::vfs::node::Node;
 const MAX_QUEUED_RANGES: usize = 64;
 /// Maximum number of write-behind threads. A commit may use more.
 const MAX_THREADS: usize = 4;
-/// How long a leaf waits for its batch to fill.
+/// The time for which a leaf waits for its batch to fill.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A commit hashes the leaves itself if no batch ends in this time.
 const MAX_STALL: Duration = Duration::from_secs(1);
@@ -28,7 +32,7 @@ pub(crate) struct LeafRange {
     ino: Ino,
     pub node: Weak<Node>,
     pub leaves: Range<u64>,
-    since: Instant,
+    queued_at: Instant,
     /// A commit waits for this range. Such ranges come first in the queue, and do not grow.
     is_awaited: bool,
 }
@@ -40,8 +44,8 @@ impl LeafRange {
 }
 
 enum Job {
-    /// The number of a batch, and its leaves.
-    Hash(u64, Vec<LeafRange>),
+    /// Hashes the leaves of the batch that has this `number` among the running ones.
+    Hash { number: u64, ranges: Vec<LeafRange> },
     /// Closes an unlinked file, which makes the disk free its space.
     Free(Unlinked),
 }
@@ -51,7 +55,8 @@ struct Queue {
     ranges: VecDeque<LeafRange>,
     /// The files of each batch that is being hashed.
     running: BTreeMap<u64, Vec<Ino>>,
-    next_batch: u64,
+    /// The number of the batch that was started last.
+    last_batch: u64,
     /// At most one file waits to be freed. A longer queue could fill the disk faster than space is
     /// reclaimed.
     unlinked: Option<Unlinked>,
@@ -60,13 +65,13 @@ struct Queue {
 
 impl Queue {
     /// Returns when a batch of up to `batch_len` leaves should start.
-    fn due(&self, batch_len: u64) -> Option<Instant> {
+    fn start_time(&self, batch_len: u64) -> Option<Instant> {
         let first = self.ranges.front()?;
         let queued: u64 = self.ranges.iter().map(LeafRange::leaf_count).sum();
         Some(if first.is_awaited || queued >= batch_len {
-            first.since
+            first.queued_at
         } else {
-            first.since + BATCH_DELAY
+            first.queued_at + BATCH_DELAY
         })
     }
 
@@ -81,7 +86,7 @@ impl Queue {
             if end < range.leaves.end {
                 let leaves = end..range.leaves.end;
                 let node = Weak::clone(&range.node);
-                let remainder = LeafRange { node, leaves, since: Instant::now(), ..range };
+                let remainder = LeafRange { node, leaves, queued_at: Instant::now(), ..range };
                 // Files take turns, so that a long backlog does not starve the others.
                 if remainder.is_awaited {
                     self.ranges.push_front(remainder);
@@ -95,12 +100,13 @@ impl Queue {
             batch.push(range);
         }
 
-        self.next_batch += 1;
-        self.running.insert(self.next_batch, batch.iter().map(|range| range.ino).collect());
-        Job::Hash(self.next_batch, batch)
+        self.last_batch += 1;
+        self.running.insert(self.last_batch, batch.iter().map(|range| range.ino).collect());
+        Job::Hash { number: self.last_batch, ranges: batch }
     }
 }
 
+/// The state that the queue's owner shares with its threads.
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
@@ -110,7 +116,7 @@ struct Shared {
 
 impl Shared {
     /// Waits for the next job. Returns `None` once the queue is stopped.
-    fn next(&self, batch_len: u64) -> Option<Job> {
+    fn next_job(&self, batch_len: u64) -> Option<Job> {
         let mut queue = self.queue.lock();
         loop {
             if queue.stopped {
@@ -120,7 +126,7 @@ impl Shared {
                 return Some(Job::Free(file));
             }
 
-            match queue.due(batch_len) {
+            match queue.start_time(batch_len) {
                 Some(due) if due <= Instant::now() => {
                     let job = queue.take_batch(batch_len);
                     if !queue.ranges.is_empty() {
@@ -132,6 +138,21 @@ impl Shared {
                     self.wake.wait_until(&mut queue, due);
                 }
                 None => self.wake.wait(&mut queue),
+            }
+        }
+    }
+
+    /// The loop of one thread, which runs jobs until the queue is stopped.
+    fn run_jobs(&self, batch_len: u64, hash: &impl Fn(&[LeafRange])) {
+        while let Some(job) = self.next_job(batch_len) {
+            match job {
+                Job::Hash { number, ranges } => {
+                    hash(&ranges);
+                    let files = self.queue.lock().running.remove(&number);
+                    debug_assert!(files.is_some(), "a batch has ended that was not running");
+                    self.batch_ended.notify_all();
+                }
+                Job::Free(file) => drop(file),
             }
         }
     }
@@ -179,7 +200,7 @@ impl HashQueue {
                 ino: node.ino,
                 node: Arc::downgrade(node),
                 leaves,
-                since: Instant::now(),
+                queued_at: Instant::now(),
                 is_awaited: false,
             });
         }
@@ -203,12 +224,12 @@ impl HashQueue {
         queue.ranges.make_contiguous().sort_by_key(|range| !range.is_awaited);
 
         // Wait until the awaited ranges have been taken, and then for the batches started so far.
-        let mut last_batch = None;
+        let mut last_awaited = None;
         loop {
             if queue.ranges.front().is_some_and(|range| range.is_awaited) {
                 self.shared.wake.notify_one();
             } else {
-                let last = *last_batch.get_or_insert(queue.next_batch);
+                let last = *last_awaited.get_or_insert(queue.last_batch);
                 let mut files = queue.running.range(..=last).flat_map(|(_, files)| files);
                 if !files.any(|ino| is_chosen(*ino)) {
                     return;
@@ -231,23 +252,7 @@ impl HashQueue {
         for _ in 0..threads.clamp(1, MAX_THREADS) {
             let shared = Arc::clone(&self.shared);
             let hash = hash.clone();
-            let work = move || {
-                while let Some(job) = shared.next(batch_len as u64) {
-                    match job {
-                        Job::Hash(number, batch) => {
-                            hash(&batch);
-                            let files = shared.queue.lock().running.remove(&number);
-                            debug_assert!(
-                                files.is_some(),
-                                "a batch has ended that was not running"
-                            );
-                            shared.batch_ended.notify_all();
-                        }
-                        Job::Free(file) => drop(file),
-                    }
-                }
-            };
-            Worker::new("cairn-hash").run(work)?;
+            Worker::new("cairn-hash").run(move || shared.run_jobs(batch_len as u64, &hash))?;
         }
 
         Ok(())

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 #[derive(Default)]
 pub(crate) struct Pending(Mutex<Option<Changes>>);
 
-/// How old and how large a file's uncommitted changes are, and how far they have been saved.
+/// The age and size of a file's uncommitted changes, and the extent to which they have been saved.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Changes {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::types::{Backoff, Ino};
 
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
-/// How often the table of nodes is swept.
+/// The interval between two sweeps of the table of nodes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The files whose commit must be retried. Bounded by the number of dirty files.

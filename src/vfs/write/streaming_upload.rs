@@ -60,12 +60,14 @@ pub(crate) struct StagedLeaf {
 
 /// Up to [`RUN_LEAVES`] leaves that are uploaded together.
 #[derive(Default)]
-struct LeafRun(HashMap<Cid, StagedLeaf>);
+struct LeafRun {
+    by_cid: HashMap<Cid, StagedLeaf>,
+}
 
 impl LeafRun {
     /// Returns the leaves in file order, so that a reader finds neighbours together in a pack.
-    fn rows(&self) -> Vec<(Cid, u64)> {
-        let mut leaves: Vec<&StagedLeaf> = self.0.values().collect();
+    fn sizes_by_cid(&self) -> Vec<(Cid, u64)> {
+        let mut leaves: Vec<&StagedLeaf> = self.by_cid.values().collect();
         leaves.sort_by_key(|leaf| leaf.index);
         leaves.iter().map(|leaf| (leaf.link.cid, leaf.link.size)).collect()
     }
@@ -76,7 +78,7 @@ impl Source for LeafRun {
         let invalid =
             |reason: String| BackendError::new(ErrorKind::Invalid, format!("{id}: {reason}"));
         let leaf = self
-            .0
+            .by_cid
             .get(id)
             .ok_or_else(|| invalid("the block was not written during this mount".into()))?;
         if let Some(retained) = &leaf.retained {
@@ -116,12 +118,12 @@ impl StreamingUpload {
         leaf: StagedLeaf,
         send: impl FnOnce(&Arc<Leaves>) -> bool,
     ) -> Vec<LeafReader> {
-        debug_assert!(self.next.0.len() < RUN_LEAVES, "a full run was not submitted");
+        debug_assert!(self.next.by_cid.len() < RUN_LEAVES, "a full run was not submitted");
 
-        self.next.0.insert(leaf.link.cid, leaf);
-        if self.next.0.len() == RUN_LEAVES {
+        self.next.by_cid.insert(leaf.link.cid, leaf);
+        if self.next.by_cid.len() == RUN_LEAVES {
             let run = Arc::new(std::mem::take(&mut self.next));
-            let leaves = Arc::new(Leaves::new(run.rows(), Arc::clone(&run) as _));
+            let leaves = Arc::new(Leaves::new(run.sizes_by_cid(), Arc::clone(&run) as _));
             self.submitted.push(SubmittedRun { to_all: send(&leaves), leaves, run });
         }
 
@@ -130,7 +132,7 @@ impl StreamingUpload {
         let mut uncacheable = Vec::new();
         for ended in self.submitted.extract_if(.., has_ended) {
             if ended.to_all {
-                uncacheable.extend(ended.run.0.values().map(|leaf| leaf.reader.clone()));
+                uncacheable.extend(ended.run.by_cid.values().map(|leaf| leaf.reader.clone()));
             }
         }
         uncacheable

@@ -35,17 +35,20 @@ use crate::vfs::shared::Shared;
 /// Number of consecutive leaves that make a long stream. Leaves this far behind the writer are
 /// assumed to be on disk.
 const STREAM_LEAVES: u64 = 64;
+/// Minimum number of leaves that are worth a thread.
+const LEAVES_PER_THREAD: usize = 4;
 
 /// A full leaf that was read from its staging file without the file's lock.
 struct WrittenLeaf {
     node: Arc<Node>,
     index: u64,
+    /// The staging file that the leaf was read from.
     staging: SegmentId,
     reader: LeafReader,
     bytes: Bytes,
     checksums: RangeChecksums,
     /// The file's policy, if it makes a close or sync wait for backends.
-    awaited: Option<Policy>,
+    awaited_policy: Option<Policy>,
 }
 
 /// A leaf of a file that is being committed.
@@ -72,9 +75,10 @@ component! {
 impl LeafHasher {
     /// Returns how many leaves a thread hashes at once.
     pub fn hash_batch_len(&self) -> usize {
-        let leaf = self.options.profile.chunk_size as usize;
-        let fitting = self.options.commit_bytes as usize / self.options.hash_threads.max(1) / leaf;
-        sha256::batch_len(leaf).min(fitting).max(1)
+        let leaf_size = self.options.profile.chunk_size as usize;
+        let bytes_per_thread =
+            self.options.commit_bytes as usize / self.options.hash_threads.max(1);
+        sha256::batch_len(leaf_size).min(bytes_per_thread / leaf_size).max(1)
     }
 
     /// Starts the hashing threads, which end when the filesystem is dropped.
@@ -138,7 +142,7 @@ impl LeafHasher {
             return None;
         }
 
-        let awaited = self.awaits_copies(&state);
+        let awaited_policy = self.policy_awaiting_replicas(&state);
         drop(state);
 
         // The commit reports read errors.
@@ -152,16 +156,17 @@ impl LeafHasher {
             reader,
             bytes,
             checksums,
-            awaited,
+            awaited_policy,
         })
     }
 
     /// Keeps the hash of a leaf for the commit, unless the leaf has changed since it was read, and
     /// adds the leaf to the streaming upload.
     fn record_hash(&self, leaf: WrittenLeaf, link: Link) {
-        let WrittenLeaf { node, index, staging: id, reader, bytes, checksums, awaited } = leaf;
+        let WrittenLeaf { node, index, staging: id, reader, bytes, checksums, awaited_policy } =
+            leaf;
         let generation = reader.generation();
-        let upload_policy = if self.zeros.covers(&link) { None } else { awaited };
+        let upload_policy = if self.zeros.covers(&link) { None } else { awaited_policy };
 
         let mut state = node.state.write();
         let is_unchanged = state
@@ -199,7 +204,7 @@ impl LeafHasher {
     }
 
     /// Returns the file's policy if it makes a close or sync wait for backends.
-    fn awaits_copies(&self, state: &NodeState) -> Option<Policy> {
+    fn policy_awaiting_replicas(&self, state: &NodeState) -> Option<Policy> {
         let policy = self.policies.policy_of_locked(state.record()).ok()?;
         let is_local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
         // An unlinked file is never replicated, and a hard-linked file has the policies of all its
@@ -218,20 +223,23 @@ impl LeafHasher {
         (!self.replicator.wants_copies(&policy)).then_some(reader)
     }
 
-    /// Hashes the leaves that are not `known`, in parallel when there are many. Returns all in
-    /// order.
+    /// Hashes the `dirty` leaves that have no valid entry in `cached_hashes`, in parallel when
+    /// there are many. Returns all of them in order.
     pub fn hash_leaves(
         &self,
         staging: &Staging,
         dirty: &[u64],
-        known: &BTreeMap<u64, LeafHash>,
+        cached_hashes: &BTreeMap<u64, LeafHash>,
     ) -> Result<Vec<HashedLeaf>> {
         let mut leaves = Vec::with_capacity(dirty.len());
-        let mut unknown = Vec::new();
+        let mut unhashed = Vec::new();
         for &index in dirty {
-            match known.get(&index).filter(|hash| hash.generation == staging.generation(index)) {
+            match cached_hashes
+                .get(&index)
+                .filter(|hash| hash.generation == staging.generation(index))
+            {
                 Some(hash) => leaves.push(HashedLeaf { index, hash: hash.clone(), block: None }),
-                None => unknown.push(index),
+                None => unhashed.push(index),
             }
         }
 
@@ -241,8 +249,9 @@ impl LeafHasher {
             batches.collect::<Result<Vec<_>, _>>()
         };
 
-        let part_len = unknown.len().div_ceil(self.options.hash_threads.max(1));
-        let parts: Vec<_> = unknown.chunks(part_len.max(4).next_multiple_of(batch_len)).collect();
+        let part_len = unhashed.len().div_ceil(self.options.hash_threads.max(1));
+        let parts: Vec<_> =
+            unhashed.chunks(part_len.max(LEAVES_PER_THREAD).next_multiple_of(batch_len)).collect();
         let hashed = match parts.as_slice() {
             [only] => vec![hash_part(only)],
             parts => crate::runtime::in_parallel(parts, hash_part),
@@ -255,6 +264,7 @@ impl LeafHasher {
         Ok(leaves)
     }
 
+    /// Reads some leaves and hashes them together.
     fn hash_batch(&self, staging: &Staging, indexes: &[u64]) -> Result<Vec<HashedLeaf>> {
         let profile = &self.options.profile;
         let leaf_size = u64::from(profile.chunk_size);

@@ -70,11 +70,10 @@ impl LeafEdit {
     pub fn apply(&self, leaf: &mut Vec<u8>, mut data: &[u8]) -> io::Result<()> {
         leaf.resize(self.size as usize, 0);
         for range in &self.ranges {
-            let target = leaf.get_mut(range.start as usize..range.end as usize);
-            let source = data.split_at_checked(range.len());
-            let (Some(target), Some((bytes, rest))) = (target, source) else {
-                return Err(damaged("has an invalid range"));
-            };
+            let invalid_range = || damaged("has an invalid range");
+            let target =
+                leaf.get_mut(range.start as usize..range.end as usize).ok_or_else(invalid_range)?;
+            let (bytes, rest) = data.split_at_checked(range.len()).ok_or_else(invalid_range)?;
             target.copy_from_slice(bytes);
             data = rest;
         }

@@ -18,7 +18,7 @@ use crate::store::{BaseReader, RetainedBlocks};
 use crate::types::{Cid, Ino};
 use crate::vfs::cut::record_below;
 use crate::vfs::error::{Result, VfsError};
-use crate::vfs::write::content_builder::Rebuild;
+use crate::vfs::write::content_builder::{BuiltContent, NewContent, Rebuild};
 
 /// Returns true once the caller of a rebuild no longer waits.
 type IsCancelled<'c> = &'c dyn Fn() -> bool;
@@ -36,6 +36,27 @@ struct StoredEdit {
     offset: u64,
 }
 
+/// The combined effect of all deltas of a chain.
+struct ChainChanges {
+    /// The difference between the version and its base.
+    changes: Changed,
+    /// The edits of each changed leaf, oldest first, by the leaf's index.
+    edits: BTreeMap<u64, Vec<StoredEdit>>,
+}
+
+/// A version whose blocks are in the local store again.
+struct RebuiltVersion {
+    commit: ContentCommit,
+    /// Keeps the rebuilt blocks in the store until it is dropped.
+    retained: RetainedBlocks,
+}
+
+/// A file that is shown below `.restore-points`, and has content.
+struct BrowsedFile {
+    root: Cid,
+    record: InodeRecord,
+}
+
 /// The deltas of one version, oldest first.
 struct Chain<'c> {
     deltas: &'c Deltas,
@@ -44,6 +65,7 @@ struct Chain<'c> {
 }
 
 impl Chain<'_> {
+    /// Reads a range of the delta at position `delta` in the chain.
     fn read(&self, delta: usize, offset: u64, len: u64) -> Result<Vec<u8>> {
         if (self.is_cancelled)() {
             return Err(Errno::INTR.into());
@@ -59,7 +81,8 @@ impl Chain<'_> {
         Ok(bytes)
     }
 
-    fn index(&self, delta: usize) -> Result<Index> {
+    /// Reads the index of a delta, whose length is in the delta's trailer.
+    fn read_index(&self, delta: usize) -> Result<Index> {
         let end = self.steps[delta].data_size.saturating_sub(TRAILER_LEN as u64);
         let mut trailer = [0; TRAILER_LEN];
         trailer.copy_from_slice(&self.read(delta, end, TRAILER_LEN as u64)?);
@@ -68,12 +91,12 @@ impl Chain<'_> {
         Index::decode(&bytes, self.deltas.options.profile.chunk_size).map_err(invalid)
     }
 
-    /// Returns how the version differs from the base, and the edits of each changed leaf.
-    fn changes(&self) -> Result<(Changed, BTreeMap<u64, Vec<StoredEdit>>)> {
+    /// Reads the index of every delta, and merges them.
+    fn changes(&self) -> Result<ChainChanges> {
         let mut changes = Changed::default();
         let mut edits: BTreeMap<u64, Vec<StoredEdit>> = BTreeMap::new();
         for delta in 0..self.steps.len() {
-            let index = self.index(delta)?;
+            let index = self.read_index(delta)?;
             changes.zeros = index.zeros;
             let mut next_offset = 0;
             for edit in index.leaves {
@@ -85,17 +108,17 @@ impl Chain<'_> {
             }
         }
 
-        Ok((changes, edits))
+        Ok(ChainChanges { changes, edits })
     }
 
     /// Stores the missing blocks of the version `record`.
-    fn rebuild(&self, ino: Ino, record: &InodeRecord) -> Result<(ContentCommit, RetainedBlocks)> {
+    fn rebuild(&self, ino: Ino, record: &InodeRecord) -> Result<RebuiltVersion> {
         let deltas = self.deltas;
         let Some(&VersionDelta { base, base_size, .. }) = self.steps.first() else {
             return Err(invalid(damaged("is missing")));
         };
 
-        let (changes, edits) = self.changes()?;
+        let ChainChanges { changes, edits } = self.changes()?;
         let base_record = InodeRecord { content: base, holes: 0, ..record.clone() };
         let rebuild = Rebuild {
             ino,
@@ -104,7 +127,7 @@ impl Chain<'_> {
             size: record.size,
             changes: &changes,
         };
-        let (commit, nodes) = deltas.builder.changed_nodes(&rebuild, Vec::new())?;
+        let BuiltContent { commit, nodes } = deltas.builder.changed_nodes(&rebuild, Vec::new())?;
         if commit.root != record.content {
             return Err(invalid(damaged("does not match the file's CID")));
         }
@@ -131,23 +154,23 @@ impl Chain<'_> {
         deltas.store.append(&nodes)?;
         deltas.store.sync_appended()?;
         let record = ContentRecord { holes: record.holes, ..commit.record };
-        Ok((ContentCommit { record, ..commit }, retained))
+        Ok(RebuiltVersion { commit: ContentCommit { record, ..commit }, retained })
     }
 }
 
 impl Deltas {
-    /// Returns the content of a file that is shown below `.restore-points`.
-    fn browsed_content(&self, ino: Ino) -> Result<Option<(Cid, InodeRecord)>> {
+    /// Returns the file `ino` if it is in a restore point and has content.
+    fn browsed_file(&self, ino: Ino) -> Result<Option<BrowsedFile>> {
         if !ino.is_in_restore_points() {
             return Ok(None);
         }
         let record = self.inodes.record(ino)?;
-        Ok(record.content.map(|root| (root, record)))
+        Ok(record.content.map(|root| BrowsedFile { root, record }))
     }
 
     /// Returns whether opening a file may download its deltas. The open itself reports any error.
     pub fn opens_by_rebuilding(&self, ino: Ino) -> bool {
-        let Ok(Some((root, _))) = self.browsed_content(ino) else { return false };
+        let Ok(Some(BrowsedFile { root, .. })) = self.browsed_file(ino) else { return false };
         self.delta_rows.deltas_to_rebuild(&root).is_ok_and(|deltas| deltas.is_some())
     }
 
@@ -157,11 +180,10 @@ impl Deltas {
         ino: Ino,
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Option<RetainedBlocks>> {
-        let Some((root, record)) = self.browsed_content(ino)? else { return Ok(None) };
+        let Some(BrowsedFile { root, record }) = self.browsed_file(ino)? else { return Ok(None) };
         let Some(deltas) = self.delta_rows.deltas_to_rebuild(&root)? else { return Ok(None) };
         let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
-        let (_, retained) = chain.rebuild(ino, &record)?;
-        Ok(Some(retained))
+        Ok(Some(chain.rebuild(ino, &record)?.retained))
     }
 
     /// Rebuilds the files at or below `top` that are stored as deltas. `view` is a restore point,
@@ -192,7 +214,7 @@ impl Deltas {
                 && let Some(deltas) = chain_of(&root)?
             {
                 let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
-                let (commit, _) = chain.rebuild(ino, &record)?;
+                let RebuiltVersion { commit, .. } = chain.rebuild(ino, &record)?;
                 commits.push(commit);
             }
         }
@@ -225,9 +247,9 @@ impl Deltas {
                 // Otherwise the restored file would have no replica until its upload.
                 self.replicator.fetch_all(&[cid])?;
                 let link = Link { cid, size: commit.size, tsize: commit.record.tsize };
-                let local_record =
-                    self.builder.new_record(Vec::new(), &link, commit.record.blocks, true, "");
-                commit.record.copies = local_record.copies;
+                let blocks = commit.record.blocks;
+                let content = NewContent { link, blocks, is_all_local: true, profile: "" };
+                commit.record.copies = self.builder.new_record(Vec::new(), &content).copies;
             }
 
             let numbers =

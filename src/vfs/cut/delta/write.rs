@@ -48,13 +48,13 @@ impl<'v> DeltaWriter<'v> {
         }
 
         let tip = self.previous_tips.remove(&commit.ino);
-        if let Some(known) = deltas.delta_rows.version_delta(&root)? {
+        if let Some(existing) = deltas.delta_rows.version_delta(&root)? {
             // This version already has a delta, so the chain does not grow.
             if let Some(tip) = tip.filter(|tip| tip.root == root) {
                 self.tips.insert(commit.ino, tip);
             }
             let is_complete = deltas.delta_rows.deltas_to_rebuild(&root)?.is_some();
-            return Ok(is_complete && known.ino == commit.ino);
+            return Ok(is_complete && existing.ino == commit.ino);
         }
 
         let previous = match tip {
@@ -102,6 +102,7 @@ fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bo
         && deltas.delta_rows.deltas_to_rebuild(&tip.root)?.is_some())
 }
 
+/// Returns whether a version is costly to upload as blocks, and can be stored as a delta instead.
 fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool> {
     let leaf_bytes: u64 = edit.changes.leaves.values().map(|link| link.size).sum();
     let pending = deltas.nodes.get(commit.ino).and_then(|node| node.pending.get());
@@ -125,7 +126,7 @@ fn store_delta(
     edit: &SealedEdit,
     previous: Option<&ChainTip>,
 ) -> Result<ContentCommit> {
-    let mut content = NewContent { deltas, buffer: Vec::new(), stored: Changed::default() };
+    let mut content = GrowingContent { deltas, buffer: Vec::new(), stored: Changed::default() };
     let mut leaves = Vec::new();
     for (index, link) in &edit.changes.leaves {
         let old = match previous.and_then(|tip| tip.leaves.get(index)) {
@@ -135,12 +136,12 @@ fn store_delta(
         };
         let new = deltas.fetch.load(&link.cid)?;
         leaves.push(LeafEdit::between(*index, link.cid, old, &new, &mut content.buffer));
-        content.store_leaves(false)?;
+        content.store_full_leaves()?;
     }
 
     let index = Index { file_size: commit.size, zeros: edit.changes.zeros.clone(), leaves };
     content.buffer.extend(index.encode().map_err(|error| VfsError::Content(error.into()))?);
-    content.store_leaves(true)?;
+    content.store_remainder()?;
     let rebuild = Rebuild {
         ino: commit.ino,
         record: &InodeRecord { content: None, holes: 0, ..edit.base.clone() },
@@ -152,17 +153,32 @@ fn store_delta(
 }
 
 /// A content that is stored leaf by leaf while it grows.
-struct NewContent<'v> {
+struct GrowingContent<'v> {
     deltas: &'v Deltas,
+    /// The bytes that follow the stored leaves.
     buffer: Vec<u8>,
     stored: Changed,
 }
 
-impl NewContent<'_> {
-    fn store_leaves(&mut self, is_end: bool) -> Result<()> {
-        let leaf_size = self.deltas.options.profile.chunk_size as usize;
-        // Only the last leaf may be partial.
-        let min_len = if is_end { 1 } else { leaf_size };
+impl GrowingContent<'_> {
+    /// Stores the buffered leaves that are complete. Only the last leaf may be partial.
+    fn store_full_leaves(&mut self) -> Result<()> {
+        self.store_leaves(self.leaf_size())
+    }
+
+    /// Stores everything that is still buffered, which ends the content.
+    fn store_remainder(&mut self) -> Result<()> {
+        let min_len = 1;
+        self.store_leaves(min_len)
+    }
+
+    fn leaf_size(&self) -> usize {
+        self.deltas.options.profile.chunk_size as usize
+    }
+
+    /// Stores leaves from the front of the buffer while it has at least `min_len` bytes.
+    fn store_leaves(&mut self, min_len: usize) -> Result<()> {
+        let leaf_size = self.leaf_size();
         while self.buffer.len() >= min_len {
             let rest = self.buffer.split_off(leaf_size.min(self.buffer.len()));
             let link = self.deltas.builder.store_leaf(std::mem::replace(&mut self.buffer, rest))?;

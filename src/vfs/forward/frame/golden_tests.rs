@@ -1,8 +1,8 @@
 //! Pins the encoding of every message, so that nodes of different releases understand each other.
 //!
-//! `forwarding-VERSION.tsv` has the name of each frame and its bytes in hexadecimal. Postcard encodes
-//! positions and no names, so fields of one type have different values here. A changed encoding
-//! needs a new `PROTOCOL_VERSION` and a new file, with the frames that this version adds.
+//! `forwarding-VERSION.tsv` has the name of each frame and its bytes in hexadecimal. Postcard
+//! encodes positions and no names, so fields of one type have different values here. A changed
+//! encoding needs a new `PROTOCOL_VERSION` and a new file, with the frames that this version adds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! A seeded model of two clients that share a file, a lock and a counter through failovers.
 //!
-//! It uses the real rules, logs, roster and lock table. The leader's storage is modelled: a successor
-//! gets any rows since the last publication, with any data since the last sync that is no newer.
-//! Each [`Mutant`] removes one safeguard, which the model must notice.
+//! It uses the real rules, logs, roster and lock table. The leader's storage is modelled: a
+//! successor gets any rows since the last publication, with any data since the last sync that is no
+//! newer. Each [`Mutant`] removes one safeguard, which the model must notice.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::roster::Roster;
 use super::rules::{FileFacts, Verdict, Writer, judge, needs_intent};
 use super::shared_files::Tenure;
-use super::write_log::{WriteLog, WriteLogs};
+use super::write_log::{Replay, Unanswered, WriteLog, WriteLogs};
 use crate::metadata::{ClientId, Intent, WriteMark};
 use crate::types::{Ino, Timestamp};
 use crate::vfs::forward::call::{Answer, Attempt, Call, CallNumber, Data, Edit, Fault};
@@ -21,6 +21,8 @@ use crate::vfs::ops::attr::SetAttr;
 
 const INO: Ino = Ino(2);
 const NODES: [&str; 2] = ["b", "c"];
+/// The ID that the roster would give to a client that it does not know.
+const UNUSED_CLIENT: ClientId = ClientId(9);
 const LOCK: Lock = Lock {
     ino: INO,
     owner: 1,
@@ -31,6 +33,7 @@ const LOCK: Lock = Lock {
     pid: 1,
 };
 
+/// A safeguard that is removed from the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mutant {
     NoReceipts,
@@ -40,6 +43,7 @@ enum Mutant {
     NoGracePeriod,
 }
 
+/// The leader's replicated metadata, with one mark and one receipt for each node.
 #[derive(Clone, Default)]
 struct Rows {
     marks: [WriteMark; 2],
@@ -70,6 +74,12 @@ struct AppliedChange {
     call: Call,
 }
 
+impl AppliedChange {
+    fn is(&self, node: usize, serial: u64) -> bool {
+        self.node == node && self.serial == serial
+    }
+}
+
 struct Model {
     mutant: Option<Mutant>,
     random: fastrand::Rng,
@@ -87,6 +97,19 @@ struct Model {
     increments: u64,
 }
 
+/// The point up to which the leader runs a change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// The leader fails after it has recorded any intent, and before it changes the file.
+    Interrupted,
+    Finished,
+}
+
+/// Returns the index of the node whose mount is this client.
+fn node_of(ClientId(number): ClientId) -> usize {
+    number as usize
+}
+
 fn appends(call: &Call) -> bool {
     matches!(call, Call::Write { mode, .. } if mode.appends == Some(true))
 }
@@ -96,9 +119,9 @@ fn apply(file: &mut Vec<u8>, call: &Call, offset: Option<u64>) {
         Call::Write { at, data, .. } => {
             let default_offset = if appends(call) { file.len() as u64 } else { at.offset };
             let start = offset.unwrap_or(default_offset) as usize;
-            let end = start + data.0.len();
+            let end = start + data.bytes().len();
             file.resize(file.len().max(end), 0);
-            file[start..end].copy_from_slice(&data.0);
+            file[start..end].copy_from_slice(data.bytes());
         }
         Call::Edit { edit: Edit::SetAttributes(set), .. } => {
             file.resize(set.size.unwrap() as usize, 0);
@@ -165,16 +188,16 @@ impl Model {
         self.record();
     }
 
+    /// Ends the tenure of any client other than `node`, after syncing its changes.
     fn take_over(&mut self, node: Option<usize>) {
-        let Some(tenure) = self.tenure.filter(|tenure| Some(tenure.client.0 as usize) != node)
-        else {
+        let Some(tenure) = self.tenure.filter(|tenure| Some(node_of(tenure.client)) != node) else {
             return;
         };
         self.sync();
         self.tenure = None;
 
         if !self.is_mutant(Mutant::NoMarks) {
-            let mark = &mut self.rows.marks[tenure.client.0 as usize];
+            let mark = &mut self.rows.marks[node_of(tenure.client)];
             *mark = WriteMark {
                 durable_through: mark.durable_through.max(tenure.serial),
                 intent: None,
@@ -183,13 +206,13 @@ impl Model {
         if self.is_mutant(Mutant::UnpublishedMarks) { self.record() } else { self.publish() }
     }
 
-    /// The leader's side of a logged change. It is cut off before the change unless it `finishes`.
+    /// Runs the leader's side of a logged change.
     fn serve(
         &mut self,
         node: usize,
         call: &Call,
         number: CallNumber,
-        finishes: bool,
+        progress: Progress,
     ) -> Result<Answer, String> {
         if number.attempt == Attempt::First {
             self.take_over(Some(node));
@@ -200,11 +223,7 @@ impl Model {
         let is_replay = matches!(number.attempt, Attempt::Replay { .. });
         let appends = appends(call) && !is_replay;
         let size = self.file().len() as u64;
-        let writer = match self.tenure {
-            Some(tenure) if tenure.client == client => Writer::Caller,
-            Some(_) => Writer::Other,
-            None => Writer::None,
-        };
+        let writer = Writer::of_tenure(self.tenure, client);
 
         let facts = FileFacts { mark: self.rows.marks[node], writer, size, appends };
         let offset = match (judge(number, facts), call) {
@@ -228,22 +247,19 @@ impl Model {
             self.record();
         }
 
-        if finishes {
+        if progress == Progress::Finished {
             self.change_file(call, offset);
             self.tenure = Some(Tenure { client, serial: number.serial, is_synced: false });
-            if !self
-                .history
-                .iter()
-                .any(|change| (change.node, change.serial) == (node, number.serial))
-            {
-                self.history.push(AppliedChange {
-                    node,
-                    serial: number.serial,
-                    call: call.clone(),
-                });
-            }
+            self.add_to_history(node, number.serial, call);
         }
         Ok(Answer::Written { size_before, appends, mtime })
+    }
+
+    /// Appends a change to the history, unless an earlier attempt has done so.
+    fn add_to_history(&mut self, node: usize, serial: u64, call: &Call) {
+        if !self.history.iter().any(|change| change.is(node, serial)) {
+            self.history.push(AppliedChange { node, serial, call: call.clone() });
+        }
     }
 
     fn random_change(&mut self) -> Call {
@@ -275,8 +291,9 @@ impl Model {
 
         let is_answered = self.random.u8(..5) > 0;
         let finishes = is_answered || self.random.bool();
-        let number = CallNumber { slot: 0, serial, attempt: Attempt::First };
-        let answer = self.serve(node, &call, number, finishes)?;
+        let progress = if finishes { Progress::Finished } else { Progress::Interrupted };
+        let number = CallNumber::logged(serial, Attempt::First);
+        let answer = self.serve(node, &call, number, progress)?;
         if is_answered {
             log.resolve(serial, &call, Ok(answer));
             log.abandon_pending();
@@ -303,18 +320,18 @@ impl Model {
 
     fn resume(&mut self, node: usize) -> Result<(), String> {
         let log = Arc::clone(&self.nodes[node].log);
-        for (change, min_size) in log.to_replay() {
+        for Replay { change, min_size } in log.to_replay() {
             let attempt = Attempt::Replay { min_size };
-            let number = CallNumber { slot: 0, serial: change.serial, attempt };
-            self.serve(node, &change.call, number, true)?;
+            let number = CallNumber::logged(change.serial, attempt);
+            self.serve(node, &change.call, number, Progress::Finished)?;
         }
 
-        if let Some((serial, call)) = log.unanswered() {
-            let number = CallNumber { slot: 0, serial, attempt: Attempt::Repeat };
-            match self.serve(node, &call, number, true)? {
+        if let Some(Unanswered { serial, call }) = log.unanswered() {
+            let number = CallNumber::logged(serial, Attempt::Repeat);
+            match self.serve(node, &call, number, Progress::Finished)? {
                 Answer::NotApplied => {
                     // The program sends it again, so the file must not have it.
-                    self.history.retain(|change| (change.node, change.serial) != (node, serial));
+                    self.history.retain(|change| !change.is(node, serial));
                     log.resolve(serial, &call, Err(Fault::NotRun));
                 }
                 answer => log.resolve(serial, &call, Ok(answer)),
@@ -329,6 +346,7 @@ impl Model {
         Ok(())
     }
 
+    /// Starts a new leader from a state that a crash could leave, and lets both clients resume.
     fn fail_over(&mut self) -> Result<(), String> {
         self.rows = self.records[self.random.usize(..self.records.len())].clone();
         let version = self.random.usize(self.synced_version..=self.rows.version);
@@ -347,9 +365,10 @@ impl Model {
         let first = self.random.usize(..2);
         for node in [first, 1 - first] {
             let client = ClientId(node as u64);
-            roster.connect(Some(client), ClientId(9), NODES[node], client.0, now);
+            let session = node as u64;
+            roster.connect(Some(client), UNUSED_CLIENT, NODES[node], session, now);
             self.resume(node)?;
-            roster.end_reclaim(client, client.0);
+            roster.end_reclaim(client, session);
 
             if (roster.is_complete() || self.is_mutant(Mutant::NoGracePeriod)) && self.random.bool()
             {
@@ -366,6 +385,7 @@ impl Model {
         self.check()
     }
 
+    /// Checks that each change has taken effect once, in the order of the history.
     fn check(&self) -> Result<(), String> {
         if self.rows.counter != self.increments {
             return Err("a call was applied twice".to_owned());

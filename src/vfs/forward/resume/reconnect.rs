@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rustix::io::Errno;
 
-use super::write_log::WriteLog;
+use super::write_log::{Replay, Unanswered, WriteLog};
 use crate::types::Ino;
 use crate::vfs::forward::call::{
     Answer, Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Request, extract,
@@ -19,7 +19,7 @@ use crate::vfs::forward::files::OpenFile;
 use crate::vfs::forward::link::Link;
 use crate::vfs::handle::OpenOptions;
 
-/// How many files are reclaimed at a time.
+/// The number of files that are reclaimed at a time.
 const PARALLEL_FILES: usize = 32;
 
 /// Makes `link` the one that the client's calls go to. If the reconnection fails, the link is
@@ -155,10 +155,10 @@ impl Reconnection<'_> {
             return Err(Errno::IO.into());
         }
 
-        let mtime = log.mtime_to_restore().map(|change| (change, 0));
-        for (change, min_size) in log.to_replay().into_iter().chain(mtime) {
+        let mtime = log.mtime_to_restore().map(|change| Replay { change, min_size: 0 });
+        for Replay { change, min_size } in log.to_replay().into_iter().chain(mtime) {
             let attempt = Attempt::Replay { min_size };
-            let number = Some(CallNumber { slot: 0, serial: change.serial, attempt });
+            let number = Some(CallNumber::logged(change.serial, attempt));
             self.link.send(Request { call: change.call, number }).await?;
         }
         Ok(())
@@ -167,14 +167,14 @@ impl Reconnection<'_> {
     /// Finds out what has become of the change that was in flight, before others can change the
     /// file.
     async fn repeat(self, log: &WriteLog) -> Outcome<()> {
-        let Some((serial, logged)) = log.unanswered() else { return Ok(()) };
+        let Some(Unanswered { serial, call: logged }) = log.unanswered() else { return Ok(()) };
         let mut call = logged.clone();
         for id in call.handles() {
             let file = self.client.files.get(*id)?;
             *id = self.client.files.bind(&file, self.link, &self.client.bridge).await?;
         }
 
-        let number = Some(CallNumber { slot: 0, serial, attempt: Attempt::Repeat });
+        let number = Some(CallNumber::logged(serial, Attempt::Repeat));
         let outcome = match self.link.send(Request { call, number }).await {
             Ok(Answer::NotApplied) => Err(Fault::NotRun),
             Err(fault @ (Fault::NotRun | Fault::Unknown)) => return Err(fault),
@@ -187,7 +187,7 @@ impl Reconnection<'_> {
 
 /// Fails the change that was in flight, if any, with `EIO`.
 fn fail_unanswered(log: &WriteLog) {
-    if let Some((serial, call)) = log.unanswered() {
+    if let Some(Unanswered { serial, call }) = log.unanswered() {
         log.resolve(serial, &call, Err(Errno::IO.into()));
     }
 }

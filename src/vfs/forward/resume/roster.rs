@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use crate::metadata::ClientId;
 use crate::vfs::forward::call::Continuity;
 
-/// How long the grace period waits for a node that has no lease. After a stall of etcd, every node
-/// has lost its lease, and one is elected before the others have their new ones.
-const ABSENCE: Duration = Duration::from_secs(2);
+/// The time for which the grace period waits for a node that has no lease. After a stall of etcd,
+/// every node has lost its lease, and one is elected before the others have their new ones.
+const LEASELESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Client {
     node: String,
@@ -22,6 +22,12 @@ struct Client {
     last_contact: Instant,
     /// The client's node has connected with another mount, so this client will not return.
     is_replaced: bool,
+}
+
+/// The client that a session belongs to, and the leader's knowledge of its earlier session.
+pub(in crate::vfs::forward) struct Connected {
+    pub client: ClientId,
+    pub continuity: Continuity,
 }
 
 /// The clients of one term, and how far each has come with its reclaim.
@@ -53,7 +59,7 @@ impl Roster {
         node: &str,
         session: u64,
         now: Instant,
-    ) -> (ClientId, Continuity) {
+    ) -> Connected {
         if let Some(id) = named
             && let Some(client) = self.clients.get_mut(&id)
             && client.node == node
@@ -62,7 +68,8 @@ impl Roster {
             client.session = Some(session);
             client.last_contact = now;
             let has_reclaimed = client.reclaimed_in.is_some();
-            return (id, if has_reclaimed { Continuity::SameTerm } else { Continuity::NewTerm });
+            let continuity = if has_reclaimed { Continuity::SameTerm } else { Continuity::NewTerm };
+            return Connected { client: id, continuity };
         }
 
         self.replace_clients_of(node);
@@ -74,7 +81,7 @@ impl Roster {
             is_replaced: false,
         };
         self.clients.insert(fresh, client);
-        (fresh, Continuity::Lost)
+        Connected { client: fresh, continuity: Continuity::Lost }
     }
 
     /// Notes that the earlier mounts of `node` will not return.
@@ -124,7 +131,7 @@ impl Roster {
         has_lease: &dyn Fn(&str) -> bool,
     ) -> Vec<ClientId> {
         let is_overdue = |client: &Client| {
-            let limit = if has_lease(&client.node) { patience } else { ABSENCE };
+            let limit = if has_lease(&client.node) { patience } else { LEASELESS_TIMEOUT };
             client.is_replaced
                 || (client.reclaimed_in.is_none() && now - client.last_contact > limit)
         };

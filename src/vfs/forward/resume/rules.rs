@@ -4,7 +4,8 @@
 //! does not know which. Writes at fixed offsets, truncations and holes only assign values.
 //! Replaying all of them in order therefore gives the same result from each of those states.
 
-use crate::metadata::WriteMark;
+use super::shared_files::Tenure;
+use crate::metadata::{ClientId, WriteMark};
 use crate::vfs::forward::call::{Attempt, CallNumber};
 
 /// The leader's knowledge of a file when a change to it arrives.
@@ -27,7 +28,18 @@ pub(in crate::vfs::forward) enum Writer {
     Other,
 }
 
-/// What the leader does with a change.
+impl Writer {
+    /// Returns the writer of a file with this `tenure`, as `caller` sees it.
+    pub fn of_tenure(tenure: Option<Tenure>, caller: ClientId) -> Self {
+        match tenure {
+            Some(tenure) if tenure.client == caller => Self::Caller,
+            Some(_) => Self::Other,
+            None => Self::None,
+        }
+    }
+}
+
+/// The leader's decision about a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::vfs::forward) enum Verdict {
     /// The change is applied as it was sent.

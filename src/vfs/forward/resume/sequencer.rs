@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use super::durability::{
     TemporaryHandle, end_tenure, keep_without_name, make_durable, mark_log_obsolete, take_over,
 };
+use super::roster::Connected;
 use super::rules::{FileFacts, Verdict, Writer, judge, needs_intent};
 use super::shared_files::FilePermit;
 use super::term::Term;
@@ -26,6 +27,7 @@ use crate::vfs::forward::call::{
     Request, io_error,
 };
 use crate::vfs::forward::executor::Executor;
+use crate::vfs::forward::lock_table::session_of_client;
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::Position;
 use crate::vfs::ops::attr::SetAttr;
@@ -36,6 +38,18 @@ struct Numbered {
     client: ClientId,
     number: CallNumber,
 }
+
+/// The files whose names a change of a directory entry affects.
+#[derive(Default)]
+struct NamedFiles {
+    /// The files that are linked or moved, and the one that a rename replaces.
+    moved: Vec<Ino>,
+    /// The file that loses a name.
+    removed: Option<Ino>,
+}
+
+/// The result in the receipt of a change that yields neither an inode nor a count.
+const NO_RESULT: u64 = 0;
 
 /// Wraps a session's [`Executor`], and adds the permits, marks and receipts that a failover needs.
 pub(in crate::vfs::forward) struct Sequencer {
@@ -82,7 +96,9 @@ impl Sequencer {
                 Box::pin(self.sync(id, call)).await
             }
             _ => match call.changed() {
-                Some(ino) if call.is_logged() => Box::pin(self.log(ino, call, numbered)).await,
+                Some(ino) if call.is_logged() => {
+                    Box::pin(self.change_logged(ino, call, numbered)).await
+                }
                 Some(ino) => Box::pin(self.change_durably(ino, call, numbered)).await,
                 None => self.executor.run(call).await,
             },
@@ -105,7 +121,12 @@ impl Sequencer {
     }
 
     /// Runs a change that its client keeps in a log.
-    async fn log(&self, ino: Ino, call: Call, numbered: Option<Numbered>) -> Result<Answer> {
+    async fn change_logged(
+        &self,
+        ino: Ino,
+        call: Call,
+        numbered: Option<Numbered>,
+    ) -> Result<Answer> {
         let permit = self.term.files.acquire(ino).await;
         let Some(Numbered { client, number }) = numbered else {
             take_over(&self.term, &permit, None).await?;
@@ -121,27 +142,23 @@ impl Sequencer {
         let is_replay = matches!(number.attempt, Attempt::Replay { .. });
         let appends = !is_replay && self.executor.appends(&call)?;
         let has_unsynced_changes = tenure.is_some_and(|tenure| !tenure.is_synced);
-        let announces = !is_replay && needs_intent(appends, has_unsynced_changes);
-        let needs_mark = announces || number.attempt != Attempt::First;
+        let records_intent = !is_replay && needs_intent(appends, has_unsynced_changes);
+        let needs_mark = records_intent || number.attempt != Attempt::First;
         let mark = if needs_mark { rows.mark(client, ino)? } else { WriteMark::default() };
-        let writer = match tenure {
-            Some(tenure) if tenure.client == client => Writer::Caller,
-            Some(_) => Writer::Other,
-            None => Writer::None,
-        };
+        let writer = Writer::of_tenure(tenure, client);
 
-        let rewrite_at = match judge(number, FileFacts { mark, writer, size: record.size, appends })
-        {
+        let facts = FileFacts { mark, writer, size: record.size, appends };
+        let rewrite_at = match judge(number, facts) {
             Verdict::Apply if writer != Writer::Other => None,
             Verdict::Rewrite { offset } if writer != Writer::Other => Some(offset),
-            Verdict::Skip => return self.answer_again(ino, &call, 0).await,
+            Verdict::Skip => return self.answer_again(ino, &call, NO_RESULT).await,
             Verdict::NotApplied => return Ok(Answer::NotApplied),
             _ => return Err(io_error("the file has lost earlier changes in a failover")),
         };
         let size_before = rewrite_at.unwrap_or(record.size);
 
         permit.note_change(client, 0);
-        if announces {
+        if records_intent {
             let intent = Some(Intent { serial: number.serial, size: size_before });
             rows.set_mark(client, ino, WriteMark { intent, ..mark })?;
         }
@@ -179,7 +196,7 @@ impl Sequencer {
 
         match result {
             // The first attempt has removed the attribute.
-            Err(error) if attempt != Attempt::First && error.errno().0 == libc::ENODATA => {
+            Err(error) if attempt != Attempt::First && error.has_errno(Errno::NODATA) => {
                 Ok(Answer::Done)
             }
             result => result,
@@ -288,7 +305,7 @@ impl Sequencer {
         if self.executor.client().is_some() && !self.executor.vfs().syncs.journals_on_close(ino)? {
             make_durable(&self.term, ino).await?;
         }
-        self.add_receipt(numbered, 0)?;
+        self.add_receipt(numbered, NO_RESULT)?;
         Ok(answer)
     }
 
@@ -320,7 +337,7 @@ impl Sequencer {
         numbered: Option<Numbered>,
     ) -> Result<Answer> {
         let vfs = self.executor.vfs();
-        let (moved, removed) = Self::files_named_by(&vfs, &call, parent, name);
+        let NamedFiles { moved, removed } = Self::files_named_by(&vfs, &call, parent, name);
 
         // Permits are acquired in inode order, so that two renames cannot deadlock.
         let mut involved: Vec<Ino> = moved.into_iter().chain(removed).collect();
@@ -337,7 +354,11 @@ impl Sequencer {
                 end_tenure(&self.term, permit).await?;
             } else if let Err(error) = self.prepare_removal(permit).await {
                 // Full stores must not prevent a removal.
-                tracing::warn!(%error, ino = %permit.ino, "a deleted open file will not outlast a failover");
+                tracing::warn!(
+                    %error,
+                    ino = %permit.ino,
+                    "a deleted open file will not outlast a failover"
+                );
                 unsaved = Some(permit);
             }
         }
@@ -350,22 +371,23 @@ impl Sequencer {
         Ok(answer)
     }
 
-    /// Returns the files that a change of `name` in `parent` links or moves, and the one that it
-    /// removes. The change itself reports a name that cannot be found.
-    fn files_named_by(vfs: &Vfs, call: &Call, parent: Ino, name: &Name) -> (Vec<Ino>, Option<Ino>) {
+    /// Returns the files that a change of `name` in `parent` affects. The change itself reports a
+    /// name that cannot be found.
+    fn files_named_by(vfs: &Vfs, call: &Call, parent: Ino, name: &Name) -> NamedFiles {
+        let Call::Edit { edit, .. } = call else { return NamedFiles::default() };
         let tree = &vfs.shared.namespace.tree;
         let find = |parent: Ino, name: &Name| Some(tree.lookup(parent, name).ok()?.ino);
 
-        match call {
-            Call::Edit { edit: Edit::Link { source, .. }, .. } => (vec![*source], None),
-            Call::Edit { edit: Edit::Unlink(_), .. } => (Vec::new(), find(parent, name)),
-            Call::Edit { edit: Edit::Rename { old_parent, old_name, mode, .. }, .. } => {
+        match edit {
+            Edit::Link { source, .. } => NamedFiles { moved: vec![*source], removed: None },
+            Edit::Unlink(_) => NamedFiles { moved: Vec::new(), removed: find(parent, name) },
+            Edit::Rename { old_parent, old_name, mode, .. } => {
                 let target = find(parent, name);
                 let replaces = !matches!(mode, RenameMode::NoReplace | RenameMode::Exchange);
                 let moved = find(*old_parent, old_name).into_iter().chain(target).collect();
-                (moved, if replaces { target } else { None })
+                NamedFiles { moved, removed: if replaces { target } else { None } }
             }
-            _ => (Vec::new(), None),
+            _ => NamedFiles::default(),
         }
     }
 
@@ -382,6 +404,7 @@ impl Sequencer {
         }
     }
 
+    /// Opens an existing file. One that has just lost its last name is made durable for the client.
     async fn open(&self, id: HandleId, ino: Ino, options: OpenOptions) -> Result<Answer> {
         let call = Call::Open { id, target: OpenTarget::Existing(ino), options };
         if self.executor.client().is_none() {
@@ -399,6 +422,7 @@ impl Sequencer {
         Ok(answer)
     }
 
+    /// Creates and opens a file, or opens the one that an earlier attempt has created.
     async fn create(
         &self,
         id: HandleId,
@@ -436,7 +460,8 @@ impl Sequencer {
                 let Answer::Entry(entry) = self.change_durably(ino, truncation, None).await? else {
                     return Err(Errno::IO.into());
                 };
-                self.add_receipt(numbered, ino.0)?;
+                let Ino(result) = ino;
+                self.add_receipt(numbered, result)?;
                 Ok(Answer::Opened { entry, is_append_only })
             }
             (answer, _) => Ok(answer),
@@ -472,7 +497,8 @@ impl Sequencer {
     /// Runs one step with which a client restores its state.
     async fn reclaim(&self, step: Reclaim) -> Result<Answer> {
         if let Reclaim::Begin(named) = step {
-            let (client, continuity) = self.term.connect(named, &self.node, self.session)?;
+            let Connected { client, continuity } =
+                self.term.connect(named, &self.node, self.session)?;
             self.executor.set_client(client)?;
             if continuity == Continuity::Lost {
                 self.term.try_to_publish().await;
@@ -499,7 +525,7 @@ impl Sequencer {
                 let roster = self.term.roster.lock();
                 let is_current = roster.is_latest(client, self.session);
                 let refused = if is_current {
-                    self.term.locks.lock().reclaim(client.0, locks)
+                    self.term.locks.lock().reclaim(session_of_client(client), locks)
                 } else {
                     locks
                 };
@@ -539,7 +565,7 @@ impl Sequencer {
         match vfs.attributes(permit.ino) {
             Ok(record) if record.btime == node.now => {}
             Ok(_) => return Err(io_error("another file has taken the number of a new file")),
-            Err(error) if error.errno().0 == libc::ENOENT => {
+            Err(error) if error.has_errno(Errno::NOENT) => {
                 vfs.directories.create_again(permit.ino, parent, name.as_ref(), &node)?;
             }
             Err(error) => return Err(error),

@@ -41,7 +41,7 @@ impl SharedFile {
     }
 }
 
-/// Which of the handles of a file have ended with a release.
+/// The handles of a file that have ended with a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::vfs::forward) enum ClosedHandles {
     Handle,

@@ -11,32 +11,34 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::roster::Roster;
+use super::roster::{Connected, Roster};
 use super::shared_files::{ClosedHandles, SharedFiles};
 use crate::metadata::{ClientId, ClientRecord, ClientRows};
 use crate::runtime::Cancel;
 use crate::types::Ino;
 use crate::vfs::error::Result;
 use crate::vfs::filesystem::Vfs;
-use crate::vfs::forward::call::Continuity;
-use crate::vfs::forward::lock_table::LockTable;
+use crate::vfs::forward::lock_table::{LockTable, session_of_client};
 use crate::vfs::forward::task::{off_runtime, resolve};
 use crate::vfs::interface::Response;
 
-/// How long a change to the list of clients waits for the backends. Reads must go on without them.
-const PUBLICATION_PATIENCE: Duration = Duration::from_secs(2);
+/// The time limit for replicating the list of clients. Reads must go on without the backends.
+const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The lock table knows clients by their IDs, which must differ from the small numbers of sessions.
+const MIN_CLIENT_ID: u64 = 1 << 63;
 
 /// Returns whether a term, or a node's lease in it, still lasts.
 pub(crate) type Validity = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Describes the term that this node has been elected for.
 pub(crate) struct Leadership {
+    /// The fencing epoch, which rises with each election.
     pub epoch: u64,
     pub is_valid: Validity,
     /// Every node of the cluster is known to keep the clients' rows current when it leads, so rows
     /// from before the previous term can be trusted too.
     pub is_known_to_resume: bool,
-    /// How long a client that has a lease may be silent before it loses its locks and its log.
+    /// The time after which a silent client loses its locks and its log, even if it has a lease.
     pub patience: Duration,
 }
 
@@ -91,6 +93,7 @@ impl Term {
         })
     }
 
+    /// Returns whether this node still leads in this term, and has not closed it.
     pub fn is_valid(&self) -> bool {
         !self.is_closed.load(Ordering::Acquire) && (self.leadership.is_valid)()
     }
@@ -122,7 +125,7 @@ impl Term {
 
     /// Like [`Self::publish`] for the root, but waits only briefly and only logs a failure.
     pub async fn try_to_publish(&self) {
-        match tokio::time::timeout(PUBLICATION_PATIENCE, self.publish(Ino::ROOT)).await {
+        match tokio::time::timeout(PUBLICATION_TIMEOUT, self.publish(Ino::ROOT)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot replicate the list of the mounts"),
             Err(_) => tracing::warn!("the list of the mounts is not replicated yet"),
@@ -130,25 +133,19 @@ impl Term {
     }
 
     /// Gives `session` to the client that the node has named, or to a new one.
-    pub fn connect(
-        &self,
-        named: Option<ClientId>,
-        node: &str,
-        session: u64,
-    ) -> Result<(ClientId, Continuity)> {
+    pub fn connect(&self, named: Option<ClientId>, node: &str, session: u64) -> Result<Connected> {
         let rows = self.rows()?;
-        // The lock table knows the other sessions by their small numbers.
-        let fresh = ClientId(fastrand::u64(1 << 63..));
+        let fresh = ClientId(fastrand::u64(MIN_CLIENT_ID..));
         let record = ClientRecord { node: node.to_owned(), epoch: self.leadership.epoch };
 
         let mut roster = self.roster.lock();
-        let (client, continuity) = roster.connect(named, fresh, node, session, Instant::now());
+        let connected = roster.connect(named, fresh, node, session, Instant::now());
         // Without the row, the client only cannot resume. A full disk must not keep it from
         // reading.
-        if let Err(error) = rows.set_client(client, &record) {
+        if let Err(error) = rows.set_client(connected.client, &record) {
             tracing::warn!(%error, node, "cannot record a node's mount for the next leader");
         }
-        Ok((client, continuity))
+        Ok(connected)
     }
 
     /// Removes the rows that a client needed for a handle that it is releasing.
@@ -191,7 +188,7 @@ impl Term {
         let publication = async move { term.try_to_publish().await };
         vfs.bridge().block_on(off_runtime(vfs.bridge().clone(), publication))?;
         for client in clients {
-            self.locks.lock().remove_session(client.0);
+            self.locks.lock().remove_session(session_of_client(*client));
         }
         Ok(())
     }

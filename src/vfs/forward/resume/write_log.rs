@@ -25,6 +25,20 @@ pub(in crate::vfs::forward) struct Logged {
     pub size_before: u64,
 }
 
+/// A change that was sent and has no outcome yet.
+pub(in crate::vfs::forward) struct Unanswered {
+    pub serial: u64,
+    pub call: Call,
+}
+
+/// A logged change that is to be sent to a new leader.
+pub(in crate::vfs::forward) struct Replay {
+    pub change: Logged,
+    /// The smallest size that the file can have when the change is replayed. It allows for later
+    /// truncations, which the new leader may have already.
+    pub min_size: u64,
+}
+
 /// The one change to the file that is in flight.
 struct Pending {
     serial: u64,
@@ -84,10 +98,10 @@ impl WriteLog {
     }
 
     /// Returns the change that was sent and has no outcome.
-    pub fn unanswered(&self) -> Option<(u64, Call)> {
+    pub fn unanswered(&self) -> Option<Unanswered> {
         let state = self.state.lock();
         let pending = state.pending.as_ref().filter(|pending| pending.outcome.is_none())?;
-        Some((pending.serial, pending.call.clone()))
+        Some(Unanswered { serial: pending.serial, call: pending.call.clone() })
     }
 
     /// Gives the change `serial` its outcome, and logs it if it has succeeded.
@@ -101,6 +115,7 @@ impl WriteLog {
         }
     }
 
+    /// Appends a change that has succeeded, unless the log already lacks an earlier one.
     fn push(&self, state: &mut State, serial: u64, mut call: Call, answer: &Answer) {
         debug_assert!(
             state.changes.back().is_none_or(|last| last.serial < serial),
@@ -218,16 +233,16 @@ impl WriteLog {
         Some(Logged { serial, call, size_before: 0 })
     }
 
-    /// Returns the changes in order, each with the smallest size that the file can have when it is
-    /// replayed. That size allows for later truncations, which the new leader may have already.
-    pub fn to_replay(&self) -> Vec<(Logged, u64)> {
+    /// Returns the changes in the order in which they were applied.
+    pub fn to_replay(&self) -> Vec<Replay> {
         let state = self.state.lock();
         let pending = state.pending.as_ref().and_then(|pending| truncated_size(&pending.call));
         let mut later_truncation = pending.unwrap_or(u64::MAX);
 
         let mut changes = Vec::new();
         for change in state.changes.iter().rev() {
-            changes.push((change.clone(), change.size_before.min(later_truncation)));
+            let min_size = change.size_before.min(later_truncation);
+            changes.push(Replay { change: change.clone(), min_size });
             later_truncation =
                 later_truncation.min(truncated_size(&change.call).unwrap_or(u64::MAX));
         }
@@ -242,11 +257,16 @@ impl Drop for WriteLog {
     }
 }
 
+/// The log of an open file, with the number of handles that share it.
+struct SharedLog {
+    log: Arc<WriteLog>,
+    handles: usize,
+}
+
 /// The logs of all open files.
 #[derive(Default)]
 pub(in crate::vfs::forward) struct WriteLogs {
-    /// The log of each open file, with the number of the file's handles.
-    open: Mutex<HashMap<Ino, (Arc<WriteLog>, usize)>>,
+    open: Mutex<HashMap<Ino, SharedLog>>,
     total_bytes: Arc<AtomicU64>,
 }
 
@@ -261,15 +281,16 @@ impl WriteLogs {
         };
 
         let mut open = self.open.lock();
-        let (log, handles) = open.entry(ino).or_insert_with(|| (Arc::new(new_log()), 0));
-        *handles += 1;
-        Arc::clone(log)
+        let shared =
+            open.entry(ino).or_insert_with(|| SharedLog { log: Arc::new(new_log()), handles: 0 });
+        shared.handles += 1;
+        Arc::clone(&shared.log)
     }
 
     /// Notes the release of a handle, and drops the file's log with the last one.
     pub fn close(&self, ino: Ino) {
         let mut open = self.open.lock();
-        let Some((_, handles)) = open.get_mut(&ino) else { return };
+        let Some(SharedLog { handles, .. }) = open.get_mut(&ino) else { return };
         debug_assert!(*handles > 0, "a log has outlived its last handle");
         *handles -= 1;
         if *handles == 0 {
@@ -285,13 +306,15 @@ impl WriteLogs {
         self.open.lock().keys().copied().collect()
     }
 
+    /// Returns the memory that all logs take.
     pub fn bytes(&self) -> u64 {
         self.total_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the log that takes the most memory, unless all are empty.
     pub fn largest(&self) -> Option<Arc<WriteLog>> {
         let open = self.open.lock();
-        let logs = open.values().map(|(log, _)| (log.state.lock().bytes, log));
+        let logs = open.values().map(|SharedLog { log, .. }| (log.state.lock().bytes, log));
         let (bytes, log) = logs.max_by_key(|(bytes, _)| *bytes)?;
         (bytes > 0).then(|| Arc::clone(log))
     }
