@@ -1,4 +1,8 @@
 //! An in-memory index of the blocks in an archive, using about 64 bytes per block.
+//!
+//! The [`BlockTable`] has one [`BlockEntry`] for each distinct block, in archive order, and a hash
+//! table of row numbers to find them by CID. An entry records where the block is in the spool, and
+//! what the scan has learned about it.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

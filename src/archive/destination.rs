@@ -39,13 +39,19 @@ pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
+/// An open directory, and its path from the top.
+struct CachedDirectory {
+    path: PathBuf,
+    directory: Rc<Directory>,
+}
+
 /// The top directory of a restore or extraction, through which all names below it are reached.
 pub(super) struct Destination {
     pub path: PathBuf,
     /// The open top directory, or `None` while it does not exist.
     top: Option<Directory>,
     /// The directory that was used last, which is usually the next one too.
-    last: RefCell<Option<(PathBuf, Rc<Directory>)>>,
+    last: RefCell<Option<CachedDirectory>>,
 }
 
 impl Destination {
@@ -81,12 +87,14 @@ impl Destination {
     pub fn directory(&self, path: &[u8]) -> io::Result<Rc<Directory>> {
         let path = Path::new(OsStr::from_bytes(path));
         let mut last = self.last.borrow_mut();
-        if let Some((_, directory)) = last.as_ref().filter(|(known, _)| known == path) {
-            return Ok(Rc::clone(directory));
+        if let Some(cached) = last.as_ref()
+            && cached.path == path
+        {
+            return Ok(Rc::clone(&cached.directory));
         }
 
         let directory = Rc::new(self.top.as_ref().ok_or(Errno::NOENT)?.below(path)?);
-        *last = Some((path.to_owned(), Rc::clone(&directory)));
+        *last = Some(CachedDirectory { path: path.to_owned(), directory: Rc::clone(&directory) });
         Ok(directory)
     }
 

@@ -1,8 +1,13 @@
-//! Exports a DAG as a CAR. Like `ipfs dag export`, it writes each block once, depth first, starting
-//! with the root.
+//! Exports a DAG as a CAR.
+//!
+//! Like `ipfs dag export`, an export writes each block once, depth first, starting with the root.
+//! It makes two passes: the first lists the blocks, and the second loads and writes them. Both
+//! announce upcoming blocks to a prefetch callback.
 
 use std::collections::HashSet;
 use std::io::Write;
+
+use bytes::Bytes;
 
 use super::block_index::Key;
 use super::error::ArchiveError;
@@ -22,8 +27,30 @@ pub struct ExportReport {
     pub bytes: u64,
 }
 
-/// A block to write, and its length if known.
-type ListedBlock = (Key, Option<u32>);
+/// A block to write.
+struct ListedBlock {
+    key: Key,
+    /// The length of the block, if the first pass has learned it.
+    len: Option<u32>,
+}
+
+impl ListedBlock {
+    /// Loads the block, and checks that it has the length that the first pass found.
+    fn load(&self, load: &mut Load<'_>) -> Result<Bytes, ArchiveError> {
+        let id = self.key.cid();
+        let data = load(&id)?;
+        if self.len.is_some_and(|len| len as usize != data.len()) || data.len() > Block::MAX_LEN {
+            let reason = format!("block {id} has {} bytes; expected {:?}", data.len(), self.len);
+            return Err(ArchiveError::Unusable(reason));
+        }
+        Ok(data)
+    }
+
+    /// Returns the length of the block's section in the archive.
+    fn section_len(&self) -> u64 {
+        section_len(&self.key.cid(), u64::from(self.len.unwrap_or(0)))
+    }
+}
 
 /// A prefetch callback. It receives each block that will be loaded soon, with its length if known.
 pub type Soon<'a> = dyn FnMut(&Cid, Option<u64>) + 'a;
@@ -32,15 +59,15 @@ pub type Soon<'a> = dyn FnMut(&Cid, Option<u64>) + 'a;
 pub(super) const LOOKAHEAD_BLOCKS: usize = 16;
 
 /// Lists the blocks under `roots` in export order, omitting identity CIDs. A raw leaf is loaded
-/// only if `lengths` is set and its parent does not declare its length.
-fn list(
+/// only if `needs_lengths` is set and its parent does not declare its length.
+fn list_blocks(
     roots: &[WideCid],
-    lengths: bool,
+    needs_lengths: bool,
     load: &mut Load<'_>,
     prefetch: &mut Soon<'_>,
 ) -> Result<Vec<ListedBlock>, ArchiveError> {
     let mut announce = |next: &Child| {
-        let is_loaded = next.cid.codec() != cid::RAW || (lengths && next.size.is_none());
+        let is_loaded = next.cid.codec() != cid::RAW || (needs_lengths && next.size.is_none());
         if is_loaded && next.inline.is_none() {
             prefetch(&next.cid, next.size);
         }
@@ -68,8 +95,8 @@ fn list(
         }
 
         let declared_len = size.and_then(|len| u32::try_from(len).ok());
-        if id.codec() == cid::RAW && (declared_len.is_some() || !lengths) {
-            order.push((key, declared_len));
+        if id.codec() == cid::RAW && (declared_len.is_some() || !needs_lengths) {
+            order.push(ListedBlock { key, len: declared_len });
             continue;
         }
 
@@ -80,7 +107,7 @@ fn list(
             return Err(ArchiveError::Unusable(reason));
         }
 
-        order.push((key, Some(block.len() as u32)));
+        order.push(ListedBlock { key, len: Some(block.len() as u32) });
         stack.extend(children(&id, &block)?.into_iter().rev());
         stack.iter().rev().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
     }
@@ -126,7 +153,7 @@ pub fn export_telling(
     })
 }
 
-/// How much of an export has been written.
+/// The progress of an export's second pass.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExportProgress {
     pub blocks: u64,
@@ -152,37 +179,31 @@ pub(crate) fn export_measured(
         _ => return Err(ArchiveError::Unusable(format!("unsupported CAR version {version}"))),
     };
 
-    let order = list(roots, indexed, load, prefetch)?;
+    let order = list_blocks(roots, indexed, load, prefetch)?;
     let header = encode_wide_header(roots)?;
     let mut data_offset = 0;
     if indexed {
-        let sections =
-            order.iter().map(|(key, len)| section_len(&key.cid(), u64::from(len.unwrap_or(0))));
-        put_v2_header(out, header.len() as u64 + sections.sum::<u64>())?;
+        let sections_len: u64 = order.iter().map(ListedBlock::section_len).sum();
+        put_v2_header(out, header.len() as u64 + sections_len)?;
         data_offset = V2_DATA_OFFSET;
     }
 
     let mut stream = CarStream::start(out, roots)?;
     let mut offset = header.len() as u64;
     let mut index = IndexBuilder::default();
-    let mut announce = |(key, len): &ListedBlock| prefetch(&key.cid(), len.map(u64::from));
+    let mut announce = |block: &ListedBlock| prefetch(&block.key.cid(), block.len.map(u64::from));
     order.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
 
-    let total_bytes = order.iter().map(|(_, len)| len.map(u64::from)).sum();
+    let total_bytes = order.iter().map(|block| block.len.map(u64::from)).sum();
     let mut written =
         ExportProgress { blocks: 0, total_blocks: order.len() as u64, bytes: 0, total_bytes };
-    for (position, (key, len)) in order.iter().enumerate() {
-        let id = key.cid();
+    for (position, block) in order.iter().enumerate() {
+        let id = block.key.cid();
         if let Some(later) = order.get(position + LOOKAHEAD_BLOCKS) {
             announce(later);
         }
 
-        let data = load(&id)?;
-        if len.is_some_and(|len| len as usize != data.len()) || data.len() > Block::MAX_LEN {
-            let reason = format!("block {id} has {} bytes; expected {len:?}", data.len());
-            return Err(ArchiveError::Unusable(reason));
-        }
-
+        let data = block.load(load)?;
         stream.write(out, &id, &data)?;
         if indexed {
             index.push(&id, offset);

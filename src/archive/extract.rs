@@ -66,19 +66,23 @@ pub(crate) struct Extracted {
 /// modification time. The rest come from the archive's metadata tables.
 #[derive(Serialize, Deserialize)]
 struct Attributes {
+    /// The user ID and the group ID.
     owner: Option<(u32, u32)>,
     mode: Option<u32>,
     atime: Option<Timestamp>,
     mtime: Option<Timestamp>,
+    /// The name and value of each extended attribute.
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Attributes {
-    fn of(node: &ImportNode) -> Self {
+    fn from_node(node: &ImportNode) -> Self {
         let ImportNode { mode, atime, mtime, .. } = *node;
-        Self { owner: node.uid.zip(node.gid), mode, atime, mtime, xattrs: node.xattrs.clone() }
+        let owner = node.uid.zip(node.gid);
+        Self { owner, mode, atime, mtime, xattrs: node.xattrs.clone() }
     }
 
+    /// Sets the attributes on `file`, and returns those that the filesystem has refused.
     fn apply(self, file: impl AsFd) -> Vec<Refusal> {
         if let Self {
             owner: Some((uid, gid)),
@@ -144,6 +148,15 @@ struct Entry {
     id: u64,
 }
 
+/// The treatment of a directory's permissions and times.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DirectoryAttributes {
+    /// The directory gets the attributes that the archive records.
+    Restore,
+    /// The directory keeps the attributes that it has.
+    Keep,
+}
+
 /// Executes the steps of a [`Tree`] in the destination directory.
 struct Extractor<'e, 'p> {
     tree: &'e Tree<'e>,
@@ -151,9 +164,10 @@ struct Extractor<'e, 'p> {
     destination: Destination,
     db: Connection,
     /// The name of the file that is being written.
-    temporary: String,
+    temporary_name: String,
     /// Whether the archive has each of the requested paths.
     is_found: Vec<bool>,
+    /// The number of nodes so far, which is also the ID of the last one.
     nodes: u64,
     written_bytes: u64,
     report: Extracted,
@@ -161,9 +175,9 @@ struct Extractor<'e, 'p> {
 }
 
 impl Extractor<'_, '_> {
-    /// Returns whether `path` was requested. With `may_have_entries`, a path above a requested one
-    /// counts too.
-    fn selects(&mut self, path: &[u8], may_have_entries: bool) -> bool {
+    /// Returns whether `path` was requested, or is a directory above a requested path.
+    fn selects(&mut self, path: &[u8], kind: FileKind) -> bool {
+        let may_have_entries = kind == FileKind::Directory;
         let mut is_selected = self.options.paths.is_empty();
         // A path may also be requested as a listing prints it.
         let listed = if is_selected { String::new() } else { printable_path(path) };
@@ -198,6 +212,7 @@ impl Extractor<'_, '_> {
         Ok(())
     }
 
+    /// Executes a step, and returns the number of the node that was created last.
     fn step(&mut self, step: Step) -> Result<u64> {
         match step {
             Step::Make { path, node, dag, .. } => {
@@ -210,7 +225,8 @@ impl Extractor<'_, '_> {
             }
             Step::Lost { path, reason } => {
                 let path = path.to_bytes();
-                if self.selects(&path, true) {
+                // The lost entry may have been a directory.
+                if self.selects(&path, FileKind::Directory) {
                     self.report.damaged.add(&path, reason);
                 }
             }
@@ -227,7 +243,7 @@ impl Extractor<'_, '_> {
         if path.is_empty() {
             return self.create_top(node);
         }
-        if !self.selects(path, is_directory) {
+        if !self.selects(path, node.kind) {
             return Ok(());
         }
 
@@ -249,32 +265,43 @@ impl Extractor<'_, '_> {
         let is_empty = fs::read_dir(top.itself())?.next().is_none();
         // Someone else's empty directory, such as a new disk's root, is not given away either.
         let is_own = top.itself().metadata()?.uid() == rustix::process::geteuid().as_raw();
-        self.use_directory(b"", node, is_empty && is_own)
+        let attributes = if is_empty && is_own {
+            DirectoryAttributes::Restore
+        } else {
+            DirectoryAttributes::Keep
+        };
+        self.prepare_directory(b"", node, attributes)
     }
 
     fn create_directory(&mut self, path: &[u8], node: &ImportNode) -> Result<()> {
         let final_path = self.destination.resolve(path)?;
         let existing = if_exists(final_path.symlink_metadata())?;
         if existing.as_ref().is_some_and(fs::Metadata::is_dir) {
-            return self.use_directory(path, node, self.options.overwrite);
+            let attributes = if self.options.overwrite {
+                DirectoryAttributes::Restore
+            } else {
+                DirectoryAttributes::Keep
+            };
+            return self.prepare_directory(path, node, attributes);
         }
 
         if existing.is_some() && self.options.overwrite {
             fs::remove_file(&*final_path)?;
         }
         DirBuilder::new().mode(initial_mode(node)).create(&*final_path)?;
-        self.use_directory(path, node, true)
+        self.prepare_directory(path, node, DirectoryAttributes::Restore)
     }
 
     /// Restricts a directory to the users whom its saved mode admits, and records its attributes to
-    /// be set at the end. Without `sets_attributes`, it only warns if the directory is more open
-    /// than that.
-    fn use_directory(
+    /// be set at the end. A directory that keeps its attributes only gets a warning if it is more
+    /// open than that.
+    fn prepare_directory(
         &mut self,
         path: &[u8],
         node: &ImportNode,
-        sets_attributes: bool,
+        attributes: DirectoryAttributes,
     ) -> Result<()> {
+        let sets_attributes = attributes == DirectoryAttributes::Restore;
         if let Some(mode) = node.mode {
             let directory = self.destination.directory(path)?;
             let present = directory.itself().metadata()?.mode() & 0o7777;
@@ -292,7 +319,7 @@ impl Extractor<'_, '_> {
         }
 
         if sets_attributes && (node.mode.is_some() || node.mtime.is_some()) {
-            let attributes = serde_json::to_vec(&Attributes::of(node))?;
+            let attributes = serde_json::to_vec(&Attributes::from_node(node))?;
             let mut insert = self.db.prepare_cached("INSERT INTO directories VALUES (?, ?)")?;
             insert.execute(params![path, attributes])?;
         }
@@ -313,7 +340,7 @@ impl Extractor<'_, '_> {
             return Err(io::Error::from(ErrorKind::AlreadyExists).into());
         }
 
-        let temporary = final_path.with_file_name(&self.temporary);
+        let temporary = final_path.with_file_name(&self.temporary_name);
         let created = self.create_temporary(&temporary, path, entry, exists);
         if let Err(error) = created.and_then(|()| Ok(publish(&temporary, &final_path, exists)?)) {
             remove_if_present(&temporary)?;
@@ -363,7 +390,7 @@ impl Extractor<'_, '_> {
             create_empty(temporary, node.kind, &node.target, node.rdev)?
         };
 
-        for refusal in Attributes::of(node).apply(created) {
+        for refusal in Attributes::from_node(node).apply(created) {
             self.report.warnings.add(path, refusal);
         }
         Ok(())
@@ -395,8 +422,10 @@ impl Extractor<'_, '_> {
 
         let mut write = |run| {
             let Run::Leaf(span) = run else { return Ok(ControlFlow::Continue(())) };
-            let known = last_loaded.take().filter(|block| block.cid == span.cid);
-            let block = known.map_or_else(|| read(&span.cid), |block| Ok(block.data))?;
+            let block = match last_loaded.take() {
+                Some(block) if block.cid == span.cid => block.data,
+                _ => read(&span.cid)?,
+            };
             let (Node::Raw(data) | Node::File { data, .. }) = parse_node(&span.cid, &block)? else {
                 return Err(ContentError::Missing(span.cid));
             };
@@ -424,8 +453,11 @@ impl Extractor<'_, '_> {
     /// Sets the attributes of the directories, each after those below it, and syncs the filesystem.
     fn finish(mut self) -> Result<Extracted> {
         // The final mode may forbid opening the top.
-        let open_top = || File::open(self.destination.directory(b"")?.itself());
-        let top = self.destination.exists().then(open_top).transpose()?;
+        let top = if self.destination.exists() {
+            Some(File::open(self.destination.directory(b"")?.itself())?)
+        } else {
+            None
+        };
 
         let mut select = self.db.prepare("SELECT * FROM directories ORDER BY rowid DESC")?;
         let mut rows = select.query([])?;
@@ -471,7 +503,7 @@ pub(crate) fn extract(
         options,
         destination: Destination::open(&options.destination)?,
         db,
-        temporary: format!(".cairn-extract-{}", uuid::Uuid::new_v4().simple()),
+        temporary_name: format!(".cairn-extract-{}", uuid::Uuid::new_v4().simple()),
         is_found: options.paths.iter().map(Vec::is_empty).collect(),
         nodes: 0,
         written_bytes: 0,

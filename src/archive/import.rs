@@ -43,7 +43,7 @@ pub fn verify(
     progress: &mut dyn FnMut(u64),
 ) -> Result<Report, ArchiveError> {
     let mut scanner = Scanner::new(spool_dir, &Allowance::default());
-    scanner.add(input, None, progress)?;
+    scanner.add_stream(input, progress)?;
     Ok(scanner.finish(Roots::ToImport)?.report)
 }
 
@@ -58,7 +58,7 @@ impl Archive {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
         let mut scanner = Scanner::new(spool_dir, &Allowance::default());
-        scanner.add(input, None, progress)?;
+        scanner.add_stream(input, progress)?;
         Self::complete(scanner, Roots::ToImport)
     }
 
@@ -83,9 +83,9 @@ impl Archive {
         tolerance: Tolerance,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
-        let rereadable = file.metadata()?.is_file() && file.stream_position()? == 0;
-        let source_file = rereadable.then(|| file.try_clone()).transpose()?;
-        let source_file = source_file.map(|file| Rereadable::Open(Arc::new(file)));
+        let is_rereadable = file.metadata()?.is_file() && file.stream_position()? == 0;
+        let source_file =
+            if is_rereadable { Some(Rereadable::Open(Arc::new(file.try_clone()?))) } else { None };
         let mut scanner = Scanner::new(spool_dir, allowance).tolerating(tolerance);
         scanner.add(&mut Interruptible { file, allowance }, source_file, progress)?;
         Self::complete(scanner, Roots::ToImport)
@@ -110,8 +110,10 @@ impl Archive {
     /// Describes the defects that were tolerated, if any.
     pub(crate) fn warning(&self) -> Option<String> {
         let report = &self.scanned.report;
+        if !report.has_all_data() {
+            return Some(format!("the archive is damaged: {report}"));
+        }
         match &report.index {
-            _ if !report.has_all_data() => Some(format!("the archive is damaged: {report}")),
             IndexState::Bad(reason) => {
                 Some(format!("the archive's index is not usable, and is not needed: {reason}"))
             }

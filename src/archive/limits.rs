@@ -91,6 +91,7 @@ pub(crate) fn import_warning(blocks: u64, memory: u64) -> Option<String> {
     }
 }
 
+/// Returns the error for a traversal that exceeds [`MAX_PENDING`].
 pub(super) fn too_many_pending() -> ArchiveError {
     ArchiveError::Unusable(format!(
         "it is too deep and wide: the nodes on one path have more than {} links (path limit); \
@@ -99,7 +100,7 @@ pub(super) fn too_many_pending() -> ArchiveError {
     ))
 }
 
-/// How a node links to a child.
+/// The kind of link from a node to its child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Edge {
     /// A name in a directory, or a root of the archive.
@@ -122,7 +123,9 @@ pub(super) struct Totals {
     entries: u32,
     /// Number of interior file nodes, plus the node count charged for large directory blocks.
     nodes: u32,
+    /// Levels of directory entries below the block.
     depth: u32,
+    /// Levels of nodes in the deepest file at or below the block.
     file_depth: u32,
 }
 
@@ -142,6 +145,8 @@ impl Totals {
         Self { nodes: (len / DIRECTORY_UNIT) as u32, ..Self::default() }
     }
 
+    /// Adds the totals of a child. The bytes of a file's part are not added, because the file's own
+    /// size includes them.
     pub fn add(&mut self, edge: Edge, child: &Self) {
         if edge == Edge::Opaque {
             return;
@@ -176,7 +181,9 @@ pub(super) struct DagStats {
     pub unknown_codec: Option<u64>,
     /// A block is missing that could be a directory, or a shard of one.
     pub may_lack_directory: bool,
+    /// Size of the largest file that has more than one block.
     largest_file: u64,
+    /// The largest [`Totals::small_blocks`] of any file.
     max_small_blocks: u64,
 }
 

@@ -31,7 +31,7 @@ const TABLE_SLACK: u64 = 64 << 20;
 /// `Io`, `Metadata`.
 pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>), ArchiveError> {
     let dir = TableFiles::create(spool, "tables-out")?;
-    let mut writer = BaseWriter::create(&dir.0, 0)?;
+    let mut writer = BaseWriter::create(&dir.path, 0)?;
     let mut xattr_bytes = std::collections::HashMap::new();
     for row in rows {
         if let Change::Xattr(ino, name, Some(value)) = row {
@@ -51,7 +51,7 @@ pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>
     let profile = Profile::UNIXFS_V1_2025;
     for table in TABLES {
         let name = file_name(table);
-        let mut file = File::open(dir.0.join(&name))?;
+        let mut file = File::open(dir.path.join(&name))?;
         let link = import_file(&profile, &mut file, &mut |cid, data| {
             blocks.push(Block { cid, data });
             Ok(())
@@ -67,19 +67,21 @@ pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>
 }
 
 /// A temporary directory of table files, removed on drop.
-struct TableFiles(PathBuf);
+struct TableFiles {
+    path: PathBuf,
+}
 
 impl TableFiles {
     fn create(parent: &Path, name: &str) -> std::io::Result<Self> {
-        let dir = parent.join(name);
-        std::fs::create_dir(&dir)?;
-        Ok(Self(dir))
+        let path = parent.join(name);
+        std::fs::create_dir(&path)?;
+        Ok(Self { path })
     }
 }
 
 impl Drop for TableFiles {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+        if let Err(error) = std::fs::remove_dir_all(&self.path) {
             tracing::warn!(%error, "cannot remove temporary tables");
         }
     }
@@ -118,9 +120,9 @@ pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, Ar
     let Some(files) = table_files(archive, root)? else { return Ok(None) };
     let dir = TableFiles::create(archive.spool_dir(), "tables-in")?;
     for file in &files {
-        copy_out(archive, &file.link.cid, &dir.0.join(&file.name))?;
+        copy_out(archive, &file.link.cid, &dir.path.join(&file.name))?;
     }
-    let tables = MetadataDb::read(&dir.0, archive.dag_stats(), archive.allowance())?;
+    let tables = MetadataDb::read(&dir.path, archive.dag_stats(), archive.allowance())?;
     Ok(Some(Metadata { tables, _files: dir }))
 }
 

@@ -1,5 +1,8 @@
-//! The metadata rows of an archive that is being imported. They are kept in a temporary
-//! `SQLite` file, so memory does not grow with the number of files.
+//! The metadata rows of an archive that is being imported.
+//!
+//! An archive may carry Parquet tables with the attributes that `UnixFS` cannot express.
+//! [`MetadataDb`] loads them into a temporary `SQLite` file, so memory does not grow with the
+//! number of files. A [`Lookup`] then matches the rows with the tree while that is walked.
 
 use std::path::Path;
 
@@ -10,8 +13,8 @@ use super::error::ArchiveError;
 use super::limits::{Allowance, DagStats};
 use super::node::ImportNode;
 use super::parquet_limits::{rows_per_batch, too_large};
-use crate::metadata::Change;
 use crate::metadata::checkpoint::{Table, read_table_in_batches};
+use crate::metadata::{Change, InodeRecord};
 use crate::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};
 
 /// The tables that an archive carries.
@@ -50,7 +53,7 @@ fn key(ino: Ino) -> i64 {
     ino.0.cast_signed()
 }
 
-fn ino_of(key: i64) -> Ino {
+fn ino_from_key(key: i64) -> Ino {
     Ino(key.cast_unsigned())
 }
 
@@ -64,6 +67,18 @@ struct Attributes {
     rdev: u32,
     /// Access, modification, change and birth times, in that order.
     times: [Timestamp; 4],
+}
+
+impl Attributes {
+    /// Takes the attributes from an inode's row, and checks its timestamps.
+    fn from_row(row: &InodeRecord) -> Result<Self, ArchiveError> {
+        let times = [row.atime, row.mtime, row.ctime, row.btime];
+        if times.iter().any(|time| time.nanoseconds >= 1_000_000_000) {
+            return Err(unusable("a timestamp's nanoseconds are out of range"));
+        }
+        let InodeRecord { kind, mode, uid, gid, rdev, .. } = *row;
+        Ok(Self { kind, mode: mode & 0o7777, uid, gid, rdev, times })
+    }
 }
 
 /// The inodes, directory entries and extended attributes of an archive's metadata tables.
@@ -82,7 +97,7 @@ impl MetadataDb {
     ) -> Result<Self, ArchiveError> {
         let db = Connection::open(dir.join("rows.sqlite")).map_err(spool_error)?;
         db.execute_batch(SCHEMA).map_err(spool_error)?;
-        let top = fill(&db, dir, dag_stats, allowance)?;
+        let top = load_tables(&db, dir, dag_stats, allowance)?;
         Ok(Self { db, top })
     }
 
@@ -92,10 +107,10 @@ impl MetadataDb {
         self.db.execute_batch(reset).map_err(spool_error)?;
         let prepare = |sql| self.db.prepare(sql).map_err(spool_error);
         Ok(Lookup {
-            take: prepare(
+            match_entry: prepare(
                 "UPDATE names SET taken = 1 WHERE parent = ?1 AND name = ?2 RETURNING ino",
             )?,
-            untaken: prepare(
+            next_unmatched: prepare(
                 "SELECT name, ino FROM names WHERE parent = ?1 AND name > ?2 AND NOT taken
                  ORDER BY name LIMIT 1",
             )?,
@@ -108,7 +123,7 @@ impl MetadataDb {
 }
 
 /// Loads the tables into `db` and returns the root inode.
-fn fill(
+fn load_tables(
     db: &Connection,
     dir: &Path,
     dag_stats: &DagStats,
@@ -135,19 +150,11 @@ fn fill(
 
             match change? {
                 Change::Inode(ino, Some(row)) => {
-                    let times = [row.atime, row.mtime, row.ctime, row.btime];
-                    if times.iter().any(|time| time.nanoseconds >= 1_000_000_000) {
-                        return Err(unusable("a timestamp's nanoseconds are out of range"));
-                    }
+                    let attributes = Attributes::from_row(&row)?;
                     if row.parent == ino && top.replace(ino).is_some() {
                         return Err(unusable("more than one root inode"));
                     }
 
-                    let kind = row.kind;
-                    let mode = row.mode & 0o7777;
-                    let rdev = row.rdev;
-                    let attributes =
-                        Attributes { kind, mode, uid: row.uid, gid: row.gid, rdev, times };
                     let attributes = postcard::to_stdvec(&attributes).map_err(spool_error)?;
                     if inodes.execute(params![key(ino), attributes]).map_err(spool_error)? == 0 {
                         return Err(unusable("an inode occurs twice"));
@@ -184,8 +191,8 @@ pub(super) struct CreatedNode {
 /// The queries for one walk of the tree. It tracks which directory entries of the metadata the walk
 /// has found in the tree, and which inodes it has created.
 pub(super) struct Lookup<'t> {
-    take: Statement<'t>,
-    untaken: Statement<'t>,
+    match_entry: Statement<'t>,
+    next_unmatched: Statement<'t>,
     inode: Statement<'t>,
     xattrs: Statement<'t>,
     select_created: Statement<'t>,
@@ -194,26 +201,32 @@ pub(super) struct Lookup<'t> {
 
 impl Lookup<'_> {
     /// Returns the inode of a directory entry, and marks the entry as present in the tree.
-    pub fn take(&mut self, directory: Ino, name: &Name) -> Result<Option<Ino>, ArchiveError> {
-        let found = self.take.query_row(params![key(directory), name.as_bytes()], |row| row.get(0));
-        Ok(found.optional().map_err(spool_error)?.map(ino_of))
+    pub fn match_entry(
+        &mut self,
+        directory: Ino,
+        name: &Name,
+    ) -> Result<Option<Ino>, ArchiveError> {
+        let found =
+            self.match_entry.query_row(params![key(directory), name.as_bytes()], |row| row.get(0));
+        Ok(found.optional().map_err(spool_error)?.map(ino_from_key))
     }
 
     /// Returns the first entry after `after` that was not found in the tree.
-    pub fn untaken(
+    pub fn next_unmatched(
         &mut self,
         directory: Ino,
         after: Option<&Name>,
     ) -> Result<Option<(Name, Ino)>, ArchiveError> {
         let from = params![key(directory), after.map_or(&[][..], Name::as_bytes)];
-        let found = self.untaken.query_row(from, |row| Ok((row.get(0)?, row.get(1)?)));
+        let found = self.next_unmatched.query_row(from, |row| Ok((row.get(0)?, row.get(1)?)));
         let Some((name, ino)): Option<(Vec<u8>, i64)> = found.optional().map_err(spool_error)?
         else {
             return Ok(None);
         };
-        Ok(Some((Name::new(name).map_err(spool_error)?, ino_of(ino))))
+        Ok(Some((Name::new(name).map_err(spool_error)?, ino_from_key(ino))))
     }
 
+    /// Returns the node that this walk has created for `ino`, if any.
     pub fn created_node(&mut self, ino: Ino) -> Result<Option<CreatedNode>, ArchiveError> {
         let found = self.select_created.query_row([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let Some((node, cid)): Option<(i64, Option<Vec<u8>>)> =
@@ -243,7 +256,11 @@ impl Lookup<'_> {
 
     /// Copies the attributes of `ino` to `node`. Returns false if the row is missing or has a
     /// different file type.
-    pub fn describe(&mut self, ino: Ino, node: &mut ImportNode) -> Result<bool, ArchiveError> {
+    pub fn copy_attributes(
+        &mut self,
+        ino: Ino,
+        node: &mut ImportNode,
+    ) -> Result<bool, ArchiveError> {
         let Some(row) = self.attributes(ino)?.filter(|row| row.kind == node.kind) else {
             return Ok(false);
         };
@@ -272,13 +289,13 @@ impl Lookup<'_> {
     }
 
     /// Returns the node for `ino` if it is a FIFO, socket or device, which `UnixFS` cannot express.
-    pub fn special(&mut self, ino: Ino) -> Result<Option<ImportNode>, ArchiveError> {
+    pub fn special_node(&mut self, ino: Ino) -> Result<Option<ImportNode>, ArchiveError> {
         let Some(row) = self.attributes(ino)? else { return Ok(None) };
         let is_special = matches!(
             row.kind,
             FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice
         );
         let mut node = ImportNode { rdev: row.rdev, ..ImportNode::of(row.kind) };
-        Ok((is_special && self.describe(ino, &mut node)?).then_some(node))
+        Ok((is_special && self.copy_attributes(ino, &mut node)?).then_some(node))
     }
 }

@@ -16,11 +16,11 @@ use super::import::Archive;
 use super::node::ImportContent;
 use crate::content::block_file::BlockFile;
 use crate::content::car::{encode_wide_header, put_section_head};
-use crate::content::{Link, Node, Sink, inline_block, ipld, parse_node};
+use crate::content::{Link, Node, Sink, Subtree, inline_block, ipld, parse_node};
 use crate::metadata::{EntriesDigest, Origin};
 use crate::types::{Cid, Name};
 
-fn content(link: Link, blocks: u64) -> ImportContent {
+fn block_file_content(Subtree { link, blocks }: Subtree) -> ImportContent {
     ImportContent { link, blocks, profile: "foreign".to_owned() }
 }
 
@@ -66,8 +66,8 @@ pub(super) fn car_file(
         Ok(())
     })?;
 
-    let (link, blocks) = file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?;
-    Ok(content(link, blocks))
+    let finished = file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?;
+    Ok(block_file_content(finished))
 }
 
 /// Writes the bytes of the file that [`car_file`] stores.
@@ -106,6 +106,13 @@ fn each_block(
     Ok(())
 }
 
+/// The records that let a directory keep its original CID.
+pub(super) struct FinishedDirectory {
+    pub origin: Origin,
+    /// The block file of the directory's own nodes, unless they are all inline.
+    pub blocks: Option<ImportContent>,
+}
+
 /// Collects the origin and the block file of a directory while its entries are created.
 #[derive(Default)]
 pub(super) struct DirectoryOrigin {
@@ -132,7 +139,7 @@ impl DirectoryOrigin {
         archive: &Archive,
         root: &Cid,
         sink: &mut Sink<'_>,
-    ) -> Result<(Origin, Option<ImportContent>), ArchiveError> {
+    ) -> Result<FinishedDirectory, ArchiveError> {
         let mut file = BlockFile::concatenation();
         let mut seen = HashSet::new();
         let mut tsize = 0;
@@ -165,9 +172,8 @@ impl DirectoryOrigin {
 
         let cid = archive.original_cid(root).to_string();
         let state = self.digest.state();
-        Ok((
-            Origin { cid, tsize, state, block: None },
-            file.finish(sink)?.map(|(link, blocks)| content(link, blocks)),
-        ))
+        let origin = Origin { cid, tsize, state, block: None };
+        let blocks = file.finish(sink)?.map(block_file_content);
+        Ok(FinishedDirectory { origin, blocks })
     }
 }

@@ -16,7 +16,7 @@ use super::limits::{MAX_PENDING, too_many_pending};
 use super::metadata::{self, Metadata};
 use super::metadata_db::{CreatedNode, Lookup, MetadataDb};
 use super::node::{ImportContent, ImportNode};
-use super::origin::{self, DirectoryOrigin};
+use super::origin::{self, DirectoryOrigin, FinishedDirectory};
 use super::tree_path::TreePath;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, Sink, ipld, measure_file, parse_node,
@@ -29,6 +29,7 @@ use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
 const MAX_TARGET: usize = 4095;
 /// Maximum decoded nodes cached, for trees that repeat them.
 const CACHED_NODES: usize = 4096;
+/// The hint for a DAG that cannot become a directory tree.
 const AS_CAR: &str = "`--as-car` stores the DAG as one file, with its CID";
 /// Maximum notes collected.
 const MAX_NOTES: usize = 100;
@@ -131,21 +132,21 @@ impl<'a> Tree<'a> {
         self.walk(None, Some(&mut |_, _| Ok(())), visit)
     }
 
-    /// Visits every step, each directory before its entries. Content with the profile `own` gets an
+    /// Visits every step, each directory before its entries. Content with `own_profile` gets an
     /// empty profile name. Returns notes on disagreements between the metadata and the tree.
     ///
     /// `sink` receives the blocks of block files, which the archive itself lacks. Without it, the
     /// steps have no origins, and a DAG that is not `UnixFS` is an error.
     pub fn walk(
         &self,
-        own: Option<&Profile>,
+        own_profile: Option<&Profile>,
         sink: Option<&mut Sink<'_>>,
         visit: &mut Visit<'_>,
     ) -> Result<Vec<String>, ArchiveError> {
         let tables = self.metadata.as_ref().map(|metadata| &metadata.tables);
         let mut walk = Walk {
             archive: self.archive,
-            own: own.map(|profile| profile.name),
+            own_profile: own_profile.map(|profile| profile.name),
             rows: tables.map(MetadataDb::lookup).transpose()?,
             visit,
             sink,
@@ -157,13 +158,13 @@ impl<'a> Tree<'a> {
             notes: Vec::new(),
         };
 
-        let has_metadata = tables.is_some() || self.metadata_damage.is_some();
-        let top = match self.archive.roots() {
-            [root] => walk.root(root, None, false),
-            [root, _] if has_metadata => {
-                walk.root(root, tables.map(|tables| tables.top), tables.is_none())
+        let top = match (self.archive.roots(), tables) {
+            ([root], _) => walk.create_top(root, TopAttributes::UnixFs),
+            ([root, _], Some(tables)) => walk.create_top(root, TopAttributes::Inode(tables.top)),
+            ([root, _], None) if self.metadata_damage.is_some() => {
+                walk.create_top(root, TopAttributes::Lost)
             }
-            roots => walk.create_directory_of_roots(None, roots).map(Some),
+            (roots, _) => walk.create_top_of_roots(roots).map(Some),
         }?;
 
         if let Some(damage) = &self.metadata_damage {
@@ -177,7 +178,7 @@ impl<'a> Tree<'a> {
         if let Some(top) = top
             && !self.archive.orphans().is_empty()
         {
-            walk.create_directory_of_roots(Some(top), self.archive.orphans())?;
+            walk.create_lost_and_found(top, self.archive.orphans())?;
         }
 
         while let Some(dir) = walk.stack.pop() {
@@ -209,12 +210,32 @@ struct Listing {
     is_incomplete: bool,
 }
 
+/// A node as its block describes it, before the metadata tables are applied.
+#[derive(Clone)]
+struct DecodedNode {
+    cid: Cid,
+    node: ImportNode,
+    /// The node's origin. A directory has none yet, and a file whose content has `cid` needs none.
+    origin: Option<Origin>,
+}
+
+/// The source of the top's attributes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TopAttributes {
+    /// The archive has no metadata tables, so only the `UnixFS` node applies.
+    UnixFs,
+    /// The metadata tables describe the top as this inode.
+    Inode(Ino),
+    /// The metadata tables are damaged, so the top is made private.
+    Lost,
+}
+
 /// Returns a directory that only its owner can enter, for files whose permissions are unknown.
 fn private_directory() -> ImportNode {
     ImportNode { mode: Some(0o700), ..ImportNode::of(FileKind::Directory) }
 }
 
-fn name_of(text: String) -> Result<Name, ArchiveError> {
+fn root_name(text: String) -> Result<Name, ArchiveError> {
     Name::new(text.as_bytes()).map_err(|error| {
         ArchiveError::Unusable(format!("cannot use root {text} as a name: {error}"))
     })
@@ -224,7 +245,7 @@ fn name_of(text: String) -> Result<Name, ArchiveError> {
 struct Walk<'a, 'v, 's> {
     archive: &'a Archive,
     /// The name of the profile that the destination uses.
-    own: Option<&'static str>,
+    own_profile: Option<&'static str>,
     /// The queries on the metadata tables, if the archive has them.
     rows: Option<Lookup<'a>>,
     visit: &'a mut Visit<'v>,
@@ -235,7 +256,7 @@ struct Walk<'a, 'v, 's> {
     opaque_budget: u64,
     stack: Vec<PendingDirectory>,
     /// A cache of decoded nodes, with at most [`CACHED_NODES`] entries.
-    nodes: HashMap<Cid, (ImportNode, Option<Origin>)>,
+    nodes: HashMap<Cid, DecodedNode>,
     notes: Vec<String>,
 }
 
@@ -258,109 +279,118 @@ impl Walk<'_, '_, '_> {
         self.step(Step::Lost { path, reason }).map(drop)
     }
 
-    /// Creates a directory that contains each of `roots`, named by its CID. Without `parent`, this
-    /// is the top directory. Otherwise it is a `lost+found` directory for orphaned subtrees.
-    fn create_directory_of_roots(
+    /// Creates a `lost+found` directory in `parent` that contains the orphaned subtrees.
+    fn create_lost_and_found(&mut self, parent: u64, orphans: &[Cid]) -> Result<(), ArchiveError> {
+        // The suffix keeps the name apart from that of an earlier salvage.
+        let root = self.archive.roots().first().map(cid::text).unwrap_or_default();
+        let name = root_name(format!("lost+found-{}", &root[root.len().saturating_sub(6)..]))?;
+        let path = TreePath::default().join(name.as_bytes());
+        self.add_note(|| format!("what has lost its directory is in {name:?}, named by its CID"));
+
+        let place = Some((parent, name));
+        let node = private_directory();
+        let directory = self.step(Step::Make { place, path: path.clone(), node, dag: None })?;
+        self.create_roots(directory, &path, orphans)
+    }
+
+    /// Creates a top directory that contains each of `roots`, and returns it.
+    fn create_top_of_roots(&mut self, roots: &[Cid]) -> Result<u64, ArchiveError> {
+        // The walk of a root reports its damage.
+        let is_metadata = |root| matches!(metadata::table_files(self.archive, root), Ok(Some(_)));
+        let mut node = ImportNode::of(FileKind::Directory);
+        if roots.iter().any(is_metadata) {
+            node = private_directory();
+            self.add_note(|| {
+                "beside other trees, an archive's modes, owners and times are not applied, so the \
+                 top is private; read that archive alone to keep them"
+                    .to_owned()
+            });
+        }
+
+        let path = TreePath::default();
+        let top = self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?;
+        self.create_roots(top, &path, roots)?;
+        Ok(top)
+    }
+
+    /// Creates each distinct root in the directory at `path`, named by its CID.
+    fn create_roots(
         &mut self,
-        parent: Option<u64>,
+        directory: u64,
+        path: &TreePath,
         roots: &[Cid],
-    ) -> Result<u64, ArchiveError> {
-        let mut path = TreePath::default();
-        let directory = if let Some(parent) = parent {
-            // The suffix keeps the name apart from that of an earlier salvage.
-            let root = self.archive.roots().first().map(cid::text).unwrap_or_default();
-            let name = name_of(format!("lost+found-{}", &root[root.len().saturating_sub(6)..]))?;
-            path = path.join(name.as_bytes());
-            self.note(|| format!("what has lost its directory is in {name:?}, named by its CID"));
-
-            let place = Some((parent, name));
-            self.step(Step::Make {
-                place,
-                path: path.clone(),
-                node: private_directory(),
-                dag: None,
-            })?
-        } else {
-            // The walk of a root reports its damage.
-            let is_metadata =
-                |root| matches!(metadata::table_files(self.archive, root), Ok(Some(_)));
-            let mut node = ImportNode::of(FileKind::Directory);
-            if roots.iter().any(is_metadata) {
-                node = private_directory();
-                self.note(|| {
-                    "beside other trees, an archive's modes, owners and times are not applied, so the \
-                     top is private; read that archive alone to keep them"
-                        .to_owned()
-                });
-            }
-
-            self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?
-        };
-
+    ) -> Result<(), ArchiveError> {
         let mut seen = HashSet::new();
         for root in roots.iter().filter(|root| seen.insert(*root)) {
-            let name = name_of(self.archive.original_cid(root).to_string())?;
+            let name = root_name(self.archive.original_cid(root).to_string())?;
             let path = path.join(name.as_bytes());
-            match self.node(root) {
-                Ok((node, origin)) => {
-                    self.make(Some((directory, name)), path, node, origin, *root, None).map(drop)
+            match self.decode(root) {
+                Ok(decoded) => {
+                    let ino = None;
+                    self.create_node(Some((directory, name)), path, decoded, ino)?;
                 }
-                Err(error) => self.skip(path, error),
-            }?;
+                Err(error) => self.skip(path, error)?,
+            }
         }
-        Ok(directory)
+        Ok(())
     }
 
     /// Creates the top, and returns it if it is a directory.
-    fn root(
+    fn create_top(
         &mut self,
         root: &Cid,
-        ino: Option<Ino>,
-        is_private: bool,
+        attributes: TopAttributes,
     ) -> Result<Option<u64>, ArchiveError> {
         let path = TreePath::default();
-        let (mut node, origin) = match self.node(root) {
+        let mut decoded = match self.decode(root) {
             Err(error) if !self.archive.orphans().is_empty() && self.can_skip(&error) => {
                 let node = private_directory();
                 let top =
                     self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?;
                 return self.skip(path, error).map(|()| Some(top));
             }
-            found => found?,
+            decoded => decoded?,
         };
-        if let (Some(rows), Some(ino)) = (&mut self.rows, ino)
-            && !rows.describe(ino, &mut node)?
+
+        let ino = match attributes {
+            TopAttributes::Inode(ino) => Some(ino),
+            TopAttributes::UnixFs | TopAttributes::Lost => None,
+        };
+        if let Some(rows) = &mut self.rows
+            && let Some(ino) = ino
+            && !rows.copy_attributes(ino, &mut decoded.node)?
         {
             return Err(ArchiveError::Unusable("its metadata describes another tree".into()));
         }
 
-        let is_directory = node.kind == FileKind::Directory;
-        if is_private {
-            node.mode = Some(if is_directory { 0o700 } else { 0o600 });
+        let is_directory = decoded.node.kind == FileKind::Directory;
+        if attributes == TopAttributes::Lost {
+            decoded.node.mode = Some(if is_directory { 0o700 } else { 0o600 });
         }
-        let top = self.make(None, path, node, origin, *root, ino)?;
+        let parent_and_name = None;
+        let top = self.create_node(parent_and_name, path, decoded, ino)?;
         Ok(is_directory.then_some(top))
     }
 
+    /// Passes a step to the visitor, unless the operation has been cancelled.
     fn step(&mut self, step: Step) -> Result<u64, ArchiveError> {
         self.archive.allowance().proceed()?;
         (self.visit)(step)
     }
 
     /// Creates a node from the DAG. `ino` is its inode in the metadata tables.
-    fn make(
+    fn create_node(
         &mut self,
         parent_and_name: Option<(u64, Name)>,
         path: TreePath,
-        node: ImportNode,
-        origin: Option<Origin>,
-        cid: Cid,
+        decoded: DecodedNode,
         ino: Option<Ino>,
     ) -> Result<u64, ArchiveError> {
+        let DecodedNode { cid, node, origin } = decoded;
         let is_directory = node.kind == FileKind::Directory;
         let atime = node.atime;
         let mtime = node.mtime;
-        let dag = self.dag_of(&node, cid);
+        let dag = self.car_root(&node, cid);
         let node =
             self.step(Step::Make { place: parent_and_name, path: path.clone(), node, dag })?;
         if let Some(origin) = origin
@@ -369,7 +399,9 @@ impl Walk<'_, '_, '_> {
             self.step(Step::Origin { node, origin, blocks: None })?;
         }
 
-        if let (Some(rows), Some(ino)) = (&mut self.rows, ino) {
+        if let Some(rows) = &mut self.rows
+            && let Some(ino) = ino
+        {
             // Directories cannot be hard-linked, so store `None`, which matches no CID.
             rows.set_created_node(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
         }
@@ -384,12 +416,12 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Returns `cid` if the content of its node is a CAR file, whose root the archive lacks.
-    fn dag_of(&self, node: &ImportNode, cid: Cid) -> Option<Cid> {
+    fn car_root(&self, node: &ImportNode, cid: Cid) -> Option<Cid> {
         let root = node.content.as_ref()?.link.cid;
         (root != cid && !self.archive.has(&root)).then_some(cid)
     }
 
-    fn note(&mut self, text: impl FnOnce() -> String) {
+    fn add_note(&mut self, text: impl FnOnce() -> String) {
         if self.notes.len() < MAX_NOTES {
             self.notes.push(text());
         }
@@ -412,7 +444,7 @@ impl Walk<'_, '_, '_> {
         };
 
         let read = read_present_shards(&dir.cid, &mut load, &mut |entry| {
-            self.entry(dir, &entry, &mut listing).map_err(|error| {
+            self.create_entry(dir, &entry, &mut listing).map_err(|error| {
                 // This error only stops the traversal; `failure` is the one reported.
                 failure = Some(error);
                 ContentError::Missing(dir.cid)
@@ -432,7 +464,8 @@ impl Walk<'_, '_, '_> {
         self.create_special_files(dir, lacks_names)?;
         let keeps_its_cid = !lacks_names && !listing.is_incomplete;
         if keeps_its_cid && let Some(sink) = &mut self.sink {
-            let (origin, blocks) = listing.original.finish(archive, &dir.cid, sink)?;
+            let FinishedDirectory { origin, blocks } =
+                listing.original.finish(archive, &dir.cid, sink)?;
             self.step(Step::Origin { node: dir.node, origin, blocks })?;
         }
         self.step(Step::Filled { node: dir.node, atime: dir.atime, mtime: dir.mtime }).map(drop)
@@ -464,7 +497,8 @@ impl Walk<'_, '_, '_> {
         Ok(name)
     }
 
-    fn entry(
+    /// Creates one entry of `dir`, as a hard link if its inode has been created already.
+    fn create_entry(
         &mut self,
         dir: &PendingDirectory,
         entry: &DirectoryEntry,
@@ -479,12 +513,12 @@ impl Walk<'_, '_, '_> {
         };
         let path = dir.path.join(name.as_bytes());
         let row = match (&mut self.rows, dir.ino) {
-            (Some(rows), Some(directory)) => rows.take(directory, &name)?,
+            (Some(rows), Some(directory)) => rows.match_entry(directory, &name)?,
             _ => None,
         };
 
         let cid = entry.link.cid;
-        let (mut node, origin) = match self.node(&cid) {
+        let mut decoded = match self.decode(&cid) {
             Ok(decoded) => decoded,
             Err(error) => {
                 listing.is_incomplete = true;
@@ -493,36 +527,36 @@ impl Walk<'_, '_, '_> {
         };
 
         listing.original.add_entry(&name, &cid);
-        if origin.as_ref().is_some_and(|origin| origin.block.is_some()) {
+        if decoded.origin.as_ref().is_some_and(|origin| origin.block.is_some()) {
             listing.original.add_node(&cid);
         }
 
         let mut ino = None;
-        if let (Some(rows), Some(row_ino)) = (&mut self.rows, row) {
+        if let Some(rows) = &mut self.rows
+            && let Some(row_ino) = row
+        {
             match rows.created_node(row_ino)? {
                 Some(created) if created.cid == Some(cid) => {
-                    rows.describe(row_ino, &mut node)?;
+                    let mut original = decoded.node;
+                    rows.copy_attributes(row_ino, &mut original)?;
                     let parent = dir.node;
-                    let dag = self.dag_of(&node, cid);
-                    let link =
-                        Step::Link { parent, name, path, node: created.node, original: node, dag };
+                    let dag = self.car_root(&original, cid);
+                    let link = Step::Link { parent, name, path, node: created.node, original, dag };
                     return self.step(link).map(drop);
                 }
                 Some(_) => {}
-                None => ino = Some(row_ino),
+                None => {
+                    if rows.copy_attributes(row_ino, &mut decoded.node)? {
+                        ino = Some(row_ino);
+                    }
+                }
             }
         }
 
-        if let (Some(rows), Some(row_ino)) = (&mut self.rows, ino)
-            && !rows.describe(row_ino, &mut node)?
-        {
-            ino = None;
-        }
-
         if ino.is_none() && dir.ino.is_some() {
-            self.note(|| format!("{name:?} is in the tree but has no matching metadata"));
+            self.add_note(|| format!("{name:?} is in the tree but has no matching metadata"));
         }
-        self.make(Some((dir.node, name)), path, node, origin, cid, ino).map(drop)
+        self.create_node(Some((dir.node, name)), path, decoded, ino).map(drop)
     }
 
     /// Creates the entries that exist only in the metadata. With `lacks_names`, the others among them
@@ -534,13 +568,14 @@ impl Walk<'_, '_, '_> {
     ) -> Result<(), ArchiveError> {
         let parent = dir.node;
         let mut last = None;
-        while let (Some(rows), Some(directory)) = (&mut self.rows, dir.ino)
-            && let Some((name, ino)) = rows.untaken(directory, last.as_ref())?
+        while let Some(rows) = &mut self.rows
+            && let Some(directory) = dir.ino
+            && let Some((name, ino)) = rows.next_unmatched(directory, last.as_ref())?
         {
             self.archive.allowance().proceed()?;
             last = Some(name.clone());
             let path = dir.path.join(name.as_bytes());
-            match (rows.created_node(ino)?, rows.special(ino)?) {
+            match (rows.created_node(ino)?, rows.special_node(ino)?) {
                 (Some(CreatedNode { node, cid: None }), Some(original)) => {
                     (self.visit)(Step::Link { parent, name, path, node, original, dag: None })?;
                 }
@@ -553,16 +588,19 @@ impl Walk<'_, '_, '_> {
                     let reason = "its directory entry is damaged or missing".to_owned();
                     (self.visit)(Step::Lost { path, reason })?;
                 }
-                _ => self.note(|| format!("{name:?} exists only in the metadata and is skipped")),
+                _ => {
+                    self.add_note(|| {
+                        format!("{name:?} exists only in the metadata and is skipped")
+                    });
+                }
             }
         }
 
         Ok(())
     }
 
-    /// Decodes the node that `id` refers to. Returns an origin too, unless it is a directory or
-    /// its content has that CID.
-    fn node(&mut self, id: &Cid) -> Result<(ImportNode, Option<Origin>), ArchiveError> {
+    /// Decodes the node that `id` refers to. A DAG that is not `UnixFS` becomes a CAR file.
+    fn decode(&mut self, id: &Cid) -> Result<DecodedNode, ArchiveError> {
         if let Some(cached) = self.nodes.get(id) {
             return Ok(cached.clone());
         }
@@ -578,7 +616,8 @@ impl Walk<'_, '_, '_> {
             let content = origin::car_file(archive, id, &mut self.opaque_budget, sink)?;
             let origin = origin::of_file(archive, id, &content.link);
             self.car_files += 1;
-            (ImportNode { content: Some(content), ..file }, Some(origin))
+            let node = ImportNode { content: Some(content), ..file };
+            DecodedNode { cid: *id, node, origin: Some(origin) }
         } else {
             let node = if is_raw {
                 ImportNode { content: self.content(id)?, ..file }
@@ -594,7 +633,7 @@ impl Walk<'_, '_, '_> {
                 }
                 None => Some(origin::of_node(archive, id, &block)),
             };
-            (node, origin)
+            DecodedNode { cid: *id, node, origin }
         };
 
         if !is_raw {
@@ -627,6 +666,7 @@ impl Walk<'_, '_, '_> {
         Ok(node)
     }
 
+    /// Measures the content of a file. An empty file has none.
     fn content(&self, id: &Cid) -> Result<Option<ImportContent>, ArchiveError> {
         let archive = self.archive;
         let measured =
@@ -636,7 +676,7 @@ impl Walk<'_, '_, '_> {
         }
 
         let profile = match measured.profile.map(|profile| profile.name) {
-            Some(name) if Some(name) == self.own => String::new(),
+            Some(name) if Some(name) == self.own_profile => String::new(),
             Some(name) => name.to_owned(),
             None => "foreign".to_owned(),
         };

@@ -5,7 +5,10 @@ use std::rc::Rc;
 /// A path from the top of a tree. It shares its directories with their other entries, so its size
 /// does not grow with its depth.
 #[derive(Clone, Default)]
-pub(crate) struct TreePath(Option<Rc<Component>>);
+pub(crate) struct TreePath {
+    /// The last name, or `None` for the top.
+    last: Option<Rc<Component>>,
+}
 
 struct Component {
     parent: TreePath,
@@ -14,13 +17,15 @@ struct Component {
 
 impl TreePath {
     pub fn join(&self, name: &[u8]) -> Self {
-        Self(Some(Rc::new(Component { parent: self.clone(), name: name.to_vec() })))
+        let component = Component { parent: self.clone(), name: name.to_vec() };
+        Self { last: Some(Rc::new(component)) }
     }
 
     /// Returns the names, separated by slashes. The top has none.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let components =
-            std::iter::successors(self.0.as_deref(), |component| component.parent.0.as_deref());
+        let components = std::iter::successors(self.last.as_deref(), |component| {
+            component.parent.last.as_deref()
+        });
         let mut names: Vec<&[u8]> = components.map(|component| component.name.as_slice()).collect();
         names.reverse();
         names.join(&b'/')

@@ -9,6 +9,7 @@ use super::car::{encode_wide_header, put_section_head};
 use super::dag::FileBuilder;
 use super::error::ContentError;
 use super::link::{Link, Sink};
+use super::measure::Subtree;
 use super::profile::Profile;
 use crate::types::{Cid, WideCid, cid};
 
@@ -65,10 +66,11 @@ impl BlockFile {
     }
 
     /// Returns the file's root and its number of blocks, or `None` if it is empty.
-    pub fn finish(self, sink: &mut Sink<'_>) -> Result<Option<(Link, u64)>, ContentError> {
+    pub fn finish(self, sink: &mut Sink<'_>) -> Result<Option<Subtree>, ContentError> {
         if self.builder.blocks() == 0 {
             return Ok(None);
         }
-        Ok(Some(self.builder.finish_counted(sink)?))
+        let (link, blocks) = self.builder.finish_counted(sink)?;
+        Ok(Some(Subtree { link, blocks }))
     }
 }

@@ -40,11 +40,13 @@ pub(crate) fn encode_leaves(profile: &Profile, leaves: &[&[u8]]) -> Vec<(Link, O
     if !profile.raw_leaves {
         return leaves.iter().map(|data| leaf(profile, data)).collect();
     }
-    let link = |(data, digest): (&&[u8], [u8; 32])| {
+    let mut encoded = Vec::with_capacity(leaves.len());
+    for (data, digest) in leaves.iter().zip(crate::types::sha256::digests(leaves)) {
         let size = data.len() as u64;
-        (Link { cid: cid::v1(cid::RAW, &digest), size, tsize: size }, None)
-    };
-    leaves.iter().zip(crate::types::sha256::digests(leaves)).map(link).collect()
+        let link = Link { cid: cid::v1(cid::RAW, &digest), size, tsize: size };
+        encoded.push((link, None));
+    }
+    encoded
 }
 
 /// Encodes an interior node over `children`, passes it to `sink` and returns its link.
@@ -108,6 +110,7 @@ impl FileBuilder {
         self.push_at(0, leaf, sink)
     }
 
+    /// Adds a link to `level`, after flushing that level if it is full.
     fn push_at(
         &mut self,
         level: usize,
@@ -179,7 +182,7 @@ pub fn import_file(
     let mut builder = FileBuilder::new(*profile);
     let mut chunk = vec![0u8; profile.chunk_size as usize];
     loop {
-        let filled = fill(reader, &mut chunk)?;
+        let filled = read_chunk(reader, &mut chunk)?;
         if filled == 0 {
             return builder.finish(sink);
         }
@@ -190,7 +193,7 @@ pub fn import_file(
 }
 
 /// Reads until `buf` is full or the input ends, and returns the number of bytes read.
-fn fill(reader: &mut dyn Read, buf: &mut [u8]) -> std::io::Result<usize> {
+fn read_chunk(reader: &mut dyn Read, buf: &mut [u8]) -> std::io::Result<usize> {
     let mut filled = 0;
     while filled < buf.len() {
         match reader.read(&mut buf[filled..]) {

@@ -7,7 +7,7 @@
 use bytes::{Buf, Bytes};
 
 use crate::types::error::{Result, damaged};
-use crate::types::{Cid, WideCid};
+use crate::types::{Cid, Timestamp, WideCid};
 
 /// Values of the `UnixFS` `Data.Type` field.
 pub(super) const TYPE_RAW: u64 = 0;
@@ -15,6 +15,34 @@ pub(super) const TYPE_DIRECTORY: u64 = 1;
 pub(super) const TYPE_FILE: u64 = 2;
 pub(super) const TYPE_SYMLINK: u64 = 4;
 pub(super) const TYPE_HAMT: u64 = 5;
+
+/// The protobuf wire types that dag-pb and `UnixFS` use.
+const WIRE_VARINT: u8 = 0;
+const WIRE_BYTES: u8 = 2;
+const WIRE_FIXED32: u8 = 5;
+
+/// Field numbers of `PBNode`.
+const NODE_DATA: u64 = 1;
+const NODE_LINKS: u64 = 2;
+
+/// Field numbers of `PBLink`.
+const LINK_HASH: u64 = 1;
+const LINK_NAME: u64 = 2;
+const LINK_TSIZE: u64 = 3;
+
+/// Field numbers of the `UnixFS` message `Data`.
+const UNIXFS_TYPE: u64 = 1;
+const UNIXFS_DATA: u64 = 2;
+const UNIXFS_FILE_SIZE: u64 = 3;
+const UNIXFS_BLOCK_SIZES: u64 = 4;
+const UNIXFS_HASH_TYPE: u64 = 5;
+const UNIXFS_FANOUT: u64 = 6;
+const UNIXFS_MODE: u64 = 7;
+const UNIXFS_MTIME: u64 = 8;
+
+/// Field numbers of `UnixTime`.
+const TIME_SECONDS: u64 = 1;
+const TIME_NANOSECONDS: u64 = 2;
 
 /// A dag-pb `PBLink` message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,8 +57,15 @@ pub(super) struct PbLink {
 pub(super) struct PbNode {
     pub links: Vec<PbLink>,
     pub data: Option<Bytes>,
-    /// The position and block of each link that inlines more than a [`Cid`] holds.
-    pub long_inline: Vec<(usize, Bytes)>,
+    pub long_inline: Vec<LongInline>,
+}
+
+/// A block that a link inlines, and that is longer than a [`Cid`] can hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LongInline {
+    /// The position of the link in its node.
+    pub position: usize,
+    pub block: Bytes,
 }
 
 /// The `UnixFS` message in a node's data.
@@ -43,7 +78,7 @@ pub(super) struct UnixFs {
     pub hash_type: Option<u64>,
     pub fanout: Option<u64>,
     pub mode: Option<u32>,
-    pub mtime: Option<(i64, u32)>,
+    pub mtime: Option<Timestamp>,
 }
 
 pub(super) fn put_varint(out: &mut Vec<u8>, value: u64) {
@@ -77,8 +112,18 @@ pub(super) fn varint_len(value: u64) -> u64 {
     u64::from((70 - (value | 1).leading_zeros()) / 7)
 }
 
-fn put_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
-    out.push(tag);
+/// Appends the key of a field. Every field number is below 16, so the key is one byte.
+fn put_key(out: &mut Vec<u8>, field: u64, wire_type: u8) {
+    out.push(((field as u8) << 3) | wire_type);
+}
+
+fn put_varint_field(out: &mut Vec<u8>, field: u64, value: u64) {
+    put_key(out, field, WIRE_VARINT);
+    put_varint(out, value);
+}
+
+fn put_bytes_field(out: &mut Vec<u8>, field: u64, bytes: &[u8]) {
+    put_key(out, field, WIRE_BYTES);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
@@ -87,12 +132,11 @@ fn put_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
 pub(super) fn put_link(out: &mut Vec<u8>, link: &PbLink) {
     let cid = link.cid.to_bytes();
     let len = link_body_len(cid.len() as u64, link.name.len() as u64, link.tsize);
-    out.push(0x12);
+    put_key(out, NODE_LINKS, WIRE_BYTES);
     put_varint(out, len);
-    put_bytes(out, 0x0a, &cid);
-    put_bytes(out, 0x12, &link.name);
-    out.push(0x18);
-    put_varint(out, link.tsize);
+    put_bytes_field(out, LINK_HASH, &cid);
+    put_bytes_field(out, LINK_NAME, &link.name);
+    put_varint_field(out, LINK_TSIZE, link.tsize);
 }
 
 fn link_body_len(cid: u64, name: u64, tsize: u64) -> u64 {
@@ -112,54 +156,45 @@ pub(super) fn encode(links: &[PbLink], unixfs: &UnixFs) -> Vec<u8> {
     for link in links {
         put_link(&mut out, link);
     }
-    put_bytes(&mut out, 0x0a, &data);
+    put_bytes_field(&mut out, NODE_DATA, &data);
     out
 }
 
 fn encode_unixfs(message: &UnixFs) -> Vec<u8> {
     let inline = message.data.as_ref().map_or(0, Bytes::len);
     let mut out = Vec::with_capacity(inline + 24 + message.block_sizes.len() * 5);
-    out.push(0x08);
-    put_varint(&mut out, message.kind);
+    put_varint_field(&mut out, UNIXFS_TYPE, message.kind);
     if let Some(data) = &message.data {
-        put_bytes(&mut out, 0x12, data);
+        put_bytes_field(&mut out, UNIXFS_DATA, data);
     }
-
     if let Some(size) = message.file_size {
-        out.push(0x18);
-        put_varint(&mut out, size);
+        put_varint_field(&mut out, UNIXFS_FILE_SIZE, size);
     }
-
     for size in &message.block_sizes {
-        out.push(0x20);
-        put_varint(&mut out, *size);
+        put_varint_field(&mut out, UNIXFS_BLOCK_SIZES, *size);
     }
-
     if let Some(hash) = message.hash_type {
-        out.push(0x28);
-        put_varint(&mut out, hash);
+        put_varint_field(&mut out, UNIXFS_HASH_TYPE, hash);
     }
-
     if let Some(fanout) = message.fanout {
-        out.push(0x30);
-        put_varint(&mut out, fanout);
+        put_varint_field(&mut out, UNIXFS_FANOUT, fanout);
     }
-
     if let Some(mode) = message.mode {
-        out.push(0x38);
-        put_varint(&mut out, u64::from(mode));
+        put_varint_field(&mut out, UNIXFS_MODE, u64::from(mode));
     }
-
-    if let Some((seconds, nanos)) = message.mtime {
-        let mut time = vec![0x08];
-        put_varint(&mut time, seconds.cast_unsigned());
-        if nanos != 0 {
-            time.push(0x15);
-            time.extend_from_slice(&nanos.to_le_bytes());
-        }
-        put_bytes(&mut out, 0x42, &time);
+    if let Some(mtime) = message.mtime {
+        put_bytes_field(&mut out, UNIXFS_MTIME, &encode_time(mtime));
     }
+    out
+}
 
+fn encode_time(time: Timestamp) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_varint_field(&mut out, TIME_SECONDS, time.seconds.cast_unsigned());
+    if time.nanoseconds != 0 {
+        put_key(&mut out, TIME_NANOSECONDS, WIRE_FIXED32);
+        out.extend_from_slice(&time.nanoseconds.to_le_bytes());
+    }
     out
 }
 
@@ -168,6 +203,7 @@ struct Fields {
     rest: Bytes,
 }
 
+/// The value of a protobuf field, by its wire type.
 enum Value {
     Varint(u64),
     Bytes(Bytes),
@@ -183,15 +219,16 @@ impl Fields {
         Ok(value)
     }
 
-    fn next(&mut self) -> Result<Option<(u64, Value)>> {
+    /// Returns the number and value of the next field, or `None` at the end of the message.
+    fn next_field(&mut self) -> Result<Option<(u64, Value)>> {
         if self.rest.is_empty() {
             return Ok(None);
         }
 
         let key = self.varint()?;
-        let value = match key & 7 {
-            0 => Value::Varint(self.varint()?),
-            2 => {
+        let value = match (key & 7) as u8 {
+            WIRE_VARINT => Value::Varint(self.varint()?),
+            WIRE_BYTES => {
                 let len = usize::try_from(self.varint()?).map_err(damaged)?;
                 if len > self.rest.len() {
                     return Err(damaged(format!(
@@ -201,7 +238,7 @@ impl Fields {
                 }
                 Value::Bytes(self.rest.split_to(len))
             }
-            5 => {
+            WIRE_FIXED32 => {
                 let Some(bytes) = self.rest.first_chunk::<4>().copied() else {
                     return Err(damaged("truncated fixed32"));
                 };
@@ -220,21 +257,17 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
     let mut fields = Fields { rest: bytes.clone() };
     let mut node = PbNode::default();
     let mut links_ended = false;
-    while let Some((field, value)) = fields.next()? {
+    while let Some((field, value)) = fields.next_field()? {
         match (field, value) {
-            (1, Value::Bytes(data)) if node.data.is_none() => {
+            (NODE_DATA, Value::Bytes(data)) if node.data.is_none() => {
                 node.data = Some(data);
                 links_ended = !node.links.is_empty();
             }
-            (1, Value::Bytes(_)) => return Err(damaged("two data fields")),
-            (2, Value::Bytes(_)) if links_ended => return Err(damaged("links around the data")),
-            (2, Value::Bytes(link)) => {
-                let (link, inline) = decode_link(link)?;
-                if let Some(block) = inline {
-                    node.long_inline.push((node.links.len(), block));
-                }
-                node.links.push(link);
+            (NODE_DATA, Value::Bytes(_)) => return Err(damaged("two data fields")),
+            (NODE_LINKS, Value::Bytes(_)) if links_ended => {
+                return Err(damaged("links around the data"));
             }
+            (NODE_LINKS, Value::Bytes(link)) => decode_link(link, &mut node)?,
             (field, _) => return Err(damaged(format!("unknown field {field} in PBNode"))),
         }
     }
@@ -242,22 +275,23 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
     Ok(node)
 }
 
-/// Decodes a link. Its fields must be in the order hash, name, size, each at most once.
-fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
+/// Decodes a link and appends it to `node`. Its fields must be in the order hash, name, size, each
+/// at most once.
+fn decode_link(bytes: Bytes, node: &mut PbNode) -> Result<()> {
     let mut fields = Fields { rest: bytes };
     let mut cid = None;
     let mut name = Vec::new();
     let mut tsize = 0;
     let mut last = 0;
     let mut inline = None;
-    while let Some((field, value)) = fields.next()? {
+    while let Some((field, value)) = fields.next_field()? {
         if field <= last {
             return Err(damaged(format!("field {field} after field {last} in PBLink")));
         }
 
         last = field;
         match (field, value) {
-            (1, Value::Bytes(bytes)) => {
+            (LINK_HASH, Value::Bytes(bytes)) => {
                 let mut rest = &bytes[..];
                 let id = if let Ok(id) = Cid::read_bytes(&mut rest) {
                     id
@@ -274,14 +308,18 @@ fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
                 }
                 cid = Some(id);
             }
-            (2, Value::Bytes(bytes)) => name = bytes.to_vec(),
-            (3, Value::Varint(value)) => tsize = value,
+            (LINK_NAME, Value::Bytes(bytes)) => name = bytes.to_vec(),
+            (LINK_TSIZE, Value::Varint(value)) => tsize = value,
             (field, _) => return Err(damaged(format!("unknown field {field} in PBLink"))),
         }
     }
 
     let cid = cid.ok_or_else(|| damaged("a link without a CID"))?;
-    Ok((PbLink { cid, name, tsize }, inline))
+    if let Some(block) = inline {
+        node.long_inline.push(LongInline { position: node.links.len(), block });
+    }
+    node.links.push(PbLink { cid, name, tsize });
+    Ok(())
 }
 
 fn set_once<T>(slot: &mut Option<T>, value: T, field_name: &str) -> Result<()> {
@@ -296,26 +334,32 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
     let mut fields = Fields { rest: bytes.clone() };
     let mut message = UnixFs::default();
     let mut kind = None;
-    while let Some((field, value)) = fields.next()? {
+    while let Some((field, value)) = fields.next_field()? {
         match (field, value) {
-            (1, Value::Varint(value)) => set_once(&mut kind, value, "the type")?,
-            (2, Value::Bytes(data)) => set_once(&mut message.data, data, "the data")?,
-            (3, Value::Varint(size)) => set_once(&mut message.file_size, size, "the file size")?,
-            (4, Value::Varint(size)) => message.block_sizes.push(size),
+            (UNIXFS_TYPE, Value::Varint(value)) => set_once(&mut kind, value, "the type")?,
+            (UNIXFS_DATA, Value::Bytes(data)) => set_once(&mut message.data, data, "the data")?,
+            (UNIXFS_FILE_SIZE, Value::Varint(size)) => {
+                set_once(&mut message.file_size, size, "the file size")?;
+            }
+            (UNIXFS_BLOCK_SIZES, Value::Varint(size)) => message.block_sizes.push(size),
             // A proto2 reader must accept the packed encoding of a repeated field too.
-            (4, Value::Bytes(packed)) => {
+            (UNIXFS_BLOCK_SIZES, Value::Bytes(packed)) => {
                 let mut sizes = Fields { rest: packed };
                 while !sizes.rest.is_empty() {
                     message.block_sizes.push(sizes.varint()?);
                 }
             }
-            (5, Value::Varint(hash)) => set_once(&mut message.hash_type, hash, "the hash type")?,
-            (6, Value::Varint(fanout)) => set_once(&mut message.fanout, fanout, "the fanout")?,
-            (7, Value::Varint(mode)) => {
+            (UNIXFS_HASH_TYPE, Value::Varint(hash)) => {
+                set_once(&mut message.hash_type, hash, "the hash type")?;
+            }
+            (UNIXFS_FANOUT, Value::Varint(fanout)) => {
+                set_once(&mut message.fanout, fanout, "the fanout")?;
+            }
+            (UNIXFS_MODE, Value::Varint(mode)) => {
                 let mode = u32::try_from(mode).map_err(|_| damaged("a mode over 32 bits"))?;
                 set_once(&mut message.mode, mode, "the mode")?;
             }
-            (8, Value::Bytes(time)) => {
+            (UNIXFS_MTIME, Value::Bytes(time)) => {
                 set_once(&mut message.mtime, decode_time(time)?, "the mtime")?;
             }
             (field, _) => return Err(damaged(format!("unknown field {field} in UnixFS data"))),
@@ -326,18 +370,23 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
     Ok(message)
 }
 
-fn decode_time(bytes: Bytes) -> Result<(i64, u32)> {
+fn decode_time(bytes: Bytes) -> Result<Timestamp> {
     let mut fields = Fields { rest: bytes };
     let mut seconds = None;
-    let mut nanos = 0;
-    while let Some((field, value)) = fields.next()? {
+    let mut nanoseconds = 0;
+    while let Some((field, value)) = fields.next_field()? {
         match (field, value) {
-            (1, Value::Varint(value)) => seconds = Some(value.cast_signed()),
-            (2, Value::Fixed32(value)) if (1..1_000_000_000).contains(&value) => nanos = value,
-            (2, Value::Fixed32(value)) => return Err(damaged(format!("{value} nanoseconds"))),
+            (TIME_SECONDS, Value::Varint(value)) => seconds = Some(value.cast_signed()),
+            (TIME_NANOSECONDS, Value::Fixed32(value)) if (1..1_000_000_000).contains(&value) => {
+                nanoseconds = value;
+            }
+            (TIME_NANOSECONDS, Value::Fixed32(value)) => {
+                return Err(damaged(format!("{value} nanoseconds")));
+            }
             (field, _) => return Err(damaged(format!("unknown field {field} in UnixTime"))),
         }
     }
 
-    Ok((seconds.ok_or_else(|| damaged("UnixTime without seconds"))?, nanos))
+    let seconds = seconds.ok_or_else(|| damaged("UnixTime without seconds"))?;
+    Ok(Timestamp { seconds, nanoseconds })
 }

@@ -15,6 +15,11 @@ use super::node::{Node, inline_block, parse_node};
 use super::profile::{DirectoryEstimate, Profile};
 use crate::types::Cid;
 
+/// The size of the data field of a directory without metadata.
+const DATA_FIELD_BYTES: u64 = 4;
+/// Maximum levels of shards below a directory's root.
+const MAX_SHARD_DEPTH: usize = 16;
+
 /// Builds a directory, flat or sharded according to the profile. The result depends only on the set
 /// of entries, not on their order. The returned `Link::size` is 0.
 ///
@@ -47,17 +52,17 @@ pub fn build_directory(
 
 /// Returns the size in bytes by which the profile decides whether to shard a directory.
 fn estimate_size(profile: &Profile, entries: &[DirectoryEntry]) -> u64 {
-    let lens = entries.iter().map(|entry| {
-        (entry.link.cid.encoded_len() as u64, entry.name.len() as u64, entry.link.tsize)
-    });
+    let cid_len = |entry: &DirectoryEntry| entry.link.cid.encoded_len() as u64;
     match profile.estimate {
-        // The data field of a directory without metadata takes 4 bytes.
         DirectoryEstimate::Block => {
-            4 + lens
-                .map(|(cid_len, name_len, tsize)| link_field_len(cid_len, name_len, tsize))
-                .sum::<u64>()
+            let link_len = |entry: &DirectoryEntry| {
+                link_field_len(cid_len(entry), entry.name.len() as u64, entry.link.tsize)
+            };
+            DATA_FIELD_BYTES + entries.iter().map(link_len).sum::<u64>()
         }
-        DirectoryEstimate::Links => lens.map(|(cid_len, name_len, _)| cid_len + name_len).sum(),
+        DirectoryEstimate::Links => {
+            entries.iter().map(|entry| cid_len(entry) + entry.name.len() as u64).sum()
+        }
     }
 }
 
@@ -84,7 +89,7 @@ pub(crate) fn read_present_shards(
     let mut stack = vec![(*root, 0usize)];
     let mut visited_shards = HashSet::new();
     while let Some((id, depth)) = stack.pop() {
-        if depth > 16 {
+        if depth > MAX_SHARD_DEPTH {
             return Err(ContentError::TooDeep(*root));
         }
 

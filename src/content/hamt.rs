@@ -35,6 +35,12 @@ pub fn bucket_of(name: &str, fanout: u64, level: u32) -> Option<usize> {
     usize::try_from((hash >> rest) & (fanout - 1)).ok()
 }
 
+/// A directory entry with the hash of its name. Byte `n` of the hash is its bucket on level `n`.
+struct HashedEntry {
+    hash: [u8; 8],
+    entry: DirectoryEntry,
+}
+
 /// Builds a sharded directory from entries in any order.
 pub(super) fn build(
     profile: &Profile,
@@ -43,17 +49,16 @@ pub(super) fn build(
 ) -> Result<Link, ContentError> {
     let mut hashed = Vec::with_capacity(entries.len());
     for entry in entries {
-        hashed.push((hash(&entry.name)?, entry));
+        hashed.push(HashedEntry { hash: hash(&entry.name)?, entry });
     }
-    hashed.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.name.cmp(&b.1.name)));
+    hashed.sort_by(|a, b| a.hash.cmp(&b.hash).then_with(|| a.entry.name.cmp(&b.entry.name)));
     build_shard(profile, &hashed, 0, sink)
 }
 
-/// Builds the shard at `level` and all shards below it. `entries` are sorted by the hash of their
-/// names, which accompanies each.
+/// Builds the shard at `level` and all shards below it. `entries` must be sorted by hash.
 fn build_shard(
     profile: &Profile,
-    entries: &[([u8; 8], DirectoryEntry)],
+    entries: &[HashedEntry],
     level: usize,
     sink: &mut Sink<'_>,
 ) -> Result<Link, ContentError> {
@@ -64,9 +69,9 @@ fn build_shard(
     let mut links = Vec::new();
     let mut bitmap = vec![0u8; profile.hamt_fanout / 8];
     let mut rest = entries;
-    while let Some((first, _)) = rest.first() {
-        let bucket = first[level];
-        let count = rest.iter().take_while(|(hash, _)| hash[level] == bucket).count();
+    while let Some(first) = rest.first() {
+        let bucket = first.hash[level];
+        let count = rest.iter().take_while(|next| next.hash[level] == bucket).count();
         let (group, tail) = rest.split_at(count);
         rest = tail;
 
@@ -74,7 +79,7 @@ fn build_shard(
         let byte_index = bitmap.len() - 1 - usize::from(bucket) / 8;
         bitmap[byte_index] |= 1 << (bucket % 8);
 
-        links.push(if let [(_, only)] = group {
+        links.push(if let [HashedEntry { entry: only, .. }] = group {
             PbLink {
                 cid: only.link.cid,
                 name: format!("{bucket:02X}{}", only.name).into_bytes(),

@@ -9,7 +9,7 @@ use std::slice::from_ref;
 
 use super::error::ContentError;
 use super::link::{Link, Load};
-use super::walk::{MAX_FILE_DEPTH, Run, file_node, runs};
+use super::walk::{FileNode, MAX_FILE_DEPTH, Run, file_node, runs};
 use super::zeros::Zeros;
 use crate::types::{Cid, cid};
 
@@ -33,25 +33,27 @@ pub fn holes(
     HoleCounter { ranges, zeros, load, loaded: 0, memoized: HashMap::new() }.count_below(root, 0, 0)
 }
 
+/// Identifies a subtree whose holes have been counted.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct SubtreeKey {
+    cid: Cid,
+    size: u64,
+}
+
 /// The state of one call to [`holes`].
 struct HoleCounter<'a, 'l> {
     ranges: &'a [Range<u64>],
-    pub(super) zeros: &'a Zeros,
+    zeros: &'a Zeros,
     load: &'a mut Load<'l>,
     loaded: u64,
-    /// Memoized hole sizes of whole subtrees, keyed by CID and size.
-    pub(super) memoized: HashMap<(Cid, u64), u64>,
+    /// Memoized hole sizes of whole subtrees.
+    memoized: HashMap<SubtreeKey, u64>,
 }
 
 impl HoleCounter<'_, '_> {
     /// Returns the bytes of holes below `link` that lie within the ranges. `offset` is the link's
     /// position in the file.
-    pub(super) fn count_below(
-        &mut self,
-        link: &Link,
-        offset: u64,
-        depth: usize,
-    ) -> Result<u64, ContentError> {
+    fn count_below(&mut self, link: &Link, offset: u64, depth: usize) -> Result<u64, ContentError> {
         let end = offset.saturating_add(link.size);
         let first = self.ranges.partition_point(|range| range.end <= offset);
         let overlapping = self.ranges[first..].iter().take_while(|range| range.start < end);
@@ -66,7 +68,8 @@ impl HoleCounter<'_, '_> {
         // comparison.
         let is_raw = link.cid.codec() == cid::RAW;
         let is_cheap = is_raw && (depth == 0 || link.size >= self.zeros.profile.chunk_size.into());
-        let key = (overlap == link.size && !is_cheap).then_some((link.cid, link.size));
+        let key = (overlap == link.size && !is_cheap)
+            .then_some(SubtreeKey { cid: link.cid, size: link.size });
         if let Some(memoized) = key.and_then(|key| self.memoized.get(&key)) {
             return Ok(*memoized);
         }
@@ -80,8 +83,8 @@ impl HoleCounter<'_, '_> {
             }
 
             self.loaded += 1;
-            let (inline, children) = file_node(link, self.load)?;
-            let mut child_offset = offset.saturating_add(inline);
+            let FileNode { inline_len, children } = file_node(link, self.load)?;
+            let mut child_offset = offset.saturating_add(inline_len);
             for child in &children {
                 total += self.count_below(child, child_offset, depth + 1)?;
                 child_offset = child_offset.saturating_add(child.size);
@@ -123,9 +126,10 @@ pub fn seek(
 
     let rest = offset..root.size;
     let walked = runs(root, from_ref(&rest), Some(zeros), &mut load, &mut |run| {
-        let (start, end, is_hole) = match run {
-            Run::Hole(range) => (range.start, range.end, true),
-            Run::Leaf(span) => (span.offset, span.offset + span.len, false),
+        let is_hole = matches!(run, Run::Hole(_));
+        let Range { start, end } = match run {
+            Run::Hole(range) => range,
+            Run::Leaf(span) => span.offset..span.offset + span.len,
         };
         if is_hole == hole {
             found = Some(start.max(offset));

@@ -1,10 +1,16 @@
 //! The links and paths of a block in any supported codec, whether or not it is `UnixFS`.
+//!
+//! Archives and the gateway also handle DAGs that are not files. [`children`] lists the links of a
+//! dag-pb, dag-cbor or dag-json block, and [`follow`] resolves a path inside one of the latter two.
+//! A block of any other codec counts as a leaf.
 
 use bytes::Bytes;
 use ipld_core::ipld::Ipld;
 use serde_json::Value;
 
-use super::dag_pb::{self, TYPE_DIRECTORY, TYPE_FILE, TYPE_HAMT, TYPE_RAW, TYPE_SYMLINK};
+use super::dag_pb::{
+    self, LongInline, TYPE_DIRECTORY, TYPE_FILE, TYPE_HAMT, TYPE_RAW, TYPE_SYMLINK,
+};
 use super::error::ContentError;
 use super::node::inline_block;
 use crate::types::error::{Result, damaged};
@@ -16,6 +22,13 @@ pub(crate) const JSON: u64 = 0x0200;
 /// Encoded as dag-cbor.
 const DAG_JOSE: u64 = 0x85;
 const CBOR_LINK_TAG: u64 = 42;
+
+/// The major types of CBOR items that have content or nested items.
+const CBOR_BYTES: u8 = 2;
+const CBOR_TEXT: u8 = 3;
+const CBOR_ARRAY: u8 = 4;
+const CBOR_MAP: u8 = 5;
+const CBOR_TAG: u8 = 6;
 
 /// The target of a link.
 #[derive(Debug, Clone)]
@@ -63,6 +76,7 @@ fn unixfs_type(block: &Bytes) -> Option<u64> {
     Some(dag_pb::decode_unixfs(&type_field(message)).ok()?.kind)
 }
 
+/// Cuts a `UnixFS` message down to its type field, if it starts with one.
 fn type_field(message: Bytes) -> Bytes {
     if message.len() > 2 && message[0] == 0x08 { message.slice(..2) } else { message }
 }
@@ -81,7 +95,7 @@ pub(crate) fn children(id: &Cid, data: &Bytes) -> Result<Vec<Child>, ContentErro
 fn pb_children(data: &Bytes) -> Result<Vec<Child>> {
     let node = dag_pb::decode(data)?;
     let mut children: Vec<Child> = node.links.iter().map(|link| link.cid.into()).collect();
-    for (position, block) in node.long_inline {
+    for LongInline { position, block } in node.long_inline {
         children[position].inline = Some(block);
     }
 
@@ -94,8 +108,14 @@ fn pb_children(data: &Bytes) -> Result<Vec<Child>> {
     Ok(children)
 }
 
-/// Reads the head of a CBOR item: its major type and its argument (RFC 8949, section 3).
-fn cbor_head(rest: &mut &[u8]) -> Option<(u8, u64)> {
+/// The head of a CBOR item (RFC 8949, section 3).
+struct CborHead {
+    major: u8,
+    /// A length, a count or a tag number, depending on the major type.
+    argument: u64,
+}
+
+fn read_cbor_head(rest: &mut &[u8]) -> Option<CborHead> {
     let first = *rest.split_off_first()?;
     let argument = match first & 0x1f {
         short @ ..24 => u64::from(short),
@@ -105,7 +125,7 @@ fn cbor_head(rest: &mut &[u8]) -> Option<(u8, u64)> {
         }
         _ => return None,
     };
-    Some((first >> 5, argument))
+    Some(CborHead { major: first >> 5, argument })
 }
 
 /// Scans the items without building them, so nesting costs no memory and any inline CID fits.
@@ -114,14 +134,13 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
     let mut expected = 1u64;
     let mut is_link = false;
     while expected > 0 {
-        let (major, argument) =
-            cbor_head(&mut rest).ok_or_else(|| damaged("an invalid or truncated item"))?;
+        let CborHead { major, argument } =
+            read_cbor_head(&mut rest).ok_or_else(|| damaged("an invalid or truncated item"))?;
         let follows_tag = is_link;
-        is_link = major == 6 && argument == CBOR_LINK_TAG;
+        is_link = major == CBOR_TAG && argument == CBOR_LINK_TAG;
 
-        // The major types 2 and 3 are strings, 4 is an array, 5 a map and 6 a tag.
         let nested = match major {
-            2 | 3 => {
+            CBOR_BYTES | CBOR_TEXT => {
                 let bytes = rest
                     .split_off(..argument as usize)
                     .ok_or_else(|| damaged("a truncated string"))?;
@@ -133,9 +152,9 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
                 }
                 0
             }
-            4 => argument,
-            5 => argument.saturating_mul(2),
-            6 => 1,
+            CBOR_ARRAY => argument,
+            CBOR_MAP => argument.saturating_mul(2),
+            CBOR_TAG => 1,
             _ => 0,
         };
         expected = (expected - 1).saturating_add(nested);
@@ -164,11 +183,11 @@ fn json_children(data: &[u8]) -> Result<Vec<Child>> {
     Ok(children)
 }
 
-/// Where a path inside a dag-cbor or dag-json block ends.
+/// The end of a path inside a dag-cbor or dag-json block.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PathEnd {
-    /// The path reaches a link to this CID, after this many of its names.
-    Link(Cid, usize),
+    /// The path reaches a link after `consumed` of its names.
+    Link { target: Cid, consumed: usize },
     /// The path ends at a value that is not a link.
     Value,
     /// The block has no such path.
@@ -187,7 +206,7 @@ pub(crate) fn follow(id: &Cid, data: &[u8], names: &[&str]) -> PathEnd {
         for (position, name) in names.iter().enumerate() {
             value = member(value, name)?;
             if let Some(target) = link(value) {
-                return Some(PathEnd::Link(target, position + 1));
+                return Some(PathEnd::Link { target, consumed: position + 1 });
             }
         }
         Some(PathEnd::Value)
@@ -230,7 +249,10 @@ mod tests {
             let found: Vec<Cid> =
                 children(&id, &data).unwrap().iter().map(|child| child.cid).collect();
             assert_eq!(found, [a, b]);
-            assert_eq!(follow(&id, &data, &["k", "1", "below"]), PathEnd::Link(a, 2));
+            assert_eq!(
+                follow(&id, &data, &["k", "1", "below"]),
+                PathEnd::Link { target: a, consumed: 2 }
+            );
             assert_eq!(follow(&id, &data, &["m"]), PathEnd::Value);
             assert_eq!(follow(&id, &data, &["m", "x"]), PathEnd::Missing);
             assert!((0..data.len()).all(|len| children(&id, &data.slice(..len)).is_err()));

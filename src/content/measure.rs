@@ -93,19 +93,10 @@ pub(crate) fn visit_file(
     root: &Cid,
     visitor: &mut dyn FileVisitor,
 ) -> Result<Measured, ContentError> {
-    let mut work =
+    let mut measure =
         Measure { visitor, measured: HashMap::new(), prefix: Vec::new(), open_nodes_with_data: 0 };
-    let part = work.measure_part(root, 0)?;
-    let profiles = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
-    let profile = profiles.into_iter().zip(part.fits).find_map(|(profile, fit)| {
-        let Fit { depth, leaves, .. } = fit?;
-        // A profile never produces a tree taller than necessary, or an empty last leaf.
-        let is_minimal_depth =
-            depth == 0 || leaves > (profile.max_links as u64).saturating_pow(depth - 1);
-        let has_expected_leaves =
-            leaves == part.size.div_ceil(u64::from(profile.chunk_size)).max(1);
-        (is_minimal_depth && has_expected_leaves).then_some(profile)
-    });
+    let part = measure.measure_part(root, 0)?;
+    let profile = part.profile();
     let link = Link { cid: *root, size: part.size, tsize: part.tsize };
     Ok(Measured { link, blocks: part.blocks, profile })
 }
@@ -129,6 +120,32 @@ struct Part {
     /// The sub-DAG's shape under each of [`PROFILES`], or `None` where the profile would not build
     /// it.
     fits: [Option<Fit>; 2],
+}
+
+impl Part {
+    /// Returns the profile that builds exactly this tree for a file of this size.
+    fn profile(&self) -> Option<Profile> {
+        for (profile, fit) in PROFILES.into_iter().zip(self.fits) {
+            let Some(Fit { depth, leaves, .. }) = fit else { continue };
+            // A profile never produces a tree taller than necessary, or an empty last leaf.
+            let is_minimal_depth =
+                depth == 0 || leaves > (profile.max_links as u64).saturating_pow(depth - 1);
+            let has_expected_leaves =
+                leaves == self.size.div_ceil(u64::from(profile.chunk_size)).max(1);
+            if is_minimal_depth && has_expected_leaves {
+                return Some(profile);
+            }
+        }
+        None
+    }
+}
+
+/// The measurements of a node's block together with all of its children.
+struct Children {
+    tsize: u64,
+    blocks: u64,
+    /// The shapes of the children, in order, under each of [`PROFILES`].
+    fits: [Vec<Option<Fit>>; 2],
 }
 
 /// The state of one traversal.
@@ -210,13 +227,41 @@ impl Measure<'_> {
             return Err(malformed(id, "not a file or file chunk"));
         };
 
-        let mut tsize = block.len() as u64;
-        let mut blocks = 1u64;
-        let mut child_fits: [Vec<Option<Fit>>; 2] = [Vec::new(), Vec::new()];
-        let prefix_len = self.prefix.len();
         self.open_nodes_with_data += usize::from(!data.is_empty());
+        let children = self.measure_children(id, &links, block.len() as u64, depth)?;
+        self.open_nodes_with_data -= usize::from(!data.is_empty());
+        if !is_inline {
+            self.visitor.leave_node(id, block)?;
+        }
 
-        for link in &links {
+        let is_plain = metadata.mode.is_none() && metadata.mtime.is_none();
+        let fits = if is_plain && links.is_empty() {
+            PROFILES.map(|profile| leaf_fit(&profile, id, size))
+        } else if is_plain && data.is_empty() {
+            std::array::from_fn(|index| inner_fit(&PROFILES[index], id, &children.fits[index]))
+        } else {
+            [None, None]
+        };
+
+        let part = Part { size, tsize: children.tsize, blocks: children.blocks, fits };
+        self.measured.insert(*id, part);
+        Ok(part)
+    }
+
+    /// Measures the children of the node `id`, and checks the size that each link declares.
+    fn measure_children(
+        &mut self,
+        id: &Cid,
+        links: &[Link],
+        block_len: u64,
+        depth: u32,
+    ) -> Result<Children, ContentError> {
+        let mut tsize = block_len;
+        let mut blocks = 1u64;
+        let mut child_fits = [Vec::new(), Vec::new()];
+        let prefix_len = self.prefix.len();
+
+        for link in links {
             if self.open_nodes_with_data == 0 && !self.prefix.is_empty() {
                 self.visitor.reach(&self.prefix)?;
             }
@@ -246,23 +291,7 @@ impl Measure<'_> {
             prefix_len + links.len(),
             "a child left subtrees behind"
         );
-        self.open_nodes_with_data -= usize::from(!data.is_empty());
         self.prefix.truncate(prefix_len);
-        if !is_inline {
-            self.visitor.leave_node(id, block)?;
-        }
-
-        let is_plain = metadata.mode.is_none() && metadata.mtime.is_none();
-        let mut fits = [None, None];
-        if is_plain && links.is_empty() {
-            fits = PROFILES.map(|profile| leaf_fit(&profile, id, size));
-        } else if is_plain && data.is_empty() {
-            for ((fit, profile), children) in fits.iter_mut().zip(&PROFILES).zip(&child_fits) {
-                *fit = inner_fit(profile, id, children);
-            }
-        }
-        let part = Part { size, tsize, blocks, fits };
-        self.measured.insert(*id, part);
-        Ok(part)
+        Ok(Children { tsize, blocks, fits: child_fits })
     }
 }

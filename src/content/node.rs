@@ -80,7 +80,7 @@ impl Node {
         match self {
             Self::Raw(_) | Self::Symlink { .. } => Vec::new(),
             Self::File { links, .. } => links.iter().map(|link| link.cid).collect(),
-            Self::Directory { entries, .. } => entries.iter().map(|e| e.link.cid).collect(),
+            Self::Directory { entries, .. } => entries.iter().map(|entry| entry.link.cid).collect(),
             Self::Shard { order, .. } => order.clone(),
         }
     }
@@ -135,17 +135,18 @@ pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
         }
         None => return Err(malformed("unixfs", "a node without data".into())),
     };
-    let metadata = UnixFsMetadata {
-        mode: unixfs.mode,
-        mtime: unixfs.mtime.map(|(seconds, nanoseconds)| Timestamp { seconds, nanoseconds }),
-    };
+    parse_unixfs(node, unixfs).map_err(|reason| malformed("unixfs", reason.into()))
+}
 
+/// Checks a node against the rules of its `UnixFS` type.
+fn parse_unixfs(node: PbNode, unixfs: UnixFs) -> Result<Node> {
+    let metadata = UnixFsMetadata { mode: unixfs.mode, mtime: unixfs.mtime };
     match unixfs.kind {
         dag_pb::TYPE_RAW | dag_pb::TYPE_FILE => parse_file(node, unixfs, metadata),
         dag_pb::TYPE_DIRECTORY => {
-            let entries =
-                node.links.into_iter().map(|link| parse_entry(link, 0)).collect::<Result<_, _>>();
-            entries.map(|entries| Node::Directory { entries, metadata })
+            let prefix_len = 0;
+            let entries = node.links.into_iter().map(|link| parse_entry(link, prefix_len));
+            Ok(Node::Directory { entries: entries.collect::<Result<_>>()?, metadata })
         }
         dag_pb::TYPE_SYMLINK if node.links.is_empty() => {
             Ok(Node::Symlink { target: unixfs.data.unwrap_or_default(), metadata })
@@ -154,9 +155,9 @@ pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
         dag_pb::TYPE_HAMT => parse_shard(node, &unixfs, metadata),
         kind => Err(damaged(format!("type {kind} is not a file, directory, symlink or shard"))),
     }
-    .map_err(|reason| malformed("unixfs", reason.into()))
 }
 
+/// Pairs each link of a file with its block size, and checks that they add up to the file's size.
 fn parse_file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
     if node.links.len() != unixfs.block_sizes.len() {
         return Err(damaged(format!(
@@ -182,15 +183,17 @@ fn parse_file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<
     }
 }
 
-/// Converts a link into a directory entry, dropping the first `prefix` bytes of its name.
-fn parse_entry(link: dag_pb::PbLink, prefix: usize) -> Result<DirectoryEntry> {
+/// Converts a link into a directory entry, dropping the first `prefix_len` bytes of its name.
+fn parse_entry(link: dag_pb::PbLink, prefix_len: usize) -> Result<DirectoryEntry> {
     // Kubo stores the bytes of a file name as they are.
     let name = String::from_utf8(link.name).unwrap_or_else(|name| escape_name(name.as_bytes()));
     let name =
-        name.get(prefix..).ok_or_else(|| damaged("a shard link with a short name"))?.to_owned();
+        name.get(prefix_len..).ok_or_else(|| damaged("a shard link with a short name"))?.to_owned();
     Ok(DirectoryEntry { name, link: Link { cid: link.cid, size: 0, tsize: link.tsize } })
 }
 
+/// Checks that a shard's links are in bucket order and match its bitmap. A link whose name is only
+/// a bucket leads to a child shard, and any other is an entry.
 fn parse_shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
     let fanout = unixfs.fanout.ok_or_else(|| damaged("a shard without a fanout"))?;
     if !fanout.is_power_of_two() || !(8..=MAX_FANOUT).contains(&fanout) {
@@ -200,7 +203,7 @@ fn parse_shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Resul
         return Err(damaged("a shard hashed with something other than murmur3-x64-64"));
     }
 
-    let prefix = format!("{:X}", fanout - 1).len();
+    let prefix_len = format!("{:X}", fanout - 1).len();
     let bitmap = unixfs.data.as_deref().unwrap_or_default();
     if bitmap.len() as u64 > fanout / 8 {
         return Err(damaged(format!("a bitmap of {} bytes", bitmap.len())));
@@ -217,28 +220,33 @@ fn parse_shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Resul
     let order = node.links.iter().map(|link| link.cid).collect();
     let mut last = None;
     for link in node.links {
-        let slot = parse_bucket(&link.name, prefix)
+        let bucket = parse_bucket(&link.name, prefix_len)
             .ok_or_else(|| damaged("a shard link without a bucket"))?;
-        if last.is_some_and(|last| slot <= last) {
-            return Err(damaged(format!("bucket {slot:X} out of order")));
+        if last.is_some_and(|last| bucket <= last) {
+            return Err(damaged(format!("bucket {bucket:X} out of order")));
         }
-        last = Some(slot);
+        last = Some(bucket);
 
-        // A big-endian integer whose leading zero bytes may be absent.
-        let byte = bitmap.len().checked_sub(slot / 8 + 1).and_then(|index| bitmap.get(index));
-        if byte.is_none_or(|byte| byte >> (slot % 8) & 1 == 0) {
-            return Err(damaged(format!("bucket {slot:X} is not in the bitmap")));
+        if !has_bucket(bitmap, bucket) {
+            return Err(damaged(format!("bucket {bucket:X} is not in the bitmap")));
         }
 
-        if link.name.len() == prefix {
+        if link.name.len() == prefix_len {
             shards.push(Link { cid: link.cid, size: 0, tsize: link.tsize });
-            buckets.push(slot);
+            buckets.push(bucket);
         } else {
-            entries.push(parse_entry(link, prefix)?);
+            entries.push(parse_entry(link, prefix_len)?);
         }
     }
 
     Ok(Node::Shard { entries, shards, buckets, fanout, order, metadata })
+}
+
+/// Returns whether a shard's bitmap has the bit of `bucket` set. The bitmap is a big-endian integer
+/// whose leading zero bytes may be absent.
+fn has_bucket(bitmap: &[u8], bucket: usize) -> bool {
+    let Some(index) = bitmap.len().checked_sub(bucket / 8 + 1) else { return false };
+    (bitmap[index] >> (bucket % 8)) & 1 == 1
 }
 
 /// Parses the bucket from the upper-case hexadecimal prefix of a shard link's name.

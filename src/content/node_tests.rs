@@ -161,6 +161,7 @@ fn unixfs_1_5_mode_and_mtime_are_compatible() {
     ];
 
     for (mode, mtime, expected) in published {
+        let mtime = mtime.map(|(seconds, nanoseconds)| Timestamp { seconds, nanoseconds });
         // Implementations agree on the encoding of a single leaf wrapped in a node.
         let text = Bytes::from_static(b"hello world");
         let message = |data, sizes: Vec<u64>| UnixFs {
@@ -178,7 +179,6 @@ fn unixfs_1_5_mode_and_mtime_are_compatible() {
         let found = forms.iter().find(|block| cid::of_dag_pb(block).to_string() == expected);
         let node = parse(found.expect("one of the forms has the published CID")).unwrap();
 
-        let mtime = mtime.map(|(seconds, nanoseconds)| Timestamp { seconds, nanoseconds });
         assert_eq!(node.metadata(), UnixFsMetadata { mode, mtime });
     }
 }

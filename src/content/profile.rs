@@ -29,7 +29,7 @@ pub struct Profile {
     pub hamt_fanout: usize,
     /// A directory whose estimate is above this many bytes is sharded.
     pub hamt_threshold: u64,
-    /// How a directory's size is estimated.
+    /// The method by which a directory's size is estimated.
     pub estimate: DirectoryEstimate,
 }
 

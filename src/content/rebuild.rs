@@ -24,14 +24,16 @@ pub struct Changed {
 }
 
 impl Changed {
-    fn touches(&self, start: u64, end: u64) -> bool {
-        self.leaves.range(start..end).next().is_some()
-            || self.run_at(start).is_some_and(|run| run.start < end)
+    /// Returns whether any of `leaves` has changed.
+    fn touches(&self, leaves: &Range<u64>) -> bool {
+        self.leaves.range(leaves.clone()).next().is_some()
+            || self.run_at(leaves.start).is_some_and(|run| run.start < leaves.end)
     }
 
-    /// Returns whether a single run of zeros covers leaves `start..end`.
-    fn is_zeros(&self, start: u64, end: u64) -> bool {
-        self.run_at(start).is_some_and(|run| run.start <= start && end <= run.end)
+    /// Returns whether a single run of zeros covers `leaves`.
+    fn is_zeros(&self, leaves: &Range<u64>) -> bool {
+        self.run_at(leaves.start)
+            .is_some_and(|run| run.start <= leaves.start && leaves.end <= run.end)
     }
 
     /// Returns the first run that ends after `leaf`.
@@ -73,7 +75,7 @@ pub fn rebuild(
     load: &mut Load<'_>,
     sink: &mut Sink<'_>,
 ) -> Result<Rebuilt, ContentError> {
-    let shape = Shape::of(profile, new_size);
+    let shape = Shape::new(profile, new_size);
     if new_size == 0 {
         let root = empty(profile, sink)?;
         return Ok(Rebuilt { root, nodes_hashed: 0, nodes_loaded: 0, blocks: 1 });
@@ -81,22 +83,22 @@ pub fn rebuild(
 
     let old = old.filter(|link| link.size > 0).map(|link| OldTree {
         root: *link,
-        shape: Shape::of(profile, link.size),
+        shape: Shape::new(profile, link.size),
         path: BTreeMap::new(),
         loaded: 0,
     });
 
-    let mut work =
+    let mut builder =
         Rebuild { profile, shape, old, changed, zeros, emitted_levels: 0, load, sink, hashed: 0 };
-    let root = work.node(shape.depth, 0)?;
+    let root = builder.node(shape.depth, 0)?;
     if root.size != new_size {
         return Err(not_balanced(&root.cid, "the leaves do not add up to the size"));
     }
 
     Ok(Rebuilt {
         root,
-        nodes_hashed: work.hashed,
-        nodes_loaded: work.old.map_or(0, |old| old.loaded),
+        nodes_hashed: builder.hashed,
+        nodes_loaded: builder.old.map_or(0, |old| old.loaded),
         blocks: shape.blocks(),
     })
 }
@@ -108,17 +110,18 @@ fn not_balanced(id: &Cid, reason: &str) -> ContentError {
 /// The shape of a balanced tree, which is determined by the number of leaves.
 #[derive(Debug, Clone, Copy)]
 struct Shape {
-    pub(super) size: u64,
-    pub(super) chunk: u64,
-    pub(super) raw_leaves: bool,
+    size: u64,
+    chunk: u64,
+    raw_leaves: bool,
     leaves: u64,
+    /// The number of children of a full node.
     width: u64,
     /// Levels above the leaves; 0 when one leaf is the root.
     depth: u32,
 }
 
 impl Shape {
-    fn of(profile: &Profile, size: u64) -> Self {
+    fn new(profile: &Profile, size: u64) -> Self {
         let chunk = u64::from(profile.chunk_size);
         let leaves = size.div_ceil(chunk).max(1);
         let width = profile.max_links as u64;
@@ -135,54 +138,80 @@ impl Shape {
     }
 
     /// Returns the half-open range of leaves under node `index` of `level`.
-    fn covered(&self, level: u32, index: u64) -> (u64, u64) {
+    fn covered(&self, level: u32, index: u64) -> Range<u64> {
         let span = self.width.saturating_pow(level);
         let start = index.saturating_mul(span).min(self.leaves);
-        (start, start.saturating_add(span).min(self.leaves))
+        start..start.saturating_add(span).min(self.leaves)
     }
 
-    pub(super) fn blocks(&self) -> u64 {
+    /// Returns whether `links` are exactly the children that node `index` of `level` must have.
+    /// Leaves of different lengths can sum to the same size, so each child's length is checked.
+    fn has_children(&self, level: u32, index: u64, links: &[Link]) -> bool {
+        let leaves = self.covered(level, index);
+        let span = self.width.saturating_pow(level - 1);
+        let is_expected = |(position, link): (u64, &Link)| {
+            let first = leaves.start + position * span;
+            let bytes = self.offset(first + span) - self.offset(first);
+            let has_right_codec = level > 1 || (link.cid.codec() == cid::RAW) == self.raw_leaves;
+            link.size == bytes && has_right_codec
+        };
+        links.len() as u64 == (leaves.end - leaves.start).div_ceil(span)
+            && (0..).zip(links).all(is_expected)
+    }
+
+    /// Returns the number of blocks in the tree, including duplicates.
+    fn blocks(&self) -> u64 {
         (0..=self.depth).map(|level| self.leaves.div_ceil(self.width.saturating_pow(level))).sum()
     }
+}
+
+/// An interior node of the previous tree.
+struct CachedNode {
+    /// The node's position in its level.
+    index: u64,
+    children: Vec<Link>,
 }
 
 /// The previous tree, with one cached node per level.
 struct OldTree {
     root: Link,
     shape: Shape,
-    path: BTreeMap<u32, (u64, Vec<Link>)>,
+    /// The node that was loaded last on each level.
+    path: BTreeMap<u32, CachedNode>,
     loaded: u64,
 }
 
 /// The state of one call to [`rebuild`].
 struct Rebuild<'r, 'l, 's> {
-    pub(super) profile: &'r Profile,
+    profile: &'r Profile,
     shape: Shape,
     old: Option<OldTree>,
     changed: &'r Changed,
-    pub(super) zeros: &'r Zeros,
+    zeros: &'r Zeros,
     /// Number of all-zero levels whose nodes were already passed to the sink.
     emitted_levels: u32,
     load: &'r mut Load<'l>,
-    pub(super) sink: &'r mut Sink<'s>,
+    sink: &'r mut Sink<'s>,
     hashed: u64,
 }
 
 impl Rebuild<'_, '_, '_> {
-    pub(super) fn node(&mut self, level: u32, index: u64) -> Result<Link, ContentError> {
-        let (start, end) = self.shape.covered(level, index);
-        if self.changed.is_zeros(start, end)
-            && end - start == self.shape.width.saturating_pow(level)
+    /// Returns the link to node `index` of `level` in the new tree. It is reused where possible, and
+    /// otherwise encoded from its children.
+    fn node(&mut self, level: u32, index: u64) -> Result<Link, ContentError> {
+        let leaves = self.shape.covered(level, index);
+        if self.changed.is_zeros(&leaves)
+            && leaves.end - leaves.start == self.shape.width.saturating_pow(level)
             && let Some(link) = self.zeros.full(level)
         {
             self.emit_zeros(level)?;
             return Ok(link);
         }
 
-        if !self.changed.touches(start, end)
+        if !self.changed.touches(&leaves)
             && let Some(old) = &mut self.old
             && level <= old.shape.depth
-            && old.shape.covered(level, index) == (start, end)
+            && old.shape.covered(level, index) == leaves
         {
             return old_link(old, level, index, self.load);
         }
@@ -193,7 +222,7 @@ impl Rebuild<'_, '_, '_> {
             });
         }
 
-        let children = (start..end).step_by(self.shape.width.saturating_pow(level - 1) as usize);
+        let children = leaves.step_by(self.shape.width.saturating_pow(level - 1) as usize);
         let first = index * self.shape.width;
         let count = children.count() as u64;
         let mut links = Vec::with_capacity(count as usize);
@@ -232,34 +261,22 @@ fn old_link(
     }
 
     let parent = index / old.shape.width;
-    if old.path.get(&(level + 1)).is_none_or(|(cached_index, _)| *cached_index != parent) {
+    if old.path.get(&(level + 1)).is_none_or(|cached| cached.index != parent) {
         let link = old_link(old, level + 1, parent, load)?;
         let Node::File { data, links, .. } = parse_node(&link.cid, &load(&link.cid)?)? else {
             return Err(not_balanced(&link.cid, "an inner node is not a file node"));
         };
-        let (start, end) = old.shape.covered(level + 1, parent);
-        let span = old.shape.width.saturating_pow(level);
-        let expected = (end - start).div_ceil(span);
-
-        // Leaves of different lengths can sum to the same size, so the tree is reusable only if
-        // every child has the length expected at its position.
-        let fits = |(position, link): (u64, &Link)| {
-            let first = start + position * span;
-            let bytes = old.shape.offset(first + span) - old.shape.offset(first);
-            let right_leaf = level > 0 || (link.cid.codec() == cid::RAW) == old.shape.raw_leaves;
-            link.size == bytes && right_leaf
-        };
-        if !data.is_empty() || links.len() as u64 != expected || !(0..).zip(&links).all(fits) {
+        if !data.is_empty() || !old.shape.has_children(level + 1, parent, &links) {
             return Err(not_balanced(&link.cid, "not a balanced tree of this profile"));
         }
 
         old.loaded += 1;
-        old.path.insert(level + 1, (parent, links));
+        old.path.insert(level + 1, CachedNode { index: parent, children: links });
     }
 
     old.path
         .get(&(level + 1))
-        .and_then(|(_, links)| links.get((index % old.shape.width) as usize))
+        .and_then(|cached| cached.children.get((index % old.shape.width) as usize))
         .copied()
         .ok_or_else(|| not_balanced(&old.root.cid, "a child is missing"))
 }

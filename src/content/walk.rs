@@ -1,4 +1,8 @@
 //! Traversals of a DAG: the leaves of a byte range, and all blocks in post-order.
+//!
+//! [`runs`] serves reads: it uses the sizes that each node declares for its children to load only
+//! the nodes above the requested ranges. [`walk_post_order`] serves copies, which must store the
+//! children of a block before the block itself.
 
 use std::collections::HashSet;
 use std::ops::{ControlFlow, Range};
@@ -32,6 +36,21 @@ pub enum Run {
     Leaf(LeafSpan),
     /// The byte range of an all-zero leaf or subtree.
     Hole(Range<u64>),
+}
+
+/// A subtree of a file that is still to be visited.
+struct PendingSubtree {
+    link: Link,
+    /// Offset of its first content byte in the file.
+    offset: u64,
+    depth: usize,
+}
+
+/// The content of a dag-pb file node.
+pub(super) struct FileNode {
+    /// Length of the data in the node itself, which precedes that of the children.
+    pub inline_len: u64,
+    pub children: Vec<Link>,
 }
 
 /// Visits, in order, the leaves of a file that overlap `range`.
@@ -71,8 +90,8 @@ pub fn runs(
         next.is_some_and(|range| range.start < end && !range.is_empty())
     };
 
-    let mut stack = vec![(*root, 0u64, 0usize)];
-    while let Some((link, offset, depth)) = stack.pop() {
+    let mut stack = vec![PendingSubtree { link: *root, offset: 0, depth: 0 }];
+    while let Some(PendingSubtree { link, offset, depth }) = stack.pop() {
         let end = offset.saturating_add(link.size);
         // Skip empty children. Otherwise a small DAG with shared children could cause unbounded
         // work.
@@ -98,29 +117,26 @@ pub fn runs(
             continue;
         }
 
-        let (inline, links) = file_node(&link, load)?;
-        if inline > 0 && is_wanted(offset, offset + inline) {
-            let leaf = Run::Leaf(LeafSpan { cid: link.cid, offset, len: inline });
+        let FileNode { inline_len, children } = file_node(&link, load)?;
+        if inline_len > 0 && is_wanted(offset, offset + inline_len) {
+            let leaf = Run::Leaf(LeafSpan { cid: link.cid, offset, len: inline_len });
             if visit(leaf)?.is_break() {
                 return Ok(());
             }
         }
 
         let mut child_offset = end;
-        for child in links.iter().rev() {
+        for child in children.iter().rev() {
             child_offset -= child.size;
-            stack.push((*child, child_offset, depth + 1));
+            stack.push(PendingSubtree { link: *child, offset: child_offset, depth: depth + 1 });
         }
     }
 
     Ok(())
 }
 
-/// Loads a dag-pb file node and returns the length of its inline data and its children.
-pub(super) fn file_node(
-    link: &Link,
-    load: &mut Load<'_>,
-) -> Result<(u64, Vec<Link>), ContentError> {
+/// Loads a dag-pb file node, and checks that it has the size that `link` declares.
+pub(super) fn file_node(link: &Link, load: &mut Load<'_>) -> Result<FileNode, ContentError> {
     let block = match inline_block(&link.cid) {
         Some(block) => block,
         None => load(&link.cid)?,
@@ -133,7 +149,7 @@ pub(super) fn file_node(
         let reason = format!("has {size} bytes, but its parent declares {}", link.size);
         return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
     }
-    Ok((data.len() as u64, links))
+    Ok(FileNode { inline_len: data.len() as u64, children: links })
 }
 
 /// Visits every block under `root` once, children before parents. Identity CIDs are not visited.

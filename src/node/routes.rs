@@ -1,4 +1,9 @@
-//! The storage node's own API. Block reads are served by the gateway routes.
+//! The HTTP API of a storage node.
+//!
+//! A node exposes one backend to other machines. Each handler checks the caller's role, parses the
+//! request and calls the backend. Deletions and changes of names go through
+//! [`votes::unless_fenced`], which refuses a former leader. Block reads are served by the gateway
+//! routes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -57,13 +62,13 @@ pub(super) async fn about(
 }
 
 /// Parses a CAR and verifies each block against its CID.
-fn blocks_of(car: &[u8]) -> Result<Vec<Block>, HttpError> {
-    let bad = |error: CarError| -> HttpError {
+fn parse_blocks(car: &[u8]) -> Result<Vec<Block>, HttpError> {
+    let invalid_car = |error: CarError| -> HttpError {
         BackendError::new(ErrorKind::Corrupt, format!("invalid CAR in the request: {error}")).into()
     };
-    let mut reader = CarReader::new(car).map_err(bad)?;
+    let mut reader = CarReader::new(car).map_err(invalid_car)?;
     let mut blocks = Vec::new();
-    while let Some(section) = reader.next_section().map_err(bad)? {
+    while let Some(section) = reader.next_section().map_err(invalid_car)? {
         blocks.push(Block { cid: section.cid, data: section.data });
     }
     Ok(blocks)
@@ -77,14 +82,14 @@ pub(super) async fn put_blocks(
 ) -> HttpResult {
     require_role(role, Role::Write)?;
     let car = node.body(body).await?;
-    let read = tokio::task::spawn_blocking(move || blocks_of(&car)).await;
+    let read = tokio::task::spawn_blocking(move || parse_blocks(&car)).await;
     let blocks = read.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))??;
     node.backend.put_many(&blocks).await?;
     Ok(Json(Stored { store: node.store, blocks: blocks.len() }).into_response())
 }
 
 /// Parses one CID per line.
-fn cids_of(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
+fn parse_cids(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
     let text = std::str::from_utf8(body).map_err(|error| invalid(error.to_string()))?;
     let mut cids = Vec::new();
     for line in text.lines() {
@@ -99,7 +104,7 @@ fn cids_of(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
 
 /// `POST /v1/has`: reports the presence of each CID, one per line.
 pub(super) async fn has(State(node): State<SharedNode>, body: Body) -> HttpResult {
-    let cids = cids_of(&node.body(body).await?)?;
+    let cids = parse_cids(&node.body(body).await?)?;
     let found = node.backend.presence(&cids).await?;
     let lines = found.into_iter().map(|presence| presence_text(presence) + "\n");
     Ok(text(lines.collect()))
@@ -113,7 +118,7 @@ pub(super) async fn delete(
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
-    let cids = cids_of(&node.body(body).await?)?;
+    let cids = parse_cids(&node.body(body).await?)?;
     let distinct: HashSet<&Cid> = cids.iter().collect();
     let cids: Vec<Cid> = distinct.into_iter().copied().collect();
     votes::unless_fenced(Arc::clone(&node), &headers, async move {
@@ -168,7 +173,7 @@ pub(super) async fn put_name(
 ) -> HttpResult {
     require_role(role, Role::Write)?;
     check::name(&name)?;
-    let cids = cids_of(&node.body(body).await?)?;
+    let cids = parse_cids(&node.body(body).await?)?;
     let [cid] = cids[..] else {
         return Err(invalid("the request body must contain exactly one CID".to_owned()));
     };

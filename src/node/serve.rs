@@ -1,4 +1,8 @@
 //! Runs the HTTP servers: listening, TLS, reloading of secrets and graceful shutdown.
+//!
+//! A storage node and a gateway share one listener, and differ in their routes and in how they
+//! stop. A node runs until a signal, and reloads its secrets on SIGHUP. A gateway runs as long as
+//! its caller wants, and watches its certificate files for a renewal.
 
 use std::future::IntoFuture as _;
 use std::io;
@@ -83,6 +87,11 @@ impl Serve {
         )))
     }
 
+    fn certificate_files(&self) -> Option<CertificateFiles> {
+        let (chain, key) = self.tls.clone()?;
+        Some(CertificateFiles { chain, key })
+    }
+
     /// Reads and parses the token file, if one is configured. Blocks on I/O.
     fn read_tokens(&self) -> Result<Option<Tokens>, BackendError> {
         let Some(path) = &self.tokens else { return Ok(None) };
@@ -114,7 +123,9 @@ pub fn serve(
 /// Returns the routes of a store, for a server that admits only trusted clients.
 pub(crate) fn store_routes(backend: Arc<dyn Backend>) -> Result<Router, BackendError> {
     let node = Node::new(backend)?;
-    Ok(Authenticator::for_store(node.store, None, true).protect(router(node)))
+    let tokens = None;
+    let insecure = true;
+    Ok(Authenticator::for_store(node.store, tokens, insecure).protect(router(node)))
 }
 
 /// Serves a gateway until `keep_running`, which is polled periodically, returns false.
@@ -127,7 +138,8 @@ pub fn serve_gateway(
     ready: impl FnOnce(SocketAddr),
     keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
-    serve_gateway_with(gateway, None, options, ready, keep_running)
+    let policy = None;
+    serve_gateway_with(gateway, policy, options, ready, keep_running)
 }
 
 /// Like [`serve_gateway`], with a policy for the CIDs that other users may fetch.
@@ -154,7 +166,7 @@ pub fn serve_routes(
     ready: impl FnOnce(SocketAddr),
     mut keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
-    let files = options.tls.clone();
+    let files = options.certificate_files();
     let shutdown = |tls: Option<RustlsConfig>| async move {
         let mut watcher = match (tls, files) {
             (Some(config), Some(files)) => Some(CertificateWatcher::new(config, files)),
@@ -172,7 +184,8 @@ pub fn serve_routes(
     runtime()?.block_on(listen(options, app, ready, shutdown))
 }
 
-fn fail(context: String) -> impl FnOnce(io::Error) -> BackendError {
+/// Returns a function that wraps an I/O error, and puts `context` before its text.
+fn with_context(context: String) -> impl FnOnce(io::Error) -> BackendError {
     move |error| BackendError::new(ErrorKind::Other, format!("{context}: {error}")).caused_by(error)
 }
 
@@ -185,7 +198,7 @@ fn runtime() -> Result<Runtime, BackendError> {
         .max_blocking_threads(MAX_BLOCKING_THREADS)
         .enable_all()
         .build();
-    runtime.map_err(fail("cannot start the async runtime".to_owned()))
+    runtime.map_err(with_context("cannot start the async runtime".to_owned()))
 }
 
 /// Binds the listener and serves `app` until the future from `shutdown` completes.
@@ -196,17 +209,18 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     shutdown: impl FnOnce(Option<RustlsConfig>) -> E,
 ) -> Result<(), BackendError> {
     let listener = TcpListener::bind(options.listen);
-    let listener = listener.map_err(fail(format!("cannot listen on {}", options.listen)))?;
-    let address = listener.local_addr().map_err(fail("cannot listen".to_owned()))?;
-    let tls = match &options.tls {
-        Some((cert, key)) => {
-            let config = load_certificates(cert, key).await.map(RustlsConfig::from_config);
+    let listener =
+        listener.map_err(with_context(format!("cannot listen on {}", options.listen)))?;
+    let address = listener.local_addr().map_err(with_context("cannot listen".to_owned()))?;
+    let tls = match options.certificate_files() {
+        Some(files) => {
+            let config = files.load().await.map(RustlsConfig::from_config);
             let context = format!(
                 "cannot load the certificates from {} and {}",
-                cert.display(),
-                key.display()
+                files.chain.display(),
+                files.key.display()
             );
-            Some(config.map_err(fail(context))?)
+            Some(config.map_err(with_context(context))?)
         }
         None => None,
     };
@@ -214,7 +228,7 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     let handle = Handle::new();
     let shutdown = shutdown(tls.clone());
     let app = app.into_make_service();
-    let cannot_serve = || fail("cannot serve".to_owned());
+    let cannot_serve = || with_context("cannot serve".to_owned());
     // `PeerAcceptor` sets `TCP_NODELAY`. Headers and body are separate writes, and the second would
     // otherwise wait 40 ms for a delayed ACK.
     let mut serving: BoxFuture<'_, io::Result<()>> = if let Some(config) = tls {
@@ -260,58 +274,72 @@ async fn handle_signals(
     Ok(())
 }
 
+/// The PEM files of a TLS certificate.
+struct CertificateFiles {
+    chain: PathBuf,
+    key: PathBuf,
+}
+
+impl CertificateFiles {
+    /// Loads a TLS configuration that offers only HTTP/1.1, the one protocol that the servers speak.
+    async fn load(&self) -> io::Result<Arc<ServerConfig>> {
+        let loaded = RustlsConfig::from_pem_file(&self.chain, &self.key).await?;
+        let mut config = ServerConfig::clone(&loaded.get_inner());
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(Arc::new(config))
+    }
+
+    /// Replaces the certificate in `config`. The old one stays if the files cannot be loaded.
+    async fn reload(&self, config: &RustlsConfig) {
+        match self.load().await {
+            Ok(loaded) => {
+                config.reload_from_config(loaded);
+                tracing::info!("reloaded the certificates");
+            }
+            Err(error) => {
+                tracing::error!(%error, "cannot reload certificates; keeping the old ones");
+            }
+        }
+    }
+
+    /// Returns the modification times of both files, or `None` if one is unknown.
+    async fn modified(&self) -> Option<[SystemTime; 2]> {
+        let modified = async |path: &Path| tokio::fs::metadata(path).await.ok()?.modified().ok();
+        Some([modified(&self.chain).await?, modified(&self.key).await?])
+    }
+}
+
 /// Reloads the TLS certificate when its files change.
 struct CertificateWatcher {
     config: RustlsConfig,
-    files: (PathBuf, PathBuf),
+    files: CertificateFiles,
     /// Modification times of the certificate and key at the last check.
-    changed: Option<[SystemTime; 2]>,
+    modified: Option<[SystemTime; 2]>,
     checked_at: Instant,
 }
 
 impl CertificateWatcher {
-    fn new(config: RustlsConfig, files: (PathBuf, PathBuf)) -> Self {
-        Self { config, files, changed: None, checked_at: Instant::now() }
+    fn new(config: RustlsConfig, files: CertificateFiles) -> Self {
+        Self { config, files, modified: None, checked_at: Instant::now() }
     }
 
     /// Reloads the files if they changed. During a renewal the certificate and key may not match;
     /// the old pair then stays in use until both are replaced.
     async fn poll(&mut self) {
-        if self.changed.is_some() && self.checked_at.elapsed() < CERTIFICATE_CHECK_INTERVAL {
+        if self.modified.is_some() && self.checked_at.elapsed() < CERTIFICATE_CHECK_INTERVAL {
             return;
         }
 
         self.checked_at = Instant::now();
-        let (cert, key) = &self.files;
-        let changed = async |path: &PathBuf| tokio::fs::metadata(path).await.ok()?.modified().ok();
-        let (Some(of_cert), Some(of_key)) = (changed(cert).await, changed(key).await) else {
-            return;
-        };
-        let before = self.changed.replace([of_cert, of_key]);
-        if before.is_some_and(|before| before != [of_cert, of_key]) {
-            reload_certificates(&self.config, &self.files).await;
+        let Some(modified) = self.files.modified().await else { return };
+        let before = self.modified.replace(modified);
+        if before.is_some_and(|before| before != modified) {
+            self.files.reload(&self.config).await;
         }
     }
 }
 
-/// Loads a TLS configuration that offers only HTTP/1.1, the one protocol that the servers speak.
-async fn load_certificates(cert: &Path, key: &Path) -> io::Result<Arc<ServerConfig>> {
-    let mut config =
-        ServerConfig::clone(&RustlsConfig::from_pem_file(cert, key).await?.get_inner());
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
-}
-
-async fn reload_certificates(config: &RustlsConfig, (cert, key): &(PathBuf, PathBuf)) {
-    match load_certificates(cert, key).await {
-        Ok(loaded) => {
-            config.reload_from_config(loaded);
-            tracing::info!("reloaded the certificates");
-        }
-        Err(error) => tracing::error!(%error, "cannot reload certificates; keeping the old ones"),
-    }
-}
-
+/// Reloads the tokens and the certificate. Each stays as it is if its files cannot be loaded.
 async fn reload_secrets(auth: &Authenticator, options: &Serve, tls: Option<&RustlsConfig>) {
     let read = options.clone();
     match tokio::task::spawn_blocking(move || read.read_tokens()).await {
@@ -323,7 +351,9 @@ async fn reload_secrets(auth: &Authenticator, options: &Serve, tls: Option<&Rust
         Err(error) => tracing::error!(%error, "cannot reload tokens; keeping the old ones"),
     }
 
-    if let (Some(config), Some(files)) = (tls, &options.tls) {
-        reload_certificates(config, files).await;
+    if let Some(config) = tls
+        && let Some(files) = options.certificate_files()
+    {
+        files.reload(config).await;
     }
 }

@@ -47,29 +47,69 @@ fn file_name(volume: VolumeId, number: u64) -> String {
     format!("{PREFIX}{volume}.{number}")
 }
 
-/// Returns the newest intact vote of `volume`, and the numbers of all its files in descending
-/// order.
-async fn load(
+/// A vote file in the journal's folder. The derived order is by number.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VoteFile {
+    number: u64,
+    len: u64,
+}
+
+/// The content of one volume's vote files.
+struct StoredVotes {
+    /// The newest intact vote.
+    vote: Vote,
+    /// The numbers of all the files, in descending order.
+    numbers: Vec<u64>,
+}
+
+/// Lists the vote files of `volume`, the newest first.
+async fn list_files(
     store: &dyn JournalStore,
     volume: VolumeId,
-) -> Result<(Vote, Vec<u64>), BackendError> {
+) -> Result<Vec<VoteFile>, BackendError> {
     let prefix = format!("{PREFIX}{volume}.");
-    let parse = |(name, len): (String, u64)| Some((name.strip_prefix(&prefix)?.parse().ok()?, len));
-    let mut files: Vec<(u64, u64)> =
-        store.list_segments().await?.into_iter().filter_map(parse).collect();
+    let mut files = Vec::new();
+    for (name, len) in store.list_segments().await? {
+        if let Some(suffix) = name.strip_prefix(&prefix)
+            && let Ok(number) = suffix.parse()
+        {
+            files.push(VoteFile { number, len });
+        }
+    }
     files.sort_unstable_by(|a, b| b.cmp(a));
+    Ok(files)
+}
 
-    let numbers: Vec<u64> = files.iter().map(|(number, _)| *number).collect();
-    for (number, len) in files {
+/// Stores `vote` as file `number`. Fails if that file exists.
+async fn create_file(
+    store: &dyn JournalStore,
+    volume: VolumeId,
+    number: u64,
+    vote: &Vote,
+) -> Result<(), BackendError> {
+    let data = json!(vote).to_string().into();
+    if store.create_segment(&file_name(volume, number), data).await? {
+        Ok(())
+    } else {
+        Err(BackendError::invalid("another process serves this store too"))
+    }
+}
+
+/// Reads the vote files of `volume`. Fails if one has held a vote, but none is intact.
+async fn load(store: &dyn JournalStore, volume: VolumeId) -> Result<StoredVotes, BackendError> {
+    let files = list_files(store, volume).await?;
+
+    let numbers: Vec<u64> = files.iter().map(|file| file.number).collect();
+    for VoteFile { number, len } in files {
         let bytes = store.read_segment(&file_name(volume, number), len).await?.unwrap_or_default();
         if let Ok(vote) = serde_json::from_slice(&bytes) {
-            return Ok((vote, numbers));
+            return Ok(StoredVotes { vote, numbers });
         }
     }
 
     // Number 0 is the empty state, which is written first and promises nothing.
     match numbers.first() {
-        None | Some(0) => Ok((Vote::default(), numbers)),
+        None | Some(0) => Ok(StoredVotes { vote: Vote::default(), numbers }),
         Some(number) => {
             let text = format!(
                 "journal/{} is damaged, so this store cannot vote; serve an empty directory in its \
@@ -86,7 +126,7 @@ pub(crate) async fn stored_vote(
     store: &dyn JournalStore,
     volume: VolumeId,
 ) -> Result<Vote, BackendError> {
-    Ok(load(store, volume).await?.0)
+    Ok(load(store, volume).await?.vote)
 }
 
 fn fenced(vote: &Vote) -> HttpError {
@@ -110,7 +150,7 @@ impl Votes {
             return Ok(vote.clone());
         }
         let _files = self.files.lock().await;
-        Ok(self.remember(volume, load(store, volume).await?.0))
+        Ok(self.remember(volume, load(store, volume).await?.vote))
     }
 
     /// Durably accepts `term`, and `set` if it is given, and returns the resulting vote. Fails with
@@ -122,36 +162,26 @@ impl Votes {
         set: Option<&InSyncSet>,
     ) -> Result<Vote, HttpError> {
         let volume = term.volume;
-        let known = self.get(store, volume).await?;
-        if known.advanced(term, set).ok_or_else(|| fenced(&known))? == known {
-            return Ok(known);
+        let current = self.get(store, volume).await?;
+        if current.advanced(term, set).ok_or_else(|| fenced(&current))? == current {
+            return Ok(current);
         }
 
         // A new term waits for the changes that were admitted under the previous one.
         let _exclusive =
-            if known.term == Some(*term) { None } else { Some(self.admission.write().await) };
+            if current.term == Some(*term) { None } else { Some(self.admission.write().await) };
         let _files = self.files.lock().await;
-        let (stored, mut numbers) = load(store, volume).await?;
+        let StoredVotes { vote: stored, mut numbers } = load(store, volume).await?;
         let vote = stored.advanced(term, set).ok_or_else(|| fenced(&stored))?;
-        let create = |number, vote: &Vote| {
-            let data = json!(vote).to_string().into();
-            async move {
-                let is_new = store.create_segment(&file_name(volume, number), data).await?;
-                if is_new {
-                    Ok(())
-                } else {
-                    Err(BackendError::invalid("another process serves this store too"))
-                }
-            }
-        };
 
         if numbers.iter().all(|number| *number == 0) {
             store.delete_segments(&[file_name(volume, 0)]).await?;
-            create(0, &stored).await?;
+            create_file(store, volume, 0, &stored).await?;
             numbers = vec![0];
         }
 
-        create(numbers.first().map_or(0, |last| last + 1), &vote).await?;
+        let next_number = numbers.first().map_or(0, |last| last + 1);
+        create_file(store, volume, next_number, &vote).await?;
         let vote = self.remember(volume, vote);
         let earlier: Vec<_> = numbers.into_iter().map(|number| file_name(volume, number)).collect();
         store.delete_segments(&earlier).await?;
@@ -160,7 +190,7 @@ impl Votes {
 }
 
 /// Returns the term that a request carries, or `None` if it has no term header.
-fn term_of(headers: &HeaderMap) -> Result<Option<Term>, BackendError> {
+fn request_term(headers: &HeaderMap) -> Result<Option<Term>, BackendError> {
     let term = headers.get(TERM_HEADER).map(|value| serde_json::from_slice(value.as_bytes()));
     term.transpose().map_err(|error| BackendError::invalid(format!("{TERM_HEADER}: {error}")))
 }
@@ -184,10 +214,11 @@ pub(super) async fn unless_fenced<T: Send + 'static>(
     headers: &HeaderMap,
     change: impl Future<Output = Result<T, BackendError>> + Send + 'static,
 ) -> Result<T, HttpError> {
-    let term = term_of(headers)?;
+    let term = request_term(headers)?;
     detached(async move {
         let Some(term) = term else { return Ok(change.await?) };
-        node.votes.advance(node.journal()?, &term, None).await?;
+        let in_sync_set = None;
+        node.votes.advance(node.journal()?, &term, in_sync_set).await?;
         let _admitted = node.votes.admission.read().await;
         let vote = node.votes.get(node.journal()?, term.volume).await?;
         if vote.admits(&term) { Ok(change.await?) } else { Err(fenced(&vote)) }
@@ -211,7 +242,7 @@ pub(super) async fn advance(
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
-    let term = term_of(&headers)?
+    let term = request_term(&headers)?
         .ok_or_else(|| BackendError::invalid(format!("the header {TERM_HEADER} is missing")))?;
     let body = node.body(body).await?;
     let set: Option<InSyncSet> = serde_json::from_slice(&body[..body.len().min(MAX_SET_BYTES)])

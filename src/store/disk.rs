@@ -25,7 +25,7 @@ use crate::runtime::{DiskSpace, Writeback};
 /// The extended attribute that holds [`DiskFile::tag`].
 const TAG: &str = "user.cairn.tag";
 
-/// How a file is opened.
+/// The access with which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenMode {
     /// Opens an existing file read-only.
@@ -34,6 +34,13 @@ pub(crate) enum OpenMode {
     ReadWrite,
     /// Creates a file, failing if it exists.
     CreateNew,
+}
+
+/// The kind of region that a seek in a sparse file looks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Region {
+    Data,
+    Hole,
 }
 
 /// Size and link count of a file.
@@ -73,15 +80,15 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Zeroes a range and frees its space without changing the file's length.
     fn punch(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Returns the offset of the next data (or hole) at or after `offset`, if any.
-    fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>>;
+    /// Returns the offset of the next `region` at or after `offset`, if any.
+    fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>>;
     /// Returns the offset of the first data at or after `offset`, if any.
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
-        self.seek(offset, false)
+        self.seek(offset, Region::Data)
     }
     /// Returns the offset of the first hole at or after `offset`, if any.
     fn next_hole(&self, offset: u64) -> io::Result<Option<u64>> {
-        self.seek(offset, true)
+        self.seek(offset, Region::Hole)
     }
     fn sync_data(&self) -> io::Result<()>;
     /// Starts writing the dirty pages. Makes nothing durable, and leaves errors to the next sync.
@@ -156,6 +163,7 @@ impl Disk for RealDisk {
     }
 }
 
+/// An open file of the host filesystem.
 #[derive(Debug)]
 struct RealFile {
     file: File,
@@ -209,15 +217,19 @@ impl DiskFile for RealFile {
         }
     }
 
-    fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>> {
-        let from = if hole { SeekFrom::Hole(offset) } else { SeekFrom::Data(offset) };
+    fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>> {
+        let from = match region {
+            Region::Data => SeekFrom::Data(offset),
+            Region::Hole => SeekFrom::Hole(offset),
+        };
         match rustix::fs::seek(&self.file, from) {
             Ok(found) => Ok(Some(found)),
             Err(Errno::NXIO) => Ok(None),
             // The filesystem does not support holes, so the whole file is data.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => {
                 let len = self.file.metadata()?.len();
-                Ok(if offset >= len { None } else { Some(if hole { len } else { offset }) })
+                let found = if region == Region::Hole { len } else { offset };
+                Ok((offset < len).then_some(found))
             }
             Err(error) => Err(error.into()),
         }

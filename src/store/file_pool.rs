@@ -20,7 +20,7 @@ use std::sync::{Arc, LazyLock, Weak};
 
 use parking_lot::Mutex;
 
-use super::disk::{Disk, DiskFile, FileStat, OpenMode, RealDisk};
+use super::disk::{Disk, DiskFile, FileStat, OpenMode, RealDisk, Region};
 use crate::runtime::{DiskSpace, descriptor_share};
 
 /// Upper bound on pooled descriptors, however high the process limit is.
@@ -36,14 +36,17 @@ pub(super) fn system_disk() -> Arc<dyn Disk> {
     Arc::clone(&SYSTEM_DISK)
 }
 
+/// The accounting of open descriptors that all files of a [`PooledDisk`] share.
 #[derive(Debug)]
 struct Pool {
+    /// The number of open files at which idle ones are closed. It is exceeded if all are in use.
     limit: usize,
     open: AtomicUsize,
     /// Eviction queue, in order of opening. Recently used files are moved to the back.
     order: Mutex<VecDeque<Weak<Slot>>>,
 }
 
+/// The part of a [`PooledFile`] through which the pool can close it.
 #[derive(Debug)]
 struct Slot {
     state: Mutex<State>,
@@ -53,12 +56,14 @@ struct Slot {
     /// Held during a sync. The kernel reports a writeback error only once, so a second caller must
     /// wait for the first one's result.
     syncing: Mutex<()>,
+    /// The file was used since eviction last passed it, so it gets a second chance.
     used: AtomicBool,
 }
 
 #[derive(Debug)]
 struct State {
     path: PathBuf,
+    /// `None` while the pool has the file closed.
     file: Option<Arc<dyn DiskFile>>,
     /// A write has completed since the last sync started.
     dirty: bool,
@@ -81,7 +86,8 @@ impl Pool {
         }
     }
 
-    fn opened(&self, slot: &Arc<Slot>) {
+    /// Counts a file that was opened, and queues it for eviction.
+    fn register_open(&self, slot: &Arc<Slot>) {
         self.open.fetch_add(1, Ordering::AcqRel);
         let mut order = self.order.lock();
         // Prune the entries left by dropped files.
@@ -91,7 +97,7 @@ impl Pool {
         order.push_back(Arc::downgrade(slot));
     }
 
-    fn closed(&self) {
+    fn register_close(&self) {
         let open = self.open.fetch_sub(1, Ordering::AcqRel);
         debug_assert!(open > 0, "more files were closed than opened");
     }
@@ -116,7 +122,7 @@ impl Slot {
             state.dirty = false;
         }
         drop(file);
-        pool.closed();
+        pool.register_close();
         true
     }
 }
@@ -146,7 +152,7 @@ impl PooledDisk {
             syncing: Mutex::default(),
             used: AtomicBool::new(true),
         });
-        self.pool.opened(&slot);
+        self.pool.register_open(&slot);
         Ok(PooledFile { disk: self.clone(), slot })
     }
 }
@@ -208,7 +214,7 @@ impl PooledFile {
             if state.file.is_none() {
                 state.file = Some(self.disk.inner.open(&state.path, OpenMode::ReadWrite)?);
                 *self.slot.cached_stat.lock() = None;
-                self.disk.pool.opened(&self.slot);
+                self.disk.pool.register_open(&self.slot);
             }
         }
     }
@@ -253,8 +259,8 @@ impl DiskFile for PooledFile {
         self.change(|file| file.punch(offset, len))
     }
 
-    fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>> {
-        self.file()?.seek(offset, hole)
+    fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>> {
+        self.file()?.seek(offset, region)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -312,7 +318,7 @@ impl DiskFile for PooledFile {
 impl Drop for PooledFile {
     fn drop(&mut self) {
         if self.slot.state.lock().file.take().is_some() {
-            self.disk.pool.closed();
+            self.disk.pool.register_close();
         }
     }
 }

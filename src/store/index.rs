@@ -124,7 +124,7 @@ pub struct MemoryIndex {
 struct State {
     /// Keyed by CID bytes, to match the order of [`BlockIndex::page`].
     blocks: BTreeMap<Vec<u8>, (Cid, Location)>,
-    marks: BTreeMap<u64, u64>,
+    marks: BTreeMap<SegmentId, u64>,
 }
 
 impl BlockIndex for MemoryIndex {
@@ -143,10 +143,10 @@ impl BlockIndex for MemoryIndex {
                     state.blocks.remove(&cid.to_bytes());
                 }
                 IndexChange::Mark(segment, 0) => {
-                    state.marks.remove(&segment.0);
+                    state.marks.remove(segment);
                 }
                 IndexChange::Mark(segment, len) => {
-                    state.marks.insert(segment.0, *len);
+                    state.marks.insert(*segment, *len);
                 }
             }
         }
@@ -163,8 +163,6 @@ impl BlockIndex for MemoryIndex {
 
     fn marks(&self) -> Result<Vec<IndexMark>> {
         let state = self.state.read();
-        let mark =
-            |(segment, len): (&u64, &u64)| IndexMark { segment: SegmentId(*segment), len: *len };
-        Ok(state.marks.iter().map(mark).collect())
+        Ok(state.marks.iter().map(|(&segment, &len)| IndexMark { segment, len }).collect())
     }
 }

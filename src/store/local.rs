@@ -4,8 +4,8 @@
 //! such as sealing, garbage collection and cache admission.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use super::cache::budget::Budget;
 use super::cache::downloads::Downloads;
 use super::cache::read_cache::{ReadCache, Trust};
-use super::disk::{Disk, DiskFile};
+use super::disk::Disk;
 use super::error::{Result, StoreError};
 use super::file_pool::system_disk;
 use super::gc::recent::RecentBlocks;
@@ -22,7 +22,8 @@ use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::Layout;
 use super::options::StoreOptions;
 use super::segments::open_files::OpenSegments;
-use super::segments::pack::{IfPending, PackWriter};
+use super::segments::pack::{Appended, IfPending, PackWriter};
+use super::segments::seal::SealingFile;
 use super::staging::overlay::{Staging, StagingOptions};
 use super::staging::retired::RetiredFiles;
 use super::used_bytes::UsedBytes;
@@ -55,7 +56,7 @@ pub struct VerifyProblem {
     pub error: StoreError,
 }
 
-/// How a block that is read from the disk is verified.
+/// The verification of a block that is read from the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
     /// Verifies the block by its checksum or, if it has none, by its hash on first use.
@@ -88,8 +89,8 @@ pub struct LocalStore {
     pub(super) retained: Arc<RetainCounts>,
     /// Running commits, counted by the [`RecentBlocks`] generation in which they started.
     pub(super) commits: [AtomicUsize; 2],
-    /// Segments whose staging file may still be sealed, each with a weak handle to that file.
-    pub(super) sealing: Mutex<Vec<(SegmentId, Weak<dyn DiskFile>)>>,
+    /// Segments whose staging file may still be sealed.
+    pub(super) sealing: Mutex<Vec<SealingFile>>,
     /// The shard that was last sealed into. Its entry in `segments/` is durable.
     pub(super) durable_shard: Mutex<Option<PathBuf>>,
     pub(super) retired: Arc<RetiredFiles>,
@@ -199,7 +200,7 @@ impl LocalStore {
     /// # Errors
     /// `Corrupt`, `SegmentMissing`, `Index`, `Io`.
     pub fn get(&self, cid: &Cid) -> Result<Option<Bytes>> {
-        if let Some(data) = identity(cid).or_else(|| self.cache.get(cid)) {
+        if let Some(data) = inline_data(cid).or_else(|| self.cache.get(cid)) {
             return Ok(Some(data));
         }
         let _gate = self.gate.read();
@@ -215,7 +216,7 @@ impl LocalStore {
     /// # Errors
     /// Same as [`LocalStore::get`], and `Io` if the range exceeds the block.
     pub fn read(&self, cid: &Cid, offset: u64, buf: &mut [u8]) -> Result<bool> {
-        if let Some(data) = identity(cid).or_else(|| self.cache.get(cid)) {
+        if let Some(data) = inline_data(cid).or_else(|| self.cache.get(cid)) {
             self.copy_part(cid, &data, offset, buf)?;
             return Ok(true);
         }
@@ -232,7 +233,7 @@ impl LocalStore {
         if is_whole && !ReadCache::is_cacheable(buf.len()) {
             // Verify in the caller's buffer, which saves a copy on sequential reads.
             self.retry_if_moved(cid, location, |location| {
-                self.fill(cid, location, buf, Check::Fast)
+                self.read_verified(cid, location, buf, Check::Fast)
             })?;
         } else if let Some(slot) = self.cache.streamed(cid, &location) {
             let mut slot = slot.lock();
@@ -362,7 +363,7 @@ impl LocalStore {
     /// Returns whether an indexed block matches its hash, so that new data is never deduplicated
     /// against a corrupt copy.
     fn is_intact_on_disk(&self, cid: &Cid) -> Result<bool> {
-        let Some(location) = self.index.get(cid)? else { return Ok(identity(cid).is_some()) };
+        let Some(location) = self.index.get(cid)? else { return Ok(inline_data(cid).is_some()) };
         if self.cache.is_verified(&location) {
             return Ok(true);
         }
@@ -388,7 +389,8 @@ impl LocalStore {
     /// # Errors
     /// `Poisoned`, `Index`, `NoSpace`, `Io`.
     pub fn sync(&self, ticket: PackTicket) -> Result<()> {
-        self.packs.sync(ticket.0)
+        let PackTicket(position) = ticket;
+        self.packs.sync(position)
     }
 
     /// Like [`LocalStore::sync`], for everything appended so far.
@@ -483,13 +485,15 @@ impl LocalStore {
             recent.touch(&block.cid);
         }
 
-        let (locations, ticket) = self.packs.append(blocks, if_pending)?;
+        let Appended { locations, ticket } = self.packs.append(blocks, if_pending)?;
         debug_assert_eq!(locations.len(), blocks.len(), "an appended block has no location");
         for (block, location) in blocks.iter().zip(&locations) {
             self.cache.set_verified(location, Trust::Stored);
             self.cache.put(&block.cid, &block.data);
         }
-        self.note_used(blocks.iter().map(|block| block.data.len() as u64 + FRAMING_BYTES).sum());
+        self.add_used_bytes(
+            blocks.iter().map(|block| block.data.len() as u64 + FRAMING_BYTES).sum(),
+        );
         Ok(PackTicket(ticket))
     }
 
@@ -504,7 +508,7 @@ impl LocalStore {
     /// Returns whether a block is durably stored, and if so protects it from the running GC pass.
     /// Pending blocks do not count, because the caller would still have to wait for their sync.
     fn is_indexed(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool> {
-        if identity(cid).is_some() {
+        if inline_data(cid).is_some() {
             return Ok(true);
         }
 
@@ -518,6 +522,7 @@ impl LocalStore {
         Ok(present)
     }
 
+    /// Like [`Self::find`], and counts the lookup as a hit or a miss.
     fn find_to_read(&self, cid: &Cid) -> Result<Option<Location>> {
         let found = self.find(cid)?;
         let metrics = telemetry::metrics();
@@ -570,25 +575,31 @@ impl LocalStore {
             });
         }
 
-        let data = buffers::filled(len, |buf| self.fill(cid, location, buf, check))?;
+        let data = buffers::filled(len, |buf| self.read_verified(cid, location, buf, check))?;
         self.cache.put(cid, &data);
         Ok(data)
     }
 
     /// Reads the whole block into `buf`. After an error, the contents of `buf` must not be used.
-    fn fill(&self, cid: &Cid, location: &Location, buf: &mut [u8], check: Check) -> Result<()> {
+    fn read_verified(
+        &self,
+        cid: &Cid,
+        location: &Location,
+        buf: &mut [u8],
+        check: Check,
+    ) -> Result<()> {
         self.files.read(cid, location, 0, buf)?;
         let is_fast = check == Check::Fast;
         let may_have_checksum =
             is_fast && Checksum::is_kept_for(buf.len()) && !self.cache.is_corrupt(location);
         let checksum = if may_have_checksum { self.checksum_of(cid)? } else { None };
-        let passes = match checksum {
+        let is_trusted = match checksum {
             Some(checksum) => Checksum::of(buf) == checksum,
             None => is_fast && self.cache.was_read(location),
         };
 
         // After a mismatch the hash decides, because the checksum itself may be the damaged part.
-        if !passes {
+        if !is_trusted {
             let metrics = telemetry::metrics();
             metrics.store_blocks_verified.inc();
             if cid::verify(cid, buf) != cid::Verdict::Match {
@@ -619,6 +630,7 @@ impl LocalStore {
         self.retry_if_moved(cid, location, |location| self.load_from(cid, location, Check::Hash))
     }
 
+    /// Fills `buf` from `offset` within `data`. Fails if the range exceeds the block.
     fn copy_part(&self, cid: &Cid, data: &Bytes, offset: u64, buf: &mut [u8]) -> Result<()> {
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         let part = start.checked_add(buf.len()).and_then(|end| data.get(start..end));
@@ -641,12 +653,13 @@ impl LocalStore {
         if self.poisoned.load(Ordering::Acquire) { Err(StoreError::Poisoned) } else { Ok(()) }
     }
 
-    pub(super) fn note_used(&self, bytes: u64) {
+    /// Counts newly written bytes, and wakes the evictor if they fill the cache.
+    pub(super) fn add_used_bytes(&self, bytes: u64) {
         let used = self.used.add(bytes);
         if let Some(used) = used
             && let Some(budget) = &self.budget
         {
-            budget.note_usage(used);
+            budget.wake_evictor_if_full(used);
         }
     }
 
@@ -660,6 +673,6 @@ impl LocalStore {
 }
 
 /// Returns the data embedded in an identity CID. Such blocks are never stored.
-fn identity(cid: &Cid) -> Option<Bytes> {
+fn inline_data(cid: &Cid) -> Option<Bytes> {
     (cid.hash().code() == cid::IDENTITY).then(|| Bytes::copy_from_slice(cid.hash().digest()))
 }

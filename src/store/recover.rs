@@ -68,7 +68,16 @@ pub(super) fn recover(
     }
 
     // The remaining packs have no mark.
-    for id in on_disk {
+    remove_empty_packs(disk, layout, on_disk)
+}
+
+/// Removes those of the unindexed `packs` that hold no block, and warns about the others.
+fn remove_empty_packs(
+    disk: &dyn Disk,
+    layout: &Layout,
+    packs: HashSet<SegmentId>,
+) -> Result<(), StoreError> {
+    for id in packs {
         let path = layout.file(id);
         let io = |error| StoreError::io(&path, error);
         let len = disk.open(&path, OpenMode::Read).map_err(io)?.stat().map_err(io)?.len;

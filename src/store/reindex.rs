@@ -21,16 +21,16 @@ const BATCH: usize = 4096;
 /// leaves of `leaf_bytes`. Changes no file.
 pub(crate) fn reindex(dir: &Path, leaf_bytes: u64, index: &dyn BlockIndex) -> Result<()> {
     let layout = Layout::new(dir);
-    for shard in entries(&layout.segments())? {
+    for shard in list_directory(&layout.segments())? {
         if !std::fs::metadata(&shard).map_err(|error| StoreError::io(&shard, error))?.is_dir() {
             continue;
         }
-        for (id, path) in segments(&shard, "seg")? {
+        for SegmentFile { id, path } in list_segments(&shard, "seg")? {
             index_flat(id, &path, leaf_bytes, index)?;
         }
     }
 
-    for (id, path) in segments(&layout.packs(), "car")? {
+    for SegmentFile { id, path } in list_segments(&layout.packs(), "car")? {
         index_pack(id, &path, index)?;
     }
     Ok(())
@@ -52,7 +52,7 @@ pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(
     to.apply(&marks.collect::<Vec<_>>())
 }
 
-fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
+fn list_directory(dir: &Path) -> Result<Vec<PathBuf>> {
     let listed =
         fs::read_dir(dir).and_then(|listing| listing.map(|entry| Ok(entry?.path())).collect());
     match listed {
@@ -61,11 +61,20 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
     }
 }
 
-fn segments(dir: &Path, extension: &str) -> Result<Vec<(SegmentId, PathBuf)>> {
+/// A segment on the disk. The derived order is by id.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SegmentFile {
+    id: SegmentId,
+    path: PathBuf,
+}
+
+/// Returns the segments in `dir` whose names have `extension`, the oldest first.
+fn list_segments(dir: &Path, extension: &str) -> Result<Vec<SegmentFile>> {
     let parse = |path: PathBuf| {
-        Some((layout::parse_segment_name(path.file_name()?.to_str()?, extension)?, path))
+        let id = layout::parse_segment_name(path.file_name()?.to_str()?, extension)?;
+        Some(SegmentFile { id, path })
     };
-    let mut found: Vec<_> = entries(dir)?.into_iter().filter_map(parse).collect();
+    let mut found: Vec<_> = list_directory(dir)?.into_iter().filter_map(parse).collect();
     found.sort();
     Ok(found)
 }

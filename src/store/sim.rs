@@ -1,5 +1,8 @@
-//! An in-memory disk for crash tests. At a power cut, each unsynced change is applied, torn or lost
-//! at random.
+//! An in-memory disk for crash tests.
+//!
+//! The disk keeps two versions of each file and of the namespace: the one that reads see, and the
+//! durable one. A change is pending until its file or directory is synced. At a power cut, each
+//! pending change is applied, torn or lost at random.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -9,7 +12,7 @@ use std::thread::ThreadId;
 
 use parking_lot::Mutex;
 
-use super::disk::{Disk, DiskFile, FileStat, OpenMode};
+use super::disk::{Disk, DiskFile, FileStat, OpenMode, Region};
 use crate::runtime::DiskSpace;
 
 /// The unit of atomic writes, in bytes.
@@ -18,16 +21,16 @@ const SECTOR: usize = 512;
 /// A change to a file's data that has not been synced yet.
 #[derive(Debug, Clone)]
 enum Change {
-    Write(u64, Vec<u8>),
+    Write { offset: u64, data: Vec<u8> },
     SetLen(u64),
-    Punch(u64, u64),
+    Punch { offset: u64, len: u64 },
 }
 
 /// A change to a directory that has not been synced yet.
 #[derive(Debug, Clone)]
 enum NameChange {
-    Create(PathBuf, u64),
-    Rename(PathBuf, PathBuf, u64),
+    Create { path: PathBuf, inode: u64 },
+    Rename { from: PathBuf, to: PathBuf, inode: u64 },
     Remove(PathBuf),
 }
 
@@ -43,13 +46,20 @@ struct Inode {
 #[derive(Debug, Default)]
 struct State {
     inodes: HashMap<u64, Inode>,
+    /// The inode of each name, as a lookup sees it.
     names: BTreeMap<PathBuf, u64>,
+    /// The names that survive a crash.
     durable: BTreeMap<PathBuf, u64>,
     pending: Vec<NameChange>,
+    /// The number of syncs so far.
     syncs: u64,
+    /// The number of the sync at which the power is cut.
     cut_at: Option<u64>,
+    /// The power is off, so every operation fails.
     off: bool,
+    /// Syncs fail.
     failing: bool,
+    /// Writes fail with `StorageFull`.
     full: bool,
     uncached: Vec<u64>,
     /// The threads that closed unlinked files.
@@ -58,7 +68,11 @@ struct State {
 
 /// A simulated disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SimDisk(Arc<Mutex<State>>, Arc<Mutex<()>>);
+pub(crate) struct SimDisk {
+    state: Arc<Mutex<State>>,
+    /// Every write passes through this lock, so holding it stalls them.
+    write_gate: Arc<Mutex<()>>,
+}
 
 #[derive(Debug)]
 struct SimFile {
@@ -72,7 +86,7 @@ fn power_off() -> io::Error {
 
 fn apply(bytes: &mut Vec<u8>, change: &Change) {
     match change {
-        Change::Write(offset, data) => {
+        Change::Write { offset, data } => {
             let end = *offset as usize + data.len();
             if bytes.len() < end {
                 bytes.resize(end, 0);
@@ -80,19 +94,30 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
             bytes[*offset as usize..end].copy_from_slice(data);
         }
         Change::SetLen(len) => bytes.resize(*len as usize, 0),
-        Change::Punch(offset, len) => {
+        Change::Punch { offset, len } => {
             let end = ((offset + len) as usize).min(bytes.len());
             bytes[(*offset as usize).min(end)..end].fill(0);
         }
     }
 }
 
+/// Applies a torn write: the new length is persisted, but only some of the sectors.
+fn apply_torn(bytes: &mut Vec<u8>, offset: usize, data: &[u8], rng: &mut fastrand::Rng) {
+    bytes.resize(bytes.len().max(offset + data.len()), 0);
+    for (number, sector) in data.chunks(SECTOR).enumerate() {
+        if rng.bool() {
+            let start = offset + number * SECTOR;
+            bytes[start..start + sector.len()].copy_from_slice(sector);
+        }
+    }
+}
+
 fn apply_name(names: &mut BTreeMap<PathBuf, u64>, change: &NameChange) {
     match change {
-        NameChange::Create(path, inode) => {
+        NameChange::Create { path, inode } => {
             names.insert(path.clone(), *inode);
         }
-        NameChange::Rename(from, to, inode) => {
+        NameChange::Rename { from, to, inode } => {
             names.remove(from);
             names.insert(to.clone(), *inode);
         }
@@ -106,21 +131,21 @@ impl NameChange {
     fn touches(&self, dir: &Path) -> bool {
         let inside = |path: &Path| path.parent() == Some(dir);
         match self {
-            Self::Create(path, _) | Self::Remove(path) => inside(path),
-            Self::Rename(from, to, _) => inside(from) || inside(to),
+            Self::Create { path, .. } | Self::Remove(path) => inside(path),
+            Self::Rename { from, to, .. } => inside(from) || inside(to),
         }
     }
 }
 
 impl State {
-    fn check(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         if self.off { Err(power_off()) } else { Ok(()) }
     }
 
     /// Counts a sync and returns whether it takes effect. A scheduled power cut happens either just
     /// before or just after it.
     fn begin_sync(&mut self) -> io::Result<bool> {
-        self.check()?;
+        self.check_power()?;
         self.syncs += 1;
         if self.failing {
             return Err(io::Error::other("the disk failed a sync"));
@@ -130,42 +155,42 @@ impl State {
     }
 
     fn end_sync(&self) -> io::Result<()> {
-        self.check()
+        self.check_power()
     }
 }
 
 impl SimDisk {
     /// Blocks all writes until the guard is dropped.
     pub fn stall_writes(&self) -> parking_lot::MutexGuard<'_, ()> {
-        self.1.lock()
+        self.write_gate.lock()
     }
 
     /// Returns the start offsets of all `uncache` calls.
     pub fn uncached(&self) -> Vec<u64> {
-        self.0.lock().uncached.clone()
+        self.state.lock().uncached.clone()
     }
 
     pub fn freed_by(&self) -> Vec<ThreadId> {
-        self.0.lock().freed_by.clone()
+        self.state.lock().freed_by.clone()
     }
 
     pub fn syncs(&self) -> u64 {
-        self.0.lock().syncs
+        self.state.lock().syncs
     }
 
     /// Schedules a power cut at the `n`th sync, counting from 1.
     pub fn cut_at(&self, n: u64) {
-        self.0.lock().cut_at = Some(n);
+        self.state.lock().cut_at = Some(n);
     }
 
     /// Cancels the scheduled power cut.
     pub fn disarm(&self) {
-        self.0.lock().cut_at = None;
+        self.state.lock().cut_at = None;
     }
 
     /// Cuts the power immediately.
     pub fn cut(&self) {
-        self.0.lock().off = true;
+        self.state.lock().off = true;
     }
 
     /// Simulates a sync of a file whose data is not stored on this disk.
@@ -174,45 +199,36 @@ impl SimDisk {
     }
 
     pub fn is_off(&self) -> bool {
-        self.0.lock().off
+        self.state.lock().off
     }
 
     pub fn fail_syncs(&self, failing: bool) {
-        self.0.lock().failing = failing;
+        self.state.lock().failing = failing;
     }
 
     /// Sets whether writes fail with `StorageFull`.
     pub fn fill(&self, full: bool) {
-        self.0.lock().full = full;
+        self.state.lock().full = full;
     }
 
     pub fn exists(&self, path: &Path) -> bool {
-        self.0.lock().names.contains_key(path)
+        self.state.lock().names.contains_key(path)
     }
 
     pub fn names(&self) -> Vec<PathBuf> {
-        self.0.lock().names.keys().cloned().collect()
+        self.state.lock().names.keys().cloned().collect()
     }
 
     /// Simulates a power cycle, keeping a random part of the unsynced changes.
     pub fn crash(&self, rng: &mut fastrand::Rng) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let state = &mut *state;
         for inode in state.inodes.values_mut() {
             for change in std::mem::take(&mut inode.pending) {
                 match (rng.u8(0..3), change) {
                     (0, _) => {}
-                    (1, Change::Write(offset, data)) => {
-                        // Torn write: the new length is persisted, but only some of the sectors.
-                        let end = offset as usize + data.len();
-                        let len = inode.durable.len().max(end);
-                        inode.durable.resize(len, 0);
-                        for (i, part) in data.chunks(SECTOR).enumerate() {
-                            if rng.bool() {
-                                let offset = offset as usize + i * SECTOR;
-                                inode.durable[offset..offset + part.len()].copy_from_slice(part);
-                            }
-                        }
+                    (1, Change::Write { offset, data }) => {
+                        apply_torn(&mut inode.durable, offset as usize, &data, rng);
                     }
                     (_, change) => apply(&mut inode.durable, &change),
                 }
@@ -223,7 +239,7 @@ impl SimDisk {
         for change in std::mem::take(&mut state.pending) {
             match (rng.u8(0..3), &change) {
                 (0, _) => {}
-                (1, NameChange::Rename(_, to, inode)) => {
+                (1, NameChange::Rename { to, inode, .. }) => {
                     state.durable.insert(to.clone(), *inode);
                 }
                 _ => apply_name(&mut state.durable, &change),
@@ -238,8 +254,8 @@ impl SimDisk {
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
-        let mut state = self.0.lock();
-        state.check()?;
+        let mut state = self.state.lock();
+        state.check_power()?;
         let inode = match (state.names.get(path), mode) {
             (Some(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (Some(inode), _) => *inode,
@@ -247,7 +263,7 @@ impl Disk for SimDisk {
                 let inode = state.inodes.len() as u64;
                 state.inodes.insert(inode, Inode::default());
                 state.names.insert(path.to_owned(), inode);
-                state.pending.push(NameChange::Create(path.to_owned(), inode));
+                state.pending.push(NameChange::Create { path: path.to_owned(), inode });
                 inode
             }
             (None, _) => return Err(io::ErrorKind::NotFound.into()),
@@ -256,33 +272,33 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.0.lock();
-        state.check()?;
+        let mut state = self.state.lock();
+        state.check_power()?;
         if state.names.contains_key(to) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
 
         let inode = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
-        let change = NameChange::Rename(from.to_owned(), to.to_owned(), inode);
+        let change = NameChange::Rename { from: from.to_owned(), to: to.to_owned(), inode };
         apply_name(&mut state.names, &change);
         state.pending.push(change);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.0.lock();
-        state.check()?;
+        let mut state = self.state.lock();
+        state.check_power()?;
         state.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
         state.pending.push(NameChange::Remove(path.to_owned()));
         Ok(())
     }
 
     fn make_dir(&self, _: &Path) -> io::Result<()> {
-        self.0.lock().check()
+        self.state.lock().check_power()
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if state.begin_sync()? {
             let pending = std::mem::take(&mut state.pending);
             let (synced, later): (Vec<_>, Vec<_>) =
@@ -296,8 +312,8 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        let state = self.0.lock();
-        state.check()?;
+        let state = self.state.lock();
+        state.check_power()?;
         let mut names: Vec<String> = state
             .names
             .keys()
@@ -315,8 +331,8 @@ impl Disk for SimDisk {
 
 impl SimFile {
     fn change(&self, change: Change) -> io::Result<()> {
-        let mut state = self.disk.0.lock();
-        state.check()?;
+        let mut state = self.disk.state.lock();
+        state.check_power()?;
         let inode = state.inodes.get_mut(&self.inode).ok_or(io::ErrorKind::NotFound)?;
         apply(&mut inode.bytes, &change);
         inode.pending.push(change);
@@ -326,7 +342,7 @@ impl SimFile {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        let mut state = self.disk.0.lock();
+        let mut state = self.disk.state.lock();
         if !state.names.values().any(|inode| *inode == self.inode) {
             state.freed_by.push(std::thread::current().id());
         }
@@ -335,8 +351,8 @@ impl Drop for SimFile {
 
 impl DiskFile for SimFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let state = self.disk.0.lock();
-        state.check()?;
+        let state = self.disk.state.lock();
+        state.check_power()?;
         let bytes = &state.inodes[&self.inode].bytes;
         let start = (offset as usize).min(bytes.len());
         let count = buf.len().min(bytes.len() - start);
@@ -346,10 +362,10 @@ impl DiskFile for SimFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         drop(self.disk.stall_writes());
-        if self.disk.0.lock().full {
+        if self.disk.state.lock().full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        self.change(Change::Write(offset, data.to_vec()))
+        self.change(Change::Write { offset, data: data.to_vec() })
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -357,33 +373,33 @@ impl DiskFile for SimFile {
     }
 
     fn stat(&self) -> io::Result<FileStat> {
-        let state = self.disk.0.lock();
-        state.check()?;
+        let state = self.disk.state.lock();
+        state.check_power()?;
         let len = state.inodes[&self.inode].bytes.len() as u64;
         let links = state.names.values().filter(|inode| **inode == self.inode).count() as u64;
         Ok(FileStat { len, allocated: len, links })
     }
 
     fn reserve(&self, _: u64, _: u64) -> io::Result<()> {
-        self.disk.0.lock().check()
+        self.disk.state.lock().check_power()
     }
 
     fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.change(Change::Punch(offset, len))
+        self.change(Change::Punch { offset, len })
     }
 
-    fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>> {
+    fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>> {
         let len = self.stat()?.len;
-        Ok((offset < len).then_some(if hole { len } else { offset }))
+        Ok((offset < len).then_some(if region == Region::Hole { len } else { offset }))
     }
 
     fn uncache(&self, offset: u64, _: u64) -> io::Result<()> {
-        self.disk.0.lock().uncached.push(offset);
+        self.disk.state.lock().uncached.push(offset);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.disk.0.lock();
+        let mut state = self.disk.state.lock();
         let takes_effect = state.begin_sync();
         if let Some(inode) = state.inodes.get_mut(&self.inode) {
             if takes_effect.as_ref().is_ok_and(|takes_effect| *takes_effect) {

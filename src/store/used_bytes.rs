@@ -21,7 +21,9 @@ struct State {
 /// The running total of used space. It may be too high after a count that ran concurrently with
 /// writes, but never too low.
 #[derive(Default)]
-pub(super) struct UsedBytes(Mutex<State>);
+pub(super) struct UsedBytes {
+    state: Mutex<State>,
+}
 
 /// Space that is promised to one write. Drop it after the write has been added.
 pub(super) struct Reservation<'u> {
@@ -31,7 +33,7 @@ pub(super) struct Reservation<'u> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        let mut state = self.used.0.lock();
+        let mut state = self.used.state.lock();
         debug_assert!(state.reserved >= self.bytes, "more space was returned than reserved");
         state.reserved -= self.bytes;
     }
@@ -40,15 +42,15 @@ impl Drop for Reservation<'_> {
 impl UsedBytes {
     /// Returns the bytes in use, or `None` if they have not been counted yet.
     pub fn total(&self) -> Option<u64> {
-        self.0.lock().total
+        self.state.lock().total
     }
 
     /// Replaces the total with the result of `count`, and the writes that it may have missed.
     pub fn recount(&self, count: impl FnOnce() -> Result<u64>) -> Result<u64> {
-        let added_before = self.0.lock().added;
+        let added_before = self.state.lock().added;
         let counted = count()?;
 
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let total = counted.saturating_add(state.added.wrapping_sub(added_before));
         state.total = Some(total);
         Ok(total)
@@ -56,20 +58,20 @@ impl UsedBytes {
 
     /// Adds written bytes. Returns the new total, if it is known.
     pub fn add(&self, bytes: u64) -> Option<u64> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.added = state.added.wrapping_add(bytes);
         state.total = state.total.map(|total| total.saturating_add(bytes));
         state.total
     }
 
     pub fn subtract(&self, bytes: u64) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.total = state.total.map(|total| total.saturating_sub(bytes));
     }
 
     /// Reserves `bytes`, if the total is known and stays within `limit` with all reservations.
     pub fn reserve(&self, bytes: u64, limit: u64) -> Option<Reservation<'_>> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if state.total?.saturating_add(state.reserved).saturating_add(bytes) > limit {
             return None;
         }

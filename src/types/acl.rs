@@ -14,20 +14,52 @@ pub(crate) const SETUID_AND_SETGID: u32 = 0o6000;
 
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
+/// The tags of entries, in the order in which a valid ACL has them.
 const USER_OWNER: u16 = 0x01;
 const USER: u16 = 0x02;
 const GROUP_OWNER: u16 = 0x04;
 const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
+/// The id of an entry that names no user or group.
 const UNDEFINED_ID: u32 = u32::MAX;
 
+/// The permissions of one user, group or class of users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Entry {
+    /// The kind of entry, such as [`USER_OWNER`] or [`GROUP`].
     tag: u16,
     /// Read 4, write 2, execute 1.
     perm: u16,
+    /// The user or group that a [`USER`] or [`GROUP`] entry names.
     id: u32,
+}
+
+impl Entry {
+    /// Decodes the [`ENTRY_BYTES`] of one entry.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let (tag, rest) = bytes.split_first_chunk()?;
+        let (perm, id) = rest.split_first_chunk()?;
+        Some(Self {
+            tag: u16::from_le_bytes(*tag),
+            perm: u16::from_le_bytes(*perm),
+            id: u32::from_le_bytes(id.try_into().ok()?),
+        })
+    }
+
+    /// Returns the entry as a line of the text form, such as `user:1000:rw-`.
+    fn to_line(self) -> String {
+        let subject = match self.tag {
+            USER_OWNER => "user:".to_owned(),
+            USER => format!("user:{}", self.id),
+            GROUP_OWNER => "group:".to_owned(),
+            GROUP => format!("group:{}", self.id),
+            MASK => "mask:".to_owned(),
+            _ => "other:".to_owned(),
+        };
+        let letter = |bit: u16, letter| if self.perm & bit == 0 { '-' } else { letter };
+        format!("{subject}:{}{}{}\n", letter(4, 'r'), letter(2, 'w'), letter(1, 'x'))
+    }
 }
 
 /// A valid ACL, with its entries in acl(5) order.
@@ -44,15 +76,7 @@ impl Acl {
             return None;
         }
 
-        let entries = rest.chunks_exact(ENTRY_BYTES).map(|bytes| {
-            let [t0, t1, p0, p1, id @ ..] = bytes else { return None };
-            let entry = Entry {
-                tag: u16::from_le_bytes([*t0, *t1]),
-                perm: u16::from_le_bytes([*p0, *p1]),
-                id: u32::from_le_bytes(id.try_into().ok()?),
-            };
-            Some(entry)
-        });
+        let entries = rest.chunks_exact(ENTRY_BYTES).map(Entry::parse);
         let acl = Self(entries.collect::<Option<_>>()?);
         (acl.is_empty() || acl.is_valid()).then_some(acl)
     }
@@ -94,6 +118,7 @@ impl Acl {
             && (!has_named_entries || count(MASK) == 1)
     }
 
+    /// Returns the permissions of the first entry with `tag`.
     fn perm(&self, tag: u16) -> Option<u32> {
         self.0.iter().find(|entry| entry.tag == tag).map(|entry| u32::from(entry.perm))
     }
@@ -170,7 +195,7 @@ impl Acl {
         grants(self.perm(OTHER).unwrap_or(0))
     }
 
-    /// Whether `wanted` is granted to every user but the owner, whatever their groups.
+    /// Returns whether `wanted` is granted to every user but the owner, whatever their groups.
     pub(crate) fn allows_anyone(&self, wanted: u32) -> bool {
         // The mask is an entry too, and limits the others in the same way.
         let mut entries = self.0.iter().filter(|entry| entry.tag != USER_OWNER);
@@ -179,19 +204,7 @@ impl Acl {
 
     /// Returns the text form of acl(5), with numeric ids.
     pub(crate) fn to_text(&self) -> String {
-        let line = |entry: &Entry| {
-            let subject = match entry.tag {
-                USER_OWNER => "user:".to_owned(),
-                USER => format!("user:{}", entry.id),
-                GROUP_OWNER => "group:".to_owned(),
-                GROUP => format!("group:{}", entry.id),
-                MASK => "mask:".to_owned(),
-                _ => "other:".to_owned(),
-            };
-            let letter = |bit: u16, letter| if entry.perm & bit == 0 { '-' } else { letter };
-            format!("{subject}:{}{}{}\n", letter(4, 'r'), letter(2, 'w'), letter(1, 'x'))
-        };
-        self.0.iter().map(line).collect()
+        self.0.iter().copied().map(Entry::to_line).collect()
     }
 
     /// Builds an ACL from `mode`, named users as (uid, permissions) pairs, and their `mask`.

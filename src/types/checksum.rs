@@ -9,7 +9,11 @@ use crc_fast::CrcParams;
 static CRC_64_NVME: LazyLock<CrcParams> = LazyLock::new(|| {
     let polynomial = 0xad93_d235_94c9_3659;
     let check = 0xae8b_1486_0a79_9888;
-    CrcParams::new("CRC-64/NVME", 64, polynomial, u64::MAX, true, u64::MAX, check)
+    let width = 64;
+    let initial = u64::MAX;
+    let is_reflected = true;
+    let final_xor = u64::MAX;
+    CrcParams::new("CRC-64/NVME", width, polynomial, initial, is_reflected, final_xor, check)
 });
 
 /// The CRC-64/NVME of a block, taken from the bytes that were hashed for its CID. It detects damage,
@@ -101,9 +105,9 @@ impl RangeChecksums {
     /// Appends the checksum of the whole block, where every release looks for it, and then the others
     /// in order. Each is a big-endian `u64`.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(self.whole().0.to_be_bytes());
-        for prefix in &self.prefixes[..self.prefixes.len() - 1] {
-            out.extend(prefix.0.to_be_bytes());
+        let shorter = &self.prefixes[..self.prefixes.len() - 1];
+        for Checksum(value) in [self.whole()].iter().chain(shorter) {
+            out.extend(value.to_be_bytes());
         }
     }
 

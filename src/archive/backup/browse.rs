@@ -41,19 +41,12 @@ pub(crate) struct ListedBackup {
     pub schedule: Option<String>,
 }
 
-/// The backups of a target, oldest first.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ListedBackups {
-    pub backups: Vec<ListedBackup>,
-}
-
-impl ListedBackups {
-    pub fn of(heads: Vec<Head>) -> Self {
-        let row = |Head { id, held, manifest, .. }| match manifest {
-            Err(reason) => {
-                ListedBackup { id, held, damage: Some(reason), ..ListedBackup::default() }
-            }
-            Ok(manifest) => ListedBackup {
+impl ListedBackup {
+    fn from_head(head: Head) -> Self {
+        let Head { id, held, manifest, .. } = head;
+        match manifest {
+            Err(reason) => Self { id, held, damage: Some(reason), ..Self::default() },
+            Ok(manifest) => Self {
                 id,
                 held,
                 damage: None,
@@ -67,8 +60,19 @@ impl ListedBackups {
                 unreadable_files: Some(manifest.unreadable_files),
                 schedule: manifest.schedule,
             },
-        };
-        Self { backups: heads.into_iter().map(row).collect() }
+        }
+    }
+}
+
+/// The backups of a target, oldest first.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ListedBackups {
+    pub backups: Vec<ListedBackup>,
+}
+
+impl ListedBackups {
+    pub fn of(heads: Vec<Head>) -> Self {
+        Self { backups: heads.into_iter().map(ListedBackup::from_head).collect() }
     }
 }
 
@@ -122,9 +126,26 @@ struct OpenDirectory {
     is_damaged: bool,
 }
 
+impl OpenDirectory {
+    /// Returns the next entry with its name, and opens the listing on the first call. A damaged
+    /// directory has no more entries.
+    fn next_entry(&mut self, reader: &mut Reader<'_>) -> Result<Option<(Name, Entry)>> {
+        if self.is_damaged {
+            return Ok(None);
+        }
+        if let Some(listing) = &mut self.listing {
+            return listing.next_entry();
+        }
+        let listing = reader.listing(&self.entry)?;
+        self.listing.insert(listing).next_entry()
+    }
+}
+
 /// A depth-first walk of a backup in name order.
 pub(crate) struct Walk {
+    /// The entry at which the walk starts, until it has been visited.
     top: Option<Entry>,
+    /// The directories above the current position, the innermost last.
     open: Vec<OpenDirectory>,
     /// The path of the last step.
     pub path: Vec<u8>,
@@ -135,6 +156,7 @@ impl Walk {
         Self { top: Some(top), open: Vec::new(), path: path.to_vec() }
     }
 
+    /// Returns the step for an entry, and enters it if it is a directory.
     fn visit(&mut self, name: Option<Name>, entry: Entry) -> Visit {
         if entry.kind == FileKind::Directory {
             let path = self.path.clone();
@@ -152,12 +174,7 @@ impl Walk {
 
         let Some(directory) = self.open.last_mut() else { return Ok(None) };
         self.path.clone_from(&directory.path);
-        let next = match &mut directory.listing {
-            _ if directory.is_damaged => Ok(None),
-            Some(listing) => listing.next_entry(),
-            unopened => (browser.reader.listing(&directory.entry))
-                .and_then(|listing| unopened.insert(listing).next_entry()),
-        };
+        let next = directory.next_entry(&mut browser.reader);
 
         Ok(match catch_damage(next)? {
             Ok(Some((name, entry))) => {
@@ -182,9 +199,10 @@ pub(crate) struct Browser<'t> {
 }
 
 impl<'t> Browser<'t> {
+    /// Locks `target` for reading, and loads the indexes of its parts.
     pub fn open(target: &'t Repository) -> Result<Self> {
         let lock = Lock::for_reading(target.store.as_ref())?;
-        let reader = Reader::new(target, Index::load(target, None, RebuiltIndexes::Discard)?)?;
+        let reader = Reader::new(target, Index::load(target, RebuiltIndexes::Discard)?)?;
         Ok(Self { blocks: OrderedBlocks::new(&reader)?, reader, _lock: lock })
     }
 

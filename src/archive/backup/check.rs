@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 
 use super::Progress;
 use super::error::{BackupError, catch_damage};
+use super::heads::{Head, HeadRepair};
 use super::index::{HEADS, Index, PartKind, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, Problems, join};
@@ -59,6 +60,12 @@ impl Verified {
     }
 }
 
+/// A directory whose entries are being marked.
+struct OpenDirectory {
+    path: Vec<u8>,
+    listing: Listing,
+}
+
 /// Walks the trees of backups, and marks each block that they need by adding it to the table `seen`
 /// of the [`Index`].
 pub(super) struct BlockMarker<'r, 't> {
@@ -88,29 +95,20 @@ impl<'r, 't> BlockMarker<'r, 't> {
         self.walk += 1;
         self.lost_nodes = Problems::default();
         let mut affected = Problems::default();
-        let mut checked = 0;
-        let mut stack: Vec<(Vec<u8>, Listing)> = Vec::new();
-        let mut next = Some((Vec::new(), manifest.root.clone()));
-        loop {
-            if let Some((path, entry)) = next.take() {
-                checked += 1;
-                progress("files checked", checked, None)?;
-                if let Some(reason) = self.mark_node(&path, &entry)? {
-                    affected.add(&path, reason);
-                } else if entry.kind == FileKind::Directory && self.is_new(&entry)? {
-                    match catch_damage(self.reader.listing(&entry))? {
-                        Ok(listing) => stack.push((path, listing)),
-                        Err(reason) => {
-                            self.incomplete = true;
-                            affected.add(&path, reason);
-                        }
-                    }
-                }
-            }
+        let mut stack: Vec<OpenDirectory> = Vec::new();
 
-            let Some((path, listing)) = stack.last_mut() else { break };
+        let mut checked = 1;
+        progress("files checked", checked, None)?;
+        stack.extend(self.mark_entry(Vec::new(), &manifest.root, &mut affected)?);
+
+        while let Some(OpenDirectory { path, listing }) = stack.last_mut() {
             match catch_damage(listing.next_entry())? {
-                Ok(Some((name, entry))) => next = Some((join(path, name.as_bytes()), entry)),
+                Ok(Some((name, entry))) => {
+                    let child_path = join(path, name.as_bytes());
+                    checked += 1;
+                    progress("files checked", checked, None)?;
+                    stack.extend(self.mark_entry(child_path, &entry, &mut affected)?);
+                }
                 Ok(None) => {
                     stack.pop();
                 }
@@ -126,6 +124,32 @@ impl<'r, 't> BlockMarker<'r, 't> {
             self.reader.index.db.execute("DELETE FROM walked WHERE walk = ?", [self.walk])?;
         }
         Ok(affected)
+    }
+
+    /// Marks one entry, and adds it to `affected` if it cannot be restored. Returns the directory
+    /// to enter, if the entry is one that no earlier walk has covered.
+    fn mark_entry(
+        &mut self,
+        path: Vec<u8>,
+        entry: &Entry,
+        affected: &mut Problems,
+    ) -> Result<Option<OpenDirectory>, BackupError> {
+        if let Some(reason) = self.mark_node(&path, entry)? {
+            affected.add(&path, reason);
+            return Ok(None);
+        }
+        if entry.kind != FileKind::Directory || !self.is_new(entry)? {
+            return Ok(None);
+        }
+
+        match catch_damage(self.reader.listing(entry))? {
+            Ok(listing) => Ok(Some(OpenDirectory { path, listing })),
+            Err(reason) => {
+                self.incomplete = true;
+                affected.add(&path, reason);
+                Ok(None)
+            }
+        }
     }
 
     /// Returns whether no earlier walk has covered a directory.
@@ -178,6 +202,7 @@ impl<'r, 't> BlockMarker<'r, 't> {
         Ok(())
     }
 
+    /// Marks the blocks of a file. Returns why it cannot be restored, if so.
     fn mark_file(&mut self, entry: &Entry) -> Result<Option<String>, BackupError> {
         let mut lost = None;
         let mut visit = |index: &Index, piece| {
@@ -209,7 +234,7 @@ pub(crate) fn verify(
     // Heads are read first, so that the index has the parts of a backup that completes meanwhile.
     let heads = target.heads()?;
     let rebuilt = if lock.is_some() { RebuiltIndexes::Store } else { RebuiltIndexes::Discard };
-    let mut reader = Reader::new(target, Index::load(target, None, rebuilt)?)?;
+    let mut reader = Reader::new(target, Index::load(target, rebuilt)?)?;
     let chosen = sample(&reader.index, fraction);
     let mut bytes_read = 0;
     for (done, &number) in chosen.iter().enumerate() {
@@ -225,26 +250,21 @@ pub(crate) fn verify(
     }
 
     let repaired_copies = match lock {
-        Some(_) => target.repair_config(OldConfig::Keep)? + target.repair_heads(Some(&heads))?,
+        Some(_) => {
+            target.repair_config(OldConfig::Keep)?
+                + target.repair_heads(HeadRepair::Checked(&heads))?
+        }
         None => 0,
     };
 
     let manifests = heads.iter().filter_map(|head| head.manifest.as_ref().ok());
     let possibly_inconsistent = manifests.filter(|manifest| !manifest.one_moment).count() as u64;
-    let mut backups = Vec::new();
-    let mut marker = BlockMarker::new(&mut reader)?;
-    for head in heads {
-        let mut affected = Problems::default();
-        match &head.manifest {
-            Ok(manifest) => affected = marker.mark(manifest, progress)?,
-            Err(reason) => affected.add(b"", format_args!("the head is damaged: {reason}")),
-        }
-        let lost_nodes = std::mem::take(&mut marker.lost_nodes);
-        backups.push(BackupState { id: head.id, affected, lost_nodes });
-    }
+    let backups = check_backups(&mut reader, heads, progress)?;
 
     let mut damaged_parts = Problems::default();
-    reader.damaged_parts().for_each(|(name, reason)| damaged_parts.add(name.as_bytes(), reason));
+    for (name, reason) in reader.damaged_parts() {
+        damaged_parts.add(name.as_bytes(), reason);
+    }
     if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
         let reason = "there are parts, but no backup: the heads are lost, or the first backup has \
                       not finished";
@@ -263,12 +283,33 @@ pub(crate) fn verify(
     })
 }
 
+/// Walks the tree of each backup, and returns the paths in it that damage affects.
+fn check_backups(
+    reader: &mut Reader<'_>,
+    heads: Vec<Head>,
+    progress: Progress<'_>,
+) -> Result<Vec<BackupState>, BackupError> {
+    let mut backups = Vec::new();
+    let mut marker = BlockMarker::new(reader)?;
+    for head in heads {
+        let mut affected = Problems::default();
+        match &head.manifest {
+            Ok(manifest) => affected = marker.mark(manifest, progress)?,
+            Err(reason) => affected.add(b"", format_args!("the head is damaged: {reason}")),
+        }
+        let lost_nodes = std::mem::take(&mut marker.lost_nodes);
+        backups.push(BackupState { id: head.id, affected, lost_nodes });
+    }
+    Ok(backups)
+}
+
 /// Returns the tree parts, the suspect parts and a random `fraction` of the rest, rounded up.
 #[expect(clippy::cast_precision_loss, clippy::cast_sign_loss, reason = "a count times 0 to 1")]
 fn sample(index: &Index, fraction: f64) -> Vec<usize> {
     let (mut chosen, mut rest): (Vec<usize>, Vec<usize>) =
         (0..index.parts.len()).partition(|number| {
-            index.parts[*number].suspect || index.parts[*number].kind == PartKind::Tree
+            let part = &index.parts[*number];
+            part.suspect || part.kind == PartKind::Tree
         });
     fastrand::shuffle(&mut rest);
     rest.truncate((rest.len() as f64 * fraction).ceil() as usize);
@@ -279,7 +320,12 @@ fn sample(index: &Index, fraction: f64) -> Vec<usize> {
 
 /// Parses `5%` into 0.05. The sign is required, because `0.5` could mean a half or half a percent.
 pub(crate) fn parse_sample(text: &str) -> Result<f64> {
-    let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
-    let number = number.filter(|number| *number > 0.0 && *number <= 100.0);
-    number.map(|number| number / 100.0).ok_or_else(|| usage("expected a percentage, such as 5%"))
+    if let Some(number) = text.trim().strip_suffix('%')
+        && let Ok(percent) = number.trim().parse::<f64>()
+        && percent > 0.0
+        && percent <= 100.0
+    {
+        return Ok(percent / 100.0);
+    }
+    Err(usage("expected a percentage, such as 5%"))
 }

@@ -24,6 +24,13 @@ enum WhichCopy {
     Spare,
 }
 
+/// The repair of a [`Duplicated`] object of which exactly one copy is sound.
+struct Repair {
+    sound_data: Vec<u8>,
+    /// The copy that is missing or damaged.
+    bad_copy: WhichCopy,
+}
+
 /// An object that is stored twice.
 pub(super) struct Duplicated<'s> {
     store: &'s dyn Store,
@@ -91,23 +98,22 @@ impl<'s> Duplicated<'s> {
         Ok(value)
     }
 
-    /// If exactly one copy is sound, returns its data, and which copy is missing or damaged.
-    fn find_damaged(
-        &self,
-        is_sound: impl Fn(&[u8]) -> bool,
-    ) -> Result<Option<(Vec<u8>, WhichCopy)>> {
+    /// Reads both copies, and returns the repair that they need if exactly one is sound.
+    fn plan_repair(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<Option<Repair>> {
         let sound =
             |read| catch_damage(read).map(|data| data.ok().filter(|data: &Vec<u8>| is_sound(data)));
         Ok(match (sound(self.original())?, sound(self.spare())?) {
-            (Some(data), None) => Some((data, WhichCopy::Spare)),
-            (None, Some(data)) => Some((data, WhichCopy::Original)),
+            (Some(data), None) => Some(Repair { sound_data: data, bad_copy: WhichCopy::Spare }),
+            (None, Some(data)) => Some(Repair { sound_data: data, bad_copy: WhichCopy::Original }),
             _ => None,
         })
     }
 
     /// Replaces a missing or damaged copy with the other one. Returns whether it replaced one.
     pub fn repair(&self, is_sound: impl Fn(&[u8]) -> bool) -> Result<bool> {
-        let Some((data, bad_copy)) = self.find_damaged(is_sound)? else { return Ok(false) };
+        let Some(Repair { sound_data, bad_copy }) = self.plan_repair(is_sound)? else {
+            return Ok(false);
+        };
         // A content-addressed store would keep a damaged block that it believes it has.
         let damaged = match bad_copy {
             WhichCopy::Original => &self.name,
@@ -119,8 +125,8 @@ impl<'s> Duplicated<'s> {
         }
 
         match bad_copy {
-            WhichCopy::Original => self.store.put(&self.name, &data)?,
-            WhichCopy::Spare => self.put_spare(&data)?,
+            WhichCopy::Original => self.store.put(&self.name, &sound_data)?,
+            WhichCopy::Spare => self.put_spare(&sound_data)?,
         }
         self.store.try_delete(std::slice::from_ref(&self.marker))?;
         Ok(true)

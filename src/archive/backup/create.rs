@@ -1,12 +1,14 @@
 //! Creates a backup in two phases.
 //!
 //! The first phase ([`TreeWriter`]) walks one frozen view of the metadata, stores each directory's
-//! node and listing, and queues the files in a temporary file. The second ([`NewLeaves`]) reads
+//! node and listing, and queues the files in a temporary file. The second ([`store_leaves`]) reads
 //! those files and stores the leaves that the target lacks. The head is written last, so an
 //! interrupted backup is never listed.
 
+mod leaves;
+
 use std::collections::HashSet;
-use std::io::{BufRead, BufReader, BufWriter, Read, Seek, Write};
+use std::io::{BufWriter, Read, Seek, Write};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -14,10 +16,11 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use tempfile::SpooledTempFile;
 
+use self::leaves::store_leaves;
 use super::Progress;
 use super::codec::Compression;
 use super::error::{BackupError, Message, Result};
-use super::heads::DirectoryLinks;
+use super::heads::{DirectoryLinks, HeadRepair};
 use super::index::{Index, PartKind, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
@@ -29,7 +32,7 @@ use crate::content::{
     inline_block, leaf, parse_node, symlink,
 };
 use crate::metadata::{InodeRecord, TreeView};
-use crate::runtime::{failpoint, pipeline};
+use crate::runtime::failpoint;
 use crate::types::{
     BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid, hex, printable_path,
 };
@@ -40,8 +43,6 @@ pub(crate) const MIN_SPLIT: u64 = 4 << 20;
 const BATCH_BYTES: usize = 2 << 20;
 /// Size above which an unfinished listing moves to a temporary file.
 const LISTING_IN_MEMORY: usize = 64 << 10;
-/// Number of leaves that are prefetched ahead of the one being read.
-const LOOKAHEAD: usize = 16;
 /// The longest name that Linux filesystems take.
 const MAX_NAME_BYTES: usize = 255;
 
@@ -146,6 +147,13 @@ struct StoredTree {
     summary: TreeSummary,
 }
 
+/// A directory whose node and listing have been stored.
+struct StoredDirectory {
+    /// The directory's entry for the listing of its parent.
+    entry: Entry,
+    links: DirectoryLinks,
+}
+
 /// The counts and findings of the walk of the directory tree.
 #[derive(Default)]
 struct TreeSummary {
@@ -208,16 +216,17 @@ impl Exclusions {
         }
 
         let Ok(name) = Name::new(CACHE_TAG) else { return Ok(false) };
-        let tag = view.resolve(directory, &[name])?.map(|ino| view.inode(ino)).transpose()?;
-        let Some(root) = tag.filter(|tag| tag.kind == FileKind::File).and_then(|tag| tag.content)
-        else {
+        let Some(ino) = view.resolve(directory, &[name])? else { return Ok(false) };
+        let tag = view.inode(ino)?;
+        let Some(root) = tag.content.filter(|_| tag.kind == FileKind::File) else {
             return Ok(false);
         };
 
         let loaded = inline_block(&root).map_or_else(|| load(&root), Ok);
-        Ok(loaded.and_then(|data| parse_node(&root, &data)).is_ok_and(|node| {
-            matches!(node, Node::Raw(data) | Node::File { data, .. } if data.starts_with(CACHE_SIGNATURE))
-        }))
+        match loaded.and_then(|data| parse_node(&root, &data)) {
+            Ok(Node::Raw(data) | Node::File { data, .. }) => Ok(data.starts_with(CACHE_SIGNATURE)),
+            _ => Ok(false),
+        }
     }
 }
 
@@ -270,12 +279,8 @@ impl OpenDirectory {
         Ok(self.listing.write_all(&line)?)
     }
 
-    /// Stores the directory's node and listing. Returns its entry and the links to both.
-    fn finish(
-        self,
-        profile: &Profile,
-        blocks: &mut BlockSink<'_>,
-    ) -> Result<(Entry, DirectoryLinks)> {
+    /// Stores the directory's node and listing.
+    fn finish(self, profile: &Profile, blocks: &mut BlockSink<'_>) -> Result<StoredDirectory> {
         let mut listing = self.listing.into_inner().map_err(std::io::IntoInnerError::into_error)?;
         let is_small = listing.stream_position()? <= LISTING_IN_MEMORY as u64;
         listing.rewind()?;
@@ -292,9 +297,12 @@ impl OpenDirectory {
             import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?
         };
 
-        let cid = Some(cid::text(&node.cid));
-        let listed = Some(cid::text(&listing.cid));
-        Ok((Entry { cid, listing: listed, ..self.entry }, DirectoryLinks { node, listing }))
+        let entry = Entry {
+            cid: Some(cid::text(&node.cid)),
+            listing: Some(cid::text(&listing.cid)),
+            ..self.entry
+        };
+        Ok(StoredDirectory { entry, links: DirectoryLinks { node, listing } })
     }
 }
 
@@ -305,7 +313,7 @@ fn write_line(out: &mut impl Write, record: &impl Serialize) -> Result<()> {
 
 /// Returns the listing entry of an inode, with its size and CIDs still unset. See
 /// [`Options::without_metadata`] for the last argument.
-fn entry_of(
+fn listing_entry(
     view: &TreeView<'_>,
     name: &[u8],
     ino: Ino,
@@ -385,11 +393,11 @@ struct TreeWriter<'a, 's, 't, W> {
 }
 
 impl<W: Write> TreeWriter<'_, '_, '_, W> {
-    /// Stores the whole tree. Returns the entry of the top directory, and the links to it.
-    fn walk(&mut self, progress: Progress<'_>) -> Result<(Entry, DirectoryLinks)> {
+    /// Stores the whole tree.
+    fn walk(&mut self, progress: Progress<'_>) -> Result<StoredDirectory> {
         let top = self.source.top;
         let inode = self.view.inode(top)?;
-        let entry = entry_of(&self.view, b"", top, &inode, self.options.without_metadata)?;
+        let entry = listing_entry(&self.view, b"", top, &inode, self.options.without_metadata)?;
         let mut current = self.open_directory(top, Vec::new(), entry)?;
         let mut parents: Vec<OpenDirectory> = Vec::new();
 
@@ -400,10 +408,10 @@ impl<W: Write> TreeWriter<'_, '_, '_, W> {
                     parents.push(std::mem::replace(&mut current, subdirectory));
                 }
             } else {
-                let (entry, links) = self.close_directory(current)?;
-                let Some(parent) = parents.pop() else { return Ok((entry, links)) };
+                let stored = self.close_directory(current)?;
+                let Some(parent) = parents.pop() else { return Ok(stored) };
                 current = parent;
-                current.add(&entry, Some(links.node))?;
+                current.add(&stored.entry, Some(stored.links.node))?;
             }
         }
     }
@@ -414,7 +422,7 @@ impl<W: Write> TreeWriter<'_, '_, '_, W> {
     }
 
     /// Stores a directory whose children have all been visited.
-    fn close_directory(&mut self, directory: OpenDirectory) -> Result<(Entry, DirectoryLinks)> {
+    fn close_directory(&mut self, directory: OpenDirectory) -> Result<StoredDirectory> {
         self.summary.directories += 1;
         if let Some(file) = directory.entry.data() {
             PendingFile::write(self.pending, &directory.path, &file.node_cid()?, file.size)?;
@@ -440,7 +448,7 @@ impl<W: Write> TreeWriter<'_, '_, '_, W> {
             return Ok(None);
         }
 
-        let entry = entry_of(&self.view, name, ino, &inode, self.options.without_metadata)?;
+        let entry = listing_entry(&self.view, name, ino, &inode, self.options.without_metadata)?;
         if entry.name.len() > MAX_NAME_BYTES {
             self.summary.long_names.add(&path, "its escaped name has more than 255 bytes");
         }
@@ -514,7 +522,7 @@ fn store_tree(
 
     let summary = TreeSummary::default();
     let mut writer = TreeWriter { source, options, view, exclusions, blocks, pending, summary };
-    let (root, links) = writer.walk(progress)?;
+    let StoredDirectory { entry: root, links } = writer.walk(progress)?;
     let TreeWriter { source, summary, .. } = writer;
 
     let manifest = Manifest {
@@ -542,116 +550,6 @@ fn new_id(volume: VolumeId, created: Timestamp) -> String {
     let volume = &volume[volume.len().saturating_sub(8)..];
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     format!("{volume}-{}-{}", time.strftime("%Y%m%d-%H%M%S"), &nonce[..6])
-}
-
-/// Walks the DAGs of the pending files and yields the leaves that the target lacks.
-struct NewLeaves<'a, 's, 't, R> {
-    source: &'a mut Source<'s>,
-    blocks: &'a mut BlockSink<'t>,
-    pending: std::io::Lines<R>,
-    /// The path of the current file.
-    path: String,
-    /// The CID and content size of each subtree of the current file that is still to be visited.
-    stack: Vec<(Cid, u64)>,
-    /// Bytes of file content that were stored or skipped, for the progress report.
-    done_bytes: u64,
-    unreadable: Problems,
-}
-
-impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
-    /// Loads about [`BATCH_BYTES`] of new leaves, or returns `None` once every file is done.
-    /// `total_bytes` is the size of all files, for the progress report.
-    fn next_batch(
-        &mut self,
-        total_bytes: u64,
-        progress: Progress<'_>,
-    ) -> Result<Option<Vec<Block>>> {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < BATCH_BYTES {
-            progress("bytes backed up", self.done_bytes.min(total_bytes), Some(total_bytes))?;
-
-            let before = batch.len();
-            if !self.step(&mut batch)? {
-                break;
-            }
-            bytes += batch.get(before).map_or(0, |block| size_of::<Block>() + block.data.len());
-        }
-
-        Ok((!batch.is_empty()).then_some(batch))
-    }
-
-    /// Visits one block and adds it to `batch` if it is a new leaf. Returns false at the end.
-    fn step(&mut self, batch: &mut Vec<Block>) -> Result<bool> {
-        let Some((id, size)) = self.stack.pop() else {
-            let Some(line) = self.pending.next() else { return Ok(false) };
-            let file: PendingFile = serde_json::from_str(&line?)?;
-            let invalid = || BackupError::Failed("a temporary file has an invalid CID".into());
-            self.stack.push((cid::parse(&file.cid).ok_or_else(invalid)?, file.size));
-            self.path = file.path;
-            return Ok(true);
-        };
-        if self.is_stored_leaf(&id)? {
-            self.done_bytes += size;
-            return Ok(true);
-        }
-
-        if let Some(later) = self.stack.len().checked_sub(LOOKAHEAD) {
-            self.prefetch_leaf(later)?;
-        }
-
-        let inline = inline_block(&id);
-        let loaded = inline.clone().map_or_else(|| (self.source.load)(&id), Ok);
-        let (node, data) = match loaded.and_then(|data| Ok((parse_node(&id, &data)?, data))) {
-            Ok(found) => found,
-            Err(error) => {
-                self.unreadable.add(self.path.as_bytes(), error);
-                self.done_bytes += size + self.stack.drain(..).map(|(_, size)| size).sum::<u64>();
-                return Ok(true);
-            }
-        };
-
-        let links = if let Node::File { links, .. } = node { links } else { Vec::new() };
-        if links.is_empty() {
-            self.done_bytes += size;
-            if inline.is_none() && !self.blocks.has(&id)? {
-                self.blocks.index.mark_seen(&id)?;
-                batch.push(Block { cid: id, data });
-            }
-            return Ok(true);
-        }
-
-        if inline.is_none() {
-            self.blocks.store_tree_block(Block { cid: id, data })?;
-        }
-
-        self.stack.extend(links.iter().rev().map(|link| (link.cid, link.size)));
-        let next = self.stack.len().saturating_sub(LOOKAHEAD)..self.stack.len();
-        next.rev().try_for_each(|position| self.prefetch_leaf(position))?;
-        Ok(true)
-    }
-
-    /// Returns whether a block can be skipped without loading it. An interior node is always
-    /// entered, because the part that held its leaves may have been lost.
-    fn is_stored_leaf(&self, id: &Cid) -> Result<bool> {
-        if id.codec() == cid::RAW {
-            return self.blocks.has(id);
-        }
-        let parts = &self.blocks.index.parts;
-        let has_leaf =
-            |number: &usize| parts[*number].kind == PartKind::Data && !parts[*number].suspect;
-        Ok(!self.blocks.full && self.blocks.index.holders(id)?.iter().any(has_leaf))
-    }
-
-    /// Prefetches the subtree at `position` in the stack, if it is small enough to be a leaf and is
-    /// not stored yet.
-    fn prefetch_leaf(&self, position: usize) -> Result<()> {
-        let (id, size) = &self.stack[position];
-        if *size <= Block::MAX_LEN as u64 && !self.is_stored_leaf(id)? {
-            (self.source.prefetch)(id, *size);
-        }
-        Ok(())
-    }
 }
 
 /// Deletes the cached indexes of parts that the target has not listed for a long time. They are not
@@ -686,9 +584,9 @@ pub(crate) fn create(
 ) -> Result<Created> {
     let lock = Lock::shared_when_free(target.store.as_ref(), progress)?;
     target.repair_config(OldConfig::Upgrade)?;
-    target.repair_heads(None)?;
+    target.repair_heads(HeadRepair::MissingCopies)?;
     let cache = (!target.can_read()).then_some(source.cache);
-    let mut index = Index::load(target, cache, RebuiltIndexes::Store)?;
+    let mut index = Index::load_with_cache(target, cache, RebuiltIndexes::Store)?;
     let unavailable_parts = index.suspect_unavailable(target)?;
     if let Some(cache) = cache {
         let prepared = std::fs::create_dir_all(cache).and_then(|()| trim_cache(cache, &index));
@@ -709,37 +607,22 @@ pub(crate) fn create(
     let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     pending.rewind()?;
 
-    let mut leaves = NewLeaves {
-        source: &mut source,
-        blocks: &mut blocks,
-        pending: BufReader::new(pending).lines(),
-        path: String::new(),
-        stack: Vec::new(),
-        done_bytes: summary.stored_bytes,
-        unreadable: Problems::default(),
-    };
-
     let mut data = writer(PartKind::Data);
-    let read = || leaves.next_batch(manifest.bytes, progress);
-    let write = |batch: Vec<Block>| batch.iter().try_for_each(|block| data.push(block));
-    pipeline(read, write, BackupError::Io)?;
-    let unreadable = leaves.unreadable;
+    let unreadable =
+        store_leaves(&mut source, &mut blocks, &mut pending, &mut data, &summary, progress)?;
 
     let [first_copies, second_copies] = blocks.tree_writers;
     let written: [Written; 3] = [data.finish()?, first_copies.finish()?, second_copies.finish()?];
     manifest.unreadable_files = unreadable.count;
     let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
     let had_all_blocks = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
-    let same_backup = options
-        .unless_same_as
-        .as_ref()
-        .filter(|(_, earlier)| had_all_blocks && *earlier == fingerprint);
-
     let mut head_bytes = 0;
-    if let Some((id, _)) = same_backup
-        && target.has_head(id)?
+    if let Some((earlier_id, earlier_fingerprint)) = &options.unless_same_as
+        && had_all_blocks
+        && *earlier_fingerprint == fingerprint
+        && target.has_head(earlier_id)?
     {
-        manifest.id.clone_from(id);
+        manifest.id.clone_from(earlier_id);
     } else {
         failpoint::reach("backup.head.pending");
         lock.confirm()?;

@@ -52,6 +52,22 @@ pub(crate) struct Head {
     object: String,
 }
 
+/// The heads that [`Repository::repair_heads`] examines, besides those marked as damaged.
+#[derive(Clone, Copy)]
+pub(super) enum HeadRepair<'h> {
+    /// The heads that lack one of their two copies.
+    MissingCopies,
+    /// The heads that a verification has read. One that lacks a copy is skipped if its manifest is
+    /// unreadable, or if release 00105881 wrote it.
+    Checked(&'h [Head]),
+}
+
+/// Returns the last instant that `time` stands for. A time in whole seconds, as `ls` prints it,
+/// includes all of that second.
+fn last_instant(time: Timestamp) -> Timestamp {
+    if time.nanoseconds == 0 { Timestamp { nanoseconds: 999_999_999, ..time } } else { time }
+}
+
 impl Repository {
     /// Stores the head of a backup, which makes it visible. Returns its stored size.
     pub(super) fn put_head(
@@ -111,6 +127,8 @@ impl Repository {
         self.head_object(object).read(|stored| self.decode_head(object, stored))
     }
 
+    /// Extracts the manifest from the stored bytes of a head, whose CAR holds only a directory node
+    /// and the manifest. Fails with `Damaged` if the manifest belongs to another backup.
     fn decode_head(&self, object: &str, stored: Vec<u8>) -> Result<Manifest> {
         let invalid = || BackupError::Damaged("the archive is not the head of this backup".into());
         let mut blocks: HashMap<Cid, Bytes> = HashMap::new();
@@ -215,22 +233,12 @@ impl Repository {
             return Err(BackupError::Usage(Message::with_hint(problem, CHOOSE_ONE)));
         }
 
-        // A time in whole seconds, as `ls` prints it, includes that second.
-        let end_of = |time: Timestamp| {
-            if time.nanoseconds == 0 {
-                Timestamp { nanoseconds: 999_999_999, ..time }
-            } else {
-                time
-            }
-        };
-
-        let limit = time.map_or(i64::MAX, |time| end_of(time).as_nanos());
-        manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= limit).ok_or_else(
-            || {
-                let when = if time.is_some() { " from that time or earlier" } else { "" };
-                BackupError::NotFound(format!("{} has no backup{when}", self.location).into())
-            },
-        )
+        let limit = time.map_or(i64::MAX, |time| last_instant(time).as_nanos());
+        let newest = manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= limit);
+        newest.ok_or_else(|| {
+            let when = if time.is_some() { " from that time or earlier" } else { "" };
+            BackupError::NotFound(format!("{} has no backup{when}", self.location).into())
+        })
     }
 
     /// Protects a backup from `prune` and `rm`, or ends that protection.
@@ -258,6 +266,7 @@ impl Repository {
         self.delete_heads(&[&head])
     }
 
+    /// Deletes both copies of each head, whether or not it is held.
     pub(super) fn delete_heads(&self, heads: &[&Head]) -> Result<()> {
         let names: Vec<_> =
             heads.iter().flat_map(|head| self.head_object(&head.object).into_names()).collect();
@@ -272,11 +281,7 @@ impl Repository {
 
     /// Replaces missing and damaged copies of heads, and returns the number of copies that it
     /// wrote. The caller must hold a lock.
-    ///
-    /// It examines the heads that are marked as damaged. It also examines those in `checked` or,
-    /// without that list, those that lack a copy. A head in `checked` that lacks a copy is skipped
-    /// if its manifest is unreadable, or if release 00105881 wrote it.
-    pub(super) fn repair_heads(&self, checked: Option<&[Head]>) -> Result<u64> {
+    pub(super) fn repair_heads(&self, scope: HeadRepair<'_>) -> Result<u64> {
         let originals = self.store.list(HEADS)?;
         let spares = self.store.list(SPARE)?;
         let marked = self.store.list(DAMAGED)?;
@@ -284,13 +289,13 @@ impl Repository {
         for object in self.head_objects()? {
             let has_both =
                 originals.binary_search(&object).is_ok() && spares.binary_search(&object).is_ok();
-            let is_due = match checked {
-                Some(heads) => heads.iter().any(|head| {
-                    head.object == object
-                        && (has_both
-                            || head.manifest.as_ref().is_ok_and(|manifest| manifest.one_moment))
+            let is_due = match scope {
+                HeadRepair::MissingCopies => !has_both,
+                HeadRepair::Checked(heads) => heads.iter().any(|head| {
+                    let is_current_format =
+                        head.manifest.as_ref().is_ok_and(|manifest| manifest.one_moment);
+                    head.object == object && (has_both || is_current_format)
                 }),
-                None => !has_both,
             };
             let is_marked = marked.iter().any(|name| name == stem(&object));
 

@@ -1,5 +1,9 @@
-//! Finds the parts that hold a block. The indexes of all parts are loaded into a temporary
-//! `SQLite` database, so memory does not grow with the number of blocks.
+//! Finds the parts that hold a block.
+//!
+//! A target stores its blocks in *parts*, which are compressed CARs that can only be read from
+//! their start. Each part has a [`PartIndex`] that lists its blocks, and that can be rebuilt from
+//! the part. [`Index`] loads all of them into a temporary `SQLite` database, so memory does not
+//! grow with the number of blocks.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::Read;
@@ -26,6 +30,8 @@ pub(super) const DAMAGED: &str = "damaged";
 /// Maximum number of blocks in a part, which bounds the size of its index.
 pub(super) const MAX_PART_BLOCKS: usize = 100_000;
 const MAX_INDEX_BYTES: u64 = 64 << 20;
+/// The number of prepared statements that the database keeps compiled.
+const CACHED_STATEMENTS: usize = 32;
 
 const SCHEMA: &str = "
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
@@ -45,7 +51,7 @@ named_enum! {
 }
 
 impl PartKind {
-    fn of_name(name: &str) -> Option<Self> {
+    fn from_part_name(name: &str) -> Option<Self> {
         let mut kinds = [Self::Tree, Self::Data].into_iter();
         kinds.find(|kind| stem(name).ends_with(kind.as_str()))
     }
@@ -63,6 +69,13 @@ pub(super) struct PartIndex {
     pub age_header: Option<String>,
 }
 
+/// The result of reading a part in order to rebuild its index.
+struct ScannedPart {
+    /// The index of the blocks that are intact.
+    index: PartIndex,
+    is_damaged: bool,
+}
+
 impl PartIndex {
     /// Stores the index, with a plain copy in `cache`. Returns its stored size.
     pub fn save(&self, target: &Repository, cache: Option<&Path>) -> Result<u64> {
@@ -75,6 +88,7 @@ impl PartIndex {
         target.put(&index_name(target, &self.part), Compression::Zstd, &json)
     }
 
+    /// Parses the JSON of an index, and checks that it belongs to `part`.
     pub fn parse(input: impl Read, part: &str) -> Result<Self> {
         let mut json = Vec::new();
         let read = input.take(MAX_INDEX_BYTES).read_to_end(&mut json);
@@ -98,8 +112,8 @@ impl PartIndex {
         Self::parse(zstd::Decoder::new(file).ok()?, part).ok()
     }
 
-    /// Rebuilds the index from the part. Also returns the part's damage, if any.
-    fn scan(target: &Repository, part: &str) -> Result<(Self, Option<String>)> {
+    /// Rebuilds the index from the part.
+    fn scan(target: &Repository, part: &str) -> Result<ScannedPart> {
         let mut blocks = Vec::new();
         let read = target.read_part(part, &mut |block| {
             if blocks.len() == MAX_PART_BLOCKS {
@@ -109,14 +123,15 @@ impl PartIndex {
             Ok(())
         });
 
-        let damage = catch_damage(read)?.err();
-        let age_header = if target.is_encrypted() && damage.is_none() {
+        let is_damaged = catch_damage(read)?.is_err();
+        let age_header = if target.is_encrypted() && !is_damaged {
             age_header(&target.store.get(&format!("{PARTS}/{part}"))?)?
         } else {
             None
         };
         let age_header = age_header.map(|header| BASE64.encode(&header));
-        Ok((Self { part: part.to_owned(), blocks, age_header }, damage))
+        let index = Self { part: part.to_owned(), blocks, age_header };
+        Ok(ScannedPart { index, is_damaged })
     }
 }
 
@@ -163,7 +178,36 @@ impl Part {
     }
 }
 
-/// What [`Index::load`] does with the index of a part after rebuilding it from that part.
+/// Lists the parts of a target in order of preference, including those of which only the index is
+/// left. Their block counts are still zero.
+fn list_parts(target: &Repository) -> Result<Vec<Part>> {
+    let marked: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
+
+    // Indexes are listed first, because a concurrent backup stores a part before its index.
+    let mut objects_by_stem: BTreeMap<String, Option<String>> = BTreeMap::new();
+    for name in target.store.list(INDEXES)? {
+        if is_object(&name, "json") {
+            objects_by_stem.insert(stem(&name).to_owned(), None);
+        }
+    }
+    for name in target.store.list(PARTS)? {
+        if is_object(&name, "car") {
+            objects_by_stem.insert(stem(&name).to_owned(), Some(name));
+        }
+    }
+
+    let mut parts = Vec::new();
+    for (stem, object) in objects_by_stem.into_iter().rev() {
+        let Some(kind) = PartKind::from_part_name(&stem) else { continue };
+        let missing = object.is_none();
+        let suspect = missing || marked.contains(&stem);
+        parts.push(Part { name: object.unwrap_or(stem), kind, blocks: 0, missing, suspect });
+    }
+    parts.sort_by_key(|part| part.suspect);
+    Ok(parts)
+}
+
+/// The handling of an index that [`Index::load`] had to rebuild from its part.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RebuiltIndexes {
     /// Store the index in the target, if the part is intact and the keys allow writing.
@@ -187,40 +231,26 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// Loads the index of every part. A missing or damaged index is rebuilt from its part. If the
-    /// keys cannot decrypt the stored indexes, their plain copies in `cache` are used instead.
-    pub fn load(
+    /// Loads the index of every part. A missing or damaged index is rebuilt from its part.
+    pub fn load(target: &Repository, rebuilt: RebuiltIndexes) -> Result<Self> {
+        Self::load_with_cache(target, None, rebuilt)
+    }
+
+    /// Like [`Index::load`]. If the keys cannot decrypt the stored indexes, their plain copies in
+    /// `cache` are used instead.
+    pub fn load_with_cache(
         target: &Repository,
         cache: Option<&Path>,
         rebuilt: RebuiltIndexes,
     ) -> Result<Self> {
         let db = Connection::open("")?;
         // Otherwise SQLite compiles a statement again for each value that is bound to it.
-        db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+        let stable_query_plans = true;
+        db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, stable_query_plans)?;
         db.execute_batch(SCHEMA)?;
-        db.set_prepared_statement_cache_capacity(32);
-        let marked: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
+        db.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
 
-        // Indexes are listed first, because a concurrent backup stores a part before its index.
-        let mut names = BTreeMap::new();
-        for (folder, extension, missing) in [(INDEXES, "json", true), (PARTS, "car", false)] {
-            for name in
-                target.store.list(folder)?.into_iter().filter(|name| is_object(name, extension))
-            {
-                names.insert(stem(&name).to_owned(), (name, missing));
-            }
-        }
-
-        let mut parts = Vec::new();
-        for (stem, (name, missing)) in names.into_iter().rev() {
-            if let Some(kind) = PartKind::of_name(&name) {
-                let suspect = missing || marked.contains(&stem);
-                let name = if missing { stem } else { name };
-                parts.push(Part { name, kind, blocks: 0, missing, suspect });
-            }
-        }
-
-        parts.sort_by_key(|part| part.suspect);
+        let parts = list_parts(target)?;
         let mut index = Self { db, parts, rebuilt: 0, unknown: 0 };
         for number in 0..index.parts.len() {
             match index.read_part_index(target, number, cache, rebuilt)? {
@@ -240,6 +270,7 @@ impl Index {
         Ok(unavailable.len() as u64)
     }
 
+    /// Reads or rebuilds the index of one part. Returns `None` if neither is possible.
     fn read_part_index(
         &mut self,
         target: &Repository,
@@ -256,12 +287,13 @@ impl Index {
             Ok(part_index) => Ok(Some(part_index)),
             Err(_) if part.missing => Ok(None),
             Err(_) => {
-                let (part_index, damage) = PartIndex::scan(target, &part.name)?;
-                if damage.is_some() {
+                let ScannedPart { index: part_index, is_damaged } =
+                    PartIndex::scan(target, &part.name)?;
+                if is_damaged {
                     part.mark_suspect(target);
                 }
 
-                if rebuilt == RebuiltIndexes::Store && damage.is_none() && target.can_write() {
+                if rebuilt == RebuiltIndexes::Store && !is_damaged && target.can_write() {
                     match part_index.save(target, None) {
                         Ok(_) => self.rebuilt += 1,
                         Err(error) => tracing::warn!(%error, "cannot store a rebuilt index"),

@@ -24,7 +24,10 @@ const WORK_FACTOR: u8 = 18;
 /// The highest cost that is accepted, which bounds memory at 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;
 
+/// The limit for reading an identity or passphrase file.
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
+/// The limit for reading the decrypted identity that a target stores.
+const MAX_IDENTITY_BYTES: u64 = 4096;
 
 /// The keys that a user supplied, as text.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -42,14 +45,33 @@ pub(crate) struct Credentials {
 
 /// Reads and decodes a file. It may be a pipe, and its permissions are not checked.
 fn read_key_file<T>(path: &Path, decode: fn(&[u8]) -> Result<T>) -> Result<T, BackupError> {
+    let unreadable = |reason: String| {
+        let path = printable(&path.to_string_lossy());
+        BackupError::Usage(format!("cannot read {path}: {reason}").into())
+    };
+
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(path);
-    let read = file.and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes));
-    read.map_err(|error| error.to_string()).and_then(|_| Ok(decode(&bytes)?)).map_err(|reason| {
-        BackupError::Usage(
-            format!("cannot read {}: {reason}", printable(&path.to_string_lossy())).into(),
-        )
-    })
+    std::fs::File::open(path)
+        .and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes))
+        .map_err(|error| unreadable(error.to_string()))?;
+    decode(&bytes).map_err(|error| unreadable(error.into()))
+}
+
+/// Returns the private keys of an identity file, which must have at least one.
+fn read_identities(path: &Path) -> Result<Vec<String>, BackupError> {
+    let text = read_key_file(path, decode_text)?;
+    let identities: Vec<String> = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .map(Into::into)
+        .collect();
+
+    if identities.is_empty() {
+        let path = printable(&path.to_string_lossy());
+        return Err(BackupError::Usage(format!("{path} has no private key").into()));
+    }
+    Ok(identities)
 }
 
 impl Credentials {
@@ -60,28 +82,22 @@ impl Credentials {
         passphrase_file: Option<&Path>,
     ) -> Result<Self, BackupError> {
         let recipients = recipients.iter().map(|key| key.trim().into()).collect();
-        let mut identities = Vec::new();
-        if let Some(path) = identity {
-            let text = read_key_file(path, decode_text)?;
-            let lines = text.lines().map(str::trim);
-            identities.extend(
-                lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Into::into),
-            );
-            if identities.is_empty() {
-                let path = printable(&path.to_string_lossy());
-                return Err(BackupError::Usage(format!("{path} has no private key").into()));
-            }
-        }
-
-        let read = |path| read_key_file(path, Passphrase::of_file);
-        let passphrase = passphrase_file.map(read).transpose()?;
+        let identities = match identity {
+            Some(path) => read_identities(path)?,
+            None => Vec::new(),
+        };
+        let passphrase = match passphrase_file {
+            Some(path) => Some(read_key_file(path, Passphrase::of_file)?),
+            None => None,
+        };
         let credentials = Self {
             recipients,
             identities,
             is_comment: passphrase.as_ref().is_some_and(Passphrase::is_comment),
             passphrase: passphrase.map(|passphrase| passphrase.given().to_owned()),
         };
-        credentials.check().map(|()| credentials)
+        credentials.check()?;
+        Ok(credentials)
     }
 
     /// Checks the form of the keys.
@@ -112,11 +128,35 @@ impl Credentials {
     }
 }
 
+/// A public key that new objects are encrypted to.
+struct Recipient {
+    /// The canonical text of the key.
+    text: String,
+    key: AgeRecipient,
+}
+
+impl Recipient {
+    fn parse(text: &str) -> Result<Self, BackupError> {
+        if let Ok(key) = text.parse::<age::x25519::Recipient>() {
+            return Ok(Self { text: key.to_string(), key: Arc::new(key) });
+        }
+        if let Ok(key) = text.parse::<age::pq::Recipient>() {
+            return Ok(Self { text: key.to_string(), key: Arc::new(key) });
+        }
+
+        // The text is not repeated, because it may be a private key.
+        Err(BackupError::Usage(Message::with_hint(
+            "--encrypt-to is not an age public key (age1…)",
+            "`age-keygen -y KEYFILE` prints it",
+        )))
+    }
+}
+
 /// Parsed keys. Empty for an unencrypted target.
 #[derive(Default)]
 pub(super) struct Keys {
     /// Sorted by their canonical text.
-    recipients: Vec<(String, AgeRecipient)>,
+    recipients: Vec<Recipient>,
     identities: Vec<AgeIdentity>,
 }
 
@@ -141,22 +181,13 @@ impl Keys {
             }
         }
 
-        for text in if recipients.is_empty() { &derived[..] } else { recipients } {
-            if let Ok(recipient) = text.parse::<age::x25519::Recipient>() {
-                keys.recipients.push((recipient.to_string(), Arc::new(recipient)));
-            } else if let Ok(recipient) = text.parse::<age::pq::Recipient>() {
-                keys.recipients.push((recipient.to_string(), Arc::new(recipient)));
-            } else {
-                // The text is not repeated, because it may be a private key.
-                return Err(BackupError::Usage(Message::with_hint(
-                    "--encrypt-to is not an age public key (age1…)",
-                    "`age-keygen -y KEYFILE` prints it",
-                )));
-            }
+        let recipients = if recipients.is_empty() { &derived[..] } else { recipients };
+        for text in recipients {
+            keys.recipients.push(Recipient::parse(text)?);
         }
 
-        keys.recipients.sort_by(|a, b| a.0.cmp(&b.0));
-        keys.recipients.dedup_by(|a, b| a.0 == b.0);
+        keys.recipients.sort_by(|a, b| a.text.cmp(&b.text));
+        keys.recipients.dedup_by(|a, b| a.text == b.text);
         if keys.can_encrypt() {
             // Post-quantum and classic recipients cannot be mixed.
             keys.new_file()?;
@@ -200,7 +231,7 @@ impl Keys {
         let mut text = String::new();
         let damaged =
             |error| BackupError::Damaged(format!("the target's key file is damaged: {error}"));
-        reader.take(4096).read_to_string(&mut text).map_err(damaged)?;
+        reader.take(MAX_IDENTITY_BYTES).read_to_string(&mut text).map_err(damaged)?;
         Self::parse(&[], &[text.trim().to_owned()])
     }
 
@@ -214,13 +245,15 @@ impl Keys {
 
     /// Returns a hash of the set of recipients.
     pub fn fingerprint(&self) -> String {
-        let texts: Vec<&str> = self.recipients.iter().map(|(text, _)| text.as_str()).collect();
+        let texts: Vec<&str> =
+            self.recipients.iter().map(|recipient| recipient.text.as_str()).collect();
         hex(&cid::sha256(texts.join("\n").as_bytes()))
     }
 
     /// Starts an age file that every recipient can decrypt.
     pub fn new_file(&self) -> Result<NewAgeFile, BackupError> {
-        NewAgeFile::for_all(self.recipients.iter().map(|(_, key)| key)).map_err(|error| {
+        let keys = self.recipients.iter().map(|recipient| &recipient.key);
+        NewAgeFile::for_all(keys).map_err(|error| {
             BackupError::Usage(format!("cannot encrypt to these keys: {error}").into())
         })
     }

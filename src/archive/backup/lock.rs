@@ -31,13 +31,13 @@ pub(super) struct Lock<'s> {
 }
 
 /// Identifies the set of processes whose ids this process can check.
-fn machine() -> String {
+fn machine_id() -> String {
     // A source that does not exist on this system is left out.
-    let mut facts = std::fs::read("/etc/machine-id").unwrap_or_default();
-    facts.extend(std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default());
-    facts
+    let mut identity = std::fs::read("/etc/machine-id").unwrap_or_default();
+    identity.extend(std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default());
+    identity
         .extend(std::fs::read_link("/proc/self/ns/pid").unwrap_or_default().as_os_str().as_bytes());
-    hex(&cid::sha256(&facts)[..8])
+    hex(&cid::sha256(&identity)[..8])
 }
 
 /// The names of the locks that this process holds. Any other lock with this process ID is stale:
@@ -60,12 +60,18 @@ fn release(store: &dyn Store, name: &str) -> Result<()> {
     store.put_marker(&format!("{FOLDER}/{name}{RELEASED}"))
 }
 
-/// Returns the names of the locks that are still held, and of those that a `-released` object has
-/// cancelled.
-fn list(store: &dyn Store) -> Result<(Vec<String>, Vec<String>)> {
+/// The names of the locks in a target.
+struct ListedLocks {
+    held: Vec<String>,
+    /// The locks that a `-released` object has cancelled.
+    released: Vec<String>,
+}
+
+fn list(store: &dyn Store) -> Result<ListedLocks> {
     let names: BTreeSet<String> = store.list(FOLDER)?.into_iter().collect();
     let locks = names.iter().filter(|name| !name.ends_with(RELEASED)).cloned();
-    Ok(locks.partition(|name| !names.contains(&format!("{name}{RELEASED}"))))
+    let (held, released) = locks.partition(|name| !names.contains(&format!("{name}{RELEASED}")));
+    Ok(ListedLocks { held, released })
 }
 
 impl<'s> Lock<'s> {
@@ -77,12 +83,14 @@ impl<'s> Lock<'s> {
     /// Like [`Lock::shared`], but waits for a process on this machine, which is known to be alive.
     #[expect(clippy::disallowed_methods, reason = "nothing announces that a lock is released")]
     pub fn shared_when_free(store: &'s dyn Store, progress: Progress<'_>) -> Result<Self> {
-        let own_machine = format!("exclusive-{}-", machine());
+        let own_machine = format!("exclusive-{}-", machine_id());
         for step in 0..WAIT_STEPS {
             let taken = Self::shared(store);
             let is_remote =
                 |name: &String| name.starts_with("exclusive-") && !name.starts_with(&own_machine);
-            if !matches!(taken, Err(BackupError::Busy(_))) || list(store)?.0.iter().any(is_remote) {
+            if !matches!(taken, Err(BackupError::Busy(_)))
+                || list(store)?.held.iter().any(is_remote)
+            {
                 return taken;
             }
             progress("seconds waited for a prune", step / 2, None)?;
@@ -112,7 +120,7 @@ impl<'s> Lock<'s> {
     /// Stores a lock whose `mode` is `shared` or `exclusive`, and fails with `Busy` if another lock
     /// conflicts with it.
     fn take(store: &'s dyn Store, mode: &str) -> Result<Self> {
-        let machine = machine();
+        let machine = machine_id();
         let nonce = uuid::Uuid::new_v4().simple();
         let name = format!("{mode}-{machine}-{}-{nonce}", std::process::id());
         HELD.lock().insert(name.clone());
@@ -123,7 +131,7 @@ impl<'s> Lock<'s> {
         }
         let lock = Self { store, name };
 
-        let (held, released) = list(store)?;
+        let ListedLocks { held, released } = list(store)?;
         for other in held.iter().filter(|other| **other != lock.name) {
             let [other_mode, other_machine, pid, _] = other.split('-').collect::<Vec<_>>()[..]
             else {
@@ -159,7 +167,7 @@ impl<'s> Lock<'s> {
 
     /// Fails if the lock was removed, because another process may then have changed the target.
     pub fn confirm(&self) -> Result<()> {
-        if list(self.store)?.0.contains(&self.name) {
+        if list(self.store)?.held.contains(&self.name) {
             return Ok(());
         }
         Err(BackupError::Busy("the target was unlocked during this command; run it again".into()))

@@ -49,6 +49,12 @@ pub(crate) struct Pruned {
     pub skipped_parts: u64,
 }
 
+/// A backup whose manifest is readable.
+struct Backup<'h> {
+    head: &'h Head,
+    manifest: &'h Manifest,
+}
+
 /// The backups that a schedule may prune.
 pub(crate) struct ScheduleScope<'s> {
     pub name: &'s str,
@@ -83,17 +89,20 @@ impl Pruning<'_> {
     fn apply(
         &self,
         rules: &Retention,
-        backups: &[(&Head, &Manifest)],
+        backups: &[Backup<'_>],
         positions: Vec<usize>,
         keep: &mut dyn FnMut(usize, &'static str),
     ) {
-        let (complete, incomplete): (Vec<usize>, Vec<usize>) =
-            positions.into_iter().partition(|position| backups[*position].1.unreadable_files == 0);
-        let times: Vec<_> = complete.iter().map(|position| backups[*position].1.created).collect();
-        for (position, reasons) in
-            complete.iter().zip(rules.reasons(&times, self.now, &TimeZone::system()))
-        {
-            reasons.into_iter().for_each(|reason| keep(*position, reason));
+        let (complete, incomplete): (Vec<usize>, Vec<usize>) = positions
+            .into_iter()
+            .partition(|position| backups[*position].manifest.unreadable_files == 0);
+        let times: Vec<_> =
+            complete.iter().map(|position| backups[*position].manifest.created).collect();
+        let reasons_by_backup = rules.reasons(&times, self.now, &TimeZone::system());
+        for (position, reasons) in complete.iter().zip(reasons_by_backup) {
+            for reason in reasons {
+                keep(*position, reason);
+            }
         }
 
         for position in incomplete {
@@ -105,8 +114,9 @@ impl Pruning<'_> {
         }
     }
 
-    fn decide(&self, backups: &[(&Head, &Manifest)]) -> Vec<Decision> {
-        let undecided = |(head, _): &(&Head, _)| Decision {
+    /// Returns the decision on each of `backups`, from their holds and the retention rules.
+    fn decide(&self, backups: &[Backup<'_>]) -> Vec<Decision> {
+        let undecided = |Backup { head, .. }: &Backup<'_>| Decision {
             id: head.id.clone(),
             kept_by: if head.held { vec!["hold".into()] } else { Vec::new() },
         };
@@ -115,7 +125,7 @@ impl Pruning<'_> {
         let mut keep =
             |position: usize, reason: &'static str| decisions[position].kept_by.push(reason.into());
         let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-        for (position, (_, manifest)) in backups.iter().enumerate() {
+        for (position, Backup { manifest, .. }) in backups.iter().enumerate() {
             if self.schedule.as_ref().is_none_or(|scope| scope.covers(manifest)) {
                 series.entry(manifest.source()).or_default().push(position);
             } else {
@@ -130,15 +140,12 @@ impl Pruning<'_> {
         if let Some(scope) = &self.schedule {
             for (name, rules) in &scope.others {
                 let is_theirs = |position: &usize| {
-                    backups[*position].1.source() == scope.series
-                        && ScheduleScope::may_belong_to(name, backups[*position].1)
+                    let manifest = backups[*position].manifest;
+                    manifest.source() == scope.series
+                        && ScheduleScope::may_belong_to(name, manifest)
                 };
-                self.apply(
-                    rules,
-                    backups,
-                    (0..backups.len()).filter(is_theirs).collect(),
-                    &mut keep,
-                );
+                let positions = (0..backups.len()).filter(is_theirs).collect();
+                self.apply(rules, backups, positions, &mut keep);
             }
         }
 
@@ -156,11 +163,11 @@ impl Pruning<'_> {
     fn mark_kept(
         &self,
         reader: &mut Reader<'_>,
-        backups: &[(&Head, &Manifest)],
+        backups: &[Backup<'_>],
         decisions: &mut [Decision],
         progress: Progress<'_>,
     ) -> Result<bool> {
-        // Their lost blocks then leave the index.
+        // Reading a suspect part removes its lost blocks from the index.
         for number in 0..reader.index.parts.len() {
             if reader.index.parts[number].suspect {
                 reader.read_part(number, &mut |_, _| Ok(()))?;
@@ -170,9 +177,9 @@ impl Pruning<'_> {
         let mut marker = BlockMarker::new(reader)?;
         let mut has_sound = HashSet::new();
         let mut lacks_blocks = false;
-        for ((head, manifest), decision) in backups.iter().zip(decisions).rev() {
-            let group =
-                (manifest.source(), self.schedule.as_ref().map(|scope| scope.covers(manifest)));
+        for (Backup { head, manifest }, decision) in backups.iter().zip(decisions).rev() {
+            let is_in_scope = self.schedule.as_ref().map(|scope| scope.covers(manifest));
+            let group = (manifest.source(), is_in_scope);
             let is_kept = !decision.kept_by.is_empty();
             if !is_kept && (has_sound.contains(&group) || manifest.unreadable_files > 0) {
                 continue;
@@ -207,18 +214,18 @@ fn unknown_references(id: &str, reason: &str) -> BackupError {
 
 /// Pairs each head with its manifest. Fails if one is unreadable, because the blocks that it needs
 /// are then unknown.
-fn require_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>> {
+fn require_manifests(heads: &[Head]) -> Result<Vec<Backup<'_>>> {
     let mut backups = Vec::new();
     for head in heads {
         let manifest =
             head.manifest.as_ref().map_err(|reason| unknown_references(&head.id, reason))?;
-        backups.push((head, manifest));
+        backups.push(Backup { head, manifest });
     }
     Ok(backups)
 }
 
-/// How much of a part is still needed. A block is live in the part if a kept backup needs it, and
-/// this part was chosen to keep it.
+/// The live share of a part. A block is live in the part if a kept backup needs it, and this part
+/// was chosen to keep it.
 #[derive(Debug, Clone, Copy)]
 struct PartUsage {
     bytes: u64,
@@ -226,6 +233,17 @@ struct PartUsage {
     live_blocks: u64,
     /// The part keeps the second copy of at least one tree block.
     has_second_copies: bool,
+}
+
+impl PartUsage {
+    fn is_live(self) -> bool {
+        self.live_blocks > 0
+    }
+
+    fn unused_bytes(self) -> u64 {
+        debug_assert!(self.live_bytes <= self.bytes, "a part keeps more bytes than it has");
+        self.bytes - self.live_bytes
+    }
 }
 
 /// Chooses the *keeper* of each needed block, which is the most preferred part that holds it. A
@@ -278,6 +296,65 @@ struct Sweep<'t> {
 }
 
 impl Sweep<'_> {
+    /// Returns whether a part is worth deleting or rewriting, and may be.
+    fn is_candidate(&self, number: usize, usage: PartUsage, lacks_blocks: bool) -> bool {
+        let part = &self.reader.index.parts[number];
+        let is_mostly_used = usage.unused_bytes() * REPACK_RATIO <= usage.bytes;
+
+        // A missing part keeps its index while backups need it, so that `verify` can name it.
+        if usage.is_live() && (part.missing || (!part.suspect && is_mostly_used)) {
+            return false;
+        }
+        // A damaged part may hold the blocks that a backup lacks.
+        !(lacks_blocks && part.suspect)
+    }
+
+    /// Makes a part obsolete, by rewriting its live blocks if it has any. Returns false if the part
+    /// has to stay.
+    fn replace(&mut self, number: usize, usage: PartUsage, lock: &Lock<'_>) -> Result<bool> {
+        if !self.has_sound_keepers(number)? {
+            return Ok(false);
+        }
+        Ok(!usage.is_live() || self.rewrite_if_possible(number, usage, lock)?)
+    }
+
+    /// Collects the obsolete parts, and counts them in `pruned`. `lacks_blocks` tells whether a kept
+    /// backup is damaged. Without the `exclusive` lock, nothing is rewritten.
+    fn collect_obsolete(
+        &mut self,
+        usages: Vec<PartUsage>,
+        lacks_blocks: bool,
+        exclusive: Option<&Lock<'_>>,
+        pruned: &mut Pruned,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        // Unused parts come first, because deleting them frees the space to rewrite the others.
+        let mut parts: Vec<(usize, PartUsage)> = usages.into_iter().enumerate().collect();
+        parts.sort_by_key(|(_, usage)| usage.is_live());
+
+        for (checked, &(number, usage)) in parts.iter().enumerate() {
+            progress("parts checked", checked as u64, Some(parts.len() as u64))?;
+            if !self.is_candidate(number, usage, lacks_blocks) {
+                continue;
+            }
+            if usage.is_live() && !self.target.can_write() {
+                pruned.skipped_parts += 1;
+                continue;
+            }
+            if let Some(lock) = exclusive
+                && !self.replace(number, usage, lock)?
+            {
+                continue;
+            }
+
+            self.obsolete.extend(self.reader.index.parts[number].objects(self.target));
+            pruned.deleted_parts += 1;
+            pruned.rewritten_parts += u64::from(usage.is_live());
+            pruned.freed_bytes += usage.unused_bytes();
+        }
+        Ok(())
+    }
+
     /// Returns whether every other part that keeps a live block of this one is whole.
     fn has_sound_keepers(&mut self, number: usize) -> Result<bool> {
         let sql = "SELECT DISTINCT k.part FROM blocks b JOIN keepers k USING (cid)
@@ -309,12 +386,12 @@ impl Sweep<'_> {
     fn rewrite_if_possible(
         &mut self,
         number: usize,
-        used: PartUsage,
+        usage: PartUsage,
         lock: &Lock<'_>,
     ) -> Result<bool> {
-        let rewritten = match self.rewrite(number, used) {
+        let rewritten = match self.rewrite(number, usage) {
             Err(error) if error.is_full() => {
-                self.delete_obsolete(lock).and_then(|()| self.rewrite(number, used))
+                self.delete_obsolete(lock).and_then(|()| self.rewrite(number, usage))
             }
             rewritten => rewritten,
         };
@@ -329,14 +406,14 @@ impl Sweep<'_> {
 
     /// Copies the blocks that a part keeps into a new part. Returns false, and stores
     /// nothing, if any of them is damaged.
-    fn rewrite(&mut self, number: usize, used: PartUsage) -> Result<bool> {
+    fn rewrite(&mut self, number: usize, usage: PartUsage) -> Result<bool> {
         let part = &self.reader.index.parts[number];
         let compression = Compression::of_name(&part.name);
 
         // The new part is smaller than the old one, so the backup's `--split` still holds.
         let limit = u64::MAX;
         let mut writer = PartWriter::new(self.target, part.kind, compression, limit, None);
-        if used.has_second_copies {
+        if usage.has_second_copies {
             writer = writer.for_second_copies();
         }
 
@@ -352,7 +429,7 @@ impl Sweep<'_> {
         })?;
 
         self.verified.insert(number, is_whole);
-        if copied < used.live_blocks {
+        if copied < usage.live_blocks {
             return Ok(false);
         }
         writer.finish()?;
@@ -375,7 +452,7 @@ pub(crate) fn prune(
     let mut decisions = pruning.decide(&backups);
 
     let rebuilt = if dry_run { RebuiltIndexes::Discard } else { RebuiltIndexes::Store };
-    let mut reader = Reader::new(target, Index::load(target, None, rebuilt)?)?;
+    let mut reader = Reader::new(target, Index::load(target, rebuilt)?)?;
     if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
         return Err(BackupError::BlockedByDamage(Message::with_hint(
             "nothing was pruned, because the target has data but lists no backup",
@@ -395,44 +472,7 @@ pub(crate) fn prune(
 
     let mut pruned = Pruned { dry_run, backups: decisions, ..Pruned::default() };
     let mut sweep = Sweep { target, reader, verified: HashMap::new(), obsolete: Vec::new() };
-
-    // Unused parts come first, because deleting them frees the space to rewrite the others.
-    let mut parts: Vec<(usize, PartUsage)> = usage.into_iter().enumerate().collect();
-    parts.sort_by_key(|(_, used)| used.live_blocks > 0);
-    for (done, &(number, used)) in parts.iter().enumerate() {
-        progress("parts checked", done as u64, Some(parts.len() as u64))?;
-        debug_assert!(used.live_bytes <= used.bytes, "a part keeps more bytes than it has");
-        let unused = used.bytes - used.live_bytes;
-        let is_live = used.live_blocks > 0;
-        let part = &sweep.reader.index.parts[number];
-        // A missing part keeps its index while backups need it, so that `verify` can name it.
-        if is_live && (part.missing || (!part.suspect && unused * REPACK_RATIO <= used.bytes)) {
-            continue;
-        }
-
-        // A damaged part may hold the blocks that a backup lacks.
-        if lacks_blocks && part.suspect {
-            continue;
-        }
-        if is_live && !target.can_write() {
-            pruned.skipped_parts += 1;
-            continue;
-        }
-
-        let is_replaced = match exclusive {
-            None => true,
-            Some(lock) => {
-                sweep.has_sound_keepers(number)?
-                    && (!is_live || sweep.rewrite_if_possible(number, used, lock)?)
-            }
-        };
-        if is_replaced {
-            sweep.obsolete.extend(sweep.reader.index.parts[number].objects(target));
-            pruned.deleted_parts += 1;
-            pruned.rewritten_parts += u64::from(is_live);
-            pruned.freed_bytes += unused;
-        }
-    }
+    sweep.collect_obsolete(usage, lacks_blocks, exclusive, &mut pruned, progress)?;
 
     if let Some(lock) = exclusive {
         failpoint::reach("backup.prune.rewritten");

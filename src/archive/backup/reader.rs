@@ -54,12 +54,15 @@ struct Subtree {
     depth: usize,
 }
 
-/// The blocks of a file that are still to be visited, the next one last.
-pub(super) struct FileWalk(Vec<Subtree>);
+/// A depth-first walk of a file's DAG, which [`Reader::next_piece`] advances.
+pub(super) struct FileWalk {
+    /// The subtrees that are still to be visited, the next one last.
+    stack: Vec<Subtree>,
+}
 
 impl FileWalk {
     pub fn new(root: Cid, size: u64) -> Self {
-        Self(vec![Subtree { cid: root, offset: 0, len: size, depth: 0 }])
+        Self { stack: vec![Subtree { cid: root, offset: 0, len: size, depth: 0 }] }
     }
 }
 
@@ -74,7 +77,8 @@ pub(super) fn leaf_content(block: &Block) -> Result<Bytes> {
 /// The entries of one directory, with their names.
 pub(super) struct Listing {
     lines: BufReader<SpooledTempFile>,
-    last: Vec<u8>,
+    /// The name of the previous entry, which the next one must follow.
+    last_name: Vec<u8>,
 }
 
 impl Listing {
@@ -87,11 +91,14 @@ impl Listing {
         }
 
         let entry: Entry = serde_json::from_slice(&line)?;
-        let name = Name::new(unescape_name(&entry.name)).ok();
-        let name = name.filter(|name| name.as_bytes() > self.last.as_slice());
-        let invalid = || BackupError::Damaged("the listing has an invalid or repeated name".into());
-        let name = name.ok_or_else(invalid)?;
-        self.last = name.as_bytes().to_vec();
+        let name = match Name::new(unescape_name(&entry.name)) {
+            Ok(name) if name.as_bytes() > self.last_name.as_slice() => name,
+            _ => {
+                let reason = "the listing has an invalid or repeated name";
+                return Err(BackupError::Damaged(reason.into()));
+            }
+        };
+        self.last_name = name.as_bytes().to_vec();
         Ok(Some((name, entry)))
     }
 }
@@ -189,9 +196,9 @@ impl<'t> Reader<'t> {
     ) -> Result<()> {
         let mut walk = FileWalk::new(root, size);
         let mut seen_zeros = Vec::new();
-        while let Some(&Subtree { cid: id, len, .. }) = walk.0.last() {
+        while let Some(&Subtree { cid: id, len, .. }) = walk.stack.last() {
             if seen_zeros.contains(&(id, len)) {
-                walk.0.pop();
+                walk.stack.pop();
                 continue;
             }
 
@@ -215,7 +222,7 @@ impl<'t> Reader<'t> {
 
     /// Returns the next block of a file, each node before its children.
     pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>> {
-        let Some(Subtree { cid, offset, len, depth }) = walk.0.pop() else { return Ok(None) };
+        let Some(Subtree { cid, offset, len, depth }) = walk.stack.pop() else { return Ok(None) };
         if inline_block(&cid).is_none()
             && (cid.codec() == cid::RAW || self.is_in_data_part(&cid)?)
         {
@@ -234,7 +241,12 @@ impl<'t> Reader<'t> {
         let mut end = offset + len;
         for link in links.iter().rev().filter(|link| link.size > 0) {
             end -= link.size;
-            walk.0.push(Subtree { cid: link.cid, offset: end, len: link.size, depth: depth + 1 });
+            walk.stack.push(Subtree {
+                cid: link.cid,
+                offset: end,
+                len: link.size,
+                depth: depth + 1,
+            });
         }
         Ok(Some(Piece::Loaded { cid, offset, data }))
     }
@@ -251,7 +263,7 @@ impl<'t> Reader<'t> {
             }
         }
         text.rewind()?;
-        Ok(Listing { lines: BufReader::new(text), last: Vec::new() })
+        Ok(Listing { lines: BufReader::new(text), last_name: Vec::new() })
     }
 
     /// Returns the name and damage of each part that was found damaged.
@@ -262,6 +274,7 @@ impl<'t> Reader<'t> {
     }
 }
 
+/// Returns the error for a block that no part has intact.
 pub(super) fn missing(id: &Cid) -> BackupError {
     BackupError::Damaged(format!("block {id} is in no intact part"))
 }

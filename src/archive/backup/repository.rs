@@ -24,7 +24,7 @@ use super::keys::{Credentials, Keys};
 use super::lock::{self, Lock};
 use super::manifest::FORMAT;
 use super::salvage::salvage;
-use super::store::{Location, Store};
+use super::store::{Location, OpenMode, Store};
 use crate::backends::encryption::passphrase::Passphrase;
 use crate::types::error::{Error, ErrorCode};
 use crate::types::{Block, cid, hex};
@@ -37,7 +37,7 @@ const WRAPPED_KEY: &str = "key.age";
 /// as opposed to another object being damaged.
 const KEY_CHECK: &str = "config/check.age";
 
-/// How the objects of a target are encrypted.
+/// The encryption of a target's objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub(crate) enum Encryption {
@@ -91,8 +91,8 @@ pub(crate) enum Access {
     Read,
 }
 
-/// What [`Repository::repair_config`] does with a configuration that release 00105881 wrote, which
-/// has neither a checksum nor a second copy.
+/// The handling by [`Repository::repair_config`] of a configuration that release 00105881 wrote,
+/// which has neither a checksum nor a second copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OldConfig {
     /// Rewrite the configuration in the current form.
@@ -178,7 +178,7 @@ impl Repository {
 
     /// Returns whether a target has been set up at `location`.
     pub fn exists(location: &Location) -> Result<bool> {
-        match location.open(false) {
+        match location.open(OpenMode::Existing) {
             Err(BackupError::NotFound(_)) => Ok(false),
             store => {
                 let store = store?;
@@ -197,8 +197,12 @@ impl Repository {
     }
 
     fn without_keys(location: &Location, access: Access) -> Result<Self> {
+        let mode = match access {
+            Access::Write => OpenMode::CreateIfMissing,
+            Access::Read => OpenMode::Existing,
+        };
         Ok(Self {
-            store: location.open(access == Access::Write)?,
+            store: location.open(mode)?,
             location: location.clone(),
             encryption: Encryption::None,
             keys: Keys::default(),
@@ -217,6 +221,7 @@ impl Repository {
         }
     }
 
+    /// Sets up a new target. The configuration is stored last, after the key or the key check.
     fn initialize(&mut self, passphrase: Option<&Passphrase>) -> Result<()> {
         if passphrase.is_some() && self.keys.can_encrypt() {
             return Err(usage("give either a passphrase or age keys, not both".into()));
@@ -247,17 +252,22 @@ impl Repository {
         Duplicated::new(self.store.as_ref(), CONFIG_FOLDER, name)
     }
 
+    /// Reads the first copy of the configuration whose checksum matches. If neither does, decodes
+    /// the original without a checksum.
     fn read_config(&self) -> Result<Config> {
         let object = self.config_object(CONFIG);
         let original = catch_damage(object.original())?;
-        let sound = match original.as_deref().ok().and_then(Config::decode_sound) {
-            None => catch_damage(object.spare())?.ok().as_deref().and_then(Config::decode_sound),
-            sound => sound,
-        };
-        match sound {
-            Some(config) => Ok(config),
-            None => Config::decode(&original.map_err(BackupError::Damaged)?),
+        if let Ok(json) = &original
+            && let Some(config) = Config::decode_sound(json)
+        {
+            return Ok(config);
         }
+        if let Ok(json) = catch_damage(object.spare())?
+            && let Some(config) = Config::decode_sound(&json)
+        {
+            return Ok(config);
+        }
+        Config::decode(&original.map_err(BackupError::Damaged)?)
     }
 
     /// Opens the key file with the passphrase. Damage can look like a wrong passphrase, so a spare
@@ -340,6 +350,7 @@ impl Repository {
         })
     }
 
+    /// Checks the user's keys against the target's encryption, and opens its key file if it has one.
     fn unlock_keys(&mut self, passphrase: Option<&Passphrase>, access: Access) -> Result<()> {
         let location = &self.location;
         match (&self.encryption, passphrase) {
@@ -355,11 +366,9 @@ impl Repository {
                 "pass --passphrase-file FILE, or set CAIRN_BACKUP_PASSPHRASE",
             ))),
             (Encryption::Recipients { .. }, _) if access == Access::Write && !self.can_write() => {
+                let which = if self.keys.can_encrypt() { "other" } else { "a set of" };
                 Err(BackupError::Usage(Message::with_hint(
-                    format!(
-                        "{location} is encrypted to {} age keys",
-                        if self.keys.can_encrypt() { "other" } else { "a set of" }
-                    ),
+                    format!("{location} is encrypted to {which} age keys"),
                     "pass the same --encrypt-to keys as for its first backup, or start a new \
                      target",
                 )))
@@ -370,7 +379,9 @@ impl Repository {
                     "pass its private key with --identity FILE",
                 )))
             }
-            (Encryption::Recipients { .. }, _) if self.can_read() && !self.key_fits()? => {
+            (Encryption::Recipients { .. }, _)
+                if self.can_read() && !self.identity_matches()? =>
+            {
                 Err(usage(format!("the identity is not a key of {location}; nothing was changed")))
             }
             (Encryption::None | Encryption::Recipients { .. }, _) => Ok(()),
@@ -378,7 +389,7 @@ impl Repository {
     }
 
     /// Returns whether the identity decrypts the key check or, in case that is damaged, any head.
-    fn key_fits(&self) -> Result<bool> {
+    fn identity_matches(&self) -> Result<bool> {
         let heads = self.store.list(HEADS)?.into_iter().map(|name| format!("{HEADS}/{name}"));
         for name in std::iter::once(KEY_CHECK.to_owned()).chain(heads) {
             if catch_damage(self.reader(&name))?.is_ok() {
@@ -392,10 +403,12 @@ impl Repository {
         self.encryption != Encryption::None
     }
 
+    /// Returns whether the keys can decrypt the target's objects.
     pub(super) fn can_read(&self) -> bool {
         !self.is_encrypted() || self.keys.can_decrypt()
     }
 
+    /// Returns whether new objects would be encrypted to exactly the target's recipients.
     pub(super) fn can_write(&self) -> bool {
         match &self.encryption {
             Encryption::Recipients { fingerprint } => *fingerprint == self.keys.fingerprint(),
@@ -408,6 +421,7 @@ impl Repository {
         format!("{base}{}{}", compression.suffix(), if self.is_encrypted() { ".age" } else { "" })
     }
 
+    /// Starts an object in a temporary file, which [`Self::commit`] completes.
     pub(super) fn writer(&self, compression: Compression) -> Result<Box<dyn Encoder>> {
         if !self.can_write() {
             return Err(usage("writing to this target needs all of its --encrypt-to keys".into()));
@@ -451,19 +465,19 @@ impl Repository {
     ) -> Result<()> {
         let name = format!("{PARTS}/{part}");
         let mut visited = HashSet::new();
-        let mut is_refused = false;
+        let mut visitor_failed = false;
         let read = self.reader(&name).and_then(|input| {
             read_archive(input, &mut |block| {
                 visited.insert(block.cid);
                 let result = visit(block);
-                is_refused |= result.is_err();
+                visitor_failed |= result.is_err();
                 result
             })
         });
 
         let Err(reason) = catch_damage(read)? else { return Ok(()) };
-        if !is_refused && let Ok(file) = catch_damage(self.store.get_damaged(&name))? {
-            let payload = self.payload_of(part, &file)?;
+        if !visitor_failed && let Ok(file) = catch_damage(self.store.get_damaged(&name))? {
+            let payload = self.damaged_payload(part, &file)?;
             if payload.is_some() == self.is_encrypted() {
                 salvage(file, payload, Compression::of_name(part), &mut |block| {
                     if visited.insert(block.cid) { visit(block) } else { Ok(()) }
@@ -476,7 +490,7 @@ impl Repository {
 
     /// Opens the payload of a damaged part that is encrypted. The header in its index is preferred,
     /// because nothing shows damage to the part's own nonce.
-    fn payload_of(
+    fn damaged_payload(
         &self,
         part: &str,
         file: &std::fs::File,
@@ -484,17 +498,20 @@ impl Repository {
         if !self.is_encrypted() {
             return Ok(None);
         }
-        let copy =
-            catch_damage(PartIndex::stored(self, part))?.ok().and_then(|index| index.age_header);
-        let copy = copy.and_then(|text| BASE64.decode(text.as_bytes()).ok());
-        let header = copy.or_else(|| codec::age_header(file).ok()?);
+        let header = self.indexed_age_header(part)?.or_else(|| codec::age_header(file).ok()?);
         let len = file.metadata()?.len();
         Ok(header.and_then(|header| self.keys.payload(&header, len)))
     }
 
+    /// Returns the copy of a part's age header that its index holds, if that is readable.
+    fn indexed_age_header(&self, part: &str) -> Result<Option<Vec<u8>>> {
+        let Ok(index) = catch_damage(PartIndex::stored(self, part))? else { return Ok(None) };
+        Ok(index.age_header.and_then(|text| BASE64.decode(text.as_bytes()).ok()))
+    }
+
     /// Removes every lock of a target, which needs no key. Returns their number.
     pub fn unlock(location: &Location) -> Result<u64> {
-        let store = location.open(false)?;
+        let store = location.open(OpenMode::Existing)?;
         if store.list(CONFIG_FOLDER)?.is_empty() {
             return Err(BackupError::NotFound(format!("{location} is not a backup target").into()));
         }

@@ -1,4 +1,8 @@
 //! Selects what to keep of a series of backups, by count and by age.
+//!
+//! Each rule of a [`Retention`] selects some backups, and a backup that no rule selects expires.
+//! The result names the rules that keep each backup, so that a prune can explain its decisions.
+//! Backups whose dates suggest a wrong clock are kept as well.
 
 use std::time::Duration;
 
@@ -26,6 +30,32 @@ fn is_jump(
     let gap_s = next.seconds.abs_diff(last.seconds);
     let usual_s = previous.map_or(0, |previous| last.seconds.abs_diff(previous.seconds));
     gap_s > within.as_secs() && gap_s / JUMP_FACTOR > usual_s
+}
+
+/// A rule that keeps the newest backup of each hour, day or other calendar period.
+struct CalendarRule {
+    name: &'static str,
+    /// The number of periods for which a backup is kept.
+    periods: u32,
+    /// A `strftime` format that gives the same text for all times in one period.
+    format: &'static str,
+}
+
+impl CalendarRule {
+    /// Adds this rule to the `reasons` of each of `times` that it keeps.
+    fn apply(&self, times: &[Timestamp], zone: &TimeZone, reasons: &mut [Vec<&'static str>]) {
+        let mut periods_left = self.periods;
+        let mut previous = None;
+        for (position, time) in times.iter().enumerate().rev() {
+            let time = jiff::Timestamp::from_second(time.seconds).unwrap_or_default();
+            let period = Some(time.to_zoned(zone.clone()).strftime(self.format).to_string());
+            if periods_left > 0 && (period != previous || position == 0) {
+                reasons[position].push(self.name);
+                periods_left -= 1;
+            }
+            previous = period;
+        }
+    }
 }
 
 /// Parses the duration of `--keep-within`. The unit `m` means minutes elsewhere in Cairn, but
@@ -96,27 +126,19 @@ impl Retention {
         let mut reasons = vec![Vec::new(); times.len()];
         reasons.iter_mut().rev().take(self.last as usize).for_each(|kept| kept.push("last"));
         let calendar = [
-            ("hourly", self.hourly, "%F %H %z"),
-            ("daily", self.daily, "%F"),
-            ("weekly", self.weekly, "%G %V"),
-            ("monthly", self.monthly, "%Y %m"),
-            ("yearly", self.yearly, "%Y"),
+            CalendarRule { name: "hourly", periods: self.hourly, format: "%F %H %z" },
+            CalendarRule { name: "daily", periods: self.daily, format: "%F" },
+            CalendarRule { name: "weekly", periods: self.weekly, format: "%G %V" },
+            CalendarRule { name: "monthly", periods: self.monthly, format: "%Y %m" },
+            CalendarRule { name: "yearly", periods: self.yearly, format: "%Y" },
         ];
-
-        for (rule, mut periods_left, format) in calendar {
-            let mut previous = None;
-            for (position, time) in times.iter().enumerate().rev() {
-                let time = jiff::Timestamp::from_second(time.seconds).unwrap_or_default();
-                let period = Some(time.to_zoned(zone.clone()).strftime(format).to_string());
-                if periods_left > 0 && (period != previous || position == 0) {
-                    reasons[position].push(rule);
-                    periods_left -= 1;
-                }
-                previous = period;
-            }
+        for rule in calendar {
+            rule.apply(times, zone, &mut reasons);
         }
 
-        if let (Some(within), Some(newest)) = (self.within, times.last()) {
+        if let Some(within) = self.within
+            && let Some(newest) = times.last()
+        {
             let is_within =
                 |a: &Timestamp, b: &Timestamp| a.seconds.abs_diff(b.seconds) <= within.as_secs();
             let recent = times.partition_point(|time| !is_within(time, newest));

@@ -120,6 +120,7 @@ pub(crate) struct ScheduleSpec {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timing {
     pub every: Duration,
+    /// The local time of day. It is set only if `every` is a number of whole days.
     pub at: Option<civil::Time>,
 }
 
@@ -128,16 +129,25 @@ impl Timing {
     /// shift the following ones.
     pub fn after(self, last: Timestamp, zone: &TimeZone) -> Timestamp {
         let every_s = self.every.as_secs().cast_signed();
-        let on_time = || {
-            let time_of_day = self.at?;
-            let last = jiff::Timestamp::from_second(last.seconds).ok()?;
-            let slot = |day: civil::Date| day.to_datetime(time_of_day).to_zoned(zone.clone()).ok();
-            let day = last.to_zoned(zone.clone()).date();
-            let days = every_s / DAY_S.cast_signed() - i64::from(last < slot(day)?.timestamp());
-            Some(slot(day.checked_add(days.days()).ok()?)?.timestamp().as_second())
-        };
-        let seconds = on_time().unwrap_or_else(|| last.seconds.saturating_add(every_s));
+        let seconds = self
+            .next_at_time_of_day(last, zone)
+            .unwrap_or_else(|| last.seconds.saturating_add(every_s));
         Timestamp { seconds, nanoseconds: 0 }
+    }
+
+    /// Returns the Unix time of the next run. Returns `None` if there is no time of day, or if the
+    /// date is out of range.
+    fn next_at_time_of_day(self, last: Timestamp, zone: &TimeZone) -> Option<i64> {
+        let time_of_day = self.at?;
+        let last = jiff::Timestamp::from_second(last.seconds).ok()?;
+        let slot_on = |day: civil::Date| day.to_datetime(time_of_day).to_zoned(zone.clone()).ok();
+
+        // A run before the slot of its day counts for the day before.
+        let day = last.to_zoned(zone.clone()).date();
+        let is_before_slot = last < slot_on(day)?.timestamp();
+        let interval_days = self.every.as_secs().cast_signed() / DAY_S.cast_signed();
+        let next_day = day.checked_add((interval_days - i64::from(is_before_slot)).days()).ok()?;
+        Some(slot_on(next_day)?.timestamp().as_second())
     }
 }
 
@@ -187,6 +197,7 @@ impl ScheduleSpec {
         }
     }
 
+    /// Parses the keys `every` and `at`.
     pub fn timing(&self) -> Result<Timing, InvalidKey> {
         let every = match self.every.trim().to_ascii_lowercase().as_str() {
             "hour" | "hourly" => Duration::from_hours(1),
@@ -216,6 +227,7 @@ impl ScheduleSpec {
         Ok(Timing { every, at: Some(at) })
     }
 
+    /// Parses the `keep_*` keys.
     pub fn retention(&self) -> Result<Retention, InvalidKey> {
         let count = |key: &'static str, value: Option<u32>| match value {
             Some(0) => Err(InvalidKey::new(key, "use at least 1, or leave it out")),
@@ -278,8 +290,22 @@ impl ScheduleSpec {
 
     /// Checks everything that needs neither the volume nor the target.
     pub fn check(&self) -> Result<(), InvalidKey> {
-        use ScheduleTask::{Backup, Drill, Snapshot, Verify};
+        self.check_name()?;
+        self.timing()?;
+        self.fraction()?;
+        Patterns::parse(self.exclude.iter().map(String::as_str))
+            .map_err(|error| InvalidKey::new("exclude", Error::from(error)))?;
+        let has_rules = self.retention()? != Retention::default();
+        self.check_paths()?;
+        self.check_applicability(has_rules)?;
 
+        if self.task != ScheduleTask::Snapshot {
+            self.location()?;
+        }
+        self.check_keys(has_rules)
+    }
+
+    fn check_name(&self) -> Result<(), InvalidKey> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         if !(1..=MAX_NAME_BYTES).contains(&self.name.len())
             || !self.name.chars().all(is_plain)
@@ -297,13 +323,11 @@ impl ScheduleSpec {
                 format!("`{AUTOMATIC}` is reserved for automatic restore points"),
             ));
         }
+        Ok(())
+    }
 
-        self.timing()?;
-        self.fraction()?;
-        Patterns::parse(self.exclude.iter().map(String::as_str))
-            .map_err(|error| InvalidKey::new("exclude", Error::from(error)))?;
-
-        let has_rules = self.retention()? != Retention::default();
+    /// Refuses relative paths, because a daemon has no working directory.
+    fn check_paths(&self) -> Result<(), InvalidKey> {
         let files = [
             ("identity", &self.identity),
             ("passphrase_file", &self.passphrase_file),
@@ -316,34 +340,37 @@ impl ScheduleSpec {
             }
         }
 
-        let with_target = [Backup, Verify, Drill];
-        let uses: [(&'static str, bool, &[ScheduleTask]); 12] = [
-            ("exclude", !self.exclude.is_empty(), &[Backup]),
-            ("exclude_file", self.exclude_file.is_some(), &[Backup]),
-            ("exclude_caches", self.exclude_caches, &[Backup]),
-            ("path", self.path.is_some(), &[Backup, Drill]),
-            ("target", self.target.is_some(), &with_target),
-            ("compress", self.compress.is_some(), &[Backup]),
-            ("encrypt_to", !self.encrypt_to.is_empty(), &with_target),
-            ("identity", self.identity.is_some(), &with_target),
-            ("passphrase_file", self.passphrase_file.is_some(), &with_target),
-            ("sample", self.sample.is_some(), &[Verify]),
-            ("scratch", self.scratch.is_some(), &[Drill]),
-            ("keep", has_rules, &[Snapshot, Backup]),
-        ];
-        if let Some((key, ..)) = uses.iter().find(|(_, set, by)| *set && !by.contains(&self.task)) {
-            return Err(InvalidKey::new(
-                key,
-                format!("a {} schedule has no such setting", self.task.as_str()),
-            ));
-        }
-
-        if self.task != Snapshot {
-            self.location()?;
-        }
-        self.check_keys(has_rules)
+        Ok(())
     }
 
+    /// Refuses a key that is set although the task has no use for it.
+    fn check_applicability(&self, has_rules: bool) -> Result<(), InvalidKey> {
+        use ScheduleTask::{Backup, Drill, Snapshot, Verify};
+
+        let only_for = |key: &'static str, is_set: bool, tasks: &[ScheduleTask]| {
+            if is_set && !tasks.contains(&self.task) {
+                let task = self.task.as_str();
+                return Err(InvalidKey::new(key, format!("a {task} schedule has no such setting")));
+            }
+            Ok(())
+        };
+
+        let with_target = [Backup, Verify, Drill];
+        only_for("exclude", !self.exclude.is_empty(), &[Backup])?;
+        only_for("exclude_file", self.exclude_file.is_some(), &[Backup])?;
+        only_for("exclude_caches", self.exclude_caches, &[Backup])?;
+        only_for("path", self.path.is_some(), &[Backup, Drill])?;
+        only_for("target", self.target.is_some(), &with_target)?;
+        only_for("compress", self.compress.is_some(), &[Backup])?;
+        only_for("encrypt_to", !self.encrypt_to.is_empty(), &with_target)?;
+        only_for("identity", self.identity.is_some(), &with_target)?;
+        only_for("passphrase_file", self.passphrase_file.is_some(), &with_target)?;
+        only_for("sample", self.sample.is_some(), &[Verify])?;
+        only_for("scratch", self.scratch.is_some(), &[Drill])?;
+        only_for("keep", has_rules, &[Snapshot, Backup])
+    }
+
+    /// Checks that the encryption keys fit together, and suffice for the task.
     fn check_keys(&self, has_rules: bool) -> Result<(), InvalidKey> {
         if self.encrypt_to.iter().any(|key| !key.trim().starts_with("age1")) {
             // The text is not repeated, because it may be a private key.
@@ -358,8 +385,8 @@ impl ScheduleSpec {
             ));
         }
 
-        let reads = has_rules || self.task != ScheduleTask::Backup;
-        if reads && has_public_key && self.identity.is_none() {
+        let reads_target = has_rules || self.task != ScheduleTask::Backup;
+        if reads_target && has_public_key && self.identity.is_none() {
             return Err(InvalidKey::new(
                 "identity",
                 "pruning, verifying and drills need the private key",

@@ -29,14 +29,21 @@ pub(in crate::archive) struct Descriptor {
     pub root: WideCid,
 }
 
+/// The root directory of a piece.
+pub(in crate::archive) struct PieceRoot {
+    pub cid: Cid,
+    /// The blocks of the directory and of its descriptor file, the root first.
+    pub blocks: Vec<Block>,
+}
+
 impl Descriptor {
-    /// Returns the root and the blocks for piece number `piece` of `pieces`, counted from 1.
+    /// Builds the root of piece number `piece` of `pieces`, counted from 1.
     pub fn build(
         &self,
         piece: usize,
         pieces: usize,
         subtrees: impl Iterator<Item = Link>,
-    ) -> Result<(Cid, Vec<Block>), ArchiveError> {
+    ) -> Result<PieceRoot, ArchiveError> {
         let stored = Stored { format: FORMAT, root: self.root.to_string(), piece, pieces };
         let file = Block::raw(serde_json::to_vec(&stored).map_err(std::io::Error::other)?.into());
         let len = file.data.len() as u64;
@@ -57,7 +64,7 @@ impl Descriptor {
         let root =
             directory(vec![DirectoryEntry { name: DESCRIPTOR_NAME.into(), link }, subtrees])?;
         blocks.reverse();
-        Ok((root.cid, blocks))
+        Ok(PieceRoot { cid: root.cid, blocks })
     }
 
     /// Returns the blocks that [`Self::build`] has added, if `root` is the root of a piece.

@@ -30,6 +30,13 @@ pub(super) struct PlannedBlock {
     pub is_top: bool,
 }
 
+/// The place of a block in the plan.
+struct Assignment {
+    piece: usize,
+    /// The block's position in that piece.
+    position: usize,
+}
+
 /// A block whose children are being assigned.
 struct Frame {
     cid: Cid,
@@ -46,8 +53,7 @@ struct Planner {
     pieces: Vec<Vec<PlannedBlock>>,
     current: Vec<PlannedBlock>,
     used: u64,
-    /// The piece and position of each block.
-    assigned: HashMap<Key, (usize, usize)>,
+    assigned: HashMap<Key, Assignment>,
 }
 
 impl Planner {
@@ -68,8 +74,8 @@ impl Planner {
 
         let piece = self.pieces.len();
         let complete_here = |key: &Key| {
-            let (_, position) = self.assigned.get(key).filter(|(number, _)| *number == piece)?;
-            self.current[*position].is_complete.then_some(*position)
+            let position = self.assigned.get(key).filter(|block| block.piece == piece)?.position;
+            self.current[position].is_complete.then_some(position)
         };
         let positions: Option<Vec<usize>> = below.iter().map(complete_here).collect();
         let mut tsize = u64::from(len);
@@ -86,7 +92,7 @@ impl Planner {
 
         let key = Key::of(id);
         let is_complete = positions.is_some();
-        self.assigned.insert(key.clone(), (piece, self.current.len()));
+        self.assigned.insert(key.clone(), Assignment { piece, position: self.current.len() });
         self.current.push(PlannedBlock { key, len, tsize, is_complete, is_top: true });
         Ok(())
     }

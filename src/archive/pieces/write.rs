@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::descriptor::Descriptor;
+use super::descriptor::{Descriptor, PieceRoot};
 use super::plan::{PlannedBlock, plan};
 use crate::archive::error::ArchiveError;
 use crate::archive::export::{LOOKAHEAD_BLOCKS, Soon};
@@ -159,8 +159,9 @@ pub(crate) fn write_pieces(
         } else {
             let tops = blocks.iter().filter(|block| block.is_top);
             let links = tops.map(|top| Link { cid: cid_in_piece(top), size: 0, tsize: top.tsize });
-            let (payload, root_blocks) = Descriptor { root }.build(number, planned.len(), links)?;
-            (payload.into(), root_blocks)
+            let PieceRoot { cid, blocks } =
+                Descriptor { root }.build(number, planned.len(), links)?;
+            (cid.into(), blocks)
         };
 
         let piece = writer.write(payload, root_blocks, blocks)?;

@@ -1,5 +1,8 @@
-//! The first walk of an archive's DAG. It enters each distinct block once, reports what is
-//! missing or malformed, and adds up the figures that the limits are checked against.
+//! The first walk of an archive's DAG.
+//!
+//! The walk enters each distinct block once, reports what is missing or malformed, and adds up the
+//! [`Totals`] that the limits are checked against. It keeps its own stack of [`Frame`]s, and
+//! reuses the totals of a block that it has completed before.
 
 use std::collections::HashSet;
 
@@ -20,6 +23,12 @@ const MAX_REPORTED: usize = 1 << 16;
 /// Memory cost of a frame, in units of pending links.
 const FRAME_COST: u64 = 4;
 
+/// A link from a node to one of its children.
+struct ChildLink {
+    cid: Cid,
+    edge: Edge,
+}
+
 /// A node whose children are being walked.
 struct Frame {
     cid: Cid,
@@ -27,14 +36,15 @@ struct Frame {
     row: Option<usize>,
     /// Offset of the section that contains the node.
     offset: u64,
-    /// How its parent links to it.
+    /// The kind of link from its parent.
     edge: Edge,
     /// The node's name in its parent. It is looked up only when a report needs it.
     name: Option<String>,
     /// The blocks in the node's long inline CIDs have been added to the block table.
     has_inlined: bool,
     is_file: bool,
-    children: std::vec::IntoIter<(Cid, Edge)>,
+    children: std::vec::IntoIter<ChildLink>,
+    /// The frame's share of [`MAX_PENDING`].
     cost: u64,
     totals: Totals,
 }
@@ -79,6 +89,7 @@ impl<'a> DagScan<'a> {
         }
     }
 
+    /// Walks the DAG under each root, and returns the statistics of all of them.
     pub fn run(mut self, roots: impl Iterator<Item = WideCid>) -> Result<DagStats, ArchiveError> {
         for root in roots {
             if let Some(block) = root.long_inline_block() {
@@ -88,7 +99,7 @@ impl<'a> DagScan<'a> {
             self.enter(root.narrow(), Edge::Entry)?;
             while let Some(frame) = self.stack.last_mut() {
                 match frame.children.next() {
-                    Some((child, edge)) => self.enter(child, edge)?,
+                    Some(child) => self.enter(child.cid, child.edge)?,
                     None => self.leave(),
                 }
             }
@@ -106,8 +117,9 @@ impl<'a> DagScan<'a> {
     /// Adds a block that has no section of its own: it is inline, or stored under another CID.
     fn find_elsewhere(&mut self, id: &Cid) -> Result<(), ArchiveError> {
         if let Some(parent) = self.stack.last_mut()
-            && !std::mem::replace(&mut parent.has_inlined, true)
+            && !parent.has_inlined
         {
+            parent.has_inlined = true;
             let offset = parent.offset;
             let parent = parent.cid;
             for child in ipld::children(&parent, &self.load(&parent)?)? {
@@ -153,8 +165,10 @@ impl<'a> DagScan<'a> {
                 continue;
             }
 
-            let name =
-                frame.name.clone().map_or_else(|| self.name_in(&parent.cid, &frame.cid), Ok)?;
+            let name = match &frame.name {
+                Some(name) => name.clone(),
+                None => self.name_in(&parent.cid, &frame.cid)?,
+            };
             chars += name.len() + 1;
             names.push(self.stack[level].name.insert(name).clone());
             if chars > MAX_PATH_CHARS {
@@ -173,16 +187,19 @@ impl<'a> DagScan<'a> {
             return Ok(());
         }
 
-        let parent = self.stack.last().map(|frame| (frame.cid, frame.offset));
-        let note = match parent {
+        let parent = self.stack.last().map(|frame| frame.cid);
+        let parent_offset = self.stack.last().map(|frame| frame.offset);
+        let description = match parent {
             None => "is a root".to_owned(),
             Some(_) if self.report.missing.listed.len() >= Findings::MAX_LISTED => String::new(),
-            Some((parent, _)) => format!("is linked from {parent} in {}", self.path_to(&id, edge)?),
+            Some(parent) => format!("is linked from {parent} in {}", self.path_to(&id, edge)?),
         };
-        self.report.missing.push(id, parent.map(|(_, offset)| offset), note);
+        self.report.missing.push(id, parent_offset, description);
         Ok(())
     }
 
+    /// Follows a link. A block that has to be decoded gets a frame, and any other is accounted for
+    /// at once.
     fn enter(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
         let inline = inline_block(&id);
         if inline.is_none() && self.block_table.get(&id).is_none() {
@@ -190,28 +207,46 @@ impl<'a> DagScan<'a> {
         }
 
         self.totals.resize(self.block_table.len() as usize, Totals::default());
-        let (block, row, offset) = if let Some(inline) = inline {
-            (inline, None, self.stack.last().map_or(0, |parent| parent.offset))
-        } else if let Some((row, stored)) = self.block_table.find_mut(&id) {
-            // A DAG has no cycles, so a block that was reached before is complete.
-            if !std::mem::replace(&mut stored.reached, true) && id.codec() != cid::RAW {
-                let offset = stored.offset;
-                (self.load(&id)?, Some(row), offset)
-            } else {
-                let leaf = Totals::leaf(stored.len.into());
-                let known_totals = if id.codec() == cid::RAW { leaf } else { self.totals[row] };
-                self.finish(None, edge, known_totals);
-                return Ok(());
-            }
-        } else {
+        if let Some(block) = inline {
+            let row = None;
+            let offset = self.stack.last().map_or(0, |parent| parent.offset);
+            return self.push_frame(id, edge, &block, row, offset);
+        }
+
+        let Some((row, stored)) = self.block_table.find_mut(&id) else {
             return self.report_missing(id, edge);
         };
+        let was_reached = stored.reached;
+        stored.reached = true;
 
+        if id.codec() == cid::RAW {
+            let totals = Totals::leaf(stored.len.into());
+            self.add_to_parent(edge, totals);
+        } else if was_reached {
+            // A DAG has no cycles, so a block that was reached before is complete.
+            self.add_to_parent(edge, self.totals[row]);
+        } else {
+            let offset = stored.offset;
+            let block = self.load(&id)?;
+            self.push_frame(id, edge, &block, Some(row), offset)?;
+        }
+        Ok(())
+    }
+
+    /// Decodes a block and starts to walk its children. A block that does not decode is reported.
+    fn push_frame(
+        &mut self,
+        id: Cid,
+        edge: Edge,
+        block: &Bytes,
+        row: Option<usize>,
+        offset: u64,
+    ) -> Result<(), ArchiveError> {
         if !ipld::is_known_codec(id.codec()) {
             self.dag_stats.unknown_codec = Some(id.codec());
         }
 
-        let Decoded { children, is_file, totals } = match decode(&id, &block) {
+        let Decoded { children, is_file, totals } = match decode(&id, block) {
             Ok(decoded) => decoded,
             Err(error) => {
                 if row.is_some() || self.claim_report(id) {
@@ -245,6 +280,7 @@ impl<'a> DagScan<'a> {
         Ok(())
     }
 
+    /// Completes the innermost frame, and records its totals.
     fn leave(&mut self) {
         let Some(frame) = self.stack.pop() else { return };
         debug_assert!(self.pending >= frame.cost, "a frame's cost was never counted");
@@ -252,14 +288,14 @@ impl<'a> DagScan<'a> {
         if frame.is_file {
             self.dag_stats.add_file(&frame.totals);
         }
-        self.finish(frame.row, frame.edge, frame.totals);
+        if let Some(row) = frame.row {
+            self.totals[row] = frame.totals;
+        }
+        self.add_to_parent(frame.edge, frame.totals);
     }
 
-    /// Records a block's totals and adds them to its parent's.
-    fn finish(&mut self, row: Option<usize>, edge: Edge, totals: Totals) {
-        if let Some(row) = row {
-            self.totals[row] = totals;
-        }
+    /// Adds a block's totals to those of the innermost frame, or of the roots.
+    fn add_to_parent(&mut self, edge: Edge, totals: Totals) {
         let parent =
             self.stack.last_mut().map_or(&mut self.dag_stats.roots, |frame| &mut frame.totals);
         parent.add(edge, &totals);
@@ -277,7 +313,7 @@ impl<'a> DagScan<'a> {
 
 /// The parts of a decoded block that the walk uses.
 struct Decoded {
-    children: Vec<(Cid, Edge)>,
+    children: Vec<ChildLink>,
     is_file: bool,
     totals: Totals,
 }
@@ -287,33 +323,36 @@ fn decode(id: &Cid, block: &Bytes) -> Result<Decoded, ContentError> {
     let node = match parse_node(id, block) {
         Err(_) if !ipld::is_unixfs(id, block) => {
             let children = ipld::children(id, block)?.into_iter();
-            let children = children.map(|child| (child.cid, Edge::Opaque)).collect();
+            let children =
+                children.map(|child| ChildLink { cid: child.cid, edge: Edge::Opaque }).collect();
             return Ok(Decoded { children, is_file: false, totals: leaf });
         }
         node => node?,
     };
 
-    let children = edges(&node);
-    let (is_file, totals) = match node {
-        Node::Directory { .. } | Node::Shard { .. } => (false, Totals::directory(block.len())),
-        Node::File { size, .. } if !children.is_empty() => {
-            (true, Totals::file(size, children.len()))
+    let children = child_links(&node);
+    Ok(match node {
+        Node::Directory { .. } | Node::Shard { .. } => {
+            Decoded { children, is_file: false, totals: Totals::directory(block.len()) }
         }
-        _ => (false, leaf),
-    };
-    Ok(Decoded { children, is_file, totals })
+        Node::File { size, .. } if !children.is_empty() => {
+            let totals = Totals::file(size, children.len());
+            Decoded { children, is_file: true, totals }
+        }
+        _ => Decoded { children, is_file: false, totals: leaf },
+    })
 }
 
 /// Returns a node's children and their edge kinds, in stored order.
-fn edges(node: &Node) -> Vec<(Cid, Edge)> {
+fn child_links(node: &Node) -> Vec<ChildLink> {
     let children = node.children().into_iter();
     match node {
         Node::Shard { shards, .. } => {
             let mut shards = shards.iter().peekable();
             let mut edge = |id| shards.next_if(|shard| shard.cid == id).map(|_| Edge::Shard);
-            children.map(|id| (id, edge(id).unwrap_or(Edge::Entry))).collect()
+            children.map(|cid| ChildLink { cid, edge: edge(cid).unwrap_or(Edge::Entry) }).collect()
         }
-        Node::File { .. } => children.map(|id| (id, Edge::Part)).collect(),
-        _ => children.map(|id| (id, Edge::Entry)).collect(),
+        Node::File { .. } => children.map(|cid| ChildLink { cid, edge: Edge::Part }).collect(),
+        _ => children.map(|cid| ChildLink { cid, edge: Edge::Entry }).collect(),
     }
 }

@@ -59,6 +59,7 @@ pub(in crate::archive) struct Scanned {
 /// Reads archives one after another, and collects their blocks and their defects.
 pub(crate) struct Scanner {
     first_header: Option<CarHeader>,
+    /// The number of archives that have been added.
     archives: usize,
     roots: Vec<WideCid>,
     spool: Spool,
@@ -85,6 +86,7 @@ impl Scanner {
         }
     }
 
+    /// Sets the defects that do not make the archives unusable.
     pub fn tolerating(self, tolerance: Tolerance) -> Self {
         Self { tolerance, ..self }
     }
@@ -112,18 +114,31 @@ impl Scanner {
 
         // The search that follows damage goes back, so it needs a file.
         let base = self.end;
-        let (opened, has_stopped) = if let Some(file) = file {
-            (file.open()?, self.read_sections(&mut input, Some(file), progress)?)
+        let opened;
+        let has_stopped;
+        if let Some(file) = file {
+            opened = file.open()?;
+            has_stopped = self.read_sections(&mut input, Some(file), progress)?;
         } else {
-            let copy = Arc::new(self.copy_what_decodes(&mut input)?);
-            let file = Rereadable::Open(Arc::clone(&copy));
-            let has_stopped = self.read_sections(&mut &*copy, Some(file), progress)?;
-            (copy, has_stopped)
-        };
+            opened = Arc::new(self.copy_decodable(&mut input)?);
+            let copy = Rereadable::Open(Arc::clone(&opened));
+            has_stopped = self.read_sections(&mut &*opened, Some(copy), progress)?;
+        }
         if has_stopped { self.search_rest(&opened, base) } else { Ok(()) }
     }
 
-    fn copy_what_decodes(&mut self, input: &mut Decompressed<'_>) -> Result<File, ArchiveError> {
+    /// Like [`Self::add`], for input that cannot be read a second time.
+    pub fn add_stream(
+        &mut self,
+        input: &mut dyn Read,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<(), ArchiveError> {
+        let file = None;
+        self.add(input, file, progress)
+    }
+
+    /// Copies the input to a temporary file, up to the first damage in its compression.
+    fn copy_decodable(&mut self, input: &mut Decompressed<'_>) -> Result<File, ArchiveError> {
         let mut copy = tempfile::tempfile_in(&self.spool.copy_dir)?;
         if let Err(error) = std::io::copy(input, &mut copy) {
             match Decompressed::classify(error.into(), copy.stream_position()?) {
@@ -193,19 +208,8 @@ impl Scanner {
         let read = self.read_until_damage(&mut reader, &header, &mut repeated, progress)?;
 
         self.spool.flush()?;
-        let read = read.and_then(|()| {
-            if header.version == 2 && header.index_offset == 0 {
-                self.report.trailing_bytes += reader.drain()?;
-            } else if header.version == 2 && self.report.damaged.is_empty() {
-                let data_offset = base + header.data_offset;
-                let index = self.check_index(&mut reader, data_offset, first_row, &repeated);
-                if !matches!(self.report.index, IndexState::Bad(_)) {
-                    self.report.index = index;
-                }
-            }
-
-            Ok(())
-        });
+        let read =
+            read.and_then(|()| self.read_trailer(&mut reader, &header, base, first_row, &repeated));
 
         // A header with too small a data size shows only in the index.
         let has_stopped = read.is_err() || matches!(self.report.index, IndexState::Bad(_));
@@ -259,6 +263,31 @@ impl Scanner {
             }
             progress(self.report.sections);
         }
+    }
+
+    /// Reads what follows the sections of a `CARv2`: its index, or bytes that belong to nothing. The
+    /// archive begins at offset `base`, and its blocks at `first_row` of the block table.
+    fn read_trailer(
+        &mut self,
+        reader: &mut CarReader<impl Read>,
+        header: &CarHeader,
+        base: u64,
+        first_row: usize,
+        repeated: &HashSet<u64>,
+    ) -> Result<(), CarError> {
+        if header.version != 2 {
+            return Ok(());
+        }
+
+        if header.index_offset == 0 {
+            self.report.trailing_bytes += reader.drain()?;
+        } else if self.report.damaged.is_empty() {
+            let index = self.check_index(reader, base + header.data_offset, first_row, repeated);
+            if !matches!(self.report.index, IndexState::Bad(_)) {
+                self.report.index = index;
+            }
+        }
+        Ok(())
     }
 
     /// Fails if an archive that was added has a defect that is not tolerated.

@@ -35,7 +35,7 @@ impl Rereadable {
     }
 }
 
-/// Where the sections of one archive are kept.
+/// The storage of one archive's sections.
 struct Part {
     /// The offset of the first section.
     start: u64,
@@ -44,6 +44,15 @@ struct Part {
     /// `None` if the sections were copied. Other processes may modify a file, so its blocks are
     /// verified again on each read.
     file: Option<Rereadable>,
+}
+
+/// The position of a section in an open file.
+#[derive(Clone, Copy)]
+struct SectionLocation<'f> {
+    file: &'f File,
+    position: u64,
+    /// Other processes can modify the file.
+    is_shared: bool,
 }
 
 /// Reads blocks back by their offset after the archives have been scanned.
@@ -106,12 +115,11 @@ impl Spool {
         }
     }
 
-    /// Calls `read` with the file that holds `offset`, the position in that file, and whether other
-    /// processes can modify the file.
+    /// Calls `read` with the location of the section at `offset`.
     fn with_file<T>(
         &self,
         offset: u64,
-        read: impl FnOnce(&File, u64, bool) -> io::Result<T>,
+        read: impl FnOnce(SectionLocation<'_>) -> io::Result<T>,
     ) -> io::Result<T> {
         let number = self.parts.partition_point(|part| part.start <= offset).checked_sub(1);
         let number = number.ok_or(io::ErrorKind::InvalidInput)?;
@@ -119,19 +127,22 @@ impl Spool {
         let position = part.position.saturating_add(offset - part.start);
         match &part.file {
             None => {
-                read(self.copy.as_ref().ok_or(io::ErrorKind::NotFound)?.get_ref(), position, false)
+                let file = self.copy.as_ref().ok_or(io::ErrorKind::NotFound)?.get_ref();
+                read(SectionLocation { file, position, is_shared: false })
             }
-            Some(Rereadable::Open(file)) => read(file, position, true),
+            Some(Rereadable::Open(file)) => {
+                read(SectionLocation { file, position, is_shared: true })
+            }
             Some(Rereadable::Path(path)) => {
                 let file =
                     self.open.get_or_insert_with(&number, || File::open(path).map(Arc::new))?;
-                read(&file, position, true)
+                read(SectionLocation { file: &file, position, is_shared: true })
             }
         }
     }
 
     pub fn block(&self, id: &Cid, stored: &BlockEntry) -> io::Result<Bytes> {
-        self.with_file(stored.offset, |file, position, is_shared| {
+        self.with_file(stored.offset, |SectionLocation { file, position, is_shared }| {
             let read = |buf: &mut [u8]| file.read_exact_at(buf, position + u64::from(stored.head));
             let bytes = buffers::filled(stored.len as usize, read)?;
             if is_shared && cid::verify(id, &bytes) != cid::Verdict::Match {
@@ -147,8 +158,9 @@ impl Spool {
     /// Parses the CID of the section at `offset`, or returns `None` if none can be parsed.
     pub fn cid_at(&self, offset: u64) -> Option<WideCid> {
         let mut head = [0; 192];
-        let len =
-            self.with_file(offset, |file, position, _| file.read_at(&mut head, position)).ok()?;
+        let len = self
+            .with_file(offset, |section| section.file.read_at(&mut head, section.position))
+            .ok()?;
         let (_, mut rest) = unsigned_varint::decode::u64(&head[..len]).ok()?;
         WideCid::read(&mut rest).ok()
     }

@@ -1,5 +1,8 @@
-//! A strict streaming CAR reader. It validates every length and varint before allocating, and
-//! hashes every block.
+//! A strict streaming CAR reader.
+//!
+//! A CAR is a header followed by *sections*, each of which is a length, a CID and a block. A `CARv2`
+//! wraps such a payload in a fixed header, and may append an index. The input is untrusted, so
+//! [`CarReader`] validates every length and varint before allocating, and hashes every block.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read};
 
@@ -17,7 +20,9 @@ const MAX_HEADER: u64 = 32 << 20;
 /// Maximum CID length in a section, which allows identity digests of up to 128 bytes.
 const MAX_CID: u64 = 160;
 /// Buffers grow in steps of this size as data arrives.
-const STEP: u64 = 1 << 20;
+const GROWTH_STEP: u64 = 1 << 20;
+/// Size of the buffer in front of the input.
+const INPUT_BUFFER: usize = 128 << 10;
 
 /// The decoded header of an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,9 +60,16 @@ pub struct ReadSection {
     pub body: Bytes,
 }
 
+/// A section whose hash has not been checked.
+pub(crate) struct UnhashedSection {
+    pub section: Section,
+    /// The encoded CID followed by the data.
+    pub body: Bytes,
+}
+
 /// Reads a CAR block by block.
 pub struct CarReader<R> {
-    input: Counted<R>,
+    input: CountingReader<R>,
     header: CarHeader,
     first_section: u64,
     /// Offset of the end of the payload (`CARv2` only).
@@ -67,13 +79,14 @@ pub struct CarReader<R> {
 }
 
 /// A reader that tracks its offset.
-struct Counted<R> {
+struct CountingReader<R> {
     input: BufReader<R>,
     offset: u64,
 }
 
-impl<R: Read> Counted<R> {
-    fn exact(&mut self, buf: &mut [u8], inside: &'static str) -> Result<(), CarError> {
+impl<R: Read> CountingReader<R> {
+    /// Fills `buf`. `inside` names the element being read, for the error if the input ends early.
+    fn read_exact(&mut self, buf: &mut [u8], inside: &'static str) -> Result<(), CarError> {
         let mut filled = 0;
         while filled < buf.len() {
             match self.input.read(&mut buf[filled..]) {
@@ -82,29 +95,29 @@ impl<R: Read> Counted<R> {
                     filled += n;
                     self.offset += n as u64;
                 }
-                Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(e) => return Err(e.into()),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error.into()),
             }
         }
 
         Ok(())
     }
 
-    fn at_end(&mut self) -> Result<bool, CarError> {
+    fn is_at_end(&mut self) -> Result<bool, CarError> {
         loop {
             match self.input.fill_buf() {
                 Ok(bytes) => return Ok(bytes.is_empty()),
-                Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(e) => return Err(e.into()),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error.into()),
             }
         }
     }
 
     /// Reads a minimally encoded varint of at most 63 bits (the unsigned-varint specification).
-    fn varint(&mut self) -> Result<u64, CarError> {
+    fn read_length(&mut self) -> Result<u64, CarError> {
         let offset = self.offset;
         let mut byte = [0];
-        let next_byte = || self.exact(&mut byte, "a length").map(|()| byte[0]);
+        let next_byte = || self.read_exact(&mut byte, "a length").map(|()| byte[0]);
         read_varint(63, next_byte, |reason| CarError::Malformed { offset, reason })
     }
 
@@ -113,8 +126,8 @@ impl<R: Read> Counted<R> {
         let mut out = Vec::new();
         while (out.len() as u64) < len {
             let from = out.len();
-            out.resize(from + (len - from as u64).min(STEP) as usize, 0);
-            self.exact(&mut out[from..], inside)?;
+            out.resize(from + (len - from as u64).min(GROWTH_STEP) as usize, 0);
+            self.read_exact(&mut out[from..], inside)?;
         }
         Ok(out)
     }
@@ -123,33 +136,33 @@ impl<R: Read> Counted<R> {
         let mut buffer = [0; 4096];
         while len > 0 {
             let step = len.min(buffer.len() as u64);
-            self.exact(&mut buffer[..step as usize], inside)?;
+            self.read_exact(&mut buffer[..step as usize], inside)?;
             len -= step;
         }
         Ok(())
     }
 
-    fn header_map(&mut self) -> Result<HeaderMap, CarError> {
+    fn read_header_map(&mut self) -> Result<HeaderMap, CarError> {
         let start = self.offset;
-        let len = self.varint()?;
+        let len = self.read_length()?;
         if len == 0 || len > MAX_HEADER {
             return Err(CarError::NotACar(format!("a header of {len} bytes at offset {start}")));
         }
 
         // Check for a map (dag-cbor major type 5) before waiting for the rest of the header.
         let mut first = [0];
-        self.exact(&mut first, "the header")?;
+        self.read_exact(&mut first, "the header")?;
         if first[0] >> 5 != 5 {
             return Err(CarError::NotACar(format!("no valid header at offset {start}")));
         }
 
         let body = [&first[..], &self.bytes(len - 1, "the header")?].concat();
         serde_ipld_dagcbor::from_slice(&body)
-            .map_err(|e| CarError::NotACar(format!("its header at offset {start}: {e}")))
+            .map_err(|error| CarError::NotACar(format!("its header at offset {start}: {error}")))
     }
 }
 
-fn roots_of(map: HeaderMap) -> Result<Vec<WideCid>, CarError> {
+fn version_1_roots(map: HeaderMap) -> Result<Vec<WideCid>, CarError> {
     match map {
         HeaderMap { roots: Some(roots), version: 1 } => Ok(roots),
         HeaderMap { roots: None, version: 1 } => {
@@ -167,17 +180,18 @@ impl<R: Read> CarReader<R> {
     /// # Errors
     /// `NotACar`, `Truncated`, `Malformed`.
     pub fn new(input: R) -> Result<Self, CarError> {
-        let mut input = Counted { input: BufReader::with_capacity(1 << 17, input), offset: 0 };
-        if input.at_end()? {
+        let mut input =
+            CountingReader { input: BufReader::with_capacity(INPUT_BUFFER, input), offset: 0 };
+        if input.is_at_end()? {
             return Err(CarError::NotACar("it is empty".into()));
         }
 
-        let first = input.header_map()?;
+        let first = input.read_header_map()?;
         if first.version == 2 && first.roots.is_none() {
-            return Self::version_2(input);
+            return Self::read_version_2(input);
         }
 
-        let roots = roots_of(first)?;
+        let roots = version_1_roots(first)?;
         let header = CarHeader {
             version: 1,
             roots: roots.iter().map(WideCid::narrow).collect(),
@@ -189,7 +203,8 @@ impl<R: Read> CarReader<R> {
         Ok(Self { input, header, first_section, end: None, roots, allows_padding: false })
     }
 
-    fn version_2(mut input: Counted<R>) -> Result<Self, CarError> {
+    /// Reads the fixed header of a `CARv2`, whose pragma has been read, and its payload's header.
+    fn read_version_2(mut input: CountingReader<R>) -> Result<Self, CarError> {
         let header_offset = PRAGMA.len() as u64;
         let malformed = |reason: String| CarError::Malformed { offset: header_offset, reason };
         if input.offset != header_offset {
@@ -218,7 +233,7 @@ impl<R: Read> CarReader<R> {
         }
 
         input.skip(data_offset - V2_DATA_OFFSET, "the padding before the data")?;
-        let roots = roots_of(input.header_map()?)?;
+        let roots = version_1_roots(input.read_header_map()?)?;
         if input.offset > end {
             return Err(malformed(format!(
                 "the data size {data_size} is shorter than the data's header"
@@ -278,24 +293,24 @@ impl<R: Read> CarReader<R> {
     /// # Errors
     /// `Truncated`, `Malformed`, `Io`.
     pub fn next_unchecked(&mut self) -> Result<Option<ReadSection>, CarError> {
-        Ok(self.next_unhashed()?.map(|(section, body)| ReadSection {
-            verdict: cid::verify(&section.cid, &section.data),
-            section,
-            body,
-        }))
+        let Some(UnhashedSection { section, body }) = self.next_unhashed()? else {
+            return Ok(None);
+        };
+        let verdict = cid::verify(&section.cid, &section.data);
+        Ok(Some(ReadSection { section, verdict, body }))
     }
 
     /// Returns the next section and its whole body. The caller must verify the block's hash.
-    pub(crate) fn next_unhashed(&mut self) -> Result<Option<(Section, Bytes)>, CarError> {
+    pub(crate) fn next_unhashed(&mut self) -> Result<Option<UnhashedSection>, CarError> {
         let start = self.input.offset;
         match self.end {
             Some(end) if start >= end => return Ok(None),
-            None if self.input.at_end()? => return Ok(None),
+            None if self.input.is_at_end()? => return Ok(None),
             _ => {}
         }
 
         let malformed = |reason: String| CarError::Malformed { offset: start, reason };
-        let len = self.input.varint()?;
+        let len = self.input.read_length()?;
         if len == 0 {
             let rest = self.end.map_or(u64::MAX, |end| end.saturating_sub(self.input.offset));
             if self.allows_padding && skip_zeros(&mut self.input.input.by_ref().take(rest))? {
@@ -318,17 +333,19 @@ impl<R: Read> CarReader<R> {
             )));
         }
 
-        let body = buffers::filled(len as usize, |buf| self.input.exact(buf, "a section"))?;
+        let body = buffers::filled(len as usize, |buf| self.input.read_exact(buf, "a section"))?;
         let mut rest = &body[..];
-        let id =
-            WideCid::read(&mut rest).map_err(|e| malformed(format!("invalid CID: {e}")))?.narrow();
+        let id = WideCid::read(&mut rest)
+            .map_err(|error| malformed(format!("invalid CID: {error}")))?
+            .narrow();
         let data = body.slice(body.len() - rest.len()..);
         if data.len() > Block::MAX_LEN {
             let reason =
                 format!("block {id} has {} bytes; the limit is {}", data.len(), Block::MAX_LEN);
             return Err(malformed(reason));
         }
-        Ok(Some((Section { cid: id, offset: start, data }, body)))
+        let section = Section { cid: id, offset: start, data };
+        Ok(Some(UnhashedSection { section, body }))
     }
 
     /// Returns the offset of the first section.

@@ -15,7 +15,9 @@ use crate::types::{Cid, WideCid};
 
 /// Collects the output of the asynchronous writer. It is always ready.
 #[derive(Clone, Default)]
-struct Buffer(Arc<Mutex<Vec<u8>>>);
+struct Buffer {
+    bytes: Arc<Mutex<Vec<u8>>>,
+}
 
 impl AsyncWrite for Buffer {
     fn poll_write(
@@ -23,7 +25,7 @@ impl AsyncWrite for Buffer {
         _: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Poll::Ready(self.0.lock().write(data))
+        Poll::Ready(self.bytes.lock().write(data))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -35,6 +37,7 @@ impl AsyncWrite for Buffer {
     }
 }
 
+/// Runs a call of the writer, which never has to wait for a [`Buffer`].
 fn run(write: impl Future<Output = Result<usize, iroh_car::Error>>) -> io::Result<()> {
     let written = write.now_or_never().ok_or(io::ErrorKind::WouldBlock)?;
     written.map(drop).map_err(io::Error::other)
@@ -56,7 +59,7 @@ impl CarStream {
 
         // `iroh-car` has no type for such a root.
         if roots.iter().any(|root| root.long_inline_block().is_some()) {
-            *stream.buffer.0.lock() = encode_wide_header(roots)?;
+            *stream.buffer.bytes.lock() = encode_wide_header(roots)?;
         }
         stream.drain(out)?;
         Ok(stream)
@@ -69,7 +72,7 @@ impl CarStream {
     }
 
     fn drain(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut buffer = self.buffer.0.lock();
+        let mut buffer = self.buffer.bytes.lock();
         let written = out.write_all(&buffer);
         buffer.clear();
         written

@@ -48,23 +48,31 @@ pub(crate) struct Commitment {
     pub piece_size: u64,
 }
 
+/// The root of a complete subtree.
+#[derive(Clone, Copy, Default)]
+struct Peak {
+    height: u8,
+    root: TreeNode,
+}
+
 /// Computes the [`Commitment`] of the bytes that are written to it.
 #[derive(Default)]
 pub(crate) struct CommP {
     /// The bytes of the current quad, which is not full yet.
     partial: Vec<u8>,
     len: u64,
-    /// The roots of the complete subtrees with their heights, tallest first.
-    peaks: Vec<(u8, TreeNode)>,
+    /// The complete subtrees, tallest first.
+    peaks: Vec<Peak>,
 }
 
 impl CommP {
-    fn push(&mut self, mut height: u8, mut node: TreeNode) {
-        while let Some((_, left)) = self.peaks.pop_if(|peak| peak.0 == height) {
+    /// Appends a subtree, and merges it with the preceding ones as long as their heights are equal.
+    fn push(&mut self, mut height: u8, mut root: TreeNode) {
+        while let Some(left) = self.peaks.pop_if(|peak| peak.height == height) {
             height += 1;
-            node = parent(&left, &node);
+            root = parent(&left.root, &root);
         }
-        self.peaks.push((height, node));
+        self.peaks.push(Peak { height, root });
     }
 
     /// Hashes `partial`, filled up with zeros.
@@ -91,7 +99,7 @@ impl CommP {
         // Pair the lowest peak with a subtree of zeros until a single root is left.
         let mut zeros_height = 0;
         let mut zeros_root = [0; 32];
-        while let [.., _, (height, _)] = self.peaks[..] {
+        while let [.., _, Peak { height, .. }] = self.peaks[..] {
             while zeros_height < height {
                 zeros_height += 1;
                 zeros_root = parent(&zeros_root, &zeros_root);
@@ -99,7 +107,7 @@ impl CommP {
             self.push(height, zeros_root);
         }
 
-        let (height, root) = self.peaks.pop().unwrap_or_default();
+        let Peak { height, root } = self.peaks.pop().unwrap_or_default();
         let piece_size = 32 << height;
         let mut buffer = unsigned_varint::encode::u64_buffer();
         let padding = unsigned_varint::encode::u64(capacity(piece_size) - self.len, &mut buffer);

@@ -1,4 +1,8 @@
 //! Streams a DAG as a CAR in depth-first order, with or without duplicate blocks.
+//!
+//! A task walks the DAG and passes each section to the response through a bounded channel, so a
+//! slow client slows down the walk. The status has been sent by then, and an error can only abort
+//! the response.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -16,12 +20,12 @@ use crate::content::car::stream::CarStream;
 use crate::content::ipld::{Child, children};
 use crate::content::{Node, inline_block, parse_node};
 use crate::node::source::Source;
-use crate::types::{WideCid, cid};
+use crate::types::{Cid, WideCid, cid};
 
 /// Number of sections buffered for a slow client.
 const BUFFERED_CHUNKS: usize = 4;
 /// Maximum number of CIDs tracked for deduplication in one CAR.
-const SEEN_MAX: usize = 1 << 20;
+const MAX_TRACKED_CIDS: usize = 1 << 20;
 
 /// The blocks of a DAG that a CAR contains.
 pub(super) struct Selection {
@@ -30,6 +34,13 @@ pub(super) struct Selection {
     pub bytes: Option<Range<u64>>,
     /// Whether a block is repeated each time that the DAG links to it.
     pub dups: bool,
+}
+
+/// A link that the walk has yet to follow.
+struct PendingLink {
+    child: Child,
+    /// The child's offset in its file, if only a part of the child is requested.
+    offset: Option<u64>,
 }
 
 /// Returns a response that streams a CAR: the blocks along `path`, then those that `selection`
@@ -61,22 +72,53 @@ fn failed(error: impl std::fmt::Display) -> BackendError {
 }
 
 /// Returns those of a file node's children that overlap `range`, given that the first begins at
-/// `start`. A child that is only partly in the range comes with its file offset.
-fn children_in_range(
-    children: Vec<Child>,
-    mut start: u64,
-    range: &Range<u64>,
-) -> Vec<(Child, Option<u64>)> {
+/// `start`.
+fn children_in_range(children: Vec<Child>, mut start: u64, range: &Range<u64>) -> Vec<PendingLink> {
     let mut overlapping = Vec::new();
     for child in children {
         let end = start.saturating_add(child.size.unwrap_or(0));
         if start < range.end && end > range.start {
             let is_whole = range.start <= start && end <= range.end;
-            overlapping.push((child, (!is_whole).then_some(start)));
+            overlapping.push(PendingLink { child, offset: (!is_whole).then_some(start) });
         }
         start = end;
     }
     overlapping
+}
+
+/// Returns the links of a block that `selection` includes. `offset` is the block's offset in its
+/// file if only a part of it is requested, and such a block is added to `partial`.
+fn selected_links(
+    selection: &Selection,
+    id: &Cid,
+    data: &Bytes,
+    offset: Option<u64>,
+    partial: &mut HashSet<Cid>,
+) -> Result<Vec<PendingLink>, BackendError> {
+    let scope = selection.scope;
+    if scope == Scope::Block {
+        return Ok(Vec::new());
+    }
+
+    let mut links = children(id, data).map_err(failed)?;
+    match parse_node(id, data) {
+        Ok(Node::File { data, .. }) => {
+            if let Some(bytes) = &selection.bytes
+                && let Some(offset) = offset
+            {
+                partial.insert(*id);
+                let start = offset.saturating_add(data.len() as u64);
+                return Ok(children_in_range(links, start, bytes));
+            }
+        }
+        Ok(Node::Shard { shards, .. }) if scope == Scope::Entity => {
+            links.retain(|child| shards.iter().any(|shard| shard.cid == child.cid));
+        }
+        // An entity ends at the links of a directory, and of a block that is not `UnixFS`.
+        Ok(Node::Directory { .. }) | Err(_) if scope == Scope::Entity => links.clear(),
+        _ => {}
+    }
+    Ok(links.into_iter().map(|child| PendingLink { child, offset: None }).collect())
 }
 
 /// Walks the DAG and passes the CAR to `send` in chunks. Fails if the client disconnects.
@@ -87,7 +129,7 @@ async fn write_car(
     selection: Selection,
     send: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
-    let Selection { scope, bytes, dups } = selection;
+    let dups = selection.dups;
     let disconnected = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let mut out = Vec::new();
     let mut sent = HashSet::new();
@@ -99,14 +141,14 @@ async fn write_car(
     }
     send.send(Ok(out.into())).await.map_err(|_| disconnected())?;
 
-    // Stack for a depth-first walk in link order. An entry carries its file offset if only part of
-    // it is requested.
-    let mut stack = vec![(Child::from(root), bytes.as_ref().map(|_| 0u64))];
+    let offset = selection.bytes.is_some().then_some(0);
+    let mut stack = vec![PendingLink { child: Child::from(root), offset }];
     let mut root_data = Some(path.data);
 
     // Nodes that were sent without all of their children.
     let mut partial = HashSet::new();
-    while let Some((Child { cid: id, inline, .. }, offset)) = stack.pop() {
+    while let Some(PendingLink { child, offset }) = stack.pop() {
+        let Child { cid: id, inline, .. } = child;
         if send.is_closed() {
             return Err(disconnected());
         }
@@ -127,31 +169,13 @@ async fn write_car(
             let mut out = Vec::with_capacity(data.len() + 80);
             stream.write(&mut out, &id, &data).map_err(failed)?;
             send.send(Ok(out.into())).await.map_err(|_| disconnected())?;
-            if !dups && sent.len() < SEEN_MAX {
+            if !dups && sent.len() < MAX_TRACKED_CIDS {
                 sent.insert(id);
             }
         }
 
-        if scope == Scope::Block {
-            continue;
-        }
-
-        let mut links = children(&id, &data).map_err(failed)?;
-        match parse_node(&id, &data) {
-            Ok(Node::File { data, .. }) if let (Some(bytes), Some(offset)) = (&bytes, offset) => {
-                partial.insert(id);
-                let start = offset.saturating_add(data.len() as u64);
-                stack.extend(children_in_range(links, start, bytes).into_iter().rev());
-                continue;
-            }
-            Ok(Node::Shard { shards, .. }) if scope == Scope::Entity => {
-                links.retain(|child| shards.iter().any(|shard| shard.cid == child.cid));
-            }
-            // An entity ends at the links of a directory, and of a block that is not `UnixFS`.
-            Ok(Node::Directory { .. }) | Err(_) if scope == Scope::Entity => continue,
-            _ => {}
-        }
-        stack.extend(links.into_iter().rev().map(|child| (child, None)));
+        let links = selected_links(&selection, &id, &data, offset, &mut partial)?;
+        stack.extend(links.into_iter().rev());
     }
 
     Ok(())

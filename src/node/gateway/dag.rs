@@ -70,23 +70,24 @@ pub(super) async fn resolve(
         path.parents.push((path.cid, path.data.clone()));
         let end = if path.cid.codec() == cid::DAG_PB {
             let found = entry(source, path.cid, path.data.clone(), name, &mut path.parents).await?;
-            found.map_or(PathEnd::Missing, |found| PathEnd::Link(found, 1))
+            found.map_or(PathEnd::Missing, |found| PathEnd::Link { target: found, consumed: 1 })
         } else {
             ipld::follow(&path.cid, &path.data, names)
         };
 
-        let (found, used) = match end {
-            PathEnd::Link(found, used) => (found, used),
+        match end {
+            PathEnd::Link { target, consumed } => {
+                path.data = block(source, &target).await?;
+                path.cid = target;
+                path.roots.push(target);
+                names = &names[consumed..];
+            }
             PathEnd::Missing => return Err(not_found(name)),
             PathEnd::Value => {
                 let message = "the path ends inside a block; only links can be followed";
                 return Err(BackendError::new(ErrorKind::Unsupported, message));
             }
-        };
-        path.data = block(source, &found).await?;
-        path.cid = found;
-        path.roots.push(found);
-        names = &names[used..];
+        }
     }
 
     Ok(path)

@@ -19,7 +19,9 @@ use tokio::sync::{Semaphore, mpsc};
 use super::listing;
 use super::listing::{Line, Page};
 use super::range::is_not_modified;
-use super::request::{ResponseFormat, invalid, path_after, response_format, scope, wants_dups};
+use super::request::{
+    OfferedFormats, ResponseFormat, invalid, path_after, response_format, scope, wants_dups,
+};
 use super::response::{ranged_response, redirect, set_file_headers};
 use super::state::{Gateway, SharedGateway};
 use super::tree::{Found, Opened, Tree};
@@ -51,18 +53,25 @@ pub(crate) fn workers() -> usize {
     2 * std::thread::available_parallelism().map_or(2, usize::from)
 }
 
+/// The result of resolving a path.
+struct Lookup {
+    found: Found,
+    /// The bytes of a small file, if they were read along with the lookup.
+    content: Option<Bytes>,
+}
+
 /// Resolves a path. With `reads_small_file`, also returns the content of a file that fits in one
 /// chunk. Waking another thread costs more than both steps, so they run inline when they are fast.
 async fn find(
     tree: &Arc<dyn Tree>,
     path: &[u8],
     reads_small_file: bool,
-) -> Result<(Found, Option<Bytes>), BackendError> {
+) -> Result<Lookup, BackendError> {
     let max_bytes = if reads_small_file { CHUNK_BYTES } else { 0 };
     if let Ok(_permit) = INLINE_READ_PERMITS.try_acquire()
-        && let Some(found) = tree.quick(path, max_bytes)
+        && let Some((found, content)) = tree.quick(path, max_bytes)
     {
-        return Ok(found);
+        return Ok(Lookup { found, content });
     }
 
     let path = path.to_vec();
@@ -71,11 +80,11 @@ async fn find(
         let found = tree.find(&path)?;
         let is_small = reads_small_file && !found.is_directory && found.size <= CHUNK_BYTES as u64;
         if !is_small {
-            return Ok((found, None));
+            return Ok(Lookup { found, content: None });
         }
 
         let data = tree.open(&found)?.read(0, found.size as usize)?;
-        Ok((found, Some(data)))
+        Ok(Lookup { found, content: Some(data) })
     })
     .await
 }
@@ -103,12 +112,12 @@ pub(super) async fn get(
     let path = path_after(&uri, "/files/");
     let format = match query.get("format").map(String::as_str) {
         Some("json") => ResponseFormat::Plain,
-        _ => response_format(&query, &headers, true)?,
+        _ => response_format(&query, &headers, OfferedFormats::All)?,
     };
 
     let needs_whole_file = format == ResponseFormat::Plain
         && RANGE_AND_CONDITION_HEADERS.iter().all(|name| !headers.contains_key(name));
-    let (found, content) = find(&tree, &path, needs_whole_file).await?;
+    let Lookup { found, content } = find(&tree, &path, needs_whole_file).await?;
     if format != ResponseFormat::Plain {
         return respond_with_dag(&gateway, tree, found, format, &query, &headers).await;
     }
@@ -151,7 +160,7 @@ async fn respond_with_dag(
         trustless::respond(&gateway.source, root.into(), &[], format, scope, dups, headers).await;
     drop(hold);
 
-    let (mut response, _) = result?;
+    let mut response = result?.response;
     // The content at a path is mutable, unlike a CID.
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     Ok(response)
@@ -191,13 +200,15 @@ async fn respond_with_file(
     Ok(response)
 }
 
-/// Reads up to `max_chunks` chunks of `range`. Returns them with the error that stopped the read,
-/// if any.
-fn read_chunks(
-    file: &dyn Opened,
-    range: Range<u64>,
-    max_chunks: usize,
-) -> (Vec<Bytes>, Option<BackendError>) {
+/// Consecutive chunks of a file.
+struct ChunkBatch {
+    chunks: Vec<Bytes>,
+    /// The error that has stopped the read after `chunks`.
+    error: Option<BackendError>,
+}
+
+/// Reads up to `max_chunks` chunks of `range`.
+fn read_chunks(file: &dyn Opened, range: Range<u64>, max_chunks: usize) -> ChunkBatch {
     let mut offset = range.start;
     let mut chunks = Vec::with_capacity(max_chunks);
     while offset < range.end && chunks.len() < max_chunks {
@@ -206,17 +217,17 @@ fn read_chunks(
             Ok(chunk) if chunk.is_empty() => {
                 let error =
                     BackendError::new(ErrorKind::Other, "the file was truncated during the read");
-                return (chunks, Some(error));
+                return ChunkBatch { chunks, error: Some(error) };
             }
             Ok(chunk) => {
                 offset += chunk.len() as u64;
                 chunks.push(chunk);
             }
-            Err(error) => return (chunks, Some(error)),
+            Err(error) => return ChunkBatch { chunks, error: Some(error) },
         }
     }
 
-    (chunks, None)
+    ChunkBatch { chunks, error: None }
 }
 
 /// Streams a range of a file, reading only as fast as the client receives.
@@ -224,22 +235,23 @@ fn stream_range(
     file: Arc<dyn Opened>,
     range: Range<u64>,
 ) -> mpsc::Receiver<Result<Bytes, BackendError>> {
-    let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let mut offset = range.start;
         let mut max_chunks = 1;
         while offset < range.end {
             // A thread handoff costs as much as reading a chunk, so reads are batched. The first
             // batch is one chunk to keep latency low.
-            let Ok(permits) = send.reserve_many(max_chunks).await else { break };
+            let Ok(permits) = sender.reserve_many(max_chunks).await else { break };
             let file = Arc::clone(&file);
             let end = range.end;
             let read = run_blocking(move || Ok(read_chunks(&*file, offset..end, max_chunks))).await;
-            let (read, failed) = read.unwrap_or_else(|error| (Vec::new(), Some(error)));
-            offset += read.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
+            let ChunkBatch { chunks, error } =
+                read.unwrap_or_else(|error| ChunkBatch { chunks: Vec::new(), error: Some(error) });
+            offset += chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
 
-            let is_last = failed.is_some();
-            let results = read.into_iter().map(Ok).chain(failed.map(Err));
+            let is_last = error.is_some();
+            let results = chunks.into_iter().map(Ok).chain(error.map(Err));
             for (permit, chunk) in permits.zip(results) {
                 permit.send(chunk);
             }
@@ -249,7 +261,7 @@ fn stream_range(
             max_chunks = (max_chunks * 2).min(BUFFERED_CHUNKS / 2);
         }
     });
-    receive
+    receiver
 }
 
 /// Responds with one page of a directory's entries, starting after the cookie `after`.

@@ -1,4 +1,7 @@
 //! Renders directory listings as HTML or JSON.
+//!
+//! The file tree and the DAGs share one [`Page`] type. Names come from users, so the HTML escapes
+//! them and is served with a policy that forbids scripts.
 
 use axum::Json;
 use axum::http::HeaderValue;
@@ -65,19 +68,33 @@ fn href(line: &Line) -> String {
 
 /// Renders a page as JSON, for programs.
 pub(super) fn json(page: &Page<'_>) -> Response {
-    let lines: Vec<_> = page
-        .lines
-        .iter()
-        .map(|line| {
-            json!({
-                "name": String::from_utf8_lossy(&line.name), "href": href(line),
-                "kind": if line.is_directory { "directory" } else { "file" },
-                "bytes": line.size, "modified": line.modified, "cid": line.cid,
-            })
-        })
-        .collect();
-    Json(json!({ "path": page.path, "cid": page.cid, "entries": lines, "next": page.next }))
-        .into_response()
+    let entries: Vec<_> = page.lines.iter().map(json_entry).collect();
+    let body = json!({ "path": page.path, "cid": page.cid, "entries": entries, "next": page.next });
+    Json(body).into_response()
+}
+
+fn json_entry(line: &Line) -> serde_json::Value {
+    json!({
+        "name": String::from_utf8_lossy(&line.name),
+        "href": href(line),
+        "kind": if line.is_directory { "directory" } else { "file" },
+        "bytes": line.size,
+        "modified": line.modified,
+        "cid": line.cid,
+    })
+}
+
+/// Renders one row of the table. A link without a name is shown as its CID.
+fn html_row(line: &Line) -> String {
+    let name = match &line.cid {
+        Some(cid) if line.name.is_empty() => cid.clone(),
+        _ => escaped(&String::from_utf8_lossy(&line.name)),
+    };
+    let slash = if line.is_directory { "/" } else { "" };
+    let size = line.size.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default();
+    let time = line.modified.as_deref().unwrap_or_default();
+    let href = href(line);
+    format!("<tr><td><a href=\"{href}\">{name}{slash}</a><td>{size}<td>{time}")
 }
 
 /// Renders a page as HTML, for browsers.
@@ -107,28 +124,7 @@ pub(super) fn html(page: &Page<'_>) -> Response {
         out.push_str("<tr><td><a href=\"../\">../</a><td><td>");
     }
 
-    for line in &page.lines {
-        let name = match &line.cid {
-            Some(cid) if line.name.is_empty() => cid.clone(),
-            _ => escaped(&String::from_utf8_lossy(&line.name)),
-        };
-
-        let slash = if line.is_directory { "/" } else { "" };
-        let size = line.size.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default();
-        let time = line.modified.as_deref().unwrap_or_default();
-        let href = href(line);
-        out.extend([
-            "<tr><td><a href=\"",
-            &href,
-            "\">",
-            &name,
-            slash,
-            "</a><td>",
-            &size,
-            "<td>",
-            time,
-        ]);
-    }
+    out.extend(page.lines.iter().map(html_row));
 
     out.push_str("</table>");
     if page.lines.is_empty() {

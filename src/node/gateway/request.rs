@@ -1,4 +1,8 @@
 //! Parses gateway requests: the path, the response format and the DAG scope.
+//!
+//! The parameters are those of the IPFS path and trustless gateway specifications. A client selects
+//! the format with `?format=` or with `Accept`, and the query takes precedence. For a CAR,
+//! `dag-scope` and `entity-bytes` select the blocks that it holds.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -109,11 +113,20 @@ impl ResponseFormat {
     }
 }
 
+/// The formats that a route can respond in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OfferedFormats {
+    /// Only raw blocks and CARs, which the client can verify.
+    Trustless,
+    /// Deserialized content too, which a request that names no format gets.
+    All,
+}
+
 /// Like [`response_format`], with the formats that only `/ipfs` has.
 pub(super) fn response_format_by_cid(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
-    allows_plain: bool,
+    offered: OfferedFormats,
 ) -> Result<ResponseFormat, HttpError> {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_trustless = accept.contains(RAW) || accept.contains(CAR);
@@ -124,8 +137,8 @@ pub(super) fn response_format_by_cid(
         None => !is_trustless && accept.contains(media_type),
     });
     match found {
-        Some((format, _)) if allows_plain => Ok(format),
-        _ => response_format(query, headers, allows_plain),
+        Some((format, _)) if offered == OfferedFormats::All => Ok(format),
+        _ => response_format(query, headers, offered),
     }
 }
 
@@ -133,12 +146,11 @@ pub(super) fn invalid(message: impl Into<String>) -> HttpError {
     BackendError::new(ErrorKind::Invalid, message).into()
 }
 
-/// Selects the response format from `?format=`, or otherwise from `Accept`. With `allows_plain`, a
-/// request that names no format gets [`ResponseFormat::Plain`] instead of an error.
+/// Selects the response format from `?format=`, or otherwise from `Accept`.
 pub(super) fn response_format(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
-    allows_plain: bool,
+    offered: OfferedFormats,
 ) -> Result<ResponseFormat, HttpError> {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     match query.get("format").map(String::as_str) {
@@ -146,7 +158,7 @@ pub(super) fn response_format(
         Some("car") => return Ok(ResponseFormat::Car),
         None if accept.contains(RAW) => return Ok(ResponseFormat::Raw),
         None if accept.contains(CAR) => return Ok(ResponseFormat::Car),
-        None if allows_plain => return Ok(ResponseFormat::Plain),
+        None if offered == OfferedFormats::All => return Ok(ResponseFormat::Plain),
         Some(_) | None => {}
     }
 

@@ -1,4 +1,7 @@
 //! Builds gateway responses: content and cache headers, ranges and redirects.
+//!
+//! The gateway serves content that users have supplied. Every file therefore gets a media type that
+//! browsers must not second-guess, and a policy that keeps its scripts from running.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -67,7 +70,8 @@ pub(super) fn set_block_headers(
     headers.insert(ETAG, header_value(tag)?);
     headers.insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(CONTENT_DISPOSITION, disposition(true, file)?);
+    let is_attachment = true;
+    headers.insert(CONTENT_DISPOSITION, disposition(is_attachment, file)?);
     Ok(())
 }
 
@@ -101,11 +105,12 @@ pub(super) fn ranged_response(
     tag: &str,
     body: impl FnOnce(Range<u64>) -> Body,
 ) -> Response {
-    let (range, status) = match requested_range(headers, len, tag) {
-        Ok(None) => (0..len, StatusCode::OK),
-        Ok(Some(range)) => (range, StatusCode::PARTIAL_CONTENT),
+    let requested = match requested_range(headers, len, tag) {
+        Ok(requested) => requested,
         Err(refused) => return refused,
     };
+    let status = if requested.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let range = requested.unwrap_or(0..len);
     debug_assert!(range.start <= range.end && range.end <= len, "the range is outside the content");
     let content_range = format!("bytes {}-{}/{len}", range.start, range.end.saturating_sub(1));
     let content_length = range.end - range.start;

@@ -1,4 +1,7 @@
 //! The routes of a gateway, and the handler for requests by CID.
+//!
+//! `/ipfs/CID/PATH` serves immutable content, in the format that the client selects. A gateway that
+//! has a file tree also serves the live files under `/files`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,21 +9,23 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LOCATION, VARY};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
 
-use super::dag::resolve;
+use super::dag::{Resolved, resolve};
 use super::request::{
-    ResponseFormat, invalid, path_after, response_format_by_cid, scope, wants_dups,
+    OfferedFormats, ResponseFormat, invalid, path_after, response_format_by_cid, scope, wants_dups,
 };
 use super::response::{disposition, header_value, redirect};
 use super::state::{Gateway, SharedGateway};
+use super::trustless::PathResponse;
 use super::{codec, tar, trustless, unixfs};
 use crate::backends::peer::wire::Role;
 use crate::content::ipld;
 use crate::node::auth::role::require_role;
 use crate::node::error::{HttpError, HttpResult};
-use crate::node::source::CidPolicy;
+use crate::node::source::{CidPolicy, Source};
 use crate::types::{WideCid, path_in_url};
 
 /// Returns the gateway's router. `/files` is served only if the gateway has a file tree.
@@ -56,7 +61,9 @@ async fn by_cid(
         .ok_or_else(|| invalid(format!("`{}` is not a valid CID", text.escape_debug())))?;
 
     let names: Vec<&str> = names.collect();
-    let format = response_format_by_cid(&query, &headers, gateway.tree.is_some())?;
+    let offered =
+        if gateway.tree.is_some() { OfferedFormats::All } else { OfferedFormats::Trustless };
+    let format = response_format_by_cid(&query, &headers, offered)?;
     let filename = query.get("filename").map(String::as_str).filter(|name| !name.is_empty());
     let respond = async {
         let source = match policy {
@@ -70,32 +77,18 @@ async fn by_cid(
         }
 
         let resolved = resolve(&*source, root, &names).await?;
-        let roots = resolved.roots.clone();
-        let is_unixfs = ipld::is_unixfs(&resolved.cid, &resolved.data);
-        let response = match format {
-            ResponseFormat::Tar => tar::respond(&source, &resolved, &headers),
-            // A file may contain plain JSON or CBOR, but is never an IPLD block of that codec.
-            ResponseFormat::Codec(encoding) if !is_unixfs || encoding.name.starts_with("dag-") => {
-                codec::respond(resolved, Some(encoding), &headers)
-            }
-            _ if is_unixfs => unixfs::respond(&source, resolved, &path, filename, &headers).await,
-            _ => codec::respond(resolved, None, &headers),
-        };
-        Ok((response?, roots))
+        respond_deserialized(&source, resolved, format, &path, filename, &headers).await
     };
 
-    let (mut response, roots) = respond.await.map_err(|error| unless_cached(error, &headers))?;
+    let PathResponse { mut response, roots } =
+        respond.await.map_err(|error| unless_cached(error, &headers))?;
     let is_success = response.status().is_success();
-    let response_headers = response.headers_mut();
-    let is_download = query.get("download").is_some_and(|value| value == "true");
-    let is_attachment = response_headers
-        .get(CONTENT_DISPOSITION)
-        .is_some_and(|value| value.as_bytes().starts_with(b"attachment"));
-    if is_success && (filename.is_some() || is_download && !is_attachment) {
-        let name = filename.or(names.last().copied()).unwrap_or(text);
-        response_headers
-            .insert(CONTENT_DISPOSITION, disposition(is_download || is_attachment, name)?);
+    if is_success {
+        let default_name = names.last().copied().unwrap_or(text);
+        set_disposition(&mut response, &query, filename, default_name)?;
     }
+
+    let response_headers = response.headers_mut();
 
     let path = format!("/ipfs/{}", path_in_url(path.as_bytes()));
     // Tells caches that ignore `Vary` the URL of the format that `Accept` selected.
@@ -114,6 +107,48 @@ async fn by_cid(
     response_headers.insert(HeaderName::from_static("x-ipfs-path"), header_value(&path)?);
     response_headers.insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
+}
+
+/// Responds in a format that is not trustless: a tar archive, an IPLD block, a file or a listing.
+async fn respond_deserialized(
+    source: &Arc<dyn Source>,
+    resolved: Resolved,
+    format: ResponseFormat,
+    path: &str,
+    filename: Option<&str>,
+    headers: &HeaderMap,
+) -> Result<PathResponse, HttpError> {
+    let roots = resolved.roots.clone();
+    let is_unixfs = ipld::is_unixfs(&resolved.cid, &resolved.data);
+    let response = match format {
+        ResponseFormat::Tar => tar::respond(source, &resolved, headers),
+        // A file may contain plain JSON or CBOR, but is never an IPLD block of that codec.
+        ResponseFormat::Codec(encoding) if !is_unixfs || encoding.name.starts_with("dag-") => {
+            codec::respond(resolved, Some(encoding), headers)
+        }
+        _ if is_unixfs => unixfs::respond(source, resolved, path, filename, headers).await,
+        _ => codec::respond(resolved, None, headers),
+    }?;
+    Ok(PathResponse { response, roots })
+}
+
+/// Applies `?filename=` and `?download=true` to the `Content-Disposition` of a response.
+fn set_disposition(
+    response: &mut Response,
+    query: &HashMap<String, String>,
+    filename: Option<&str>,
+    default_name: &str,
+) -> Result<(), HttpError> {
+    let headers = response.headers_mut();
+    let is_download = query.get("download").is_some_and(|value| value == "true");
+    let is_attachment = headers
+        .get(CONTENT_DISPOSITION)
+        .is_some_and(|value| value.as_bytes().starts_with(b"attachment"));
+    if filename.is_some() || (is_download && !is_attachment) {
+        let name = filename.unwrap_or(default_name);
+        headers.insert(CONTENT_DISPOSITION, disposition(is_download || is_attachment, name)?);
+    }
+    Ok(())
 }
 
 /// Turns 404 into 412 for `Cache-Control: only-if-cached`. The gateway never searches the IPFS

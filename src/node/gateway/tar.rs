@@ -1,4 +1,8 @@
 //! Streams a `UnixFS` file or directory as a tar archive.
+//!
+//! A task walks the tree depth first, and sends each node's header and content through a bounded
+//! channel. The DAG is untrusted, so names that could leave the archive's root are refused, and the
+//! memory of the pending entries is limited.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -68,22 +72,30 @@ fn children(node: &Node, path: &Path) -> Result<Vec<Pending>, BackendError> {
     Ok(found)
 }
 
-/// Returns the header records of a node, and the length of the data that must follow them.
-fn header_of(node: &Node, path: &Path) -> std::io::Result<(Bytes, u64)> {
-    let (kind, mode, len) = match node {
-        Node::Raw(data) => (EntryType::Regular, 0o644, data.len() as u64),
-        Node::File { size, .. } => (EntryType::Regular, 0o644, *size),
-        Node::Symlink { .. } => (EntryType::Symlink, 0o777, 0),
-        Node::Directory { .. } | Node::Shard { .. } => (EntryType::Directory, 0o755, 0),
+/// Returns the length of the data that follows a node's header.
+fn content_len(node: &Node) -> u64 {
+    match node {
+        Node::Raw(data) => data.len() as u64,
+        Node::File { size, .. } => *size,
+        Node::Symlink { .. } | Node::Directory { .. } | Node::Shard { .. } => 0,
+    }
+}
+
+/// Returns the header records of a node.
+fn encode_header(node: &Node, path: &Path) -> std::io::Result<Bytes> {
+    let (kind, default_mode) = match node {
+        Node::Raw(_) | Node::File { .. } => (EntryType::Regular, 0o644),
+        Node::Symlink { .. } => (EntryType::Symlink, 0o777),
+        Node::Directory { .. } | Node::Shard { .. } => (EntryType::Directory, 0o755),
     };
 
     let mut header = Header::new_gnu();
     let metadata = node.metadata();
     let mut records = Builder::new(Vec::new());
     header.set_entry_type(kind);
-    header.set_mode(metadata.mode.map_or(mode, |mode| mode & 0o777));
+    header.set_mode(metadata.mode.map_or(default_mode, |mode| mode & 0o777));
     header.set_mtime(metadata.mtime.and_then(|time| time.seconds.try_into().ok()).unwrap_or(0));
-    header.set_size(len);
+    header.set_size(content_len(node));
     header.set_uid(0);
     header.set_gid(0);
     match node {
@@ -92,7 +104,7 @@ fn header_of(node: &Node, path: &Path) -> std::io::Result<(Bytes, u64)> {
         }
         _ => records.append_data(&mut header, path, std::io::empty()),
     }?;
-    Ok((std::mem::take(records.get_mut()).into(), len))
+    Ok(std::mem::take(records.get_mut()).into())
 }
 
 /// Walks the tree at `root` depth-first, and passes the archive to `send` in chunks.
@@ -118,7 +130,8 @@ async fn write(
             continue;
         }
 
-        let (header, len) = header_of(&found, &path).map_err(unsupported)?;
+        let header = encode_header(&found, &path).map_err(unsupported)?;
+        let len = content_len(&found);
         send.send(Ok(header)).await.map_err(disconnected)?;
         read(source, found, 0..len, send).await?;
         send.send(zeros(len.wrapping_neg() % RECORD_BYTES)).await.map_err(disconnected)?;

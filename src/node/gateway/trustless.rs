@@ -23,10 +23,15 @@ use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
 use crate::types::{Cid, WideCid};
 
+/// The response to a request for a path in a DAG.
+pub(super) struct PathResponse {
+    pub response: Response,
+    /// The CIDs along the path, starting with the root.
+    pub roots: Vec<Cid>,
+}
+
 /// Responds to a request for the path `names` below `root`: with its block if `format` is
 /// [`ResponseFormat::Raw`], and otherwise with a CAR. `dag_scope` and `dups` apply only to a CAR.
-///
-/// Also returns the CIDs along the path, starting with the root.
 pub(super) async fn respond(
     source: &Arc<dyn Source>,
     root: WideCid,
@@ -35,7 +40,7 @@ pub(super) async fn respond(
     dag_scope: DagScope,
     dups: bool,
     headers: &HeaderMap,
-) -> Result<(Response, Vec<Cid>), HttpError> {
+) -> Result<PathResponse, HttpError> {
     if format == ResponseFormat::Raw {
         respond_with_block(&**source, root, names, headers).await
     } else {
@@ -53,7 +58,7 @@ async fn respond_with_block(
     root: WideCid,
     names: &[&str],
     headers: &HeaderMap,
-) -> Result<(Response, Vec<Cid>), HttpError> {
+) -> Result<PathResponse, HttpError> {
     // Resolving a path reads its last block in full. An empty path skips that, so that a range
     // request for a CID reads only the range.
     let roots = match names {
@@ -63,12 +68,12 @@ async fn respond_with_block(
     let id = roots.last().copied().unwrap_or_default();
     let tag = format!("\"{id}.raw\"");
     if is_not_modified(headers, &tag, None) {
-        return Ok((not_modified(&tag), roots));
+        return Ok(PathResponse { response: not_modified(&tag), roots });
     }
 
     let mut response = block_or_range(source, &id, headers, &tag).await?;
     set_block_headers(&mut response, &format!("{id}.bin"), RAW, &tag)?;
-    Ok((response, roots))
+    Ok(PathResponse { response, roots })
 }
 
 /// Responds with a CAR that holds the blocks along the path, and as much of the DAG at its end as
@@ -80,10 +85,10 @@ async fn respond_with_car(
     dag_scope: DagScope,
     dups: bool,
     headers: &HeaderMap,
-) -> Result<(Response, Vec<Cid>), HttpError> {
+) -> Result<PathResponse, HttpError> {
     let tag = car_etag(root, names, dag_scope, dups);
     if is_not_modified(headers, &tag, None) {
-        return Ok((not_modified(&tag), vec![root.narrow()]));
+        return Ok(PathResponse { response: not_modified(&tag), roots: vec![root.narrow()] });
     }
 
     let path = resolve(&**source, root, names).await?;
@@ -106,7 +111,7 @@ async fn respond_with_car(
     };
     set_block_headers(&mut response, &format!("{id}.car"), media_type, &tag)?;
     response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
-    Ok((response, roots))
+    Ok(PathResponse { response, roots })
 }
 
 /// Returns the entity tag of a CAR. It is weak because different CARs can encode the same DAG.

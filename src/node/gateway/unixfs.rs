@@ -1,4 +1,8 @@
 //! Serves deserialized files and directories from a DAG (the path gateway specification).
+//!
+//! A file is streamed block by block, and subtrees before the requested range are skipped without
+//! being loaded. A directory is served as its `index.html` if it has one, and otherwise as a
+//! listing of limited length.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,7 +19,7 @@ use super::listing::{Line, Page};
 use super::range::is_not_modified;
 use super::response::{CACHE_IMMUTABLE, ranged_response, redirect, set_file_headers};
 use crate::backends::{BackendError, ErrorKind};
-use crate::content::{DirectoryEntry, Node, unescape_name};
+use crate::content::{DirectoryEntry, Link, Node, unescape_name};
 use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
 use crate::types::{Cid, path_in_url};
@@ -25,7 +29,7 @@ pub(super) const BUFFERED_CHUNKS: usize = 2;
 /// Maximum number of entries in a directory listing.
 const MAX_LISTED_ENTRIES: usize = 10_000;
 /// Maximum number of HAMT shards read for one listing.
-const SHARDS_MAX: usize = 100_000;
+const MAX_SHARDS: usize = 100_000;
 /// File that is served in place of its directory's listing.
 const INDEX: &str = "index.html";
 
@@ -47,15 +51,7 @@ pub(super) async fn respond(
         }
 
         let Some(index) = entry(&**source, id, data, INDEX, &mut Vec::new()).await? else {
-            let format = if wants_json(headers) { "json" } else { "html" };
-            let tag = format!("\"DirIndex-{format}1_CID-{id}\"");
-            if is_not_modified(headers, &tag, None) {
-                return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
-            }
-            let (entries, is_truncated) = entries_of(&**source, top).await?;
-            return Ok(
-                ([(ETAG, tag)], listing(path, &id, entries, is_truncated, headers)).into_response()
-            );
+            return respond_with_listing(&**source, top, &id, path, headers).await;
         };
         top = node(&index, &block(&**source, &index).await?)?;
         name = INDEX;
@@ -80,24 +76,46 @@ pub(super) async fn respond(
     };
 
     let source = Arc::clone(source);
-    let mut response = ranged_response(headers, len, &tag, |range| {
-        let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
-        tokio::spawn(async move {
-            let _hold = source.hold();
-            if let Err(error) = read(&*source, top, range, &send).await {
-                tracing::debug!(%error, %id, "cannot stream the file; aborting the response");
-                // The client may have disconnected.
-                drop(send.send(Err(error)).await);
-            }
-        });
-        body_of(receive)
-    });
+    let mut response =
+        ranged_response(headers, len, &tag, |range| stream_file(source, id, top, range));
 
     if response.status().is_success() {
         set_file_headers(&mut response, name.as_bytes(), &tag, None);
         response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     }
     Ok(response)
+}
+
+/// Responds with the listing of the directory `id`, whose root node is `top`.
+async fn respond_with_listing(
+    source: &dyn Source,
+    top: Node,
+    id: &Cid,
+    path: &str,
+    headers: &HeaderMap,
+) -> HttpResult {
+    let format = if wants_json(headers) { "json" } else { "html" };
+    let tag = format!("\"DirIndex-{format}1_CID-{id}\"");
+    if is_not_modified(headers, &tag, None) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    }
+
+    let listed = list_entries(source, top).await?;
+    Ok(([(ETAG, tag)], render_listing(path, id, listed, headers)).into_response())
+}
+
+/// Returns a body that a new task fills with a range of the file `top`. An error aborts the body.
+fn stream_file(source: Arc<dyn Source>, id: Cid, top: Node, range: Range<u64>) -> Body {
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+    tokio::spawn(async move {
+        let _hold = source.hold();
+        if let Err(error) = read(&*source, top, range, &sender).await {
+            tracing::debug!(%error, %id, "cannot stream the file; aborting the response");
+            // The client may have disconnected.
+            drop(sender.send(Err(error)).await);
+        }
+    });
+    body_of(receiver)
 }
 
 /// Returns whether a file of one block is a JSON object or array.
@@ -107,6 +125,7 @@ fn is_json(file: &Node) -> bool {
         && serde_json::from_slice::<serde::de::IgnoredAny>(data).is_ok()
 }
 
+/// Returns the error for a node that is not of the kind that its parent or the request implies.
 fn unsupported_entry() -> BackendError {
     BackendError::new(ErrorKind::Unsupported, "the entry is neither a file nor a directory")
 }
@@ -117,6 +136,21 @@ pub(super) fn body_of(receive: mpsc::Receiver<Result<Bytes, BackendError>>) -> B
         let piece = receive.recv().await?;
         Some((piece, receive))
     }))
+}
+
+/// Loads a part of a file, and checks that it has the size that `link` declares.
+async fn load_part(source: &dyn Source, link: &Link) -> Result<Node, BackendError> {
+    let Link { cid: id, size, .. } = *link;
+    let part = node(&id, &block(source, &id).await?)?;
+    match &part {
+        Node::Raw(data) if data.len() as u64 == size => Ok(part),
+        Node::File { size: actual, .. } if *actual == size => Ok(part),
+        _ => {
+            let message =
+                format!("block {id} does not have the {size} bytes that its parent declares");
+            Err(BackendError::new(ErrorKind::Corrupt, message))
+        }
+    }
 }
 
 /// Streams a range of a file, block by block.
@@ -131,37 +165,26 @@ pub(super) async fn read(
 
     // `offset` is the file offset of the next node, which is on top of the `next` stack.
     let mut offset = 0;
-    let mut next = Vec::new();
+    let mut next: Vec<Link> = Vec::new();
     let mut first = Some(top);
     while remaining > 0 {
         let current = if let Some(top) = first.take() {
             top
         } else {
-            let Some((id, size)) = next.pop() else { break };
+            let Some(link) = next.pop() else { break };
             // Never descend into empty parts: a few blocks can expand to an unbounded number of
             // them.
-            if size == 0 || offset + size <= range.start {
-                offset += size;
+            if link.size == 0 || offset + link.size <= range.start {
+                offset += link.size;
                 continue;
             }
-
-            let part = node(&id, &block(source, &id).await?)?;
-            match &part {
-                Node::Raw(data) if data.len() as u64 == size => part,
-                Node::File { size: found, .. } if *found == size => part,
-                _ => {
-                    let message = format!(
-                        "block {id} does not have the {size} bytes that its parent declares"
-                    );
-                    return Err(BackendError::new(ErrorKind::Corrupt, message));
-                }
-            }
+            load_part(source, &link).await?
         };
 
         let data = match current {
             Node::Raw(data) | Node::Symlink { target: data, .. } => data,
             Node::File { data, links, .. } => {
-                next.extend(links.into_iter().rev().map(|link| (link.cid, link.size)));
+                next.extend(links.into_iter().rev());
                 check_pending(next.len())?;
                 data
             }
@@ -188,11 +211,15 @@ pub(super) async fn read(
     Err(BackendError::new(ErrorKind::Corrupt, message))
 }
 
-/// Returns a directory's entries and whether the listing was truncated.
-async fn entries_of(
-    source: &dyn Source,
-    top: Node,
-) -> Result<(Vec<DirectoryEntry>, bool), BackendError> {
+/// The entries of a directory that a listing shows.
+struct ListedEntries {
+    entries: Vec<DirectoryEntry>,
+    /// Reading has stopped at a limit, so the directory may have more entries.
+    is_truncated: bool,
+}
+
+/// Reads the entries of a flat or sharded directory.
+async fn list_entries(source: &dyn Source, top: Node) -> Result<ListedEntries, BackendError> {
     let mut collected = Vec::new();
     let mut next = Vec::new();
     let mut shards_read = 0;
@@ -203,8 +230,8 @@ async fn entries_of(
         } else {
             let Some(id): Option<Cid> = next.pop() else { break };
             shards_read += 1;
-            if shards_read > SHARDS_MAX || collected.len() >= MAX_LISTED_ENTRIES {
-                return Ok((collected, true));
+            if shards_read > MAX_SHARDS || collected.len() >= MAX_LISTED_ENTRIES {
+                return Ok(ListedEntries { entries: collected, is_truncated: true });
             }
             node(&id, &block(source, &id).await?)?
         };
@@ -223,16 +250,12 @@ async fn entries_of(
     let is_truncated = collected.len() > MAX_LISTED_ENTRIES;
     collected.sort_by(|a, b| a.name.cmp(&b.name));
     collected.truncate(MAX_LISTED_ENTRIES);
-    Ok((collected, is_truncated))
+    Ok(ListedEntries { entries: collected, is_truncated })
 }
 
-fn listing(
-    path: &str,
-    id: &Cid,
-    entries: Vec<DirectoryEntry>,
-    is_truncated: bool,
-    headers: &HeaderMap,
-) -> Response {
+/// Renders a directory's entries as JSON if the client accepts that, and otherwise as HTML.
+fn render_listing(path: &str, id: &Cid, listed: ListedEntries, headers: &HeaderMap) -> Response {
+    let ListedEntries { entries, is_truncated } = listed;
     let lines = entries.into_iter().map(|entry| Line {
         name: unescape_name(&entry.name),
         is_directory: false,

@@ -23,7 +23,7 @@ use crate::store::local::{LocalStore, PackTicket};
 use crate::store::segments::pack::IfPending;
 use crate::store::used_bytes::Reservation;
 use crate::telemetry;
-use crate::types::{Block, Cid, cid};
+use crate::types::{Block, Cid, SegmentId, cid};
 
 /// Outcome of [`LocalStore::keep`] for a fetched block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,9 +53,7 @@ impl LocalStore {
     /// Same as [`LocalStore::append`] and [`LocalStore::sync`].
     pub fn keep(&self, block: &Block) -> Result<Kept> {
         let Some(budget) = &self.budget else {
-            let is_full =
-                matches!(self.admit(block.data.len() as u64, 0), Err(StoreError::NoSpace));
-            if is_full && self.find(&block.cid)?.is_none() {
+            if self.is_disk_full(block.data.len() as u64) && self.find(&block.cid)?.is_none() {
                 return Ok(Kept::PassedBy);
             }
             return self.put_replacement(block).map(Kept::Repaired);
@@ -76,7 +74,7 @@ impl LocalStore {
             cid::DAG_PB => self.reserve(len, budget.bytes() + budget.bytes() / 8)?,
             _ => self.wait_for_space(budget, len)?,
         };
-        if reservation.is_none() || matches!(self.admit(len, 0), Err(StoreError::NoSpace)) {
+        if reservation.is_none() || self.is_disk_full(len) {
             telemetry::metrics().store_cache_passed.inc();
             return Ok(Kept::PassedBy);
         }
@@ -86,7 +84,7 @@ impl LocalStore {
             self.put(&recent, &[block], IfPending::Skip)?
         };
         drop(reservation);
-        self.note_download(&block.cid)?;
+        self.record_download(&block.cid)?;
         if budget.add_unsynced(len) {
             self.sync(ticket)?;
         }
@@ -95,6 +93,13 @@ impl LocalStore {
         Ok(Kept::Cached)
     }
 
+    /// Returns whether writing `len` bytes would use the disk's reserve.
+    fn is_disk_full(&self, len: u64) -> bool {
+        let owed = 0;
+        matches!(self.admit(len, owed), Err(StoreError::NoSpace))
+    }
+
+    /// Reserves `len` bytes, unless the store would then use more than `limit`.
     fn reserve(&self, len: u64, limit: u64) -> Result<Option<Reservation<'_>>> {
         // The first call counts the segments.
         self.used_bytes()?;
@@ -205,7 +210,7 @@ impl LocalStore {
     }
 
     /// Records that the present copy of `block` came from a backend.
-    pub(in crate::store) fn note_download(&self, block: &Cid) -> Result<()> {
+    pub(in crate::store) fn record_download(&self, block: &Cid) -> Result<()> {
         let Some(downloads) = &self.downloads else { return Ok(()) };
         if let Some(location) = self.find(block)?
             && let Err(error) = downloads.add(block, location.segment)
@@ -235,7 +240,8 @@ impl LocalStore {
         let Some(location) = self.find(root)? else { return Ok(None) };
         let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
         // A segment id is the time of its creation, followed by one bit for its kind.
-        let stored_us = location.segment.0 >> 1;
+        let SegmentId(id) = location.segment;
+        let stored_us = id >> 1;
         Ok(Some(stored_us.max(read.unwrap_or(0))))
     }
 }

@@ -1,5 +1,8 @@
-//! The size limit of a store that is a cache: watermarks, read times for eviction, and the signals
-//! between writers and the evictor.
+//! The size limit of a store that is a cache.
+//!
+//! Eviction starts when usage exceeds the high watermark, or when a writer asks for space, and
+//! frees blocks down to the low watermark. A [`Budget`] holds these limits, the read times by which
+//! content is chosen for eviction, and the signals between the writers and the evictor.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +17,7 @@ use crate::types::Cid;
 /// Fetched blocks are synced once this many bytes are pending. Unsynced blocks cannot be evicted.
 const SYNC_BYTES: u64 = 4 << 20;
 
-/// How long a fetched block waits for eviction to free space.
+/// The longest time that a fetched block waits for eviction to free space.
 const SPACE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Entries in each generation of [`ReadTimes`], at about 40 bytes each.
@@ -33,6 +36,7 @@ struct Eviction {
     /// A download or a write is waiting for space.
     requested: bool,
     has_waiting_writer: bool,
+    /// The number of passes that have finished.
     passes: u64,
     /// The size of the downloads that are waiting for space.
     waiting_bytes: u64,
@@ -60,6 +64,7 @@ pub(crate) struct Budget {
     /// Wakes writers after an eviction pass.
     eviction_done: Condvar,
     read_times: Mutex<ReadTimes>,
+    /// Bytes of fetched blocks since the last sync.
     unsynced: AtomicU64,
     pub readers: Readers,
 }
@@ -83,6 +88,7 @@ impl Budget {
         self.configured
     }
 
+    /// Returns the effective size; see [`Self::fit_to_disk`].
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -125,7 +131,7 @@ impl Budget {
     }
 
     /// Wakes the evictor if `used` is above the high watermark.
-    pub fn note_usage(&self, used: u64) {
+    pub fn wake_evictor_if_full(&self, used: u64) {
         if used > self.high_watermark() {
             self.eviction_needed.notify_all();
         }
@@ -191,6 +197,7 @@ impl Budget {
         self.unsynced.store(0, Ordering::Relaxed);
     }
 
+    /// Records that the content at `root` is being read now.
     pub fn note_read(&self, root: &Cid) {
         let mut times = self.read_times.lock();
         if times.newer.len() >= READ_TIMES_MAX {
@@ -216,6 +223,7 @@ fn key(root: &Cid) -> [u8; 16] {
     key
 }
 
+/// Returns the time in microseconds since the Unix epoch.
 pub(super) fn now_us() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     u64::try_from(now.unwrap_or_default().as_micros()).unwrap_or(u64::MAX)

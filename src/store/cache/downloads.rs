@@ -42,7 +42,8 @@ fn read_entries(path: &Path) -> HashSet<Entry> {
         None
     });
     let bytes = bytes.unwrap_or_default();
-    bytes.as_chunks().0.iter().copied().take(GENERATION_ENTRIES).collect()
+    let (entries, _) = bytes.as_chunks();
+    entries.iter().copied().take(GENERATION_ENTRIES).collect()
 }
 
 /// The entries in two generations. When the newer one is full, it replaces the older one.

@@ -1,4 +1,7 @@
 //! In-memory cache of small blocks, and of the locations verified since the store was opened.
+//!
+//! A block is verified before its first use, which costs a read of the whole block. The cache
+//! remembers the result by location, and holds on to a few large blocks while they are streamed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,7 +36,26 @@ impl Weighter<Cid, Bytes> for ByteWeighter {
 /// A large block, locked while it is read and hashed.
 type Slot = Arc<Mutex<Option<Bytes>>>;
 
-/// How far a verified location is trusted.
+/// A large block that was read recently.
+struct StreamedBlock {
+    cid: Cid,
+    slot: Slot,
+}
+
+/// The start of a block in a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Position {
+    segment: SegmentId,
+    offset: u64,
+}
+
+impl From<&Location> for Position {
+    fn from(location: &Location) -> Self {
+        Self { segment: location.segment, offset: location.offset }
+    }
+}
+
+/// The degree of trust in a verified location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Trust {
     /// The location had the right bytes, so the block need not be stored again. A reader still
@@ -47,12 +69,12 @@ pub(crate) enum Trust {
 pub(crate) struct ReadCache {
     /// The verified blocks. They are keyed by segment and offset instead of CID, because a block
     /// that has moved must be verified again.
-    verified: Cache<(SegmentId, u64), Trust>,
+    verified: Cache<Position, Trust>,
     /// The locations that failed their hash. Their checksums are no longer trusted.
-    corrupt: Cache<(SegmentId, u64), ()>,
+    corrupt: Cache<Position, ()>,
     blocks: Cache<Cid, Bytes, ByteWeighter>,
     /// The large blocks that were read most recently; see [`ReadCache::streamed`].
-    streamed: Mutex<VecDeque<(Cid, Slot)>>,
+    streamed: Mutex<VecDeque<StreamedBlock>>,
 }
 
 impl ReadCache {
@@ -72,27 +94,27 @@ impl ReadCache {
     }
 
     pub fn is_verified(&self, location: &Location) -> bool {
-        self.verified.get(&(location.segment, location.offset)).is_some()
+        self.verified.get(&Position::from(location)).is_some()
     }
 
     pub fn was_read(&self, location: &Location) -> bool {
-        self.verified.get(&(location.segment, location.offset)) == Some(Trust::Read)
+        self.verified.get(&Position::from(location)) == Some(Trust::Read)
     }
 
     /// Records that the block at `location` was verified. Never lowers an existing trust.
     pub fn set_verified(&self, location: &Location, trust: Trust) {
-        let key = (location.segment, location.offset);
+        let key = Position::from(location);
         if self.verified.get(&key) < Some(trust) {
             self.verified.insert(key, trust);
         }
     }
 
     pub fn is_corrupt(&self, location: &Location) -> bool {
-        self.corrupt.contains_key(&(location.segment, location.offset))
+        self.corrupt.contains_key(&Position::from(location))
     }
 
     pub fn set_corrupt(&self, location: &Location) {
-        self.corrupt.insert((location.segment, location.offset), ());
+        self.corrupt.insert(Position::from(location), ());
     }
 
     pub fn get(&self, cid: &Cid) -> Option<Bytes> {
@@ -105,8 +127,8 @@ impl ReadCache {
     /// leaf. Without the slot, both would read and hash it.
     pub fn streamed(&self, cid: &Cid, location: &Location) -> Option<Slot> {
         let mut streamed = self.streamed.lock();
-        if let Some((_, slot)) = streamed.iter().find(|(block, _)| block == cid) {
-            return Some(Arc::clone(slot));
+        if let Some(block) = streamed.iter().find(|block| block.cid == *cid) {
+            return Some(Arc::clone(&block.slot));
         }
         if Self::is_cacheable(location.len as usize) || self.was_read(location) {
             return None;
@@ -114,7 +136,7 @@ impl ReadCache {
 
         let slot = Slot::default();
         streamed.truncate(STREAM_SLOTS - 1);
-        streamed.push_front((*cid, Arc::clone(&slot)));
+        streamed.push_front(StreamedBlock { cid: *cid, slot: Arc::clone(&slot) });
         Some(slot)
     }
 
@@ -132,9 +154,9 @@ impl ReadCache {
 
     pub fn forget(&self, cid: &Cid, location: Option<&Location>) {
         self.blocks.remove(cid);
-        self.streamed.lock().retain(|(block, _)| block != cid);
+        self.streamed.lock().retain(|block| block.cid != *cid);
         if let Some(location) = location {
-            self.verified.remove(&(location.segment, location.offset));
+            self.verified.remove(&Position::from(location));
         }
     }
 }

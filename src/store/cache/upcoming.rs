@@ -11,48 +11,67 @@ use parking_lot::Mutex;
 
 use crate::types::Cid;
 
-/// One reader's leaves with their ranges in the file, in the order of the file.
+/// A leaf that a reader will need.
+struct UpcomingLeaf {
+    /// The leaf's range in the file.
+    range: Range<u64>,
+    cid: Cid,
+}
+
+/// A leaf that eviction may spare.
+struct RankedLeaf {
+    /// The number of leaves that its reader needs before it.
+    rank: usize,
+    bytes: u64,
+    cid: Cid,
+}
+
+/// One reader's leaves, in the order of the file.
 #[derive(Default)]
-pub(crate) struct UpcomingLeaves(Mutex<VecDeque<(Range<u64>, Cid)>>);
+pub(crate) struct UpcomingLeaves {
+    leaves: Mutex<VecDeque<UpcomingLeaf>>,
+}
 
 impl UpcomingLeaves {
     /// Adds a leaf that the reader will need. A leaf that does not follow the others in the file
     /// begins a new sequence.
     pub fn push(&self, range: Range<u64>, leaf: Cid) {
-        let mut leaves = self.0.lock();
-        if leaves.back().is_some_and(|(last, _)| range.start < last.start) {
+        let mut leaves = self.leaves.lock();
+        if leaves.back().is_some_and(|last| range.start < last.range.start) {
             leaves.clear();
         }
-        if leaves.back().is_none_or(|(last, _)| range.start > last.start) {
-            leaves.push_back((range, leaf));
+        if leaves.back().is_none_or(|last| range.start > last.range.start) {
+            leaves.push_back(UpcomingLeaf { range, cid: leaf });
         }
     }
 
     /// Forgets the leaves that end before `offset`.
     pub fn advance_to(&self, offset: u64) {
-        let mut leaves = self.0.lock();
-        let passed = leaves.partition_point(|(range, _)| range.end <= offset);
+        let mut leaves = self.leaves.lock();
+        let passed = leaves.partition_point(|leaf| leaf.range.end <= offset);
         leaves.drain(..passed);
     }
 }
 
 /// The readers of one cache. A reader leaves by dropping its list.
 #[derive(Default)]
-pub(crate) struct Readers(Mutex<Vec<Weak<UpcomingLeaves>>>);
+pub(crate) struct Readers {
+    lists: Mutex<Vec<Weak<UpcomingLeaves>>>,
+}
 
 impl Readers {
     fn with_leaves(&self) -> Vec<Arc<UpcomingLeaves>> {
-        let readers = self.0.lock();
+        let readers = self.lists.lock();
         readers
             .iter()
             .filter_map(Weak::upgrade)
-            .filter(|reader| !reader.0.lock().is_empty())
+            .filter(|reader| !reader.leaves.lock().is_empty())
             .collect()
     }
 
     /// Returns the list for a new reader.
     pub fn register(&self) -> Arc<UpcomingLeaves> {
-        let mut readers = self.0.lock();
+        let mut readers = self.lists.lock();
         readers.retain(|reader| reader.strong_count() > 0);
 
         let reader = Arc::default();
@@ -70,20 +89,21 @@ impl Readers {
     pub fn leaves_to_spare(&self, cache_bytes: u64) -> HashSet<Cid> {
         let mut ranked = Vec::new();
         for reader in self.with_leaves() {
-            let leaves = reader.0.lock();
-            let sized = leaves.iter().map(|(range, leaf)| (range.end - range.start, *leaf));
-            ranked.extend(sized.enumerate());
+            let leaves = reader.leaves.lock();
+            for (rank, UpcomingLeaf { range, cid }) in leaves.iter().enumerate() {
+                ranked.push(RankedLeaf { rank, bytes: range.end - range.start, cid: *cid });
+            }
         }
-        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.sort_by_key(|leaf| leaf.rank);
 
         let mut allowance = cache_bytes / 2;
         let mut spared = HashSet::new();
-        for (_, (bytes, leaf)) in ranked {
+        for RankedLeaf { bytes, cid, .. } in ranked {
             if bytes > allowance {
                 break;
             }
             allowance -= bytes;
-            spared.insert(leaf);
+            spared.insert(cid);
         }
         spared
     }

@@ -35,7 +35,7 @@ pub(super) fn compact(
     live: &dyn Fn(&Cid) -> bool,
     report: &mut CollectReport,
 ) -> Result<()> {
-    let chosen = choose(store, files, busy, segment_usage)?;
+    let chosen = choose_segments(store, files, busy, segment_usage)?;
     let mut locations: Vec<(Cid, Location)> = Vec::new();
     let mut after = None;
     while !chosen.is_empty() {
@@ -52,11 +52,11 @@ pub(super) fn compact(
 
     let mut packed = Vec::new();
     for segment in locations.chunk_by(|(_, a), (_, b)| a.segment == b.segment) {
-        let id = segment[0].1.segment;
+        let (_, Location { segment: id, .. }) = segment[0];
         match layout::kind(id) {
             // The segment was handed to the kernel for passthrough after it was chosen.
             SegmentKind::Flat if store.is_passed_through(id) => {}
-            SegmentKind::Flat => report.bytes_freed += trim(store, id, segment)?,
+            SegmentKind::Flat => report.bytes_freed += punch_gaps(store, id, segment)?,
             SegmentKind::Pack => packed.extend_from_slice(segment),
         }
     }
@@ -73,8 +73,15 @@ pub(super) fn compact(
     Ok(())
 }
 
+/// A segment that has enough garbage to be compacted.
+struct Candidate {
+    id: SegmentId,
+    garbage_bytes: u64,
+    usage: SegmentUsage,
+}
+
 /// Selects segments with enough garbage, preferring those with the most.
-fn choose(
+fn choose_segments(
     store: &LocalStore,
     files: &HashSet<SegmentId>,
     busy: &HashSet<SegmentId>,
@@ -91,15 +98,15 @@ fn choose(
             SegmentKind::Pack => garbage >= MIN_GARBAGE_BYTES && garbage > allocated / 2,
         };
         if is_worthwhile {
-            candidates.push((garbage, *id, *usage));
+            candidates.push(Candidate { id: *id, garbage_bytes: garbage, usage: *usage });
         }
     }
 
-    candidates.sort_by_key(|(garbage, id, _)| (std::cmp::Reverse(*garbage), *id));
+    candidates.sort_by_key(|candidate| (std::cmp::Reverse(candidate.garbage_bytes), candidate.id));
     let mut entries = 0;
     let mut moved = 0;
     let mut chosen = HashSet::new();
-    for (_, id, usage) in candidates {
+    for Candidate { id, usage, .. } in candidates {
         let bytes = if layout::kind(id) == SegmentKind::Pack { usage.bytes } else { 0 };
         if entries + usage.blocks <= ENTRIES_MAX && moved + bytes <= MOVED_MAX {
             entries += usage.blocks;
@@ -113,7 +120,7 @@ fn choose(
 
 /// Punches out the gaps between `locations` and returns the bytes freed. An old flat segment never
 /// gains index entries, so the gaps stay unreferenced.
-fn trim(store: &LocalStore, id: SegmentId, locations: &[(Cid, Location)]) -> Result<u64> {
+fn punch_gaps(store: &LocalStore, id: SegmentId, locations: &[(Cid, Location)]) -> Result<u64> {
     debug_assert!(
         locations.is_sorted_by_key(|(_, location)| location.offset),
         "unsorted locations would punch out live blocks"
@@ -179,7 +186,7 @@ fn relocate(
             failpoint::reach("store.compact.moved");
 
             for cid in downloaded.drain(..) {
-                store.note_download(&cid)?;
+                store.record_download(&cid)?;
             }
             moved += bytes as u64;
             batch.clear();

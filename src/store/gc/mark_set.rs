@@ -11,6 +11,13 @@ pub struct MarkSet {
     words: Box<[AtomicU64]>,
 }
 
+/// One bit of a [`MarkSet`].
+struct BitPosition {
+    /// The index of the word that has the bit.
+    word: usize,
+    mask: u64,
+}
+
 /// Bits set per CID. At 10 bits of memory per CID, 7 is optimal and gives 0.8% false positives.
 const HASHES: u64 = 7;
 
@@ -24,8 +31,8 @@ impl MarkSet {
 
     /// Adds `cid` to the set.
     pub fn insert(&self, cid: &Cid) {
-        for (word, bit) in self.bit_positions(cid) {
-            self.words[word].fetch_or(bit, Ordering::Relaxed);
+        for BitPosition { word, mask } in self.bit_positions(cid) {
+            self.words[word].fetch_or(mask, Ordering::Relaxed);
         }
     }
 
@@ -33,7 +40,7 @@ impl MarkSet {
     #[must_use]
     pub fn contains(&self, cid: &Cid) -> bool {
         self.bit_positions(cid)
-            .all(|(word, bit)| self.words[word].load(Ordering::Relaxed) & bit != 0)
+            .all(|bit| self.words[bit.word].load(Ordering::Relaxed) & bit.mask != 0)
     }
 
     /// Returns whether over three quarters of the bits are set, making false positives common.
@@ -49,7 +56,7 @@ impl MarkSet {
 
     /// Derives all positions from two words of the digest, which is already uniformly distributed
     /// (Kirsch and Mitzenmacher, "Less hashing, same performance").
-    fn bit_positions(&self, cid: &Cid) -> impl Iterator<Item = (usize, u64)> + '_ {
+    fn bit_positions(&self, cid: &Cid) -> impl Iterator<Item = BitPosition> + '_ {
         let digest = cid.hash().digest();
         let word = |start: usize| {
             let mut bytes = [0; 8];
@@ -64,7 +71,7 @@ impl MarkSet {
         let bits = self.words.len() as u64 * 64;
         (0..HASHES).map(move |i| {
             let position = first.wrapping_add(step.wrapping_mul(i)) % bits;
-            ((position / 64) as usize, 1 << (position % 64))
+            BitPosition { word: (position / 64) as usize, mask: 1 << (position % 64) }
         })
     }
 }

@@ -14,11 +14,13 @@ use crate::types::Cid;
 
 /// The number of [`RetainedBlocks`] guards for each block. Its lock is taken after all others.
 #[derive(Default)]
-pub(crate) struct RetainCounts(Mutex<HashMap<Cid, u32>>);
+pub(crate) struct RetainCounts {
+    by_block: Mutex<HashMap<Cid, u32>>,
+}
 
 impl RetainCounts {
     pub(super) fn contains(&self, block: &Cid) -> bool {
-        self.0.lock().contains_key(block)
+        self.by_block.lock().contains_key(block)
     }
 }
 
@@ -30,7 +32,7 @@ pub(crate) struct RetainedBlocks {
 
 impl Drop for RetainedBlocks {
     fn drop(&mut self) {
-        let mut counts = self.counts.0.lock();
+        let mut counts = self.counts.by_block.lock();
         for block in &self.blocks {
             debug_assert!(counts.contains_key(block), "a retained block has no count");
             if let Entry::Occupied(mut count) = counts.entry(*block) {
@@ -47,7 +49,7 @@ impl LocalStore {
     /// Protects `blocks` until the guard is dropped. A block is safe only if it is found or stored
     /// after this call, because a running pass may already have dropped it.
     pub(crate) fn retain(&self, blocks: Vec<Cid>) -> RetainedBlocks {
-        let mut counts = self.retained.0.lock();
+        let mut counts = self.retained.by_block.lock();
         for block in &blocks {
             *counts.entry(*block).or_default() += 1;
         }

@@ -96,6 +96,18 @@ pub(crate) struct SegmentUsage {
     pub dead: u64,
 }
 
+/// The state of one sweep, which is built up page by page of the index.
+struct Sweep {
+    /// The segments that may still gain index entries.
+    busy: HashSet<SegmentId>,
+    /// The old segment files that no entry seen so far refers to.
+    unused: HashSet<SegmentId>,
+    segment_usage: HashMap<SegmentId, SegmentUsage>,
+    /// The locations of the dropped entries whose space has not been freed yet.
+    dead: Vec<Location>,
+    report: CollectReport,
+}
+
 /// A GC pass in progress. Mark the live blocks, then call [`Collection::run`].
 pub struct Collection<'a> {
     store: &'a LocalStore,
@@ -186,73 +198,31 @@ impl Collection<'_> {
     ) -> Result<CollectReport> {
         let store = self.store;
         let live = &|cid: &Cid| live(cid) || store.retained.contains(cid);
-        let mut report = CollectReport::default();
 
         // Read the file list, then the unfinished segments, then the index. A segment finished in
         // between is then in the index, and one started in between is not in the list.
         let files = self.old_files()?;
         let busy = store.unfinished();
-        let mut unused: HashSet<SegmentId> = files.difference(&busy).copied().collect();
-        let mut segment_usage: HashMap<SegmentId, SegmentUsage> = HashMap::new();
-        let mut dead: Vec<Location> = Vec::new();
-        let mut after = None;
-        loop {
-            let page = store.index.page(after.as_ref(), PAGE_ROWS)?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(*last);
-            let (kept, candidates): (Vec<_>, Vec<_>) = page
-                .into_iter()
-                .partition(|(cid, location)| busy.contains(&location.segment) || live(cid));
-            for (_, location) in kept.iter().filter(|(cid, _)| !live(cid)) {
-                segment_usage.entry(location.segment).or_default().dead += u64::from(location.len);
-            }
+        let mut sweep = Sweep {
+            unused: files.difference(&busy).copied().collect(),
+            busy,
+            segment_usage: HashMap::new(),
+            dead: Vec::new(),
+            report: CollectReport::default(),
+        };
+        self.scan_index(&mut sweep, live, persist)?;
 
-            let mut kept: Vec<Location> = kept.into_iter().map(|(_, location)| location).collect();
-            let before = dead.len();
-            // A hold ends the scan.
-            report.more = !self.drop_entries(&candidates, &mut kept, &mut dead)?;
-            for location in &kept {
-                unused.remove(&location.segment);
-                let usage = segment_usage.entry(location.segment).or_default();
-                usage.blocks += 1;
-                usage.bytes += u64::from(location.len);
-            }
-
-            report.blocks_removed += (dead.len() - before) as u64;
-            report.bytes_removed +=
-                dead[before..].iter().map(|location| u64::from(location.len)).sum::<u64>();
-            if report.more {
-                // The entries not yet scanned may refer to any segment.
-                unused.clear();
-                break;
-            }
-
-            if dead.len() >= DEAD_MAX {
-                persist()?;
-                report.bytes_freed += self.punch_dead(&mut dead, &HashSet::new())?;
-            }
-        }
-
-        if !unused.is_empty() {
+        if !sweep.unused.is_empty() {
             // Call this after listing and before persisting. A file is retired only once, and the
             // record that no longer refers to it must be durable before the file is removed.
             let named = named()?;
-            unused.retain(|id| !named.contains(id));
+            sweep.unused.retain(|id| !named.contains(id));
+        }
+        if !sweep.dead.is_empty() || !sweep.unused.is_empty() {
+            self.free_space(&mut sweep, persist)?;
         }
 
-        if !dead.is_empty() || !unused.is_empty() {
-            let packs = unused.iter().filter(|id| layout::kind(**id) == SegmentKind::Pack);
-            store.index.apply(&packs.map(|id| IndexChange::Mark(*id, 0)).collect::<Vec<_>>())?;
-            failpoint::reach("store.collect.unmarked");
-            persist()?;
-            failpoint::reach("store.collect.persisted");
-            report.bytes_freed += self.punch_dead(&mut dead, &unused)?;
-            for id in &unused {
-                report.bytes_freed += self.remove_file(*id)?;
-                report.segments_removed += 1;
-            }
-        }
-
+        let Sweep { busy, unused, segment_usage, mut report, .. } = sweep;
         if !report.more {
             // An open pack that is mostly garbage is closed, so that the next pass can collect it.
             for (id, usage) in segment_usage.iter().filter(|(id, _)| busy.contains(id)) {
@@ -267,6 +237,82 @@ impl Collection<'_> {
 
         store.used.subtract(report.bytes_freed);
         Ok(report)
+    }
+
+    /// Drops the dead entries of the whole index, unless a hold interrupts the scan.
+    fn scan_index(
+        &self,
+        sweep: &mut Sweep,
+        live: &dyn Fn(&Cid) -> bool,
+        persist: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()> {
+        let mut after = None;
+        loop {
+            let page = self.store.index.page(after.as_ref(), PAGE_ROWS)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(*last);
+
+            self.sweep_page(sweep, page, live)?;
+            if sweep.report.more {
+                // The entries not yet scanned may refer to any segment.
+                sweep.unused.clear();
+                return Ok(());
+            }
+
+            if sweep.dead.len() >= DEAD_MAX {
+                persist()?;
+                sweep.report.bytes_freed += self.punch_dead(&mut sweep.dead, &HashSet::new())?;
+            }
+        }
+    }
+
+    /// Drops the dead entries of one page, and adds the others to the usage of their segments. Sets
+    /// `more` in the report if a hold was taken.
+    fn sweep_page(
+        &self,
+        sweep: &mut Sweep,
+        page: Vec<(Cid, Location)>,
+        live: &dyn Fn(&Cid) -> bool,
+    ) -> Result<()> {
+        let Sweep { busy, unused, segment_usage, dead, report } = sweep;
+        let (kept, candidates): (Vec<_>, Vec<_>) = page
+            .into_iter()
+            .partition(|(cid, location)| busy.contains(&location.segment) || live(cid));
+        for (_, location) in kept.iter().filter(|(cid, _)| !live(cid)) {
+            segment_usage.entry(location.segment).or_default().dead += u64::from(location.len);
+        }
+
+        let mut kept: Vec<Location> = kept.into_iter().map(|(_, location)| location).collect();
+        let already_dead = dead.len();
+        report.more = !self.drop_entries(&candidates, &mut kept, dead)?;
+        for location in &kept {
+            unused.remove(&location.segment);
+            let usage = segment_usage.entry(location.segment).or_default();
+            usage.blocks += 1;
+            usage.bytes += u64::from(location.len);
+        }
+
+        let dropped = &dead[already_dead..];
+        report.blocks_removed += dropped.len() as u64;
+        report.bytes_removed += dropped.iter().map(|location| u64::from(location.len)).sum::<u64>();
+        Ok(())
+    }
+
+    /// Persists the index, and then punches out the dead ranges and removes the unused files.
+    fn free_space(&self, sweep: &mut Sweep, persist: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+        let Sweep { unused, dead, report, .. } = sweep;
+        let packs = unused.iter().filter(|id| layout::kind(**id) == SegmentKind::Pack);
+        self.store.index.apply(&packs.map(|id| IndexChange::Mark(*id, 0)).collect::<Vec<_>>())?;
+        failpoint::reach("store.collect.unmarked");
+        persist()?;
+        failpoint::reach("store.collect.persisted");
+
+        report.bytes_freed += self.punch_dead(dead, unused)?;
+        for id in unused.iter() {
+            report.bytes_freed += self.remove_file(*id)?;
+            report.segments_removed += 1;
+        }
+        Ok(())
     }
 
     /// Removes the candidates from the index, except those recently used or moved. Returns false
@@ -348,6 +394,7 @@ impl Collection<'_> {
         Ok(before.allocated.saturating_sub(after.allocated))
     }
 
+    /// Removes a segment file, and returns the bytes freed.
     fn remove_file(&self, id: SegmentId) -> Result<u64> {
         let store = self.store;
         let path = store.layout.file(id);

@@ -4,4 +4,4 @@
 pub(super) mod open_files;
 pub(super) mod pack;
 pub(super) mod passthrough;
-mod seal;
+pub(super) mod seal;

@@ -4,9 +4,9 @@
 //! the CID of the empty raw block, which is also the first section. This satisfies readers that
 //! reject a CAR with no root or with a missing root block.
 //!
-//! Locking: `state` is held during an append, but never during a sync or an index update. One caller
-//! at a time leads a group commit while the others wait for it. The pending maps are locked last and briefly,
-//! so that a reader never waits for a write.
+//! Locking: `state` is held during an append, but never during a sync or an index update. One
+//! caller at a time leads a group commit while the others wait for it. The pending maps are locked
+//! last and briefly, so that a reader never waits for a write.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -29,6 +29,9 @@ use crate::types::{Block, Checksum, Cid, RangeChecksums, SegmentId, cid};
 const RESERVE_STEP: u64 = 8 << 20;
 /// Number of unsynced blocks above which an append syncs first, to bound `pending`.
 const PENDING_MAX: usize = 64 * 1024;
+/// The size at which the framing buffer is written. It bounds the copy, and larger writes are no
+/// faster.
+const WRITE_BYTES: usize = 1 << 20;
 /// Copying a larger block costs more than a separate write.
 const MAX_COPIED_BYTES: usize = 256 << 10;
 
@@ -68,11 +71,13 @@ struct OpenPack {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     len: u64,
+    /// The end of the preallocated space, or `u64::MAX` once preallocation has failed.
     reserved: u64,
     /// Whether the directory entry is durable.
     named: bool,
 }
 
+/// The packs that are being written, and the work that awaits the next group commit.
 #[derive(Default)]
 struct State {
     open: Option<OpenPack>,
@@ -101,13 +106,21 @@ impl State {
     }
 }
 
-/// What an append does with a block that is pending: appended earlier, but not yet indexed.
+/// The handling of a block that is pending: appended earlier, but not yet indexed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfPending {
     /// The pending copy is used, and nothing is written.
     Skip,
     /// The block is written again, as a repair or a compaction requires.
     Rewrite,
+}
+
+/// The result of [`PackWriter::append`].
+pub(crate) struct Appended {
+    /// The location of each block, in the order of the call.
+    pub locations: Vec<Location>,
+    /// The position up to which [`PackWriter::sync`] must go to make the blocks durable.
+    pub ticket: u64,
 }
 
 /// Appends to the open pack, and starts a new one when it is full.
@@ -185,8 +198,8 @@ impl PackWriter {
         release_reservation(&pack);
     }
 
-    /// Appends blocks without consulting the index. Returns their locations and the ticket to sync.
-    pub fn append(&self, blocks: &[&Block], if_pending: IfPending) -> Result<(Vec<Location>, u64)> {
+    /// Appends blocks without consulting the index.
+    pub fn append(&self, blocks: &[&Block], if_pending: IfPending) -> Result<Appended> {
         if blocks.iter().any(|block| block.data.len() > Block::MAX_LEN) {
             return Err(StoreError::TooLarge);
         }
@@ -217,7 +230,21 @@ impl PackWriter {
         let wholes = checksums.iter().map(|(cid, ranges)| (*cid, ranges.whole()));
         self.pending_checksums.lock().extend(wholes);
         state.checksums.extend(checksums);
-        Ok((locations, state.appended))
+        Ok(Appended { locations, ticket: state.appended })
+    }
+
+    /// Takes the open pack out of `state`, or begins a new one if there is none or it is full.
+    fn take_open_pack(&self, state: &mut State) -> Result<OpenPack> {
+        match state.open.take() {
+            Some(pack) if pack.len < self.pack_bytes => Ok(pack),
+            Some(full) => {
+                state.full.push(full);
+                let pack = self.begin()?;
+                failpoint::reach("store.pack.rolled_over");
+                Ok(pack)
+            }
+            None => self.begin(),
+        }
     }
 
     /// Appends as many blocks as fit in a single write to one pack and returns the count, which is
@@ -229,18 +256,7 @@ impl PackWriter {
         if_pending: IfPending,
         locations: &mut Vec<Location>,
     ) -> Result<usize> {
-        let mut pack = match state.open.take() {
-            Some(pack) if pack.len < self.pack_bytes => pack,
-            full => {
-                let rolls_over = full.is_some();
-                state.full.extend(full);
-                let begun = self.begin()?;
-                if rolls_over {
-                    failpoint::reach("store.pack.rolled_over");
-                }
-                begun
-            }
-        };
+        let mut pack = self.take_open_pack(state)?;
 
         let mut buf = std::mem::take(&mut state.frames);
         buf.clear();
@@ -251,16 +267,15 @@ impl PackWriter {
         // The data of a last, large block, which is written from its own memory.
         let mut uncopied: &[u8] = &[];
         for block in blocks {
-            // The 1 MiB limit bounds the copy, and larger writes are no faster.
             if !uncopied.is_empty()
-                || buf.len() >= 1 << 20
+                || buf.len() >= WRITE_BYTES
                 || pack.len + buf.len() as u64 >= self.pack_bytes
             {
                 break;
             }
 
-            let known = fresh.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
-            let location = match known {
+            let existing = fresh.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
+            let location = match existing {
                 Some(location) if if_pending == IfPending::Skip => location,
                 _ => {
                     begin_section(&mut buf, &block.cid.to_bytes(), block.data.len());
@@ -299,8 +314,8 @@ impl PackWriter {
         Ok(count)
     }
 
-    /// Appends `buf` and `rest`. On error the pack's length is unchanged, so the next append overwrites any
-    /// partial write.
+    /// Appends `buf` and `rest`. On error the pack's length is unchanged, so the next append
+    /// overwrites any partial write.
     fn write(&self, pack: &mut OpenPack, buf: &[u8], rest: &[u8]) -> Result<()> {
         let middle = pack.len + buf.len() as u64;
         let end = middle + rest.len() as u64;
@@ -379,7 +394,7 @@ impl PackWriter {
 
     /// Syncs and indexes a group. The leader calls this without holding the lock.
     fn commit(&self, group: &Group) -> Result<()> {
-        for (path, file) in &group.files {
+        for GroupFile { path, file } in &group.files {
             file.sync_data().map_err(|error| self.poison(StoreError::io(path, error)))?;
             telemetry::metrics().store_syncs.inc();
         }
@@ -460,9 +475,15 @@ fn release_reservation(pack: &OpenPack) {
     failpoint::reach("store.pack.closed");
 }
 
+/// A pack that a group commit syncs.
+struct GroupFile {
+    path: PathBuf,
+    file: Arc<dyn DiskFile>,
+}
+
 /// The files and index changes of one group commit.
 struct Group {
-    files: Vec<(PathBuf, Arc<dyn DiskFile>)>,
+    files: Vec<GroupFile>,
     full: Vec<OpenPack>,
     open: Option<SegmentId>,
     /// The directory entry of some pack is not durable yet.
@@ -489,7 +510,9 @@ impl Group {
         let marks = packs().map(|pack| IndexChange::Mark(pack.id, pack.len));
         let changes = marks.chain(unindexed).collect();
         Self {
-            files: packs().map(|pack| (pack.path.clone(), pack.file.clone())).collect(),
+            files: packs()
+                .map(|pack| GroupFile { path: pack.path.clone(), file: pack.file.clone() })
+                .collect(),
             unnamed: packs().any(|pack| !pack.named),
             open: state.open.as_ref().map(|pack| pack.id),
             end: state.appended,

@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::runtime::failpoint;
 use crate::store::cache::read_cache::Trust;
+use crate::store::disk::DiskFile;
 use crate::store::error::{Result, StoreError};
 use crate::store::index::{IndexChange, Location};
 use crate::store::local::LocalStore;
@@ -32,6 +33,33 @@ type Checksums = HashMap<Cid, RangeChecksums>;
 struct FlatFile<'a> {
     staging: &'a mut Staging,
     leaves: &'a [SealedLeaf],
+}
+
+/// A segment whose staging file may be sealed again as long as that file is open.
+pub(crate) struct SealingFile {
+    id: SegmentId,
+    file: Weak<dyn DiskFile>,
+}
+
+impl SealingFile {
+    fn is_open(&self) -> bool {
+        self.file.strong_count() > 0
+    }
+}
+
+/// A staging file that has to be synced before it is renamed.
+struct UnsyncedFile {
+    /// The position of the file in its batch.
+    index: usize,
+    path: PathBuf,
+    file: Arc<dyn DiskFile>,
+}
+
+/// A rename into the segment directory, recorded so that it can be undone.
+struct Renamed {
+    /// The position of the file in its batch.
+    index: usize,
+    old_path: PathBuf,
 }
 
 impl LocalStore {
@@ -61,10 +89,10 @@ impl LocalStore {
         }
 
         let mut sealing = self.sealing.lock();
-        sealing.retain(|(_, file)| file.strong_count() > 0);
+        sealing.retain(SealingFile::is_open);
         for (staging, _) in sealed.iter() {
             if let Body::File { file, .. } = &staging.body {
-                sealing.push((staging.id, Arc::downgrade(file)));
+                sealing.push(SealingFile { id: staging.id, file: Arc::downgrade(file) });
             }
         }
         drop(sealing);
@@ -76,8 +104,8 @@ impl LocalStore {
     pub(crate) fn unfinished(&self) -> HashSet<SegmentId> {
         let mut busy = self.packs.active();
         let mut sealing = self.sealing.lock();
-        sealing.retain(|(_, file)| file.strong_count() > 0);
-        busy.extend(sealing.iter().map(|(id, _)| *id));
+        sealing.retain(SealingFile::is_open);
+        busy.extend(sealing.iter().map(|file| file.id));
         busy
     }
 
@@ -130,21 +158,20 @@ impl LocalStore {
             item.staging.check_poison()?;
         }
 
-        let files: Vec<_> = items
-            .iter()
-            .enumerate()
-            .filter(|(_, item)| !item.staging.synced)
-            .filter_map(|(index, item)| match &item.staging.body {
-                Body::File { path, file } => Some((index, path.clone(), file.clone())),
-                Body::Nothing | Body::Memory(_) => None,
-            })
-            .collect();
+        let mut files = Vec::new();
+        for (index, item) in items.iter().enumerate() {
+            if !item.staging.synced
+                && let Body::File { path, file } = &item.staging.body
+            {
+                files.push(UnsyncedFile { index, path: path.clone(), file: file.clone() });
+            }
+        }
 
         let queue = Mutex::new(files.into_iter());
         let failed = Mutex::new(Vec::new());
         let work = || {
             loop {
-                let Some((index, path, file)) = queue.lock().next() else { return };
+                let Some(UnsyncedFile { index, path, file }) = queue.lock().next() else { return };
                 match file.sync_data() {
                     Ok(()) => {
                         telemetry::metrics().store_syncs.inc();
@@ -170,7 +197,7 @@ impl LocalStore {
 
     /// Renames and indexes the files, undoing the renames on failure.
     fn rename_and_index(&self, items: &mut [FlatFile<'_>], checksums: &Checksums) -> Result<()> {
-        let mut renamed: Vec<(usize, PathBuf)> = Vec::new();
+        let mut renamed: Vec<Renamed> = Vec::new();
         let result =
             self.rename_all(items, &mut renamed).and_then(|()| self.index_all(items, checksums));
         if result.is_err() {
@@ -179,30 +206,27 @@ impl LocalStore {
         result
     }
 
-    /// Moves files back to their staging names. `renamed` has each one's index in `items`, and that name.
-    fn undo_renames(&self, items: &mut [FlatFile<'_>], renamed: Vec<(usize, PathBuf)>) {
+    /// Moves files back to their staging names.
+    fn undo_renames(&self, items: &mut [FlatFile<'_>], renamed: Vec<Renamed>) {
         let is_poisoned = self.poisoned.load(Ordering::Acquire);
-        for (index, old) in renamed {
+        for Renamed { index, old_path } in renamed {
             // After a failed directory sync, the durability of the name is unknown.
             items[index].staging.poisoned |= is_poisoned;
             let Body::File { path, file } = &mut items[index].staging.body else { continue };
 
             // If this fails too, the staging continues under its new name.
-            match self.disk.rename(path, &old) {
+            match self.disk.rename(path, &old_path) {
                 Ok(()) => {
-                    file.renamed(&old);
-                    *path = old;
+                    file.renamed(&old_path);
+                    *path = old_path;
                 }
                 Err(error) => tracing::error!(%error, path = %path.display(), "cannot unseal"),
             }
         }
     }
 
-    fn rename_all(
-        &self,
-        items: &mut [FlatFile<'_>],
-        renamed: &mut Vec<(usize, PathBuf)>,
-    ) -> Result<()> {
+    /// Moves the files into the segment directory, and makes their new names durable.
+    fn rename_all(&self, items: &mut [FlatFile<'_>], renamed: &mut Vec<Renamed>) -> Result<()> {
         let mut shards = BTreeSet::new();
         let mut has_records = false;
         for (index, item) in items.iter_mut().enumerate() {
@@ -217,7 +241,7 @@ impl LocalStore {
             if let Body::File { path, file } = &mut staging.body {
                 self.disk.rename(path, &target).map_err(|error| StoreError::io(&target, error))?;
                 file.renamed(&target);
-                renamed.push((index, std::mem::replace(path, target)));
+                renamed.push(Renamed { index, old_path: std::mem::replace(path, target) });
                 failpoint::reach("store.seal.renamed");
             }
 
@@ -257,6 +281,7 @@ impl LocalStore {
         self.disk.sync_dir(folder).map_err(|error| self.packs.poison(StoreError::io(folder, error)))
     }
 
+    /// Enters the leaves of all files in the index, and protects them from the running GC pass.
     fn index_all(&self, items: &[FlatFile<'_>], checksums: &Checksums) -> Result<()> {
         let mut changes = Vec::new();
         let mut bytes = 0;
@@ -282,7 +307,7 @@ impl LocalStore {
         }
 
         telemetry::metrics().store_bytes_written.inc_by(bytes);
-        self.note_used(bytes);
+        self.add_used_bytes(bytes);
         Ok(())
     }
 }
@@ -303,17 +328,17 @@ fn check_leaves(staging: &Staging, leaves: &[SealedLeaf]) -> Result<()> {
     }
 }
 
+/// Copies the leaves of an in-memory staging into blocks.
 fn memory_blocks(staging: &Staging, leaves: &[SealedLeaf]) -> Result<Vec<Block>> {
     let Body::Memory(bytes) = &staging.body else {
         return Err(StoreError::invalid(&staging.dir, "a leaf was sealed that was never written"));
     };
 
-    let block = |cid: Cid, data: &[u8]| Block { cid, data: Bytes::copy_from_slice(data) };
-    Ok(leaves
-        .iter()
-        .map(|leaf| {
-            let start = leaf.offset as usize;
-            block(leaf.cid, &bytes[start..start + leaf.len as usize])
-        })
-        .collect())
+    let mut blocks = Vec::with_capacity(leaves.len());
+    for leaf in leaves {
+        let start = leaf.offset as usize;
+        let data = Bytes::copy_from_slice(&bytes[start..start + leaf.len as usize]);
+        blocks.push(Block { cid: leaf.cid, data });
+    }
+    Ok(blocks)
 }

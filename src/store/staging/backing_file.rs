@@ -1,13 +1,18 @@
 //! The file behind a [`Staging`]: spilling to disk, syncing, recovery after a crash, and removal.
+//!
+//! A sync makes the staging file durable, and the metadata then stores a record whose *pages* name
+//! the file and list its valid pages. After a crash, [`Staging::adopt`] joins the two again. A file
+//! that a record may still refer to is retired instead of removed, and one that has become a
+//! segment is copied before it is changed.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::base::BaseReader;
-use super::checksums::Checksums;
+use super::checksums::{Checksums, Verification};
 use super::frozen::FrozenReaders;
-use super::header::{encode_header, parse_header};
+use super::header::{Header, encode_header, parse_header};
 use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
 use super::record::APPEND_LEAVES;
@@ -69,10 +74,12 @@ impl Staging {
             return Ok(staging);
         }
 
-        let (id, original_size) = match header_of(pages) {
+        let Header { id, base_size: original_size } = match find_header(pages) {
             Some(header) => parse_header(header)
                 .ok_or_else(|| StoreError::invalid(dir, "a staged record has a bad header"))?,
-            None => (only_file_of(disk.as_ref(), dir, ino)?, original_size),
+            None => {
+                Header { id: find_only_file(disk.as_ref(), dir, ino)?, base_size: original_size }
+            }
         };
 
         let mut staging = Self::on(disk, dir, ino, base_size, options);
@@ -121,8 +128,8 @@ impl Staging {
         };
 
         let stat = file.stat().map_err(|error| StoreError::io(&found, error))?;
-        let (checksums, damage) = Checksums::verify(file.as_ref(), pages);
-        self.record.checksums = checksums;
+        let Verification { matching, damage } = Checksums::verify(file.as_ref(), pages);
+        self.record.checksums = matching;
         self.record.damage = damage;
 
         if found != sealed && stat.links < 2 {
@@ -175,6 +182,7 @@ impl Staging {
         Ok(())
     }
 
+    /// Discards what was appended after the record of `size` bytes, and accepts a later truncation.
     fn truncate_to_record(&mut self, size: u64) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let found = file.stat().map_err(|error| StoreError::io(path, error))?.len;
@@ -317,7 +325,7 @@ impl Staging {
     /// Returns the id of the file that `pages`, from [`Staging::pages`], refer to.
     #[must_use]
     pub fn id_in(pages: &[(u64, Vec<u8>)]) -> Option<SegmentId> {
-        header_of(pages).and_then(parse_header).map(|(id, _)| id)
+        find_header(pages).and_then(parse_header).map(|header| header.id)
     }
 
     /// Frees the disk space outside `data`, which must list all dirty non-zero leaves in order. All
@@ -382,6 +390,7 @@ impl Staging {
         Ok(())
     }
 
+    /// Moves the file to the segment directory, unindexed, and lists it for later removal.
     fn retire_file(&self, path: &Path, file: &dyn DiskFile) -> std::io::Result<()> {
         let bytes = file.stat()?.allocated;
         let layout = Layout::new(self.dir.parent().unwrap_or(&self.dir));
@@ -441,13 +450,13 @@ impl Staging {
     }
 }
 
-fn header_of(pages: &[(u64, Vec<u8>)]) -> Option<&[u8]> {
+fn find_header(pages: &[(u64, Vec<u8>)]) -> Option<&[u8]> {
     let header = pages.iter().find(|(leaf, _)| *leaf == Staging::HEADER_LEAF);
     header.map(|(_, header)| header.as_slice())
 }
 
 /// Finds the file of a record that has no header. Fails unless the inode has exactly one.
-fn only_file_of(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId> {
+fn find_only_file(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId> {
     let names = disk.list(dir).map_err(|error| StoreError::io(dir, error))?;
     let mut files = names
         .iter()
@@ -459,6 +468,7 @@ fn only_file_of(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId> {
     }
 }
 
+/// Copies a file, and keeps its holes.
 fn copy_sparse(from: &dyn DiskFile, to: &dyn DiskFile) -> std::io::Result<()> {
     let len = from.stat()?.len;
     to.set_len(len)?;

@@ -40,6 +40,14 @@ impl Checksum {
     }
 }
 
+/// The result of [`Checksums::verify`].
+pub(super) struct Verification {
+    /// The checksums that still match the file.
+    pub matching: Checksums,
+    /// The first damaged range.
+    pub damage: Option<Range<u64>>,
+}
+
 /// The checksums of one staging file, by chunk number, and the chunks that have changed since.
 #[derive(Debug, Default)]
 pub(crate) struct Checksums {
@@ -127,22 +135,17 @@ impl Checksums {
         (self.chunks.len() * 32 + self.changed.len() * 16) as u64
     }
 
-    /// Compares a file that a crash left with the checksums in its record. Returns those that still
-    /// match, and the first damaged range.
-    pub(super) fn verify(
-        file: &dyn DiskFile,
-        pages: &[(u64, Vec<u8>)],
-    ) -> (Self, Option<Range<u64>>) {
-        let generation = pages.iter().find(|(leaf, _)| *leaf == GENERATION_LEAF);
-        let generation = generation.and_then(|(_, page)| page.first_chunk().copied());
-        let generation = generation.map_or(0, u64::from_le_bytes);
+    /// Compares a file that a crash left with the checksums in its record.
+    pub(super) fn verify(file: &dyn DiskFile, pages: &[(u64, Vec<u8>)]) -> Verification {
+        let generation = recorded_generation(pages).unwrap_or(0);
         let is_unchanged = file.tag().is_some_and(|tag| tag < generation);
 
         let mut matching = Self::default();
         let mut damage = None;
         let mut buffer = vec![0; CHUNK as usize];
         for (leaf, page) in pages.iter().filter(|(leaf, _)| CHECKSUM_LEAVES.contains(leaf)) {
-            for &[number, a, b, c, d, e, f, g, h] in page.as_chunks::<ENTRY_BYTES>().0 {
+            let (entries, _) = page.as_chunks::<ENTRY_BYTES>();
+            for &[number, a, b, c, d, e, f, g, h] in entries {
                 let chunk = (leaf - CHECKSUM_LEAVES.start) * CHUNKS_PER_PAGE + u64::from(number);
                 let len = u32::from_le_bytes([a, b, c, d]).min(CHUNK as u32);
                 let expected = Checksum { len, hash: u32::from_le_bytes([e, f, g, h]) };
@@ -159,8 +162,14 @@ impl Checksums {
             }
         }
 
-        (matching, damage)
+        Verification { matching, damage }
     }
+}
+
+/// Returns the generation of the checksums in a record's pages, if it has any.
+fn recorded_generation(pages: &[(u64, Vec<u8>)]) -> Option<u64> {
+    let (_, page) = pages.iter().find(|(leaf, _)| *leaf == GENERATION_LEAF)?;
+    Some(u64::from_le_bytes(*page.first_chunk()?))
 }
 
 fn set_tag(file: &dyn DiskFile, generation: u64) {

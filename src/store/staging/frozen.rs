@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 
 use super::base::BaseReader;
 use super::overlay::{Body, StagedLeaves, Staging};
-use super::page_map::{PAGE, PageMap};
+use super::page_map::{PAGE, PageMap, PageRun};
 use crate::runtime::descriptor_share;
-use crate::store::disk::{Disk, DiskFile, FileStat, OpenMode};
+use crate::store::disk::{Disk, DiskFile, FileStat, OpenMode, Region};
 use crate::store::error::Result;
 use crate::store::layout::{self, SegmentKind};
 use crate::types::SegmentId;
@@ -56,42 +56,44 @@ impl Drop for PinPermit {
 }
 
 /// A read-only [`Staging`] that later writes do not change.
-pub(crate) struct FrozenStaging(Staging);
+pub(crate) struct FrozenStaging {
+    staging: Staging,
+}
 
 impl FrozenStaging {
     /// The id of the staging that this was taken of.
     pub fn id(&self) -> SegmentId {
-        self.0.id
+        self.staging.id
     }
 
     pub fn len(&self) -> u64 {
-        self.0.len
+        self.staging.len
     }
 
     pub fn original_size(&self) -> u64 {
-        self.0.original_size
+        self.staging.original_size
     }
 
     pub fn generation(&self, leaf: u64) -> u64 {
-        self.0.generation(leaf)
+        self.staging.generation(leaf)
     }
 
     pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves> {
-        self.0.check_poison()?;
-        self.0.leaves_to_commit(all)
+        self.staging.check_poison()?;
+        self.staging.leaves_to_commit(all)
     }
 
     pub fn read_leaf(&self, leaf: u64, base: &dyn BaseReader) -> Result<Vec<u8>> {
-        let size = self.0.options.leaf_size;
-        let mut bytes = vec![0; self.0.len.saturating_sub(leaf * size).min(size) as usize];
-        self.0.read_at(leaf * size, &mut bytes, base)?;
+        let size = self.staging.options.leaf_size;
+        let mut bytes = vec![0; self.staging.len.saturating_sub(leaf * size).min(size) as usize];
+        self.staging.read_at(leaf * size, &mut bytes, base)?;
         Ok(bytes)
     }
 
     /// Fails if the bytes that were read may differ from those written; see
     /// [`Staging::sync_bytes`].
     pub fn confirm(mut self) -> Result<()> {
-        self.0.sync_bytes()
+        self.staging.sync_bytes()
     }
 }
 
@@ -106,6 +108,14 @@ pub(crate) struct FrozenFile {
     saved: Mutex<SavedPages>,
 }
 
+/// The error with which saving a page has failed. An `io::Error` cannot be cloned for each read.
+#[derive(Debug)]
+struct SaveFailure {
+    kind: io::ErrorKind,
+    text: String,
+}
+
+/// The old content of the pages that the writer has changed since the freeze.
 #[derive(Debug)]
 struct SavedPages {
     pages: PageMap,
@@ -116,16 +126,16 @@ struct SavedPages {
     /// One each for `file` and `pinned`.
     permits: Vec<PinPermit>,
     /// Set if a page could not be saved. The writer continues, and the reader fails.
-    failure: Option<(io::ErrorKind, String)>,
+    failure: Option<SaveFailure>,
 }
 
 impl SavedPages {
     fn fail(&mut self, error: &io::Error) {
-        self.failure = Some((error.kind(), error.to_string()));
+        self.failure = Some(SaveFailure { kind: error.kind(), text: error.to_string() });
     }
 
     fn check(&self) -> io::Result<()> {
-        let Some((kind, text)) = &self.failure else { return Ok(()) };
+        let Some(SaveFailure { kind, text }) = &self.failure else { return Ok(()) };
         Err(io::Error::new(*kind, format!("cannot keep the earlier data: {text}")))
     }
 }
@@ -138,6 +148,7 @@ fn read_padded(file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<(
 }
 
 impl FrozenFile {
+    /// Creates the file of saved pages, and removes its name so that it vanishes when it is closed.
     fn create_unnamed(&self) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.disk.open(&self.path, OpenMode::CreateNew)?;
         let pinned = file.pin();
@@ -150,7 +161,8 @@ impl FrozenFile {
         let mut page = range.start / PAGE;
         let end = range.end.min(self.len).div_ceil(PAGE);
         while page < end {
-            let (is_saved, stop) = saved.pages.run(page, end.min(page + COPY_BYTES / PAGE));
+            let PageRun { is_set: is_saved, end: stop } =
+                saved.pages.run(page, end.min(page + COPY_BYTES / PAGE));
             if !is_saved {
                 let mut bytes = vec![0; ((stop - page) * PAGE) as usize];
                 read_padded(self.live.as_ref(), page * PAGE, &mut bytes)?;
@@ -215,7 +227,8 @@ impl DiskFile for FrozenFile {
         let mut position = offset;
         let end = offset + count;
         while position < end {
-            let (is_saved, stop) = saved.pages.run(position / PAGE, end.div_ceil(PAGE));
+            let PageRun { is_set: is_saved, end: stop } =
+                saved.pages.run(position / PAGE, end.div_ceil(PAGE));
             let stop = end.min(stop * PAGE);
             if is_saved {
                 let part = &mut buf[(position - offset) as usize..(stop - offset) as usize];
@@ -228,8 +241,8 @@ impl DiskFile for FrozenFile {
     }
 
     /// Reports no holes, and may report data where there was a hole.
-    fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>> {
-        if hole {
+    fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>> {
+        if region == Region::Hole {
             return Ok((offset < self.len).then_some(self.len));
         }
         let live = self.with_live(|live| live.next_data(offset))?;
@@ -282,16 +295,24 @@ impl DiskFile for FrozenFile {
 
 /// The frozen readers of a staging's current file.
 #[derive(Default)]
-pub(crate) struct FrozenReaders(Vec<Weak<FrozenFile>>);
+pub(crate) struct FrozenReaders {
+    readers: Vec<Weak<FrozenFile>>,
+}
 
 impl FrozenReaders {
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(|reader| reader.strong_count() == 0)
+        self.readers.iter().all(|reader| reader.strong_count() == 0)
+    }
+
+    /// Adds a reader, and forgets those that have been dropped.
+    fn register(&mut self, reader: &Arc<FrozenFile>) {
+        self.readers.retain(|reader| reader.strong_count() > 0);
+        self.readers.push(Arc::downgrade(reader));
     }
 
     /// Runs `step` for each reader. A failure only fails that reader, and never the writer.
-    fn each(&self, step: impl Fn(&FrozenFile, &mut SavedPages) -> io::Result<()>) {
-        for reader in self.0.iter().filter_map(Weak::upgrade) {
+    fn for_each_reader(&self, step: impl Fn(&FrozenFile, &mut SavedPages) -> io::Result<()>) {
+        for reader in self.readers.iter().filter_map(Weak::upgrade) {
             let mut saved = reader.saved.lock();
             if saved.failure.is_none()
                 && let Err(error) = step(&reader, &mut saved)
@@ -304,18 +325,18 @@ impl FrozenReaders {
     /// Saves the old data of `range` for each reader. It must be called before the range is
     /// written.
     pub fn before_write(&self, range: &Range<u64>) {
-        self.each(|reader, saved| reader.save(saved, range.clone()));
+        self.for_each_reader(|reader, saved| reader.save(saved, range.clone()));
     }
 
     /// Saves the old data of `range` for each reader. It must be called before the range is punched
     /// out or truncated away.
     pub fn before_discard(&self, range: &Range<u64>) {
-        self.each(|reader, saved| reader.save_data(saved, range.clone()));
+        self.for_each_reader(|reader, saved| reader.save_data(saved, range.clone()));
     }
 
     /// Keeps the file readable for each reader. It must be called before the file is removed.
     pub fn before_removal(&self) {
-        self.each(|reader, saved| {
+        self.for_each_reader(|reader, saved| {
             saved.permits.push(PinPermit::acquire()?);
             saved.pinned = reader.live.pin()?;
             Ok(())
@@ -346,14 +367,13 @@ impl Staging {
                     }),
                 });
 
-                self.frozen.0.retain(|reader| reader.strong_count() > 0);
-                self.frozen.0.push(Arc::downgrade(&frozen));
+                self.frozen.register(&frozen);
                 Body::File { path: path.clone(), file: frozen }
             }
         };
 
         let disk = Arc::clone(&self.disk);
-        FrozenStaging(Self {
+        let staging = Self {
             id: self.id,
             len: self.len,
             original_size: self.original_size,
@@ -362,7 +382,8 @@ impl Staging {
             generations: self.generations.clone(),
             poisoned: self.poisoned,
             ..Self::on(disk, &self.dir, self.ino, self.base_size, self.options)
-        })
+        };
+        FrozenStaging { staging }
     }
 }
 

@@ -1,4 +1,8 @@
 //! [`Staging`]: reads and writes of a changed file, as an overlay on its committed content.
+//!
+//! Committed content is immutable, so a write cannot change it in place. A staging keeps that
+//! content as its *base*, and the changed bytes in its *body*. A read takes each run of bytes from
+//! one or the other, and a commit rebuilds only the leaves that the body touches.
 
 use std::fmt;
 use std::ops::Range;
@@ -8,11 +12,11 @@ use std::sync::Arc;
 use super::base::{BaseReader, NoBase};
 use super::frozen::FrozenReaders;
 use super::leaf_reader::{LeafReader, read_exact};
-use super::page_map::{Generations, PAGE, PageMap};
+use super::page_map::{Generations, PAGE, PageMap, PageRun};
 use super::record::Record;
 use super::retired::RetiredFiles;
 use crate::runtime::buffers;
-use crate::store::disk::{Disk, DiskFile, OpenMode};
+use crate::store::disk::{Disk, DiskFile, OpenMode, Region};
 use crate::store::error::{Result, StoreError};
 use crate::store::file_pool::system_disk;
 use crate::store::layout;
@@ -24,7 +28,7 @@ const FRAME_BYTES: u64 = 512;
 
 /// Returns the disk space for a write of `len` bytes, and for each base leaf that it is the first to
 /// change. `is_changed` returns whether a leaf has been changed before.
-fn cost(
+fn write_cost(
     base_size: u64,
     options: &StagingOptions,
     is_changed: &dyn Fn(u64) -> bool,
@@ -80,6 +84,13 @@ pub(crate) enum Body {
         /// Open for reading and writing.
         file: Arc<dyn DiskFile>,
     },
+}
+
+/// Consecutive bytes that all come from the body, or all from the base.
+struct ByteRun {
+    is_in_body: bool,
+    /// The offset of the first byte after the run.
+    stop: u64,
 }
 
 /// The uncommitted data of a file: held in memory while small, then in a sparse file that overlays
@@ -231,7 +242,7 @@ impl Staging {
             Body::Nothing => Self::first_cost(self.len, &self.options, offset, len),
             Body::Memory(_) => len,
             Body::File { .. } => {
-                cost(self.base_size, &self.options, &|leaf| self.valid.has(leaf), offset, len)
+                write_cost(self.base_size, &self.options, &|leaf| self.valid.has(leaf), offset, len)
             }
         }
     }
@@ -243,7 +254,7 @@ impl Staging {
             // The whole file is rewritten to a pack.
             return size + len + FRAME_BYTES;
         }
-        cost(size, options, &|_| false, offset, len)
+        write_cost(size, options, &|_| false, offset, len)
     }
 
     /// Returns a counter that changes whenever the leaf may have changed. A hash computed
@@ -275,7 +286,7 @@ impl Staging {
                 let end = offset + count;
                 let mut position = offset;
                 while position < end {
-                    let (is_in_body, stop) = self.run(position, end);
+                    let ByteRun { is_in_body, stop } = self.run(position, end);
                     let part = &mut buf[(position - offset) as usize..(stop - offset) as usize];
                     if is_in_body {
                         read_exact(path, file.as_ref(), position, part)?;
@@ -301,7 +312,7 @@ impl Staging {
             return Ok(());
         }
 
-        let end = Self::end_of(offset, data.len() as u64)?;
+        let end = Self::checked_end(offset, data.len() as u64)?;
         self.touch(offset.min(self.len), end);
         self.materialize(end, base)?;
         if let Body::Memory(bytes) = &mut self.body {
@@ -328,7 +339,7 @@ impl Staging {
     }
 
     pub(crate) fn resize(&mut self, len: u64) -> Result<()> {
-        Self::end_of(len, 0)?;
+        Self::checked_end(len, 0)?;
         if len == self.len {
             return Ok(());
         }
@@ -377,7 +388,7 @@ impl Staging {
         keep_size: bool,
         base: &dyn BaseReader,
     ) -> Result<()> {
-        let end = Self::end_of(range.start, range.end.saturating_sub(range.start))?;
+        let end = Self::checked_end(range.start, range.end.saturating_sub(range.start))?;
         if end > self.len && !keep_size {
             self.resize(end)?;
         }
@@ -418,7 +429,7 @@ impl Staging {
         keep_size: bool,
         _base: &dyn BaseReader,
     ) -> Result<()> {
-        let end = Self::end_of(range.start, range.end.saturating_sub(range.start))?;
+        let end = Self::checked_end(range.start, range.end.saturating_sub(range.start))?;
         if range.is_empty() {
             return Ok(());
         }
@@ -442,11 +453,12 @@ impl Staging {
     /// # Errors
     /// `Io`, or an error from the base.
     pub fn seek(&self, offset: u64, hole: bool, base: &dyn BaseReader) -> Result<Option<u64>> {
+        let region = if hole { Region::Hole } else { Region::Data };
         let mut position = offset;
         while position < self.len {
-            let (is_in_body, stop) = self.run(position, self.len);
+            let ByteRun { is_in_body, stop } = self.run(position, self.len);
             let found = if is_in_body {
-                self.seek_in_body(position, hole)?.filter(|found| *found < stop)
+                self.seek_in_body(position, region)?.filter(|found| *found < stop)
             } else if position < self.base_size {
                 // The part of the last page beyond the base is zeros.
                 let end = stop.min(self.base_size);
@@ -465,14 +477,14 @@ impl Staging {
     }
 
     /// Seeks within the body, ignoring the base.
-    fn seek_in_body(&self, position: u64, hole: bool) -> Result<Option<u64>> {
+    fn seek_in_body(&self, position: u64, region: Region) -> Result<Option<u64>> {
         match &self.body {
             Body::File { path, file } => {
-                file.seek(position, hole).map_err(|error| StoreError::io(path, error))
+                file.seek(position, region).map_err(|error| StoreError::io(path, error))
             }
             // Nothing was written, so everything after the base is a hole.
-            Body::Nothing => Ok(hole.then_some(position)),
-            Body::Memory(_) => Ok((!hole).then_some(position)),
+            Body::Nothing => Ok((region == Region::Hole).then_some(position)),
+            Body::Memory(_) => Ok((region == Region::Data).then_some(position)),
         }
     }
 
@@ -563,11 +575,13 @@ impl Staging {
     fn next_data(&self, from: u64, end: u64) -> Result<Option<u64>> {
         let mut position = from;
         while position < end {
-            let (is_in_body, stop) = self.run(position, end);
+            let ByteRun { is_in_body, stop } = self.run(position, end);
             if !is_in_body {
                 return Ok(Some(position));
             }
-            if let Some(found) = self.seek_in_body(position, false)?.filter(|found| *found < stop) {
+            if let Some(found) =
+                self.seek_in_body(position, Region::Data)?.filter(|found| *found < stop)
+            {
                 return Ok(Some(found));
             }
             position = stop;
@@ -585,7 +599,7 @@ impl Staging {
         let Some(range) = self.leaf_range(leaf) else { return Ok(()) };
         let mut position = range.start;
         while position < range.end {
-            let (is_in_body, stop) = self.run(position, range.end);
+            let ByteRun { is_in_body, stop } = self.run(position, range.end);
             if !is_in_body && matches!(self.body, Body::Nothing) {
                 self.materialize(self.len, base)?;
                 continue;
@@ -628,7 +642,7 @@ impl Staging {
     pub fn leaf_reader(&self, leaf: u64) -> Option<LeafReader> {
         let Body::File { path, file } = &self.body else { return None };
         let Range { start, end } = self.leaf_range(leaf)?;
-        let (is_in_body, stop) = self.run(start, end);
+        let ByteRun { is_in_body, stop } = self.run(start, end);
         if !is_in_body || stop != end {
             return None;
         }
@@ -642,27 +656,30 @@ impl Staging {
         })
     }
 
-    /// Returns whether the byte at `position` comes from the body, and where that run ends (at most
-    /// `end`). Requires `position < end <= len`.
-    fn run(&self, position: u64, end: u64) -> (bool, u64) {
+    /// Returns the run that starts at `position`, up to `end` at most. Requires
+    /// `position < end <= len`.
+    fn run(&self, position: u64, end: u64) -> ByteRun {
         debug_assert!(position < end && end <= self.len, "a run is empty or ends beyond the file");
         match &self.body {
-            Body::Nothing if position < self.base_size => (false, self.base_size.min(end)),
-            Body::Nothing | Body::Memory(_) => (true, end),
+            Body::Nothing if position < self.base_size => {
+                ByteRun { is_in_body: false, stop: self.base_size.min(end) }
+            }
+            Body::Nothing | Body::Memory(_) => ByteRun { is_in_body: true, stop: end },
             Body::File { .. } => {
                 let pages = self.base_size.div_ceil(PAGE);
                 let page = position / PAGE;
                 if page >= pages {
-                    return (true, end);
+                    return ByteRun { is_in_body: true, stop: end };
                 }
-                let (is_in_body, stop) = self.valid.run(page, pages);
+                let PageRun { is_set, end: end_page } = self.valid.run(page, pages);
                 // Everything after the base's last page also comes from the body.
-                let stop = if is_in_body && stop == pages { end } else { stop * PAGE };
-                (is_in_body, stop.min(end))
+                let stop = if is_set && end_page == pages { end } else { end_page * PAGE };
+                ByteRun { is_in_body: is_set, stop: stop.min(end) }
             }
         }
     }
 
+    /// Fills `buf` from the base, and with zeros beyond its visible end.
     pub(super) fn read_base(
         &self,
         offset: u64,
@@ -711,6 +728,7 @@ impl Staging {
         Ok(())
     }
 
+    /// Records that the pages of `range` no longer come from the base.
     fn mark_valid(&mut self, range: Range<u64>) {
         let pages = self.base_size.div_ceil(PAGE);
         self.valid.set(range.start / PAGE, range.end.div_ceil(PAGE).min(pages));
@@ -722,7 +740,8 @@ impl Staging {
         self.generations.touch(start.min(end - 1) / size, (end - 1) / size);
     }
 
-    fn end_of(offset: u64, len: u64) -> Result<u64> {
+    /// Returns the end of a range. Fails with `TooLarge` if it exceeds [`Self::MAX_LEN`].
+    fn checked_end(offset: u64, len: u64) -> Result<u64> {
         offset.checked_add(len).filter(|end| *end <= Self::MAX_LEN).ok_or(StoreError::TooLarge)
     }
 }

@@ -1,5 +1,9 @@
 //! Tracks which pages of an overlay replace the base, and which leaves changed since they were
 //! hashed.
+//!
+//! A [`PageMap`] is the set of pages that a staging file holds itself. It is persisted in the
+//! staged record, so that the overlay can be recovered after a crash. [`Generations`] live only in
+//! memory, and let a leaf be hashed without blocking its writer.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,6 +15,7 @@ pub(crate) const PAGE: u64 = 4096;
 /// hole takes one entry. Bit `p % 8` of byte `p / 8` represents page `p` of the leaf.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PageMap {
+    /// The number of pages in a leaf.
     per_leaf: u64,
     /// Bitmaps of the leaves that are, or once were, partially set. None of them is in a run.
     leaves: BTreeMap<u64, Vec<u8>>,
@@ -18,6 +23,14 @@ pub(crate) struct PageMap {
     whole: BTreeMap<u64, u64>,
     /// Number of pages set in `leaves`.
     pages: u64,
+}
+
+/// Consecutive pages that are all set, or all clear.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PageRun {
+    pub is_set: bool,
+    /// The first page after the run.
+    pub end: u64,
 }
 
 /// Tag byte of a persisted run, followed by the run's exclusive end (8 bytes, little endian). A run
@@ -52,7 +65,7 @@ impl PageMap {
         let bytes = self.per_leaf.div_ceil(8) as usize;
         for page in start..end {
             let leaf = page / self.per_leaf;
-            if self.run_of(leaf).is_some() {
+            if self.whole_run(leaf).is_some() {
                 continue;
             }
 
@@ -71,7 +84,7 @@ impl PageMap {
         let inside: Vec<u64> = self.leaves.range(first..last).map(|(leaf, _)| *leaf).collect();
         for leaf in inside {
             let bits = self.leaves.remove(&leaf).unwrap_or_default();
-            self.pages -= ones(&bits);
+            self.pages -= count_set_bits(&bits);
         }
 
         // Merge overlapping and adjacent runs.
@@ -86,16 +99,16 @@ impl PageMap {
         self.whole.insert(first, last);
     }
 
-    /// Returns the run that contains `leaf`.
-    fn run_of(&self, leaf: u64) -> Option<(u64, u64)> {
+    /// Returns the run of fully set leaves that contains `leaf`.
+    fn whole_run(&self, leaf: u64) -> Option<Range<u64>> {
         let (&start, &end) = self.whole.range(..=leaf).next_back()?;
-        (leaf < end).then_some((start, end))
+        (leaf < end).then_some(start..end)
     }
 
     /// Clears all pages from `start` onwards.
     pub fn clear_from(&mut self, start: u64) {
         let leaf = start / self.per_leaf;
-        if let Some((first, _)) = self.run_of(leaf) {
+        if let Some(Range { start: first, .. }) = self.whole_run(leaf) {
             self.whole.remove(&first);
             if first < leaf {
                 self.whole.insert(first, leaf);
@@ -113,7 +126,7 @@ impl PageMap {
                 self.leaves.insert(leaf, bits);
             }
         }
-        self.pages = self.leaves.values().map(|bits| ones(bits)).sum();
+        self.pages = self.leaves.values().map(|bits| count_set_bits(bits)).sum();
     }
 
     /// Returns the unset bytes of partially set leaves, which a commit copies from the base.
@@ -123,26 +136,26 @@ impl PageMap {
 
     /// Returns whether any page of `leaf` is set.
     pub fn has(&self, leaf: u64) -> bool {
-        self.leaves.contains_key(&leaf) || self.run_of(leaf).is_some()
+        self.leaves.contains_key(&leaf) || self.whole_run(leaf).is_some()
     }
 
     pub fn is_set(&self, page: u64) -> bool {
-        self.run(page, page + 1).0
+        self.run(page, page + 1).is_set
     }
 
-    /// Returns whether `page` is set, and where that run of pages ends (at most `end`).
-    pub fn run(&self, page: u64, end: u64) -> (bool, u64) {
+    /// Returns the run that starts at `page`, up to `end` at most.
+    pub fn run(&self, page: u64, end: u64) -> PageRun {
         let is_set = self.bit(page);
         let mut stop = page + 1;
         while stop < end {
             let leaf = stop / self.per_leaf;
-            if is_set && let Some((_, last)) = self.run_of(leaf) {
-                stop = (last * self.per_leaf).min(end);
+            if is_set && let Some(leaves) = self.whole_run(leaf) {
+                stop = (leaves.end * self.per_leaf).min(end);
             } else if !is_set
                 && stop.is_multiple_of(self.per_leaf)
                 && !self.leaves.contains_key(&leaf)
             {
-                if self.run_of(leaf).is_some() {
+                if self.whole_run(leaf).is_some() {
                     break;
                 }
 
@@ -158,7 +171,7 @@ impl PageMap {
             }
         }
 
-        (is_set, stop.min(end))
+        PageRun { is_set, end: stop.min(end) }
     }
 
     fn bit(&self, page: u64) -> bool {
@@ -166,7 +179,7 @@ impl PageMap {
         let index = page % self.per_leaf;
         match self.leaves.get(&leaf) {
             Some(bits) => bits[(index / 8) as usize] & (1 << (index % 8)) != 0,
-            None => self.run_of(leaf).is_some(),
+            None => self.whole_run(leaf).is_some(),
         }
     }
 
@@ -210,8 +223,8 @@ impl PageMap {
         if bits.len() as u64 == self.per_leaf.div_ceil(8) {
             if bits.iter().any(|byte| *byte != 0) {
                 let before = self.leaves.insert(leaf, bits.to_vec());
-                self.pages += ones(bits);
-                self.pages -= before.map_or(0, |bits| ones(&bits));
+                self.pages += count_set_bits(bits);
+                self.pages -= before.map_or(0, |bits| count_set_bits(&bits));
             }
             return true;
         }
@@ -231,8 +244,18 @@ impl PageMap {
     }
 }
 
-fn ones(bits: &[u8]) -> u64 {
+fn count_set_bits(bits: &[u8]) -> u64 {
     bits.iter().map(|byte| u64::from(byte.count_ones())).sum()
+}
+
+/// A change to more leaves than this is recorded as a change to the whole tail of the file.
+const MAX_TRACKED_LEAVES: u64 = 64;
+
+/// The minimum generation of all leaves from `first_leaf` onwards.
+#[derive(Debug, Clone, Copy)]
+struct Tail {
+    first_leaf: u64,
+    generation: u64,
 }
 
 /// Per-leaf change counters, used to detect that a hash computed concurrently with writes is stale.
@@ -241,8 +264,7 @@ fn ones(bits: &[u8]) -> u64 {
 pub(crate) struct Generations {
     clock: u64,
     leaves: BTreeMap<u64, u64>,
-    /// A leaf index, and the minimum generation of all leaves from that index onwards.
-    tail: Option<(u64, u64)>,
+    tail: Option<Tail>,
 }
 
 impl Generations {
@@ -250,7 +272,7 @@ impl Generations {
     pub fn touch(&mut self, first: u64, last: u64) {
         debug_assert!(first <= last, "a change ends before it begins");
         self.clock += 1;
-        if last - first > 64 {
+        if last - first > MAX_TRACKED_LEAVES {
             return self.touch_from(first);
         }
         for leaf in first..=last {
@@ -261,16 +283,17 @@ impl Generations {
     /// Records a change to all leaves from `first` onwards.
     pub fn touch_from(&mut self, first: u64) {
         self.clock += 1;
-        let first = self.tail.map_or(first, |(older, _)| older.min(first));
+        let first = self.tail.map_or(first, |tail| tail.first_leaf.min(first));
         drop(self.leaves.split_off(&first));
-        self.tail = Some((first, self.clock));
+        self.tail = Some(Tail { first_leaf: first, generation: self.clock });
     }
 
     pub fn of(&self, leaf: u64) -> u64 {
         let own = self.leaves.get(&leaf).copied().unwrap_or(0);
-        let tail =
-            self.tail.filter(|(first, _)| leaf >= *first).map_or(0, |(_, generation)| generation);
-        own.max(tail)
+        match self.tail {
+            Some(tail) if leaf >= tail.first_leaf => own.max(tail.generation),
+            _ => own,
+        }
     }
 }
 
@@ -283,17 +306,17 @@ mod tests {
         let mut map = PageMap::new(4 * PAGE);
         map.set(2, 6);
         map.set(1000, 1001);
-        assert_eq!(map.run(0, 5000), (false, 2));
-        assert_eq!(map.run(3, 5000), (true, 6));
-        assert_eq!(map.run(6, 5000), (false, 1000));
-        assert_eq!(map.run(1001, 5000), (false, 5000));
+        assert_eq!(map.run(0, 5000), PageRun { is_set: false, end: 2 });
+        assert_eq!(map.run(3, 5000), PageRun { is_set: true, end: 6 });
+        assert_eq!(map.run(6, 5000), PageRun { is_set: false, end: 1000 });
+        assert_eq!(map.run(1001, 5000), PageRun { is_set: false, end: 5000 });
         assert_eq!((map.pages, map.missing_bytes()), (5, 7 * PAGE));
 
         map.set(2, 4);
         assert_eq!(map.pages, 5);
         map.clear_from(3);
         assert_eq!((map.pages, map.missing_bytes()), (1, 3 * PAGE));
-        assert_eq!(map.run(2, 5000), (true, 3));
+        assert_eq!(map.run(2, 5000), PageRun { is_set: true, end: 3 });
         assert_eq!(map.leaf_runs(u64::MAX).as_slice(), std::slice::from_ref(&(0..1)));
     }
 
@@ -329,7 +352,11 @@ mod tests {
                     for page in 0..80 {
                         let set = pages[page];
                         let stop = (page..80).find(|index| pages[*index] != set).unwrap_or(80);
-                        assert_eq!(map.run(page as u64, 80), (set, stop as u64), "{page} {map:?}");
+                        assert_eq!(
+                            map.run(page as u64, 80),
+                            PageRun { is_set: set, end: stop as u64 },
+                            "{page} {map:?}"
+                        );
                     }
                 }
 
@@ -349,9 +376,9 @@ mod tests {
         let mut map = PageMap::new(1 << 20);
         map.set(1, 1 << 32);
         assert_eq!(map.export().len(), 2);
-        assert_eq!(map.run(1, 1 << 32), (true, 1 << 32));
+        assert_eq!(map.run(1, 1 << 32), PageRun { is_set: true, end: 1 << 32 });
         map.clear_from((1 << 31) + 3);
-        assert_eq!(map.run(1, 1 << 32), (true, (1 << 31) + 3));
+        assert_eq!(map.run(1, 1 << 32), PageRun { is_set: true, end: (1 << 31) + 3 });
         assert!(map.memory_bytes() < 1024);
     }
 

@@ -32,7 +32,7 @@ impl Aside {
     /// to.
     #[must_use]
     pub fn is_named_by(&self, header: &[u8]) -> bool {
-        parse_header(header).is_none_or(|(id, _)| id == self.id)
+        parse_header(header).is_none_or(|header| header.id == self.id)
     }
 }
 

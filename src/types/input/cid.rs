@@ -6,31 +6,48 @@ use crate::types::error::{Result, usage};
 use crate::types::text::printable;
 use crate::types::wide_cid::WideCid;
 
-/// Splits a reference into its CID and the path below it, which has no outer slashes.
-fn split(text: &str) -> Option<(WideCid, String)> {
+/// A CID, and a path below it.
+struct Reference {
+    id: WideCid,
+    /// The path without outer slashes. It is empty for the CID itself.
+    path: String,
+}
+
+/// Parses a CID that has no prefix and no path.
+fn parse_bare(text: &str) -> Option<WideCid> {
     // The `cid` crate skips everything before `/ipfs/`, and base64 has slashes of its own.
-    let bare = |text: &str| if text.contains("/ipfs/") { None } else { WideCid::parse(text) };
-    let first_segment = |text: &str| {
-        let text = text.split(['?', '#']).next()?;
-        let (id, path) = text.split_once('/').unwrap_or((text, ""));
-        Some((bare(id)?, path.trim_matches('/').to_owned()))
-    };
+    if text.contains("/ipfs/") { None } else { WideCid::parse(text) }
+}
 
-    let subdomain = || {
-        let url = Url::parse(text).or_else(|_| Url::parse(&format!("https://{text}"))).ok()?;
-        let (id, _) = url.host_str()?.split_once(".ipfs.")?;
-        Some((bare(id)?, url.path().trim_matches('/').to_owned()))
-    };
+/// Parses the URL of a subdomain gateway, such as `https://CID.ipfs.example.com/PATH`.
+fn parse_subdomain_url(text: &str) -> Option<Reference> {
+    let url = Url::parse(text).or_else(|_| Url::parse(&format!("https://{text}"))).ok()?;
+    let (id, _) = url.host_str()?.split_once(".ipfs.")?;
+    Some(Reference { id: parse_bare(id)?, path: url.path().trim_matches('/').to_owned() })
+}
 
-    if let Some(id) = bare(text) {
-        return Some((id, String::new()));
+/// Parses `CID/PATH`, and ignores a query or a fragment.
+fn parse_path(text: &str) -> Option<Reference> {
+    let text = text.split(['?', '#']).next()?;
+    let (id, path) = text.split_once('/').unwrap_or((text, ""));
+    Some(Reference { id: parse_bare(id)?, path: path.trim_matches('/').to_owned() })
+}
+
+/// Removes the IPFS scheme or the gateway address that precedes a CID, if there is one.
+fn strip_prefix(text: &str) -> &str {
+    for prefix in ["ipfs://ipfs/", "ipfs://", "IPFS://", "ipfs:", "ipfs/"] {
+        if let Some(rest) = text.strip_prefix(prefix) {
+            return rest;
+        }
     }
+    text.split_once("/ipfs/").map_or(text, |(_, rest)| rest)
+}
 
-    let after_prefix = ["ipfs://ipfs/", "ipfs://", "IPFS://", "ipfs:", "ipfs/"]
-        .iter()
-        .find_map(|prefix| text.strip_prefix(prefix))
-        .or_else(|| Some(text.split_once("/ipfs/")?.1));
-    subdomain().or_else(|| first_segment(after_prefix.unwrap_or(text)))
+fn parse_reference(text: &str) -> Option<Reference> {
+    if let Some(id) = parse_bare(text) {
+        return Some(Reference { id, path: String::new() });
+    }
+    parse_subdomain_url(text).or_else(|| parse_path(strip_prefix(text)))
 }
 
 /// Removes the whitespace, quotes and angle brackets that often surround pasted text.
@@ -40,14 +57,14 @@ fn trimmed(text: &str) -> &str {
 
 /// Returns whether `text` is meant as a CID, even if a path follows it.
 pub(crate) fn is_cid_reference(text: &str) -> bool {
-    split(trimmed(text)).is_some()
+    parse_reference(trimmed(text)).is_some()
 }
 
 /// Parses a CID. A path below it is an error, because it names other content.
 pub(crate) fn parse_cid(text: &str) -> Result<WideCid> {
-    match split(trimmed(text)) {
-        Some((id, path)) if path.is_empty() => Ok(id),
-        Some((id, path)) => Err(usage(format!(
+    match parse_reference(trimmed(text)) {
+        Some(Reference { id, path }) if path.is_empty() => Ok(id),
+        Some(Reference { id, path }) => Err(usage(format!(
             "`{}` names the path `{}` below {id}; give the CID of that entry, or its path in the mount",
             printable(text),
             printable(&path)

@@ -50,18 +50,18 @@ pub(super) fn duration(text: &str) -> Result<Duration, DurationError> {
         return Ok(Duration::ZERO);
     }
 
-    let terms = terms(text)?;
+    let terms = split_terms(text)?;
     let joined = |unit_of: fn(&str) -> String| -> String {
-        terms.iter().flat_map(|(number, unit)| [number.clone(), unit_of(unit)]).collect()
+        terms.iter().flat_map(|term| [term.number.clone(), unit_of(term.unit)]).collect()
     };
     if let Ok(duration) = humantime::parse_duration(&joined(str::to_owned)) {
         return Ok(duration);
     }
 
     // In `1H30M`, the neighbouring unit shows that `M` is minutes. In `1Y2M`, nothing does.
-    let has_clock_unit = terms.iter().any(|(_, unit)| unit.starts_with(['h', 'H', 's', 'S']));
+    let has_clock_unit = terms.iter().any(|term| term.unit.starts_with(['h', 'H', 's', 'S']));
     match humantime::parse_duration(&joined(str::to_lowercase)) {
-        Ok(_) if !has_clock_unit && terms.iter().any(|(_, unit)| *unit == "M") => {
+        Ok(_) if !has_clock_unit && terms.iter().any(|term| term.unit == "M") => {
             Err(DurationError::AmbiguousUnit)
         }
         Ok(duration) => Ok(duration),
@@ -70,8 +70,14 @@ pub(super) fn duration(text: &str) -> Result<Duration, DurationError> {
     }
 }
 
+/// One number of a duration, with its unit.
+struct Term<'t> {
+    number: String,
+    unit: &'t str,
+}
+
 /// Splits a duration into numbers and their units. Spaces, commas and `and` may separate terms.
-fn terms(text: &str) -> Result<Vec<(String, &str)>, DurationError> {
+fn split_terms(text: &str) -> Result<Vec<Term<'_>>, DurationError> {
     let mut terms = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
@@ -88,7 +94,7 @@ fn terms(text: &str) -> Result<Vec<(String, &str)>, DurationError> {
             return Err(DurationError::Syntax);
         }
 
-        terms.push((format!("0{number}"), unit));
+        terms.push(Term { number: format!("0{number}"), unit });
         rest = tail.trim_start_matches(|c: char| c == ',' || c.is_whitespace());
         rest = rest.strip_prefix("and ").unwrap_or(rest);
     }

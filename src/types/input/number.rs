@@ -34,10 +34,18 @@ pub(super) struct Decimal {
     denominator: u128,
 }
 
+/// The values that a quantity can take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quantity {
+    Whole,
+    Fractional,
+}
+
 impl Decimal {
     /// Parses `1.5`, `.5`, `1_000` or `1,234,567`. `1,500` and `1.500` each have two readings, so
     /// the caller says whether the quantity can have a fraction at all.
-    pub(super) fn parse(text: &str, fractional: bool) -> Result<Self, NumberError> {
+    pub(super) fn parse(text: &str, quantity: Quantity) -> Result<Self, NumberError> {
+        let fractional = quantity == Quantity::Fractional;
         if text.starts_with(['-', '\u{2212}']) {
             return Err(NumberError::Negative);
         }
@@ -81,10 +89,12 @@ impl Decimal {
         }
 
         let whole = format!("0{}", groups.concat()).parse().map_err(|_| NumberError::TooLarge)?;
-        let (numerator, denominator) = decimals
-            .bytes()
-            .take(MAX_DECIMALS)
-            .fold((0, 1), |(sum, scale), digit| (sum * 10 + u128::from(digit - b'0'), scale * 10));
+        let mut numerator = 0;
+        let mut denominator = 1;
+        for digit in decimals.bytes().take(MAX_DECIMALS) {
+            numerator = numerator * 10 + u128::from(digit - b'0');
+            denominator *= 10;
+        }
         Ok(Self { whole, numerator, denominator })
     }
 
@@ -103,7 +113,7 @@ fn is_separator(character: char) -> bool {
 /// Parses a whole number, such as `1800` or `41,203`.
 pub(crate) fn parse_count(text: &str) -> Result<u64> {
     let text = text.trim();
-    Decimal::parse(text, false)
+    Decimal::parse(text, Quantity::Whole)
         .and_then(|number| number.times(1))
         .map_err(|cause| match cause {
             NumberError::NotANumber | NumberError::NotWhole => {
@@ -117,7 +127,7 @@ pub(crate) fn parse_count(text: &str) -> Result<u64> {
 /// Parses an amount of money, such as `12.50`, into millionths.
 pub(crate) fn parse_amount(text: &str) -> Result<u64> {
     let text = text.trim();
-    let parsed = Decimal::parse(text, true).and_then(|number| {
+    let parsed = Decimal::parse(text, Quantity::Fractional).and_then(|number| {
         let is_exact = (number.numerator * 1_000_000).is_multiple_of(number.denominator);
         if is_exact { number.times(1_000_000) } else { Err(NumberError::TooPrecise) }
     });

@@ -1,6 +1,6 @@
 //! Parses sizes and transfer rates.
 
-use super::number::{Decimal, NumberError};
+use super::number::{Decimal, NumberError, Quantity};
 use crate::types::error::{Result, usage};
 
 /// Why a text is not a size.
@@ -48,7 +48,8 @@ pub(crate) fn size_in_bytes(text: &str) -> Result<u64, SizeError> {
     }
 
     let factor = unit_bytes(unit).ok_or(SizeError::Syntax)?;
-    Ok(Decimal::parse(number.trim_end(), factor > 1)?.times(factor)?)
+    let quantity = if factor > 1 { Quantity::Fractional } else { Quantity::Whole };
+    Ok(Decimal::parse(number.trim_end(), quantity)?.times(factor)?)
 }
 
 /// Parses a rate into bytes per second: a size with an optional `/s`, or bits as in `100Mbit/s`.

@@ -19,11 +19,19 @@ pub(crate) struct Bandwidth {
     pub download: Option<u64>,
 }
 
+/// A point in the week at which the limits change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Change {
+    /// Minutes after Monday's midnight.
+    start: u32,
+    limits: Bandwidth,
+}
+
 /// The limits through a week. The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Timetable {
-    /// The minutes after Monday's midnight at which the limits change, in order.
-    changes: Vec<(u32, Bandwidth)>,
+    /// Sorted by their start. The last one also applies before the first.
+    changes: Vec<Change>,
 }
 
 impl Timetable {
@@ -41,19 +49,19 @@ impl Timetable {
     /// Returns the limits at `minute` minutes after Monday's midnight.
     fn at(&self, minute: u32) -> Bandwidth {
         debug_assert!(
-            self.changes.is_sorted_by_key(|(start, _)| *start),
+            self.changes.is_sorted_by_key(|change| change.start),
             "the timetable is out of order"
         );
-        let started = self.changes.iter().rfind(|(start, _)| *start <= minute);
-        started.or(self.changes.last()).map(|(_, limits)| *limits).unwrap_or_default()
+        let started = self.changes.iter().rfind(|change| change.start <= minute);
+        started.or(self.changes.last()).map(|change| change.limits).unwrap_or_default()
     }
 
     pub fn ever_limits_uploads(&self) -> bool {
-        self.changes.iter().any(|(_, limits)| limits.upload.is_some())
+        self.changes.iter().any(|change| change.limits.upload.is_some())
     }
 
     pub fn ever_limits_downloads(&self) -> bool {
-        self.changes.iter().any(|(_, limits)| limits.download.is_some())
+        self.changes.iter().any(|change| change.limits.download.is_some())
     }
 }
 
@@ -96,8 +104,23 @@ fn parse_bandwidth(text: &str) -> Result<Bandwidth> {
     })
 }
 
-/// Parses `HH:MM` or `DAY-HH:MM` into the day, if any, and the minute of the day.
-fn parse_start(text: &str) -> Option<(Option<u32>, u32)> {
+/// The time of a timetable's entry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Start {
+    /// Days after Monday, or `None` for every day.
+    day: Option<u32>,
+    /// Minutes after midnight.
+    minute: u32,
+}
+
+/// A change as it was written, before the changes are sorted.
+struct ParsedChange {
+    change: Change,
+    names_day: bool,
+}
+
+/// Parses `HH:MM` or `DAY-HH:MM`.
+fn parse_start(text: &str) -> Option<Start> {
     let (day, time) = match text.split_once('-') {
         Some((name, time)) => {
             let name = name.to_ascii_lowercase();
@@ -110,14 +133,14 @@ fn parse_start(text: &str) -> Option<(Option<u32>, u32)> {
     let (hour, minute) = time.split_once(':')?;
     let hour = hour.parse::<u32>().ok().filter(|hour| *hour < 24)?;
     let minute = minute.parse::<u32>().ok().filter(|minute| *minute < 60)?;
-    Some((day, hour * 60 + minute))
+    Some(Start { day, minute: hour * 60 + minute })
 }
 
 impl FromStr for Timetable {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let constant = |limits| Self { changes: vec![(0, limits)] };
+        let constant = |limits| Self { changes: vec![Change { start: 0, limits }] };
         let Some((before_colon, _)) = text.split_once(':') else {
             return Ok(constant(Bandwidth {
                 upload: parse_limit(text, RateUnit::Optional)?,
@@ -134,21 +157,20 @@ impl FromStr for Timetable {
         for entry in text.split_whitespace() {
             let invalid = || format!("`{entry}` is not TIME,RATE; write a timetable {EXAMPLE}");
             let (time, limits) = entry.split_once(',').ok_or_else(invalid)?;
-            let (day, minute) = parse_start(time).ok_or_else(invalid)?;
-            if !starts.insert((day, minute)) {
+            let start = parse_start(time).ok_or_else(invalid)?;
+            if !starts.insert(start) {
                 return Err(format!("the timetable has two entries for {time}"));
             }
             let limits = parse_bandwidth(limits)?;
-            let days = day.map_or(0..=6, |day| day..=day);
-            let names_day = day.is_some();
-            changes.extend(days.map(|day| (day * MINUTES_PER_DAY + minute, names_day, limits)));
+            for day in start.day.map_or(0..=6, |day| day..=day) {
+                let change = Change { start: day * MINUTES_PER_DAY + start.minute, limits };
+                changes.push(ParsedChange { change, names_day: start.day.is_some() });
+            }
         }
 
         // At the same time, an entry that names the day wins.
-        changes.sort_by_key(|(start, names_day, _)| (*start, *names_day));
-        Ok(Self {
-            changes: changes.into_iter().map(|(start, _, limits)| (start, limits)).collect(),
-        })
+        changes.sort_by_key(|parsed| (parsed.change.start, parsed.names_day));
+        Ok(Self { changes: changes.into_iter().map(|parsed| parsed.change).collect() })
     }
 }
 

@@ -136,8 +136,8 @@ struct Tail {
 }
 
 impl Tail {
-    fn of(message: &[u8]) -> Self {
-        let rest = message.as_chunks::<64>().1;
+    fn new(message: &[u8]) -> Self {
+        let (_, rest) = message.as_chunks::<64>();
         let len = (rest.len() + 9).next_multiple_of(64);
         let mut bytes = [0; 128];
         bytes[..rest.len()].copy_from_slice(rest);
@@ -155,8 +155,9 @@ struct Lane<'m> {
 
 impl<'m> Lane<'m> {
     fn new(message: &'m [u8], tail: &'m Tail) -> Self {
-        let mut lane =
-            Self { current: message.as_chunks().0, next: tail.bytes[..tail.len].as_chunks().0 };
+        let (current, _) = message.as_chunks();
+        let (next, _) = tail.bytes[..tail.len].as_chunks();
+        let mut lane = Self { current, next };
         lane.advance(0);
         lane
     }
@@ -180,7 +181,7 @@ fn digests<const LANES: usize>(
     compress: impl Fn(&mut [[u32; LANES]; 8], [&[Chunk]; LANES]),
 ) -> Vec<[u8; 32]> {
     assert!(messages.len() <= LANES);
-    let tails: Vec<Tail> = messages.iter().map(|message| Tail::of(message)).collect();
+    let tails: Vec<Tail> = messages.iter().map(|message| Tail::new(message)).collect();
     let mut lanes: Vec<Lane<'_>> =
         messages.iter().zip(&tails).map(|(message, tail)| Lane::new(message, tail)).collect();
     let mut state = INITIAL_STATE.map(|word| [word; LANES]);
@@ -215,10 +216,11 @@ macro_rules! compression_function {
             for word in 0..8 {
                 sum[word] = from_words(&state[word]);
             }
+            let (passes, _) = super::ROUND_CONSTANTS.as_chunks::<16>();
             for index in 0..lanes[0].len() {
                 let mut schedule = load(&lanes, index);
                 let mut working = sum;
-                for (pass, constants) in super::ROUND_CONSTANTS.as_chunks::<16>().0.iter().enumerate() {
+                for (pass, constants) in passes.iter().enumerate() {
                     if pass > 0 {
                         extend_schedule!(schedule; 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
                     }
@@ -311,7 +313,7 @@ mod scalar {
 
     #[inline]
     fn load(lanes: &[&[super::Chunk]], index: usize) -> [u32; 16] {
-        let words = lanes[0][index].as_chunks().0;
+        let (words, _) = lanes[0][index].as_chunks();
         std::array::from_fn(|word| u32::from_be_bytes(words[word]))
     }
 

@@ -43,7 +43,7 @@ impl Batcher {
     }
 }
 
-/// How messages are hashed on this processor.
+/// The method by which messages are hashed on this processor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Strategy {
     /// The kernels that beat hashing one message at a time, the wider one first.

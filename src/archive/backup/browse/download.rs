@@ -22,12 +22,14 @@ use crate::archive::backup::reader::{FileWalk, Piece, leaf_content, missing};
 use crate::content::unescape_name;
 use crate::types::{Acl, Cid, FileKind, acl, printable_path};
 
-/// The window is the part of the output that is being assembled. It is sent once it has this size,
-/// or this number of distinct leaves.
+/// The size at which a window is sent.
 const WINDOW_BYTES: u64 = 128 << 20;
+/// The number of distinct leaves at which a window is sent.
 const WINDOW_LEAVES: usize = 32_768;
+/// The size of a tar record. File data is padded to a multiple of it.
 const TAR_RECORD: usize = 512;
 
+/// Returns the ACL in the extended attribute `name`. It is empty if its base64 is invalid.
 fn stored_acl(entry: &Entry, name: &[u8]) -> Option<Vec<u8>> {
     let value = entry.xattrs.get(str::from_utf8(name).ok()?)?;
     Some(BASE64.decode(value.as_bytes()).unwrap_or_default())
@@ -45,8 +47,10 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
 
     // `tar` restores ACLs only with `--acls`, and the mode must be safe without them.
     let access = stored_acl(entry, acl::ACCESS);
-    let mode =
-        access.as_deref().map_or(entry.mode, |list| acl::common_mode(entry.mode, Some(list)));
+    let mode = match access.as_deref() {
+        Some(list) => acl::common_mode(entry.mode, Some(list)),
+        None => entry.mode,
+    };
     header.set_mode(mode & 0o7777);
     header.set_uid(entry.uid.into());
     header.set_gid(entry.gid.into());
@@ -79,7 +83,9 @@ pub(crate) struct Download<'d, 't> {
     browser: &'d mut Browser<'t>,
     out: &'d mut dyn Write,
     progress: Progress<'d>,
+    /// The temporary file in which the next stretch of the output is assembled.
     window: File,
+    /// The length of the window so far, including its gaps.
     window_bytes: u64,
     /// The ranges of the window that each leaf has yet to fill.
     gaps: HashMap<Cid, Vec<Range<u64>>>,
@@ -136,6 +142,7 @@ impl<'d, 't> Download<'d, 't> {
         self.flush()
     }
 
+    /// Appends the content of a file. Leaves are left as gaps, which [`Self::flush`] fills.
     fn append_content(&mut self, entry: &Entry) -> Result<()> {
         if entry.size == 0 {
             return Ok(());
@@ -161,6 +168,7 @@ impl<'d, 't> Download<'d, 't> {
         self.advance(data.len() as u64)
     }
 
+    /// Extends the window by `bytes`, and sends it if it is full.
     fn advance(&mut self, bytes: u64) -> Result<()> {
         self.window_bytes = self.window_bytes.saturating_add(bytes);
         if self.window_bytes >= WINDOW_BYTES || self.gaps.len() >= WINDOW_LEAVES {
@@ -169,8 +177,9 @@ impl<'d, 't> Download<'d, 't> {
         Ok(())
     }
 
-    /// Fills the gaps of the window, and sends it.
-    fn flush(&mut self) -> Result<()> {
+    /// Reads the parts that hold the leaves of the window, each at most once, and copies the leaves
+    /// into their gaps.
+    fn fill_gaps(&mut self) -> Result<()> {
         let reader = &mut self.browser.reader;
         let mut parts_read = BTreeSet::new();
         while let Some(wanted) = self.gaps.keys().next().copied() {
@@ -196,6 +205,12 @@ impl<'d, 't> Download<'d, 't> {
             })?;
         }
 
+        Ok(())
+    }
+
+    /// Fills the gaps of the window, and sends it.
+    fn flush(&mut self) -> Result<()> {
+        self.fill_gaps()?;
         self.window.rewind()?;
         let bytes = std::mem::take(&mut self.window_bytes);
         self.sent_bytes += std::io::copy(&mut (&self.window).take(bytes), self.out)?;

@@ -74,7 +74,7 @@ fn decode(input: impl Read, sink: &mut dyn FnMut(Batch) -> bool) -> Result<Vec<C
     let mut bytes = 0;
     let end = loop {
         let section = match car.next_unhashed() {
-            Ok(Some((section, _))) => section,
+            Ok(Some(unhashed)) => unhashed.section,
             end => break end.map(drop),
         };
         bytes += size_of::<Section>() + section.data.len();

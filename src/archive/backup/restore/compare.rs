@@ -30,7 +30,8 @@ pub(super) fn has_leaf(file: &File, offset: u64, len: u64, id: &Cid) -> bool {
     if id.codec() == cid::RAW {
         return cid::verify(id, &data) == cid::Verdict::Match;
     }
-    leaf(&Profile::UNIXFS_V0_2015, &data).0.cid.hash() == id.hash()
+    let (link, _) = leaf(&Profile::UNIXFS_V0_2015, &data);
+    link.cid.hash() == id.hash()
 }
 
 /// Returns whether a file has no byte other than zero in `range`, which may exceed its end.

@@ -142,7 +142,7 @@ pub(super) struct Step {
 }
 
 impl Step {
-    fn of_row(row: &Row<'_>) -> Result<Self> {
+    fn from_row(row: &Row<'_>) -> Result<Self> {
         Ok(Self {
             id: row.get(0)?,
             path: row.get(2)?,
@@ -155,7 +155,7 @@ impl Step {
 
     pub fn load(db: &Connection, id: i64) -> Result<Self> {
         let mut select = db.prepare_cached("SELECT * FROM steps WHERE id = ?")?;
-        select.query_row([id], |row| Ok(Self::of_row(row)))?
+        select.query_row([id], |row| Ok(Self::from_row(row)))?
     }
 
     /// Visits the steps that an SQL condition selects, in the order that it gives.
@@ -167,7 +167,7 @@ impl Step {
         let mut select = db.prepare(&format!("SELECT * FROM steps WHERE {condition}"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
-            visit(Self::of_row(row)?)?;
+            visit(Self::from_row(row)?)?;
         }
         Ok(())
     }

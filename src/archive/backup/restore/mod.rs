@@ -42,7 +42,7 @@ pub(crate) fn restore(
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let _lock = Lock::for_reading(target.store.as_ref())?;
-    let mut reader = Reader::new(target, Index::load(target, None, RebuiltIndexes::Discard)?)?;
+    let mut reader = Reader::new(target, Index::load(target, RebuiltIndexes::Discard)?)?;
     let mut report = Restored { id: manifest.id.clone(), ..Restored::default() };
     let mut destination = Destination::open(&options.destination)?;
     let is_fresh = write::is_fresh(&destination).map_err(BackupError::at(&options.destination))?;

@@ -14,7 +14,7 @@ use super::attributes::is_privileged;
 use super::compare::{has_content, has_leaf, has_only_zeros};
 use super::graft::{Grafter, keeps_its_cid};
 use super::job::{Job, OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
-use super::selection::Selection;
+use super::selection::{Resolved, Selection};
 use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
 use crate::archive::backup::index::Index;
@@ -54,6 +54,19 @@ enum ExistingName {
     OtherDirectory,
 }
 
+impl ExistingName {
+    /// Returns whether the path holds something other than the entry.
+    fn is_conflict(self) -> bool {
+        matches!(self, Self::OtherFile | Self::OtherDirectory)
+    }
+}
+
+/// The path to which an entry is restored.
+struct Placement {
+    path: Vec<u8>,
+    existing: ExistingName,
+}
+
 /// Returns whether a file is this user's, and has no other name.
 pub(super) fn is_own_file(metadata: &Metadata) -> bool {
     metadata.is_file()
@@ -81,6 +94,7 @@ impl Planner<'_, '_> {
         has_content(self.reader, &file, entry, self.progress)
     }
 
+    /// Compares `entry` with whatever the destination has at `path`.
     fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<ExistingName> {
         let final_path = self.destination.resolve(path)?;
         let Some(metadata) = if_exists(final_path.symlink_metadata())? else {
@@ -102,11 +116,11 @@ impl Planner<'_, '_> {
             };
 
         // Its present owner can change it after the comparison, or have linked it from elsewhere.
-        let changes_hands = rustix::process::geteuid().is_root() && metadata.uid() != entry.uid;
+        let changes_owner = rustix::process::geteuid().is_root() && metadata.uid() != entry.uid;
         let is_rewritten = !metadata.is_dir()
             && self.options.attributes
             && self.updates_existing()
-            && (changes_hands || is_privileged(entry));
+            && (changes_owner || is_privileged(entry));
 
         Ok(match (is_same, metadata.is_dir()) {
             (true, _) if is_rewritten => ExistingName::Untrusted,
@@ -116,48 +130,53 @@ impl Planner<'_, '_> {
         })
     }
 
-    /// Returns the path to restore an entry to and its state, or `None` if it is left out.
-    fn resolve(&mut self, path: Vec<u8>, entry: &Entry) -> Result<Option<(Vec<u8>, ExistingName)>> {
-        let found = self.inspect(&path, entry)?;
-        match (found, self.options.on_conflict) {
-            (ExistingName::Nothing | ExistingName::Same | ExistingName::Untrusted, _)
-            | (ExistingName::OtherFile, OnConflict::Overwrite) => {
-                return Ok(Some((path, found)));
-            }
-            (_, OnConflict::Fail) => self.conflicts.add(&path, "exists"),
-            (_, OnConflict::Skip) => self.report.skipped.add(&path, "differs from the backup"),
-            (_, OnConflict::Overwrite) => {
-                self.report.failed.add(&path, "a directory has this name and is not replaced");
-            }
-            (_, OnConflict::Rename) => {
-                for number in 1..=MAX_RENAMES {
-                    let suffix = if number == 1 { String::new() } else { format!("-{number}") };
-                    let other = [&path, b".restored".as_slice(), suffix.as_bytes()].concat();
-                    let found = self.inspect(&other, entry)?;
-                    if matches!(
-                        found,
-                        ExistingName::Nothing | ExistingName::Same | ExistingName::Untrusted
-                    ) {
-                        self.report.renamed += u64::from(found == ExistingName::Nothing);
-                        return Ok(Some((other, found)));
-                    }
-                }
-                self.report.failed.add(&path, "all alternative names are taken");
-            }
+    /// Applies the conflict policy to an entry. Returns `None` if the entry is left out.
+    fn place(&mut self, path: Vec<u8>, entry: &Entry) -> Result<Option<Placement>> {
+        let existing = self.inspect(&path, entry)?;
+        if !existing.is_conflict() {
+            return Ok(Some(Placement { path, existing }));
         }
 
+        match self.options.on_conflict {
+            OnConflict::Fail => self.conflicts.add(&path, "exists"),
+            OnConflict::Skip => self.report.skipped.add(&path, "differs from the backup"),
+            OnConflict::Overwrite if existing == ExistingName::OtherFile => {
+                return Ok(Some(Placement { path, existing }));
+            }
+            OnConflict::Overwrite => {
+                self.report.failed.add(&path, "a directory has this name and is not replaced");
+            }
+            OnConflict::Rename => return self.place_renamed(&path, entry),
+        }
         Ok(None)
     }
 
+    /// Finds the first of `PATH.restored`, `PATH.restored-2` and so on that has no conflict.
+    fn place_renamed(&mut self, path: &[u8], entry: &Entry) -> Result<Option<Placement>> {
+        for number in 1..=MAX_RENAMES {
+            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+            let renamed = [path, b".restored".as_slice(), suffix.as_bytes()].concat();
+            let existing = self.inspect(&renamed, entry)?;
+            if !existing.is_conflict() {
+                self.report.renamed += u64::from(existing == ExistingName::Nothing);
+                return Ok(Some(Placement { path: renamed, existing }));
+            }
+        }
+
+        self.report.failed.add(path, "all alternative names are taken");
+        Ok(None)
+    }
+
+    /// Appends a step to the plan, and returns its ID.
     fn add_step(
         &self,
         kind: StepKind,
         path: &[u8],
         entry: &Entry,
-        found: ExistingName,
+        existing: ExistingName,
     ) -> Result<i64> {
         let sql = "INSERT INTO steps VALUES (NULL, ?, ?, ?, NULL, ?, 0)";
-        let replaces = matches!(found, ExistingName::OtherFile | ExistingName::Untrusted);
+        let replaces = matches!(existing, ExistingName::OtherFile | ExistingName::Untrusted);
         let row = params![kind as u8, path, serde_json::to_vec(entry)?, replaces];
         Ok(self.reader.index.db.prepare_cached(sql)?.insert(row)?)
     }
@@ -172,14 +191,14 @@ impl Planner<'_, '_> {
         source: Vec<u8>,
         path: Vec<u8>,
         entry: &Entry,
-        found: ExistingName,
+        existing: ExistingName,
     ) -> Result<OpenDirectory> {
         let listing = self.reader.listing(entry)?;
-        let exists = found == ExistingName::Same;
+        let exists = existing == ExistingName::Same;
         // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
         let may_update = if path.is_empty() { self.is_fresh } else { self.updates_existing() };
         if !exists || may_update {
-            self.add_step(StepKind::Directory, &path, entry, found)?;
+            self.add_step(StepKind::Directory, &path, entry, existing)?;
         } else if self.is_more_open(&path, entry) {
             let reason = format!(
                 "this directory exists and keeps its permissions, so it lets in users whom the \
@@ -203,7 +222,7 @@ impl Planner<'_, '_> {
         &mut self,
         path: &[u8],
         entry: &Entry,
-        found: ExistingName,
+        existing: ExistingName,
         priority: bool,
     ) -> Result<()> {
         let db = &self.reader.index.db;
@@ -214,21 +233,21 @@ impl Planner<'_, '_> {
             None => None,
         };
 
-        if found == ExistingName::Same {
+        if existing == ExistingName::Same {
             self.report.unchanged += 1;
             if self.updates_existing() {
-                self.add_step(StepKind::Attributes, path, entry, found)?;
+                self.add_step(StepKind::Attributes, path, entry, existing)?;
             }
         } else if let Some(origin) = origin {
-            let step = self.add_step(StepKind::Name, path, entry, found)?;
+            let step = self.add_step(StepKind::Name, path, entry, existing)?;
             let mut update = db.prepare_cached("UPDATE steps SET origin = ? WHERE id = ?")?;
             update.execute(params![origin, step])?;
         } else if entry.kind == FileKind::File && entry.size > 0 {
-            self.plan_content(path, entry, found, priority)?;
+            self.plan_content(path, entry, existing, priority)?;
         } else if self.options.attributes
             || matches!(entry.kind, FileKind::File | FileKind::Symlink)
         {
-            self.add_step(StepKind::Name, path, entry, found)?;
+            self.add_step(StepKind::Name, path, entry, existing)?;
         } else {
             return Ok(());
         }
@@ -240,28 +259,35 @@ impl Planner<'_, '_> {
         Ok(())
     }
 
+    /// Opens the temporary file that an interrupted restore has left for an entry. Only a file of
+    /// this user is continued, because another user could still have theirs open.
+    fn open_leftover(&self, path: &[u8], entry: &Entry) -> Option<File> {
+        let final_path = self.destination.resolve(path).ok()?;
+        let leftover = temporary(&final_path, entry);
+        if !is_own_file(&leftover.symlink_metadata().ok()?) {
+            return None;
+        }
+        open_for_reading(&leftover).ok()
+    }
+
+    /// Plans a file that has content: either as a graft, or as the ranges that have to be written.
     fn plan_content(
         &mut self,
         path: &[u8],
         entry: &Entry,
-        found: ExistingName,
+        existing: ExistingName,
         priority: bool,
     ) -> Result<()> {
         if self.needs_graft(path, entry)? {
-            let step = self.add_step(StepKind::File, path, entry, found)?;
+            let step = self.add_step(StepKind::File, path, entry, existing)?;
             let mut insert =
                 self.reader.index.db.prepare_cached("INSERT INTO grafts VALUES (?, ?)")?;
             insert.execute(params![step, priority])?;
             return Ok(());
         }
 
-        // Only a file of this user is continued. Another user could still have theirs open.
-        let final_path = self.destination.resolve(path).ok();
-        let leftover = final_path.as_ref().map(|final_path| temporary(final_path, entry));
-        let leftover =
-            leftover.filter(|path| path.symlink_metadata().is_ok_and(|found| is_own_file(&found)));
-        let leftover = leftover.and_then(|path| open_for_reading(&path).ok());
-        let step = self.add_step(StepKind::File, path, entry, found)?;
+        let leftover = self.open_leftover(path, entry);
+        let step = self.add_step(StepKind::File, path, entry, existing)?;
         let mut planned = self.plan_ranges(step, entry, leftover.as_ref(), priority);
         if leftover.is_some() && matches!(planned, Ok(false)) {
             planned = self.plan_ranges(step, entry, None, priority);
@@ -355,18 +381,51 @@ impl Planner<'_, '_> {
         }
 
         let path = join(&parent.path, name.as_bytes());
-        let resolved = if parent.exists {
-            self.resolve(path, entry)?
+        let placement = if parent.exists {
+            self.place(path, entry)?
         } else {
-            Some((path, ExistingName::Nothing))
+            Some(Placement { path, existing: ExistingName::Nothing })
         };
-        let Some((path, found)) = resolved else { return Ok(None) };
+        let Some(Placement { path, existing }) = placement else { return Ok(None) };
         if is_directory {
-            return self.plan_directory(source, path, entry, found).map(Some);
+            return self.plan_directory(source, path, entry, existing).map(Some);
         }
 
         let priority = options.priority.iter().any(|top| is_within(&source, top));
-        self.plan_name(&path, entry, found, priority).map(|()| None)
+        self.plan_name(&path, entry, existing, priority).map(|()| None)
+    }
+
+    /// Plans `root` and every selected entry below it, depth first.
+    fn plan_tree(&mut self, root: &Entry) -> Result<()> {
+        let existing =
+            if self.destination.exists() { ExistingName::Same } else { ExistingName::Nothing };
+        let mut stack = Vec::new();
+        match self.plan_directory(Vec::new(), Vec::new(), root, existing) {
+            Ok(top) => stack.push(top),
+            Err(error) => self.record_failure(b"", error)?,
+        }
+
+        let mut compared = 0;
+        while let Some(directory) = stack.last_mut() {
+            (self.progress)("files compared", compared, None)?;
+            compared += 1;
+            match catch_damage(directory.listing.next_entry())? {
+                Ok(Some((name, entry))) => match self.plan_entry(directory, &name, &entry) {
+                    Ok(subdirectory) => stack.extend(subdirectory),
+                    Err(error) => {
+                        self.record_failure(&join(&directory.source, name.as_bytes()), error)?;
+                    }
+                },
+                Ok(None) => {
+                    stack.pop();
+                }
+                Err(reason) => {
+                    self.record_failure(&directory.source, BackupError::Damaged(reason))?;
+                    stack.pop();
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Adds an error to the report if it affects only the path `source`. Any other error is
@@ -394,19 +453,10 @@ pub(super) fn plan(
     progress: Progress<'_>,
 ) -> Result<()> {
     reader.index.db.execute_batch(SCHEMA)?;
-    let (selection, unknown) = Selection::resolve(reader, &manifest.root, &options.include)?;
-    if let Some(path) = unknown {
-        return Err(BackupError::NotFound(Message::with_hint(
-            format!(
-                "backup {} has no `{}`; nothing was restored",
-                printable(&manifest.id),
-                printable(&String::from_utf8_lossy(path))
-            ),
-            format!(
-                "--include is relative to the directory that was backed up, {}",
-                printable(&manifest.path)
-            ),
-        )));
+    let Resolved { selection, unmatched } =
+        Selection::resolve(reader, &manifest.root, &options.include)?;
+    if let Some(path) = unmatched {
+        return Err(not_in_backup(manifest, path));
     }
 
     let conflicts = Problems::default();
@@ -422,33 +472,7 @@ pub(super) fn plan(
         selection,
     };
 
-    let found = if destination.exists() { ExistingName::Same } else { ExistingName::Nothing };
-    let mut stack = Vec::new();
-    match planner.plan_directory(Vec::new(), Vec::new(), &manifest.root, found) {
-        Ok(top) => stack.push(top),
-        Err(error) => planner.record_failure(b"", error)?,
-    }
-
-    let mut done = 0;
-    while let Some(frame) = stack.last_mut() {
-        (planner.progress)("files compared", done, None)?;
-        done += 1;
-        match catch_damage(frame.listing.next_entry())? {
-            Ok(Some((name, entry))) => match planner.plan_entry(frame, &name, &entry) {
-                Ok(below) => stack.extend(below),
-                Err(error) => {
-                    planner.record_failure(&join(&frame.source, name.as_bytes()), error)?;
-                }
-            },
-            Ok(None) => {
-                stack.pop();
-            }
-            Err(reason) => {
-                planner.record_failure(&frame.source, BackupError::Damaged(reason))?;
-                stack.pop();
-            }
-        }
-    }
+    planner.plan_tree(&manifest.root)?;
 
     match planner.conflicts.first.first() {
         Some(first) => Err(BackupError::Blocked(Message::with_hint(
@@ -461,4 +485,15 @@ pub(super) fn plan(
         ))),
         None => Ok(()),
     }
+}
+
+/// Returns the error for an `--include` path that names nothing.
+fn not_in_backup(manifest: &Manifest, path: &[u8]) -> BackupError {
+    let id = printable(&manifest.id);
+    let path = printable(&String::from_utf8_lossy(path));
+    let top = printable(&manifest.path);
+    BackupError::NotFound(Message::with_hint(
+        format!("backup {id} has no `{path}`; nothing was restored"),
+        format!("--include is relative to the directory that was backed up, {top}"),
+    ))
 }

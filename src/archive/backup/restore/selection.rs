@@ -13,6 +13,13 @@ pub(super) struct Selection {
     paths: BTreeSet<Vec<u8>>,
 }
 
+/// The result of resolving `--include` against a backup.
+pub(super) struct Resolved<'w> {
+    pub selection: Selection,
+    /// The first path that names nothing in the backup.
+    pub unmatched: Option<&'w [u8]>,
+}
+
 /// A path that `--include` names.
 struct Wanted<'w> {
     path: &'w [u8],
@@ -21,24 +28,37 @@ struct Wanted<'w> {
     is_found: bool,
 }
 
+impl<'w> Wanted<'w> {
+    fn new(path: &'w [u8]) -> Self {
+        let text = std::str::from_utf8(path).ok().filter(|text| text.contains(['*', '?', '[']));
+        // A name such as `[draft` is no valid pattern, and still a valid path.
+        let pattern = text.and_then(|text| Patterns::parse([text]).ok());
+        Self { path, pattern, is_found: false }
+    }
+
+    fn matches(&self, path: &[u8], is_directory: bool) -> bool {
+        self.path == path
+            || self.pattern.as_ref().is_some_and(|pattern| pattern.matches(path, is_directory))
+    }
+
+    fn may_match_below(&self, directory: &[u8]) -> bool {
+        self.pattern.is_some() || is_below(self.path, directory)
+    }
+}
+
 fn is_below(path: &[u8], directory: &[u8]) -> bool {
     path.strip_prefix(directory).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
 impl Selection {
-    /// Finds what `include` names. Also returns the first of them that names nothing.
+    /// Finds the paths that `include` names, and enters only the directories that may contain one.
     pub fn resolve<'w>(
         reader: &mut Reader<'_>,
         root: &Entry,
         include: &'w [Vec<u8>],
-    ) -> Result<(Self, Option<&'w [u8]>), BackupError> {
-        let mut wanted = Vec::new();
-        for path in include.iter().filter(|path| !path.is_empty()) {
-            let text = std::str::from_utf8(path).ok().filter(|text| text.contains(['*', '?', '[']));
-            // A name such as `[draft` is no valid pattern, and still a valid path.
-            let pattern = text.and_then(|text| Patterns::parse([text]).ok());
-            wanted.push(Wanted { path, pattern, is_found: false });
-        }
+    ) -> Result<Resolved<'w>, BackupError> {
+        let mut wanted: Vec<Wanted<'w>> =
+            include.iter().filter(|path| !path.is_empty()).map(|path| Wanted::new(path)).collect();
 
         let mut paths = BTreeSet::new();
         let mut stack = Vec::new();
@@ -51,22 +71,13 @@ impl Selection {
                     let path = join(&directory, name.as_bytes());
                     let is_directory = entry.kind == FileKind::Directory;
                     for request in &mut wanted {
-                        if request.path == path
-                            || request
-                                .pattern
-                                .as_ref()
-                                .is_some_and(|pattern| pattern.matches(&path, is_directory))
-                        {
+                        if request.matches(&path, is_directory) {
                             request.is_found = true;
                             paths.insert(path.clone());
                         }
                     }
 
-                    if is_directory
-                        && wanted.iter().any(|request| {
-                            request.pattern.is_some() || is_below(request.path, &path)
-                        })
-                    {
+                    if is_directory && wanted.iter().any(|request| request.may_match_below(&path)) {
                         stack.push((path, entry));
                     }
                 }
@@ -77,10 +88,7 @@ impl Selection {
             // A damaged directory may contain selected paths, so the restore must report it.
             if catch_damage(listed)?.is_err() {
                 for request in &mut wanted {
-                    if request.pattern.is_some()
-                        || directory.is_empty()
-                        || is_below(request.path, &directory)
-                    {
+                    if directory.is_empty() || request.may_match_below(&directory) {
                         request.is_found = true;
                         paths.insert(join(&directory, b""));
                         paths.insert(request.path.to_vec());
@@ -92,10 +100,8 @@ impl Selection {
         if include.iter().any(Vec::is_empty) {
             paths.clear();
         }
-        Ok((
-            Self { paths },
-            wanted.iter().find(|request| !request.is_found).map(|request| request.path),
-        ))
+        let unmatched = wanted.iter().find(|request| !request.is_found).map(|request| request.path);
+        Ok(Resolved { selection: Self { paths }, unmatched })
     }
 
     /// Returns whether an entry is selected, or is a directory above one that is.

@@ -1,5 +1,9 @@
-//! Executes the plan of a restore: directories, file contents, other names, and last the
-//! attributes of the directories.
+//! Executes the plan of a restore.
+//!
+//! The steps run in this order: directories, file contents, other names, and last the attributes
+//! of the directories. Parts can only be read from their start, so contents are written in the
+//! order of the parts, each block to every range that wants it. A file is assembled under a
+//! temporary name and gets its own only when it is complete.
 
 mod grafts;
 
@@ -7,6 +11,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 
+use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use self::grafts::Grafting;
@@ -42,6 +47,44 @@ pub(super) fn is_fresh(destination: &Destination) -> io::Result<bool> {
     Ok(fs::read_dir(top.itself())?.next().is_none() || top.entry(IN_PROGRESS).exists())
 }
 
+/// A step whose temporary file is open.
+struct OpenStep {
+    step: Step,
+    file: File,
+}
+
+/// A row of the table `wants`: a range of a file that a block has yet to fill.
+struct WantedRange {
+    step: i64,
+    offset: i64,
+    len: i64,
+}
+
+impl WantedRange {
+    /// Returns any range that wants the block whose binary CID is `key`.
+    fn find(db: &Connection, key: &[u8]) -> Result<Option<Self>> {
+        let sql = "SELECT step, offset, len FROM wants WHERE cid = ? LIMIT 1";
+        let range = db.prepare_cached(sql)?.query_row([key], |row| {
+            Ok(Self { step: row.get(0)?, offset: row.get(1)?, len: row.get(2)? })
+        });
+        Ok(range.optional()?)
+    }
+}
+
+/// The file content of a leaf.
+struct LeafData {
+    data: Bytes,
+    is_zero: bool,
+}
+
+impl LeafData {
+    fn decode(block: &Block) -> Result<Self> {
+        let data = leaf_content(block)?;
+        let is_zero = data.iter().all(|byte| *byte == 0);
+        Ok(Self { data, is_zero })
+    }
+}
+
 /// Executes the steps of a plan, and collects their outcome in the report.
 struct Writer<'w, 'p> {
     options: &'w Options,
@@ -49,7 +92,7 @@ struct Writer<'w, 'p> {
     report: &'w mut Restored,
     progress: Progress<'p>,
     /// The file that was written last, which is usually the next one too.
-    open: Option<(Step, File)>,
+    open: Option<OpenStep>,
     /// Starts writing large files to disk early, which shortens the final sync.
     writeback: Writeback,
     done_bytes: u64,
@@ -76,6 +119,7 @@ impl Writer<'_, '_> {
         }
     }
 
+    /// Creates a directory with a private mode. If that fails, the steps below it are cancelled.
     fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<()> {
         let created = self.destination.resolve(&step.path).and_then(|final_path| {
             if final_path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
@@ -101,7 +145,8 @@ impl Writer<'_, '_> {
         self.record_failure(&step.path, created)
     }
 
-    /// Opens the temporary file of a step, and creates it on first use.
+    /// Opens the temporary file of a step, and creates it on first use. The outer error is from the
+    /// database, and the inner one from the filesystem.
     fn open_file(&mut self, db: &Connection, step: &Step) -> Result<io::Result<File>> {
         let final_path = match self.destination.resolve(&step.path) {
             Ok(final_path) => final_path,
@@ -124,11 +169,14 @@ impl Writer<'_, '_> {
             }
             result => result,
         };
-        let (file, metadata) =
-            match opened.and_then(|file| file.metadata().map(|metadata| (file, metadata))) {
-                Ok(opened) => opened,
-                Err(error) => return Ok(Err(error)),
-            };
+        let file = match opened {
+            Ok(file) => file,
+            Err(error) => return Ok(Err(error)),
+        };
+        let metadata = match file.metadata() {
+            Ok(metadata) => metadata,
+            Err(error) => return Ok(Err(error)),
+        };
 
         // The directory's owner may have put another file there. Filesystems without owners, which
         // need no such care, can also lack stable inode numbers.
@@ -152,16 +200,6 @@ impl Writer<'_, '_> {
         }
 
         Ok(Ok(file))
-    }
-
-    /// Returns a step with its temporary file, which may still be open.
-    fn file_of(&mut self, db: &Connection, id: i64) -> Result<(Step, io::Result<File>)> {
-        if let Some((step, file)) = self.open.take().filter(|(step, _)| step.id == id) {
-            return Ok((step, Ok(file)));
-        }
-        let step = Step::load(db, id)?;
-        let file = self.open_file(db, &step)?;
-        Ok((step, file))
     }
 
     /// Syncs a complete file if it replaces another, sets its attributes and gives it its name.
@@ -201,54 +239,71 @@ impl Writer<'_, '_> {
     /// Writes a block to every range that wants it, and completes the files that then lack nothing.
     fn write_block(&mut self, db: &Connection, block: &Block) -> Result<()> {
         let key = cid::bytes(&block.cid);
-        let next = "SELECT step, offset, len FROM wants WHERE cid = ? LIMIT 1";
-        let mut content = None;
-        while let Some((id, offset, len)) = (db.prepare_cached(next)?)
-            .query_row([&key], |row| {
-                Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
-            })
-            .optional()?
-        {
-            let (data, is_zero) = match content.take() {
-                Some(known) => known,
-                None => {
-                    leaf_content(block).map(|data| (data.clone(), data.iter().all(|b| *b == 0)))?
-                }
-            };
-            content = Some((data.clone(), is_zero));
-
-            let (step, file) = self.file_of(db, id)?;
-            if data.len() as u64 != len.cast_unsigned() {
-                self.report
-                    .damaged
-                    .add(&step.path, format_args!("{} has the wrong size", block.cid));
-                self.abandon(db, &step)?;
-                continue;
-            }
-
-            let remove_range = "DELETE FROM wants WHERE cid = ? AND step = ? AND offset = ?";
-            db.prepare_cached(remove_range)?.execute(params![key, id, offset])?;
-            let is_last = !db.prepare_cached("SELECT 1 FROM wants WHERE step = ?")?.exists([id])?;
-            let written = file.and_then(|file| {
-                // Zeros are left as a hole, unless the file may hold other bytes there.
-                if !is_zero || step.resumed {
-                    file.write_all_at(&data, offset.cast_unsigned())?;
-                    self.writeback.wrote(&file, offset.cast_unsigned(), data.len());
-                }
-                if is_last { self.complete(&step, file).map(|()| None) } else { Ok(Some(file)) }
-            });
-
-            match written {
-                Ok(file) => self.open = file.map(|file| (step, file)),
-                Err(error) => {
-                    self.record_failure(&step.path, Err(error))?;
-                    self.abandon(db, &step)?;
-                }
-            }
-            self.done_bytes += data.len() as u64;
-            (self.progress)("bytes restored", self.done_bytes, Some(self.total_bytes))?;
+        let mut next = WantedRange::find(db, &key)?;
+        if next.is_none() {
+            return Ok(());
         }
 
+        let leaf = LeafData::decode(block)?;
+        while let Some(range) = next {
+            self.write_range(db, &block.cid, &leaf, &range)?;
+            next = WantedRange::find(db, &key)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the leaf `id` to one range and removes the range from `wants`. If that fails, the whole
+    /// file is abandoned.
+    fn write_range(
+        &mut self,
+        db: &Connection,
+        id: &Cid,
+        leaf: &LeafData,
+        range: &WantedRange,
+    ) -> Result<()> {
+        let step;
+        let file;
+        if let Some(open) = self.open.take().filter(|open| open.step.id == range.step) {
+            step = open.step;
+            file = Ok(open.file);
+        } else {
+            step = Step::load(db, range.step)?;
+            file = self.open_file(db, &step)?;
+        }
+
+        if leaf.data.len() as u64 != range.len.cast_unsigned() {
+            self.report.damaged.add(&step.path, format_args!("{id} has the wrong size"));
+            return self.abandon(db, &step);
+        }
+
+        let remove_range = "DELETE FROM wants WHERE cid = ? AND step = ? AND offset = ?";
+        db.prepare_cached(remove_range)?.execute(params![
+            cid::bytes(id),
+            range.step,
+            range.offset
+        ])?;
+        let has_more = "SELECT 1 FROM wants WHERE step = ?";
+        let is_last = !db.prepare_cached(has_more)?.exists([range.step])?;
+
+        let offset = range.offset.cast_unsigned();
+        let written = file.and_then(|file| {
+            // Zeros are left as a hole, unless the file may hold other bytes there.
+            if !leaf.is_zero || step.resumed {
+                file.write_all_at(&leaf.data, offset)?;
+                self.writeback.wrote(&file, offset, leaf.data.len());
+            }
+            if is_last { self.complete(&step, file).map(|()| None) } else { Ok(Some(file)) }
+        });
+        match written {
+            Ok(file) => self.open = file.map(|file| OpenStep { step, file }),
+            Err(error) => {
+                self.record_failure(&step.path, Err(error))?;
+                self.abandon(db, &step)?;
+            }
+        }
+
+        self.done_bytes += leaf.data.len() as u64;
+        (self.progress)("bytes restored", self.done_bytes, Some(self.total_bytes))?;
         Ok(())
     }
 
@@ -274,7 +329,7 @@ impl Writer<'_, '_> {
     }
 
     /// Writes the blocks that are inlined in their CIDs, and abandons the files that need others.
-    fn settle_remaining(&mut self, reader: &Reader<'_>) -> Result<()> {
+    fn write_inline_blocks(&mut self, reader: &Reader<'_>) -> Result<()> {
         while let Some((key, id)) =
             (reader.index.db.prepare_cached("SELECT cid, step FROM wants LIMIT 1")?)
                 .query_row([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get(1)?)))
@@ -333,6 +388,24 @@ impl Writer<'_, '_> {
             .or_else(|error| remove_if_present(&path).and(Err(error)))
     }
 
+    /// Creates the directories, each before those below it.
+    fn make_directories(&mut self, db: &Connection) -> Result<()> {
+        let directories = steps_of_kind(StepKind::Directory, "ASC");
+        Step::each(db, &directories, &mut |step| self.make_directory(db, &step))
+    }
+
+    /// Creates the names that need no content, and updates the attributes of the existing ones.
+    fn make_names(&mut self, db: &Connection) -> Result<()> {
+        let new_names = steps_of_kind(StepKind::Name, "ASC");
+        Step::each(db, &new_names, &mut |step| self.make_name(db, &step))?;
+
+        let existing_names = steps_of_kind(StepKind::Attributes, "ASC");
+        Step::each(db, &existing_names, &mut |step| {
+            let updated = self.update_attributes(&step);
+            self.record_failure(&step.path, updated)
+        })
+    }
+
     /// Sets the attributes of the directories, each after those below it.
     fn finish_directories(&mut self, db: &Connection) -> Result<()> {
         Step::each(db, &steps_of_kind(StepKind::Directory, "DESC"), &mut |step| {
@@ -361,9 +434,9 @@ impl Writer<'_, '_> {
         let final_path = self.destination.resolve(&step.path)?;
         let existing = File::from(open_entry(&final_path)?);
         let metadata = existing.metadata()?;
-        let changes_hands =
+        let changes_owner =
             rustix::process::geteuid().is_root() && metadata.uid() != step.entry.uid;
-        if kind_of(&metadata) != step.entry.kind || changes_hands && self.options.attributes {
+        if kind_of(&metadata) != step.entry.kind || changes_owner && self.options.attributes {
             return Err(replaced());
         }
 
@@ -378,24 +451,8 @@ fn steps_of_kind(kind: StepKind, order: &str) -> String {
     format!("kind = {} ORDER BY id {order}", kind as u8)
 }
 
-/// Executes the plan in the reader's database, and syncs the destination's filesystem.
-pub(super) fn write(
-    reader: &mut Reader<'_>,
-    Job { options, grafter, is_fresh }: Job<'_>,
-    destination: &Destination,
-    report: &mut Restored,
-    progress: Progress<'_>,
-) -> Result<()> {
-    let at_top = || BackupError::at(&destination.path);
-    let top = destination.directory(b"").map_err(at_top())?;
-    // The final mode may forbid opening the directory.
-    let directory = File::open(top.itself()).map_err(at_top())?;
-    let marker = top.entry(IN_PROGRESS);
-    if is_fresh && marker.symlink_metadata().is_err() {
-        File::create_new(&marker).map_err(at_top())?;
-    }
-
-    let db = &reader.index.db;
+/// Creates the tables in which a [`Writer`] tracks its files. Returns the number of bytes to write.
+fn prepare_tables(db: &Connection) -> Result<u64> {
     db.execute_batch(
         "CREATE INDEX blocks_by_part ON blocks (part);
          CREATE TABLE started (step INTEGER PRIMARY KEY, inode INTEGER);
@@ -404,7 +461,27 @@ pub(super) fn write(
 
     let total: i64 =
         db.query_row("SELECT coalesce(sum(len), 0) FROM wants", [], |row| row.get(0))?;
-    let total_bytes = total.cast_unsigned();
+    Ok(total.cast_unsigned())
+}
+
+/// Executes the plan in the reader's database, and syncs the destination's filesystem.
+pub(super) fn write(
+    reader: &mut Reader<'_>,
+    Job { options, grafter, is_fresh }: Job<'_>,
+    destination: &Destination,
+    report: &mut Restored,
+    progress: Progress<'_>,
+) -> Result<()> {
+    let top_error = || BackupError::at(&destination.path);
+    let top = destination.directory(b"").map_err(top_error())?;
+    // The final mode may forbid opening the directory.
+    let directory = File::open(top.itself()).map_err(top_error())?;
+    let marker = top.entry(IN_PROGRESS);
+    if is_fresh && marker.symlink_metadata().is_err() {
+        File::create_new(&marker).map_err(top_error())?;
+    }
+
+    let total_bytes = prepare_tables(&reader.index.db)?;
     let mut writer = Writer {
         options,
         destination,
@@ -416,9 +493,7 @@ pub(super) fn write(
         total_bytes,
     };
 
-    Step::each(db, &steps_of_kind(StepKind::Directory, "ASC"), &mut |step| {
-        writer.make_directory(db, &step)
-    })?;
+    writer.make_directories(&reader.index.db)?;
 
     let mut grafting = grafter.map(|grafter| Grafting::new(grafter, reader)).transpose()?;
     // The files that the user has given priority are restored in a first round.
@@ -430,13 +505,8 @@ pub(super) fn write(
     }
 
     writer.open = None;
-    writer.settle_remaining(reader)?;
-    let db = &reader.index.db;
-    Step::each(db, &steps_of_kind(StepKind::Name, "ASC"), &mut |step| writer.make_name(db, &step))?;
-    Step::each(db, &steps_of_kind(StepKind::Attributes, "ASC"), &mut |step| {
-        let updated = writer.update_attributes(&step);
-        writer.record_failure(&step.path, updated)
-    })?;
+    writer.write_inline_blocks(reader)?;
+    writer.make_names(&reader.index.db)?;
 
     if let Some(grafting) = &mut grafting {
         grafting.set_origins(&mut writer, reader)?;
@@ -444,10 +514,10 @@ pub(super) fn write(
 
     let db = &reader.index.db;
     if is_fresh {
-        remove_if_present(&marker).map_err(at_top())?;
+        remove_if_present(&marker).map_err(top_error())?;
     }
 
     writer.finish_directories(db)?;
     writer.apply_flags(db)?;
-    rustix::fs::syncfs(&directory).map_err(|errno| at_top()(errno.into()))
+    rustix::fs::syncfs(&directory).map_err(|errno| top_error()(errno.into()))
 }

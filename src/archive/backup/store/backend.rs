@@ -1,4 +1,8 @@
-//! A backup target on a storage backend. Each object is a `UnixFS` file that a name points to.
+//! A backup target on a storage backend.
+//!
+//! A backend stores blocks and names, while a target consists of named objects. Each object is
+//! therefore imported as a `UnixFS` file, and a name under [`PREFIX`] points to its root. The name is
+//! stored after the blocks and deleted before them, so an object that is listed is complete.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -12,6 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::OpenMode;
 use super::copied::CopiedStore;
 use super::object::{Store, temporary_file};
 use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
@@ -38,10 +43,19 @@ const BATCH: usize = 16;
 /// A backend lists at most 100,000 names. The rest is left for concurrent backups.
 const MAX_PARTS: usize = 99_000;
 
+/// Blocks listed per call.
 const LISTING_PAGE: usize = 10_000;
 
+/// Leaves deleted per call.
+const DELETE_BATCH: usize = 1024;
+
+/// Threads of the runtime on which the backend's calls run.
+const BRIDGE_THREADS: usize = 2;
+
 /// The sorted hashes of the CIDs in a listing, which take 8 MiB for each TiB of backups.
-struct ListedBlocks(Vec<u64>);
+struct ListedBlocks {
+    hashes: Vec<u64>,
+}
 
 impl ListedBlocks {
     async fn read(backend: &dyn Backend) -> Result<Self> {
@@ -53,13 +67,13 @@ impl ListedBlocks {
             from = page.next;
             if from.is_none() {
                 hashes.sort_unstable();
-                return Ok(Self(hashes));
+                return Ok(Self { hashes });
             }
         }
     }
 
     fn contains(&self, id: &Cid) -> bool {
-        self.0.binary_search(&xxh3_64(&id.to_bytes())).is_ok()
+        self.hashes.binary_search(&xxh3_64(&id.to_bytes())).is_ok()
     }
 }
 
@@ -81,7 +95,8 @@ pub(super) struct BackendStore {
 
 impl BackendStore {
     /// Opens the target at a backend's address, in whichever layout it has.
-    pub fn open(url: &str, create: bool) -> Result<Box<dyn Store>> {
+    pub fn open(url: &str, mode: OpenMode) -> Result<Box<dyn Store>> {
+        let create = mode == OpenMode::CreateIfMissing;
         let spec = BackendSpec::parse(url, &[])
             .map_err(|error| BackupError::Usage(error.to_string().into()))?;
         let opened = match backends::open::open_with_folder(&spec) {
@@ -91,7 +106,7 @@ impl BackendStore {
                 if let Some(Ok(Some(copied))) = folder.map(CopiedStore::open) {
                     return Ok(Box::new(copied));
                 }
-                if create { backends::open(&spec, true) } else { Err(error) }
+                if create { backends::open(&spec, create) } else { Err(error) }
             }
         };
 
@@ -112,11 +127,15 @@ impl BackendStore {
 
         // A prune or a backup that lacks `lock=` must not move needed data into unlocked objects.
         let opened = match backends::with_recorded_lock(&spec)? {
-            Some(locked) => backends::open(&locked, false)?,
+            Some(locked) => {
+                let create = false;
+                backends::open(&locked, create)?
+            }
             None => opened,
         };
         let backend = wrap::for_spec(opened, CALL_DEADLINE, &spec);
-        Ok(Box::new(Self { spec, backend, bridge: Bridge::start(2)?, parts: AtomicUsize::new(0) }))
+        let bridge = Bridge::start(BRIDGE_THREADS)?;
+        Ok(Box::new(Self { spec, backend, bridge, parts: AtomicUsize::new(0) }))
     }
 
     /// Downloads an object into a temporary file.
@@ -146,6 +165,8 @@ impl BackendStore {
         Ok(file)
     }
 
+    /// Returns each name that starts with `prefix`, and the root that it points to. Listing the
+    /// parts also updates their count.
     fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let names = self.bridge.block_on(self.backend.names(prefix))?;
         if prefix.strip_prefix(PREFIX) == Some("parts/") {
@@ -159,6 +180,7 @@ impl BackendStore {
         Ok(self.names(&name)?.into_iter().find(|(found, _)| *found == name).map(|(_, root)| root))
     }
 
+    /// Downloads and verifies a block. One that is missing or corrupt is reported as `Damaged`.
     async fn block(&self, cid: Cid) -> Result<Bytes> {
         let block = match self.backend.get(&cid, None).await {
             Err(error) if error.kind == ErrorKind::NotFound && self.has_met_archived() => {
@@ -281,7 +303,7 @@ impl Store for BackendStore {
             self.bridge.block_on(self.backend.delete(node))?;
         }
 
-        let mut batches = leaves.chunks(1024);
+        let mut batches = leaves.chunks(DELETE_BATCH);
         Ok(batches.try_for_each(|batch| self.bridge.block_on(self.backend.delete_many(batch)))?)
     }
 
@@ -303,15 +325,23 @@ impl Store for BackendStore {
         // The listing of an IPFS node has everything else that it stores, too.
         let needs_listing =
             self.backend.capabilities().layout == Layout::Packs && !names.is_empty();
-        let listed =
-            needs_listing.then(|| self.bridge.block_on(ListedBlocks::read(&*self.backend)));
-        let listed = listed.transpose()?;
+        let listed = if needs_listing {
+            Some(self.bridge.block_on(ListedBlocks::read(&*self.backend))?)
+        } else {
+            None
+        };
 
         let checks =
             stream::iter(&names).map(|(_, root)| self.is_available(*root, listed.as_ref()));
-        let found: Vec<bool> = self.bridge.block_on(checks.buffered(BATCH).try_collect())?;
-        let lacking = names.iter().zip(found).filter(|(_, is_available)| !is_available);
-        Ok(lacking.filter_map(|((name, _), _)| Some(name.strip_prefix(&prefix)?.into())).collect())
+        let availability: Vec<bool> = self.bridge.block_on(checks.buffered(BATCH).try_collect())?;
+
+        let mut unavailable = HashSet::new();
+        for ((name, _), is_available) in names.iter().zip(availability) {
+            if !is_available && let Some(object) = name.strip_prefix(&prefix) {
+                unavailable.insert(object.to_owned());
+            }
+        }
+        Ok(unavailable)
     }
 
     fn has_met_archived(&self) -> bool {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
+use super::OpenMode;
 use super::object::{Store, is_stray};
 use crate::archive::backup::error::{BackupError, Message, Result};
 use crate::runtime::if_exists;
@@ -46,7 +47,8 @@ fn ensure_directory(path: &Path) -> Result<()> {
 }
 
 impl DirectoryStore {
-    pub fn open(root: &Path, create: bool) -> Result<Self> {
+    pub fn open(root: &Path, mode: OpenMode) -> Result<Self> {
+        let create = mode == OpenMode::CreateIfMissing;
         let required = if create { root.parent().unwrap_or(root) } else { root };
         if !required.try_exists().map_err(BackupError::at(required))? {
             return Err(BackupError::NotFound(Message::with_hint(

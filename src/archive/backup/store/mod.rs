@@ -25,6 +25,15 @@ pub(crate) enum Location {
     Backend(String),
 }
 
+/// The handling of a target whose directory or prefix does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OpenMode {
+    /// Opening such a target fails.
+    Existing,
+    /// The directory or prefix is created.
+    CreateIfMissing,
+}
+
 impl Location {
     /// Parses a path or a backend URL. A `file://` URL means the same as its path.
     pub fn parse(text: &str) -> Result<Self> {
@@ -50,18 +59,18 @@ impl Location {
         )))
     }
 
-    /// Opens the target's storage. With `create`, a missing directory or prefix is created.
-    pub(super) fn open(&self, create: bool) -> Result<Box<dyn Store>> {
+    /// Opens the target's storage.
+    pub(super) fn open(&self, mode: OpenMode) -> Result<Box<dyn Store>> {
         Ok(match self {
             // It was written through a server, or copied from one.
             Self::Directory(path) if path.join("names/cairn-backup").is_dir() => {
                 let url = url::Url::from_file_path(path).map_err(|()| {
                     BackupError::Usage(format!("{self} is not an absolute path").into())
                 })?;
-                backend::BackendStore::open(url.as_str(), false)?
+                backend::BackendStore::open(url.as_str(), OpenMode::Existing)?
             }
-            Self::Directory(path) => Box::new(directory::DirectoryStore::open(path, create)?),
-            Self::Backend(url) => backend::BackendStore::open(url, create)?,
+            Self::Directory(path) => Box::new(directory::DirectoryStore::open(path, mode)?),
+            Self::Backend(url) => backend::BackendStore::open(url, mode)?,
         })
     }
 }
