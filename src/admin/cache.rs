@@ -1,6 +1,10 @@
 //! `cairn cache`: downloads files ahead of their use, keeps them for offline use, and evicts them.
+//!
+//! The commands apply to a path and everything below it, and process its contents in batches, so
+//! that their memory use is bounded. The kept paths are stored in the metadata as [`KeptPaths`].
+//! Keeping a directory covers all its descendants.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 
 use super::backup::interruption::Interruption;
@@ -101,10 +105,18 @@ fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool> {
     Ok(ancestor == top)
 }
 
-/// Resolves a path, and returns it as `cache ls` shows it.
-fn locate(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
-    let (ino, text) = resolve(volume, path)?;
-    Ok((ino, format!("/{}", text.trim_start_matches('/'))))
+/// A path of the volume that a command names.
+struct Target {
+    ino: Ino,
+    /// The path as `cache ls` shows it.
+    path: String,
+}
+
+impl Target {
+    fn resolve(volume: &Volume, path: &[u8]) -> Result<Self> {
+        let (ino, text) = resolve(volume, path)?;
+        Ok(Self { ino, path: format!("/{}", text.trim_start_matches('/')) })
+    }
 }
 
 fn path_of(volume: &Volume, ino: Ino) -> Result<String> {
@@ -117,14 +129,16 @@ struct KeptAround {
     /// A kept directory that contains the inode.
     above: Option<Ino>,
     /// The kept paths other than the inode and its descendants.
-    others: KeptPaths,
+    others: BTreeSet<Ino>,
+    /// The inode or one of its descendants is kept.
     is_kept_below: bool,
 }
 
 impl KeptAround {
-    fn of(volume: &Volume, ino: Ino) -> Result<Self> {
+    fn load(volume: &Volume, ino: Ino) -> Result<Self> {
         let mut around = Self::default();
-        for kept in KeptPaths::load(&volume.namespace).map_err(failed)?.0 {
+        let KeptPaths(all_kept) = KeptPaths::load(&volume.namespace).map_err(failed)?;
+        for kept in all_kept {
             if is_at_or_below(volume, kept, ino)? {
                 around.is_kept_below = true;
                 continue;
@@ -132,7 +146,7 @@ impl KeptAround {
             if is_at_or_below(volume, ino, kept)? {
                 around.above = Some(kept);
             }
-            around.others.0.insert(kept);
+            around.others.insert(kept);
         }
 
         Ok(around)
@@ -143,7 +157,7 @@ impl KeptAround {
 fn refuse_beyond_cache(volume: &Volume, path: &str, bytes: u64, kept: &KeptAround) -> Result<()> {
     let Some(capacity) = volume.store.lasting_bytes().map_err(failed)? else { return Ok(()) };
     let mut others = 0;
-    for ino in &kept.others.0 {
+    for ino in &kept.others {
         others += measure(volume, *ino)?.bytes;
     }
 
@@ -174,7 +188,7 @@ fn download(
         || volume.registry.statuses().iter().map(|status| status.read_bytes).sum::<u64>();
     let before = read_bytes();
     let cancel = Cancel::default();
-    let mut verdict = Ok(());
+    let mut interrupted = Ok(());
     let work = || match volume.store.budget() {
         Some(_) => volume.evictor.warm(roots, &cancel),
         None => volume.replicator.fetch_until(roots, &cancel).map(drop),
@@ -183,22 +197,22 @@ fn download(
     let downloaded = with_ticks(work, || {
         progress(read_bytes().saturating_sub(before));
         if let Err(error) = interruption.check("the download") {
-            verdict = Err(error);
+            interrupted = Err(error);
             cancel.cancel();
         }
     })?;
-    verdict.map(|()| downloaded)
+    interrupted.map(|()| downloaded)
 }
 
 impl Operation for WarmCache {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<CachedPath> {
-        let (ino, path) = locate(volume, &self.path)?;
+        let Target { ino, path } = Target::resolve(volume, &self.path)?;
         if volume.namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
             return Err(usage(format!("{path} is a symbolic link; name its target instead")));
         }
 
         let total = measure(volume, ino)?;
-        let mut kept = KeptAround::of(volume, ino)?;
+        let mut kept = KeptAround::load(volume, ino)?;
         refuse_beyond_cache(volume, &path, total.bytes, &kept)?;
         if self.keep {
             require_cache(volume)?;
@@ -209,8 +223,8 @@ impl Operation for WarmCache {
             }
 
             if kept.above.is_none() {
-                kept.others.0.insert(ino);
-                kept.others.store(&volume.namespace).map_err(failed)?;
+                kept.others.insert(ino);
+                KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
             }
         }
 
@@ -239,15 +253,15 @@ impl Operation for WarmCache {
 impl Operation for DropFromCache {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<DroppedPath> {
         require_cache(volume)?;
-        let (ino, path) = locate(volume, &self.path)?;
-        let kept = KeptAround::of(volume, ino)?;
+        let Target { ino, path } = Target::resolve(volume, &self.path)?;
+        let kept = KeptAround::load(volume, ino)?;
         if let Some(above) = kept.above {
             let above = path_of(volume, above)?;
             return Err(usage(format!("{path} is kept as a part of {above}; drop that folder")));
         }
 
         if kept.is_kept_below {
-            kept.others.store(&volume.namespace).map_err(failed)?;
+            KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
         }
 
         let total = measure(volume, ino)?;
@@ -272,7 +286,8 @@ impl Operation for DropFromCache {
 impl Operation for ListKept {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<KeptInCache> {
         let mut kept = Vec::new();
-        for ino in KeptPaths::load(&volume.namespace).map_err(failed)?.0 {
+        let KeptPaths(inodes) = KeptPaths::load(&volume.namespace).map_err(failed)?;
+        for ino in inodes {
             let mut missing_files = 0;
             let Amount { files, bytes } =
                 in_batches(volume, ino, EVICTION_BATCH, &mut |roots, _| {

@@ -135,7 +135,8 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution>
     remove_checkout(dir, &id)?;
     let options = StartOptions { switch_to: Some(id.clone()), ..StartOptions::new(Intent::Own) };
     let volume = Volume::start(dir, &mode, &options)?;
-    let published = volume.checkpointer.checkpoint(true);
+    let as_new_base = true;
+    let published = volume.checkpointer.checkpoint(as_new_base);
     volume.close()?;
     published.map_err(failed)?;
     Ok(Resolution { id, kept: KeptSide::Theirs })
@@ -158,12 +159,14 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     let checkpoints = dir.join("checkpoints");
     copy_checkpoint(conflict, &checkpoints)?;
     let namespace = new_namespace(&dir)?;
-    let loaded = load_head(&conflict.head, &namespace, &checkpoints, false).map_err(failed)?;
+    let keeps_local_replicas = false;
+    let loaded = load_head(&conflict.head, &namespace, &checkpoints, keeps_local_replicas)
+        .map_err(failed)?;
 
     // This side's URLs come first, because they have this machine's paths and credentials.
     let mut specs = volume.registry.specs();
     for spec in &loaded.recovered.backends {
-        if specs.iter().all(|known| known.id != spec.id) {
+        if specs.iter().all(|existing| existing.id != spec.id) {
             specs.push(spec.clone());
         }
     }
@@ -198,13 +201,14 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     copy_checkpoint(&conflict, scratch.path())?;
 
     let theirs = new_namespace(scratch.path())?;
-    load_head(&conflict.head, &theirs, scratch.path(), true).map_err(failed)?;
+    let keeps_local_replicas = true;
+    load_head(&conflict.head, &theirs, scratch.path(), keeps_local_replicas).map_err(failed)?;
     let (names, display_path) = split_path(&request.path)?;
     let mut walk = Walk {
         mine: &volume.namespace,
         theirs: &theirs,
         limit: request.limit,
-        found: Comparison::default(),
+        comparison: Comparison::default(),
     };
 
     let mine = resolve(walk.mine, &names).map_err(failed)?;
@@ -215,8 +219,8 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
 
     let path: Vec<u8> = names.iter().flat_map(|name| [b"/", name.as_bytes()].concat()).collect();
     walk.run(path, mine, theirs).map_err(failed)?;
-    walk.found.differences.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(Comparison { id: conflict.id, ..walk.found })
+    walk.comparison.differences.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(Comparison { id: conflict.id, ..walk.comparison })
 }
 
 fn child(tree: &Namespace, directory: Ino, name: &Name) -> Result<Option<Ino>, MetadataError> {
@@ -235,12 +239,34 @@ fn resolve(tree: &Namespace, names: &[Name]) -> Result<Option<Ino>, MetadataErro
     Ok(Some(ino))
 }
 
+/// A path that is a directory on both sides.
+struct DirectoryPair {
+    path: Vec<u8>,
+    mine: Ino,
+    theirs: Ino,
+}
+
+fn has_same_content(mine: &InodeRecord, theirs: &InodeRecord) -> bool {
+    mine.kind == theirs.kind
+        && mine.content == theirs.content
+        && mine.target == theirs.target
+        && mine.rdev == theirs.rdev
+}
+
+fn has_same_attributes(mine: &InodeRecord, theirs: &InodeRecord) -> bool {
+    mine.mode == theirs.mode
+        && mine.uid == theirs.uid
+        && mine.gid == theirs.gid
+        && mine.policy == theirs.policy
+}
+
 /// Walks two trees side by side.
 struct Walk<'w> {
     mine: &'w Namespace,
     theirs: &'w Namespace,
+    /// Maximum number of differences listed. Further ones are only counted.
     limit: usize,
-    found: Comparison,
+    comparison: Comparison,
 }
 
 impl Walk<'_> {
@@ -251,7 +277,7 @@ impl Walk<'_> {
         theirs: Option<Ino>,
     ) -> Result<(), MetadataError> {
         let mut directories = Vec::from_iter(self.visit(path, mine, theirs)?);
-        while let Some((path, mine, theirs)) = directories.pop() {
+        while let Some(DirectoryPair { path, mine, theirs }) = directories.pop() {
             let below = |name: &Name| [&path[..], b"/", name.as_bytes()].concat();
             each_entry(self.theirs, theirs, &mut |name, entry| {
                 let own = child(self.mine, mine, name)?;
@@ -275,43 +301,44 @@ impl Walk<'_> {
         mut path: Vec<u8>,
         mine: Option<Ino>,
         theirs: Option<Ino>,
-    ) -> Result<Option<(Vec<u8>, Ino, Ino)>, MetadataError> {
-        let a = mine.map(|ino| self.mine.inode(ino)).transpose()?;
-        let b = theirs.map(|ino| self.theirs.inode(ino)).transpose()?;
-        let is_directory = |inode: &InodeRecord| inode.kind == FileKind::Directory;
-        let content =
-            |inode: &InodeRecord| (inode.kind, inode.content, inode.target.clone(), inode.rdev);
+    ) -> Result<Option<DirectoryPair>, MetadataError> {
+        let my_inode = mine.map(|ino| self.mine.inode(ino)).transpose()?;
+        let their_inode = theirs.map(|ino| self.theirs.inode(ino)).transpose()?;
 
         // Patches have no CID until they are replayed.
         let chain = theirs.and_then(|ino| self.theirs.chains.get(ino));
-        let differs = |a: &InodeRecord, b: &InodeRecord| match &chain {
-            Some(chain) if !chain.is_sealed(b) => !chain.ends_at(a.size, a.mtime),
-            _ => content(a) != content(b),
+        let content_differs = |mine: &InodeRecord, theirs: &InodeRecord| match &chain {
+            Some(chain) if !chain.is_sealed(theirs) => !chain.ends_at(mine.size, mine.mtime),
+            _ => !has_same_content(mine, theirs),
         };
-
-        let attributes =
-            |inode: &InodeRecord| (inode.mode, inode.uid, inode.gid, inode.policy.clone());
-        let difference = match (&a, &b) {
+        let difference = match (&my_inode, &their_inode) {
             (Some(_), None) => Some(Difference::OnlyMine),
             (None, Some(_)) => Some(Difference::OnlyTheirs),
-            (Some(a), Some(b)) if differs(a, b) => Some(Difference::Content),
-            (Some(a), Some(b)) if attributes(a) != attributes(b) => Some(Difference::Attributes),
+            (Some(mine), Some(theirs)) if content_differs(mine, theirs) => {
+                Some(Difference::Content)
+            }
+            (Some(mine), Some(theirs)) if !has_same_attributes(mine, theirs) => {
+                Some(Difference::Attributes)
+            }
             _ => None,
         };
 
-        let only_directories = a.iter().chain(&b).all(is_directory);
+        let only_directories =
+            my_inode.iter().chain(&their_inode).all(|inode| inode.kind == FileKind::Directory);
         let descend = match (mine, theirs) {
-            (Some(mine), Some(theirs)) if only_directories => Some((path.clone(), mine, theirs)),
+            (Some(mine), Some(theirs)) if only_directories => {
+                Some(DirectoryPair { path: path.clone(), mine, theirs })
+            }
             _ => None,
         };
 
         if let Some(difference) = difference {
-            self.found.total += 1;
-            if self.found.differences.len() < self.limit {
+            self.comparison.total += 1;
+            if self.comparison.differences.len() < self.limit {
                 if only_directories {
                     path.push(b'/');
                 }
-                self.found
+                self.comparison
                     .differences
                     .push(DifferingPath { difference, path: printable_path(&path) });
             }

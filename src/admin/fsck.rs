@@ -1,4 +1,8 @@
 //! `cairn fsck`: checks the consistency of a volume, and optionally repairs it.
+//!
+//! The check covers the metadata, the local blocks, the pins, the newest checkpoint and the event
+//! files, in that order. It goes on after a problem, and collects all of them in one [`Report`].
+//! A repair needs an unmounted volume, and restores damaged data from other copies.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,6 +30,10 @@ const MAX_LISTED_PROBLEMS: usize = 1000;
 /// Number of problems of each kind that the error message shows.
 const SHOWN_PER_KIND: usize = 5;
 
+/// Number of pins read per page.
+const PAGE: usize = 1024;
+
+/// The problems that a check has found.
 #[derive(Default)]
 struct Report {
     found: u64,
@@ -50,7 +58,7 @@ impl Report {
     }
 
     /// Adds detail about a problem that is already counted.
-    fn note(&mut self, kind: &'static str, text: String) {
+    fn add_detail(&mut self, kind: &'static str, text: String) {
         self.record(kind, text, 0);
     }
 
@@ -69,11 +77,14 @@ impl Report {
 
     /// Returns a few problems of each kind, one per line.
     fn summary(&self) -> String {
-        let lines = self.kinds.iter().flat_map(|(kind, Sample { lines, more })| {
-            let rest = (*more > 0).then(|| format!("{kind}: {} more like these", grouped(*more)));
-            lines.iter().cloned().chain(rest)
-        });
-        lines.collect::<Vec<_>>().join("\n  ")
+        let mut lines = Vec::new();
+        for (kind, sample) in &self.kinds {
+            lines.extend_from_slice(&sample.lines);
+            if sample.more > 0 {
+                lines.push(format!("{kind}: {} more like these", grouped(sample.more)));
+            }
+        }
+        lines.join("\n  ")
     }
 }
 
@@ -170,6 +181,7 @@ fn reclaimable(volume: &Volume) -> Option<u64> {
     }
 }
 
+/// Verifies the local store. A repair downloads each damaged block again.
 fn check_blocks(
     volume: &Volume,
     &Fsck { repair, deep }: &Fsck,
@@ -188,8 +200,8 @@ fn check_blocks(
                 damaged_blocks.push(problem.cid);
             },
             &mut |blocks, bytes| {
-                let (what, done) =
-                    if deep { ("bytes verified", bytes) } else { ("blocks checked", blocks) };
+                let what = if deep { "bytes verified" } else { "blocks checked" };
+                let done = if deep { bytes } else { blocks };
                 progress(ProgressReport { what: what.into(), done, total });
             },
         )
@@ -202,7 +214,7 @@ fn check_blocks(
             volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
             match volume.replicator.fetch(&id) {
                 Ok(_) => report.repaired += 1,
-                Err(error) => report.note("repair", format!("repair: {error}")),
+                Err(error) => report.add_detail("repair", format!("repair: {error}")),
             }
         }
     }
@@ -220,6 +232,12 @@ fn load_all_blocks(volume: &Volume, root: &Cid) -> Result<(), ContentError> {
     walk_post_order(root, &mut |_| Ok(true), &mut load, &mut |_, _| Ok(()))
 }
 
+/// A pin that cannot be read completely.
+struct DamagedPin {
+    root: Cid,
+    problem: String,
+}
+
 /// Checks that every referenced pin is in the local store or has another replica.
 fn check_contents(
     volume: &Volume,
@@ -234,7 +252,7 @@ fn check_contents(
     let mut damaged = Vec::new();
     let mut add = |root: Cid, problem: String| {
         if damaged.len() < MAX_LISTED_PROBLEMS {
-            damaged.push((root, problem));
+            damaged.push(DamagedPin { root, problem });
         } else {
             report.found += 1;
             report.kinds.entry("file").or_default().more += 1;
@@ -242,7 +260,7 @@ fn check_contents(
     };
 
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
@@ -267,8 +285,8 @@ fn check_contents(
     }
 
     // Damaged metadata can make the lookup fail; the CIDs still identify the files.
-    let paths = volume.paths.paths(damaged.iter().map(|(root, _)| *root)).unwrap_or_default();
-    for (root, problem) in damaged {
+    let paths = volume.paths.paths(damaged.iter().map(|pin| pin.root)).unwrap_or_default();
+    for DamagedPin { root, problem } in damaged {
         let text = match paths.get(&root) {
             Some(path) => format!("file {path} ({root}): {problem}"),
             None => format!("file {root}: {problem}"),
@@ -297,11 +315,18 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
         let id = &volume.identity.id;
         match repair_event_file(registry, &volume.bridge, id, (dir, &file)) {
             Ok(from) => {
-                tracing::info!(file = file.name(), backend = %from, "restored an event file from a backend");
+                tracing::info!(
+                    file = file.name(),
+                    backend = %from,
+                    "restored an event file from a backend"
+                );
                 report.repaired += 1;
             }
             Err(error) => {
-                report.note("events", format!("events: cannot repair {}: {error}", file.name()));
+                report.add_detail(
+                    "events",
+                    format!("events: cannot repair {}: {error}", file.name()),
+                );
             }
         }
     }
@@ -343,7 +368,8 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
     if let Err(reason) = verify_checkpoint(&dir, newest) {
         report.add("checkpoint", format!("checkpoint {}: {reason}", newest.display()));
         if repair {
-            volume.checkpointer.checkpoint(true).map_err(failed)?;
+            let as_new_base = true;
+            volume.checkpointer.checkpoint(as_new_base).map_err(failed)?;
             report.repaired += 1;
         }
     } else if let Some(path) = volume.checkpointer.mended() {

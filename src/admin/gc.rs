@@ -68,12 +68,7 @@ pub(crate) fn gc(
         volume.advance_whole_points();
     }
 
-    let removed_restore_points = match (request.no_grace, request.abandon_whole) {
-        (false, _) => 0,
-        (true, false) => keeper.remove_all()?,
-        // A mass change may have filled the backend, so the point before it must stay.
-        (true, true) => keeper.remove_all_but_holds()?,
-    };
+    let removed_restore_points = remove_unexpired_points(&keeper, request)?;
     if run {
         keeper.remove_expired()?;
         keeper.sweep()?;
@@ -93,6 +88,18 @@ pub(crate) fn gc(
         kept_holds: if request.abandon_whole { names_of_holds(volume) } else { Vec::new() },
         kept_for_whole_state: kept_for_whole_states(volume, &ids)?,
     })
+}
+
+/// Removes the restore points that `--no-grace` gives up, and returns their number.
+fn remove_unexpired_points(keeper: &RestorePointKeeper, request: &CollectGarbage) -> Result<u64> {
+    if !request.no_grace {
+        Ok(0)
+    } else if request.abandon_whole {
+        // A mass change may have filled the backend, so the point before it must stay.
+        keeper.remove_all_but_holds()
+    } else {
+        keeper.remove_all()
+    }
 }
 
 /// Returns the location that the user has named, or else the local store and all backends.
@@ -252,6 +259,7 @@ fn collect_local(volume: &Volume, run: bool) -> Result<GcPass> {
     }))
 }
 
+/// Measures the garbage on a backend, and deletes what is due unless the request is a dry run.
 fn collect_backend(
     volume: &Volume,
     id: &BackendId,

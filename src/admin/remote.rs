@@ -35,14 +35,15 @@ fn opened_backend(volume: &Volume, message: &Message) -> Result<Option<BackendSp
         SetBackend::NAME => {
             let SetBackend { id, values } = message.decode()?;
             let id = known_backend(volume, &id)?;
-            let known = volume.registry.specs().into_iter().find(|spec| spec.id == id);
-            return known.map(|spec| spec.with(&values).map_err(usage)).transpose();
+            let existing = volume.registry.specs().into_iter().find(|spec| spec.id == id);
+            return existing.map(|spec| spec.with(&values).map_err(usage)).transpose();
         }
         CollectGarbage::NAME => {
             let CollectGarbage { id, auth, .. } = message.decode()?;
-            let (Some(id), Some(source)) = (id, auth) else { return Ok(None) };
-            let known = volume.registry.spec_of(&known_backend(volume, &id)?);
-            return known.map(|spec| with_keys_of(&spec, &source)).transpose();
+            let Some(id) = id else { return Ok(None) };
+            let Some(source) = auth else { return Ok(None) };
+            let existing = volume.registry.spec_of(&known_backend(volume, &id)?);
+            return existing.map(|spec| with_keys_of(&spec, &source)).transpose();
         }
         _ => None,
     };
@@ -54,13 +55,13 @@ fn new_sources(volume: &Volume, settings: &Settings, requested: &BackendSpec) ->
     let targets = settings.schedules.iter().filter_map(|spec| spec.target.as_deref());
     let targets = targets.filter_map(|url| BackendSpec::parse(url, &[]).ok());
     let configured = volume.registry.specs().into_iter().chain(targets);
-    let known: Vec<String> = configured
+    let existing: Vec<String> = configured
         .filter(|spec| spec.has_servers_of(requested))
         .flat_map(|spec| spec.local_sources())
         .collect();
 
     let mut sources = requested.local_sources();
-    sources.retain(|source| !known.contains(source));
+    sources.retain(|source| !existing.contains(source));
     sources
 }
 

@@ -1,12 +1,14 @@
 //! `cairn snapshot`: creates, lists, holds, removes and restores snapshots.
 //!
-//! Scheduled snapshots and held restore points are listed with them.
+//! A snapshot that is created by hand is a frozen copy of a directory tree. Scheduled snapshots and
+//! held restore points are restore points, but are listed with them. So each command first checks
+//! which of the two kinds a name refers to. If both have the name, the manual snapshot is meant.
 
 use std::ops::ControlFlow;
 
 use rustix::io::Errno;
 
-use super::backup::transfer::create_atomically;
+use super::backup::transfer::{Created, create_atomically};
 use super::files::tree::each_file;
 use super::restore_points::restore::{report_lost_files, require_readable};
 use super::restore_points::sources::VolumeSources;
@@ -93,7 +95,7 @@ fn apply_point_changes(volume: &Volume) -> Result<()> {
 impl Operation for HoldSnapshot {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshot> {
         let Some(point) = find_point(volume, &self.name) else {
-            find(volume, &self.name)?;
+            find_manual(volume, &self.name)?;
             return Err(usage(format!(
                 "snapshot `{}` was created by hand, so it never expires and needs no hold",
                 printable(&self.name)
@@ -172,41 +174,64 @@ impl Operation for ListSnapshots {
     }
 }
 
-fn find(volume: &Volume, text: &str) -> Result<(Name, Ino, SnapshotNote)> {
-    let name = parse_name(text)?;
-    let snapshots = volume.namespace.snapshots().map_err(failed)?;
-    snapshots.into_iter().find(|(known, ..)| *known == name).ok_or_else(|| {
-        not_found(format!("there is no snapshot `{text}`; `cairn snapshot ls` lists them"))
-    })
+/// A snapshot that was created by hand, and so is a frozen tree and not a restore point.
+struct ManualSnapshot {
+    name: Name,
+    root: Ino,
+    note: SnapshotNote,
+}
+
+fn find_manual(volume: &Volume, text: &str) -> Result<ManualSnapshot> {
+    let wanted = parse_name(text)?;
+    for (name, root, note) in volume.namespace.snapshots().map_err(failed)? {
+        if name == wanted {
+            return Ok(ManualSnapshot { name, root, note });
+        }
+    }
+    Err(not_found(format!("there is no snapshot `{text}`; `cairn snapshot ls` lists them")))
+}
+
+/// Returns the size of the contents that only `point` keeps.
+fn exclusive_bytes_of_point(volume: &Volume, point: &RestorePoint) -> Result<u64> {
+    let mut bytes = 0;
+    let counted = volume.namespace.versions.each_file_version::<MetadataError>(&mut |version| {
+        if version.points == 1
+            && version.newest.number == point.number
+            && let Some(record) = volume.namespace.content(&version.root)?
+            && record.refs == u64::from(point.is_pinned())
+        {
+            bytes += record.size;
+        }
+        Ok(())
+    });
+    counted.map_err(failed)?;
+    Ok(bytes)
+}
+
+/// Returns the size of the contents that only the tree at `top` keeps. This is a lower bound,
+/// because it omits contents that the tree refers to more than once.
+fn exclusive_bytes_of_tree(volume: &Volume, top: Ino) -> Result<u64> {
+    let mut bytes = 0;
+    each_file(volume, top, &mut |_, root| {
+        if let Some(record) = volume.namespace.content(&root).map_err(failed)?
+            && record.refs == 1
+        {
+            bytes += record.size;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(bytes)
 }
 
 impl Operation for ShowSnapshot {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<SnapshotDetails> {
-        let mut exclusive_bytes = 0;
         if let Some(point) = find_point(volume, &self.name) {
-            let counted =
-                volume.namespace.versions.each_file_version::<MetadataError>(&mut |version| {
-                    if version.points == 1 && version.newest.number == point.number {
-                        let record = volume.namespace.content(&version.root)?;
-                        let record =
-                            record.filter(|record| record.refs == u64::from(point.is_pinned()));
-                        exclusive_bytes += record.map_or(0, |record| record.size);
-                    }
-                    Ok(())
-                });
-            counted.map_err(failed)?;
+            let exclusive_bytes = exclusive_bytes_of_point(volume, &point)?;
             return Ok(SnapshotDetails { snapshot: describe_point(&point), exclusive_bytes });
         }
 
-        let (name, root_ino, note) = find(volume, &self.name)?;
-        each_file(volume, root_ino, &mut |_, root| {
-            let record = volume.namespace.content(&root).map_err(failed)?;
-            // This is a lower bound: data that only the snapshot references, but more than once, is not
-            // counted.
-            exclusive_bytes +=
-                record.filter(|record| record.refs == 1).map_or(0, |record| record.size);
-            Ok(ControlFlow::Continue(()))
-        })?;
+        let ManualSnapshot { name, root, note } = find_manual(volume, &self.name)?;
+        let exclusive_bytes = exclusive_bytes_of_tree(volume, root)?;
         Ok(SnapshotDetails { snapshot: describe(&name, &note), exclusive_bytes })
     }
 }
@@ -228,7 +253,7 @@ impl Operation for RemoveSnapshot {
             return Ok(RemovedSnapshot { removed: self.name });
         }
 
-        let (name, ..) = find(volume, text)?;
+        let name = find_manual(volume, text)?.name;
         volume.vfs.remove_snapshot(&name).map_err(|error| match error {
             VfsError::Posix(Errno::BUSY) => {
                 busy(format!("snapshot `{text}` has an open file; close it and try again"))
@@ -250,7 +275,7 @@ impl Operation for RestoreSnapshot {
         }
         let Context { volume, mountpoint, progress, .. } = context;
         let text = self.name.as_str();
-        let (_, root_ino, _) = find(volume, text)?;
+        let root_ino = find_manual(volume, text)?.root;
         let (names, display_path) = split_path(&self.path)?;
         let source = names.iter().try_fold(root_ino, |parent, name| {
             volume.namespace.lookup(parent, name).map(|dentry| dentry.ino)
@@ -265,8 +290,8 @@ impl Operation for RestoreSnapshot {
 
         let mut restoration = Restoration::limited_to(sources);
         let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let (counts, path) =
-            create_atomically(volume, mountpoint, &self.to, spool, |making, (parent, name)| {
+        let Created { output: counts, display_path: path } =
+            create_atomically(volume, mountpoint, &self.to, spool, |making, parent, name| {
                 let mut on_page = progress_reporter(volume, progress);
                 let copied =
                     making.copy_from(&view, source, parent, name, &mut restoration, &mut on_page);

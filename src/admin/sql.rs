@@ -18,7 +18,7 @@ use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<RunQuery>(), register::<SaveQuery>()];
 
-/// How often a waiting query checks for a timeout or an exited client.
+/// The interval at which a waiting query checks for a timeout or an exited client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns whether process `pid` has exited. Pid 0 stands for an invisible process and returns

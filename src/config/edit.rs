@@ -12,6 +12,7 @@ use super::sections::Config;
 use super::source::{Source, decode};
 use crate::backends::BackendSpec;
 use crate::replication::Policy;
+use crate::types::ByteSize;
 
 /// Serializes edits, so that each one sees the result of the previous one.
 static EDIT_LOCK: Mutex<()> = Mutex::new(());
@@ -102,6 +103,7 @@ impl Config {
         })
     }
 
+    /// Removes the `[[hooks]]` entry at `index`, counted from 0.
     pub(crate) fn remove_hook(volume: &Path, index: usize) -> Result<(), ConfigError> {
         Self::edit(volume, |document| {
             let old = document.remove("hooks").and_then(|item| item.into_array_of_tables().ok());
@@ -139,8 +141,8 @@ impl Config {
             if let Some(role) = change.role {
                 store["role"] = toml_edit::value(role.as_str());
             }
-            if let Some(size) = change.cache_bytes {
-                let bytes = i64::try_from(size.0).unwrap_or(i64::MAX);
+            if let Some(ByteSize(size)) = change.cache_bytes {
+                let bytes = i64::try_from(size).unwrap_or(i64::MAX);
                 store["cache_bytes"] = toml_edit::value(bytes);
             }
         })

@@ -18,7 +18,7 @@ pub(super) const RECIPIENT_SEPARATOR: &str = "\n";
 const MAX_RECIPIENTS: usize = 100;
 const IMPLICIT_TLS_PORT: u16 = 465;
 
-/// How the connection to the SMTP server is encrypted.
+/// The encryption of the connection to the SMTP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SmtpTls {
     /// TLS from the first byte.

@@ -1,4 +1,8 @@
 //! `[[hooks]]`: where alerts are delivered.
+//!
+//! A hook runs a command, posts to a webhook, or sends an e-mail. `cairn.toml` gives each kind keys
+//! of its own, which [`HookTable`] mirrors. The conversion to [`HookConfig`] rejects a table that
+//! mixes e-mail keys with those of another kind, and [`HookConfig::check`] validates the rest.
 
 use std::collections::BTreeMap;
 
@@ -165,34 +169,14 @@ impl HookConfig {
             ));
         }
 
-        match (self.command.first(), self.webhook.is_empty()) {
-            (Some(_), false) => return Err("a hook has a command or a webhook, not both".into()),
-            (None, true) => {
-                return Err("a hook needs a `command`, a `webhook`, or `smtp` for e-mail".into());
-            }
-            (Some(program), true) if !program.starts_with('/') => {
-                return Err(format!(
-                    "hook command `{program}` must be an absolute path, because hooks run in /"
-                ));
-            }
-            (None, false) if self.email().transpose()?.is_none() => {
-                let schemes = ["https://", "http://", "env:", "file:/"];
-                if !schemes.iter().any(|scheme| self.webhook.starts_with(scheme)) {
-                    return Err(
-                        "a webhook must be a URL (https://..), env:NAME or file:/PATH".into()
-                    );
-                }
-            }
-            (Some(_), true) | (None, false) => {}
-        }
-
+        self.check_destination()?;
         if !self.command.is_empty() && !self.headers.is_empty() {
             return Err("a hook's `headers` require a webhook".into());
         }
 
         for (name, value) in &self.headers {
-            let secret = value.starts_with("env:") || value.starts_with("file:/");
-            if !secret && name.eq_ignore_ascii_case("authorization") {
+            let is_reference = value.starts_with("env:") || value.starts_with("file:/");
+            if !is_reference && name.eq_ignore_ascii_case("authorization") {
                 return Err(
                     "keep the Authorization value out of cairn.toml; use env:NAME or file:/PATH"
                         .into(),
@@ -202,6 +186,34 @@ impl HookConfig {
 
         if self.deadline_s == 0 || self.deadline_s > 3600 {
             return Err("a hook's deadline_s must be from 1 to 3600".into());
+        }
+        Ok(())
+    }
+
+    /// Checks that the hook has exactly one destination, and that it is well-formed.
+    fn check_destination(&self) -> Result<(), String> {
+        if let Some(program) = self.command.first() {
+            if !self.webhook.is_empty() {
+                return Err("a hook has a command or a webhook, not both".into());
+            }
+            if !program.starts_with('/') {
+                return Err(format!(
+                    "hook command `{program}` must be an absolute path, because hooks run in /"
+                ));
+            }
+            return Ok(());
+        }
+
+        if self.webhook.is_empty() {
+            return Err("a hook needs a `command`, a `webhook`, or `smtp` for e-mail".into());
+        }
+        if self.email().transpose()?.is_some() {
+            return Ok(());
+        }
+
+        let schemes = ["https://", "http://", "env:", "file:/"];
+        if !schemes.iter().any(|scheme| self.webhook.starts_with(scheme)) {
+            return Err("a webhook must be a URL (https://..), env:NAME or file:/PATH".into());
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ fn load_with(bytes: &[u8], variable: (&str, &str)) -> Result<Settings, String> {
 
     let environment = |name: &str| (name == variable.0).then(|| variable.1.to_owned());
     let loaded = Config::load_settings(dir.path(), &environment);
-    loaded.map(|(settings, _)| settings).map_err(|error| error.to_string())
+    loaded.map(|loaded| loaded.settings).map_err(|error| error.to_string())
 }
 
 fn load(text: &str) -> Result<Settings, String> {

@@ -71,11 +71,11 @@ pub(crate) fn is_owner_only(name: &str) -> bool {
 pub(super) fn unknown_key(section: &str, name: &str) -> String {
     let in_this_section = KEYS.iter().filter(|key| key.section == section).map(|key| key.name);
     let is_misplaced = KEYS.iter().any(|key| key.name == name)
-        && in_this_section.clone().all(|known| known != keyword(name));
-    let hint = if !is_misplaced && let Some(meant) = closest(name, in_this_section) {
-        format!("did you mean `{meant}`?")
-    } else if let Some(meant) = closest(name, KEYS.iter().map(|key| key.name)) {
-        let candidates = KEYS.iter().filter(|key| key.name == meant);
+        && in_this_section.clone().all(|valid| valid != keyword(name));
+    let hint = if !is_misplaced && let Some(suggestion) = closest(name, in_this_section) {
+        format!("did you mean `{suggestion}`?")
+    } else if let Some(suggestion) = closest(name, KEYS.iter().map(|key| key.name)) {
+        let candidates = KEYS.iter().filter(|key| key.name == suggestion);
         let candidates: Vec<String> =
             candidates.map(|key| format!("`{}`", key.full_name())).collect();
         format!("did you mean {}?", candidates.join(" or "))
@@ -89,11 +89,11 @@ pub(super) fn unknown_key(section: &str, name: &str) -> String {
 
 /// Returns the error for an unknown section.
 pub(super) fn unknown_section(name: &str) -> String {
-    let mut known: Vec<&str> = KEYS.iter().map(|key| key.section).chain(OTHER_SECTIONS).collect();
-    known.dedup();
-    match closest(name, known.iter().copied()) {
-        Some(meant) => format!("unknown section `{name}`; did you mean `{meant}`?"),
-        None => format!("unknown section `{name}`; the sections are {}", known.join(", ")),
+    let mut valid: Vec<&str> = KEYS.iter().map(|key| key.section).chain(OTHER_SECTIONS).collect();
+    valid.dedup();
+    match closest(name, valid.iter().copied()) {
+        Some(suggestion) => format!("unknown section `{name}`; did you mean `{suggestion}`?"),
+        None => format!("unknown section `{name}`; the sections are {}", valid.join(", ")),
     }
 }
 

@@ -1,4 +1,8 @@
 //! Loads and validates `cairn.toml`, with environment variables overriding the file.
+//!
+//! The file is parsed into a TOML table, its values are normalized, and the `CAIRN_` variables are
+//! applied on top. The table is then decoded and checked section by section. The [`Origin`] of each
+//! value is kept, so that an error points to the line or the variable that caused it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,6 +55,12 @@ impl fmt::Display for Origin {
 /// The origin of each `section.key`.
 pub(super) type Origins = BTreeMap<String, Origin>;
 
+/// Validated settings, with the origin of each value.
+pub(super) struct LoadedSettings {
+    pub settings: Settings,
+    pub origins: Origins,
+}
+
 impl Config {
     /// Returns the path of the configuration file in `volume`.
     #[must_use]
@@ -72,7 +82,7 @@ impl Config {
         volume: &Path,
         environment: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(Self, Origins), ConfigError> {
-        let (settings, mut origins) = Self::load_settings(volume, environment)?;
+        let LoadedSettings { settings, mut origins } = Self::load_settings(volume, environment)?;
         // Callers look up each key in the `Config`.
         origins.retain(|key, _| {
             let section = key.split('.').next().unwrap_or_default();
@@ -84,7 +94,7 @@ impl Config {
     pub(super) fn load_settings(
         volume: &Path,
         environment: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<(Settings, Origins), ConfigError> {
+    ) -> Result<LoadedSettings, ConfigError> {
         let path = Self::path(volume);
         let text = match std::fs::read(&path) {
             Ok(bytes) => decode(&path, &bytes)?,
@@ -99,7 +109,7 @@ impl Config {
         path: &Path,
         text: &str,
         environment: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<(Settings, Origins), ConfigError> {
+    ) -> Result<LoadedSettings, ConfigError> {
         Self::from_source(&Source::parse(path, text)?, environment)
     }
 
@@ -107,7 +117,7 @@ impl Config {
     pub(super) fn from_source(
         source: &Source<'_>,
         environment: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<(Settings, Origins), ConfigError> {
+    ) -> Result<LoadedSettings, ConfigError> {
         let undecodable = |e: toml::de::Error| source.error(&[], e.message());
         let mut table: toml::Table = toml::from_str(source.text()).map_err(undecodable)?;
         normalize(&mut table, source)?;
@@ -138,7 +148,8 @@ impl Config {
         }
 
         config.check_values().map_err(invalid)?;
-        Ok((Settings { config, commit, restore_points, backup, access, schedules }, origins))
+        let settings = Settings { config, commit, restore_points, backup, access, schedules };
+        Ok(LoadedSettings { settings, origins })
     }
 
     /// Checks the values that have the right type, but may be out of range or conflict with others.
@@ -146,8 +157,8 @@ impl Config {
         MemoryPlan::checked(self)?;
 
         let size = self.store.cache_bytes;
-        if self.store.role == LocalRole::Cache && size.0 < LEAST_CACHE {
-            let minimum = ByteSize(LEAST_CACHE);
+        let minimum = ByteSize(LEAST_CACHE);
+        if self.store.role == LocalRole::Cache && size < minimum {
             let reason = format!("store.cache_bytes = {size}: must be at least {minimum}");
             return Err(InvalidSetting::new("store.cache_bytes", reason));
         }
@@ -221,6 +232,7 @@ fn take_section<T: DeserializeOwned + Default>(
     table.remove(section).map_or_else(|| Ok(T::default()), toml::Value::try_into)
 }
 
+/// Takes the `[[schedules]]` out of `table`, and checks their number, names and values.
 fn parse_schedules(
     table: &mut toml::Table,
     source: &Source<'_>,
@@ -252,7 +264,8 @@ fn parse_entries<T: DeserializeOwned>(
     check: impl Fn(&T) -> Result<(), String>,
 ) -> Result<Vec<T>, ConfigError> {
     let Some(toml::Value::Array(entries)) = table.remove(section) else { return Ok(Vec::new()) };
-    let parse = |(index, entry): (usize, toml::Value)| {
+    let mut parsed = Vec::new();
+    for (index, entry) in entries.into_iter().enumerate() {
         let fail = |key: &str, reason: String| {
             source.error(&[section, &index.to_string(), key], format!("[[{section}]]: {reason}"))
         };
@@ -266,10 +279,11 @@ fn parse_entries<T: DeserializeOwned>(
                 None => fail(first_quoted, cause.replace(" field `", " key `")),
             }
         })?;
+
         check(&entry).map_err(|reason| fail("", reason))?;
-        Ok(entry)
-    };
-    entries.into_iter().enumerate().map(parse).collect()
+        parsed.push(entry);
+    }
+    Ok(parsed)
 }
 
 /// Every section of `cairn.toml`.
@@ -297,16 +311,19 @@ impl std::ops::Deref for Settings {
 impl Settings {
     /// Like [`Config::load`], but includes the sections that it lacks.
     pub fn load(volume: &Path) -> Result<Self, ConfigError> {
-        Ok(Self::load_with_origins(volume)?.0)
+        let (settings, _) = Self::load_with_origins(volume)?;
+        Ok(settings)
     }
 
     pub fn load_with_origins(volume: &Path) -> Result<(Self, Origins), ConfigError> {
-        Config::load_settings(volume, &|name| std::env::var(name).ok())
+        let loaded = Config::load_settings(volume, &|name| std::env::var(name).ok())?;
+        Ok((loaded.settings, loaded.origins))
     }
 
     /// Loads the file alone, without the overrides of the environment.
     pub fn load_file(volume: &Path) -> Result<Self, ConfigError> {
-        Ok(Config::load_settings(volume, &|_| None)?.0)
+        let empty_environment = |_: &str| None;
+        Ok(Config::load_settings(volume, &empty_environment)?.settings)
     }
 }
 

@@ -56,7 +56,7 @@ impl LocalChange {
                 Err("--cache-size applies only to a cache; add --local-role cache or omit it"
                     .into())
             }
-            Some(size) if size.0 < LEAST_CACHE => Err(format!(
+            Some(size) if size < ByteSize(LEAST_CACHE) => Err(format!(
                 "--cache-size {size}: a cache needs at least {}",
                 ByteSize(LEAST_CACHE)
             )),

@@ -31,7 +31,7 @@ use crate::types::ByteSize;
 
 /// The smallest budget that gives every part enough memory to work.
 const MIN_BUDGET: u64 = 128 << 20;
-/// What the program needs under any budget. Most of it is resident code.
+/// The memory that the program needs under any budget. Most of it is resident code.
 const MIN_PROGRAM_BYTES: u64 = 48 << 20;
 /// The shares of the parts that fall back to disk, in 64ths of the budget.
 const DISK_BACKED_SHARES: u64 = 35;
@@ -77,8 +77,8 @@ pub struct MemoryPlan {
 
 /// Returns the limit for a configurable part. A value up to the default is capped at `share`. A
 /// larger one is used as given and must fit in the budget.
-fn part(set: ByteSize, default: ByteSize, share: u64) -> u64 {
-    if set.0 > default.0 { set.0 } else { set.0.min(share) }
+fn part(ByteSize(configured): ByteSize, ByteSize(default): ByteSize, share: u64) -> u64 {
+    if configured > default { configured } else { configured.min(share) }
 }
 
 /// Returns the lowest memory limit of the control groups in `membership`, the text of
@@ -112,6 +112,7 @@ impl MemoryPlan {
         Self::within(config, cgroup_limit(&membership, Path::new("/sys/fs/cgroup")))
     }
 
+    /// Lowers the default budget to three quarters of `limit`. A budget that the user has set stays.
     fn within(config: &Config, limit: Option<u64>) -> Result<Self, String> {
         let configured = Self::of(config)?;
         let is_default = config.mount.memory_bytes == Config::default().mount.memory_bytes;
@@ -137,7 +138,7 @@ impl MemoryPlan {
 
     /// Like [`Self::of`], with an error that identifies the settings.
     pub(super) fn checked(config: &Config) -> Result<Self, InvalidSetting> {
-        let budget = config.mount.memory_bytes.0;
+        let ByteSize(budget) = config.mount.memory_bytes;
         if budget < MIN_BUDGET {
             let reason = format!("mount.memory_bytes is below {}", ByteSize(MIN_BUDGET));
             return Err(InvalidSetting::new("mount.memory_bytes", reason));
@@ -171,7 +172,7 @@ impl MemoryPlan {
     /// of the whole budget.
     fn divide(config: &Config, reduced: u64) -> Self {
         let Config { mount, store, .. } = config;
-        let budget = mount.memory_bytes.0;
+        let ByteSize(budget) = mount.memory_bytes;
         debug_assert!(reduced <= budget, "the reduced budget exceeds the whole one");
 
         let default = Config::default();

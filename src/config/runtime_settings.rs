@@ -1,4 +1,8 @@
 //! `[replication]` and `[capacity]`, most of which can change without a remount.
+//!
+//! The two sections are decoded from `cairn.toml`, with defaults for the missing keys. A mounted
+//! volume keeps them in a [`RuntimeSettings`], and [`RuntimeSettings::has`] tells which keys take
+//! effect at once.
 
 use serde::{Deserialize, Serialize};
 
@@ -76,37 +80,43 @@ impl ReplicationConfig {
 
     /// Like [`Self::check`], with an error that identifies the setting.
     pub(super) fn check_ranges(&self) -> Result<(), InvalidSetting> {
-        let times = [
-            ("call_deadline_s", self.call_deadline_s, 1),
-            ("level_deadline_s", self.level_deadline_s, 1),
-            ("probe_interval_s", self.probe_interval_s, 1),
-            ("retry_interval_s", self.retry_interval_s, 1),
-            ("grace_s", self.grace_s, 0),
-            ("check_interval_s", self.check_interval_s, 1),
-            ("proof_age_s", self.proof_age_s, 1),
-            ("scrub_days", self.scrub_days.saturating_mul(86_400), 1),
-            ("dedup_proof_s", self.dedup_proof_s, 0),
-            ("collect_interval_s", self.collect_interval_s, 0),
-            ("collect_grace_s", self.collect_grace_s, 0),
-        ];
+        check_positive("call_deadline_s", self.call_deadline_s)?;
+        check_positive("level_deadline_s", self.level_deadline_s)?;
+        check_positive("probe_interval_s", self.probe_interval_s)?;
+        check_positive("retry_interval_s", self.retry_interval_s)?;
+        check_bounded("grace_s", self.grace_s)?;
+        check_positive("check_interval_s", self.check_interval_s)?;
+        check_positive("proof_age_s", self.proof_age_s)?;
+        check_positive("scrub_days", self.scrub_days.saturating_mul(86_400))?;
+        check_bounded("dedup_proof_s", self.dedup_proof_s)?;
+        check_bounded("collect_interval_s", self.collect_interval_s)?;
+        check_bounded("collect_grace_s", self.collect_grace_s)?;
 
-        for (name, seconds, minimum) in times {
-            let key = format!("replication.{name}");
-            if seconds < minimum {
-                return Err(InvalidSetting::new(&key, format!("{key} = 0: must be at least 1")));
-            }
-            if seconds > MAX_SECONDS {
-                return Err(InvalidSetting::new(&key, format!("{key}: must be at most ten years")));
-            }
-        }
-
-        if self.scrub_bytes_per_second.0 == 0 {
+        if self.scrub_bytes_per_second == ByteSize(0) {
             let text = "replication.scrub_bytes_per_second = 0: must be at least 1; to scrub less \
                  often, raise scrub_days";
             return Err(InvalidSetting::new("replication.scrub_bytes_per_second", text));
         }
         Ok(())
     }
+}
+
+/// Checks that the duration `replication.NAME` is neither 0 nor above [`MAX_SECONDS`].
+fn check_positive(name: &str, seconds: u64) -> Result<(), InvalidSetting> {
+    if seconds == 0 {
+        let key = format!("replication.{name}");
+        return Err(InvalidSetting::new(&key, format!("{key} = 0: must be at least 1")));
+    }
+    check_bounded(name, seconds)
+}
+
+/// Checks that the duration `replication.NAME` is not above [`MAX_SECONDS`].
+fn check_bounded(name: &str, seconds: u64) -> Result<(), InvalidSetting> {
+    if seconds > MAX_SECONDS {
+        let key = format!("replication.{name}");
+        return Err(InvalidSetting::new(&key, format!("{key}: must be at most ten years")));
+    }
+    Ok(())
 }
 
 /// `[capacity]`: alert thresholds for size and cost.
@@ -161,7 +171,7 @@ impl RuntimeSettings {
     #[must_use]
     pub fn has(key: &str) -> bool {
         let key = keyword(key);
-        let deadline = key.ends_with("_deadline_s");
-        (key.starts_with("replication.") && !deadline) || key.starts_with("capacity.")
+        let is_deadline = key.ends_with("_deadline_s");
+        (key.starts_with("replication.") && !is_deadline) || key.starts_with("capacity.")
     }
 }

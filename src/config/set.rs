@@ -1,4 +1,7 @@
 //! Sets values by `section.key`, and validates the result before writing it.
+//!
+//! The values are applied to the parsed document, which keeps its comments. The edited text is then
+//! loaded like any other file, and replaces `cairn.toml` only if that succeeds.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,11 +31,21 @@ fn settable(name: &str) -> Result<&'static Key> {
         ("backends", _) => Err(usage("change a backend with `cairn backend set`")),
         ("schedules", _) => Err(usage("change a schedule with `cairn schedule add --replace`")),
         ("hooks", _) => Err(usage("edit [[hooks]] in the file")),
-        _ if KEYS.iter().all(|known| known.section != section) => {
+        _ if KEYS.iter().all(|setting| setting.section != section) => {
             Err(usage(unknown_section(section)))
         }
         _ => Key::find(section, key),
     }
+}
+
+/// Writes a value into the document, and keeps the trailing comment of the old one.
+fn write_value(document: &mut toml_edit::DocumentMut, key: &Key, new_value: &toml::Value) {
+    let table = document.entry(key.section).or_insert_with(toml_edit::table);
+    let mut value = key.kind.notation(new_value);
+    if let Some(old) = table.get(key.name).and_then(toml_edit::Item::as_value) {
+        *value.decor_mut() = old.decor().clone();
+    }
+    table[key.name] = toml_edit::Item::Value(value);
 }
 
 impl Config {
@@ -59,7 +72,7 @@ impl Config {
         let mut settings = Settings::default();
         let mut changed = Vec::new();
         Self::edit_checked(volume, |document| {
-            let (before, _) = Self::parse(&path, &document.to_string(), environment)?;
+            let before = Self::parse(&path, &document.to_string(), environment)?.settings;
             let current = toml::Table::try_from(&before).map_err(|e| invalid(e.to_string()))?;
 
             let mut set_keys = Vec::new();
@@ -85,19 +98,13 @@ impl Config {
                     return Err(ConfigError::Environment { name: variable, reason });
                 }
 
-                let table = document.entry(key.section).or_insert_with(toml_edit::table);
-                let mut value = key.kind.notation(&new_value);
-                // Preserve the old value's trailing comment.
-                if let Some(old) = table.get(key.name).and_then(toml_edit::Item::as_value) {
-                    *value.decor_mut() = old.decor().clone();
-                }
-                table[key.name] = toml_edit::Item::Value(value);
+                write_value(document, key, &new_value);
                 changed.push(name.clone());
             }
 
             let edited = document.to_string();
             let source = Source::parse(&path, &edited)?.without_lines();
-            settings = Self::from_source(&source, environment)?.0;
+            settings = Self::from_source(&source, environment)?.settings;
             Ok(())
         })?;
 

@@ -1,4 +1,8 @@
 //! The kinds of value that settings have, and their conversion from typed text.
+//!
+//! A value can come from `cairn.toml`, from an environment variable or from `cairn config set`. All
+//! three go through [`Kind::parse`], so each accepts the same forms, such as `15m` or `64MiB`.
+//! [`Kind::notation`] is the reverse step, for writing a value to the file.
 
 use std::time::Duration;
 
@@ -73,7 +77,10 @@ impl Kind {
             Self::Boolean => parse_bool(text)?.into(),
             Self::Count(max) => integer(parse_count(text)?, max)?,
             Self::Percent => integer(parse_count(text.trim_end_matches('%'))?, UNLIMITED)?,
-            Self::Size => integer(text.parse::<ByteSize>().map_err(usage)?.0, UNLIMITED)?,
+            Self::Size => {
+                let ByteSize(bytes) = text.parse().map_err(usage)?;
+                integer(bytes, UNLIMITED)?
+            }
             Self::Rate => integer(parse_rate(text)?, UNLIMITED)?,
             Self::Time(unit) => {
                 let max = if unit == TimeUnit::Microseconds { u16::MAX.into() } else { UNLIMITED };
@@ -187,10 +194,18 @@ fn list(text: &str) -> Vec<&str> {
 
 /// Formats `bytes` with the unit that divides it into the smallest whole number, if any does.
 fn exact_size(bytes: i64) -> Option<String> {
-    let units = (1..).zip(["K", "M", "G", "T"]).flat_map(|(power, prefix)| {
-        [(1024_i64.pow(power), prefix, "iB"), (1000_i64.pow(power), prefix, "B")]
-    });
-    let (factor, prefix, suffix) =
-        units.filter(|(factor, ..)| bytes > 0 && bytes % factor == 0).max()?;
-    Some(format!("{}{prefix}{suffix}", bytes / factor))
+    if bytes <= 0 {
+        return None;
+    }
+
+    // From the largest unit to the smallest.
+    for (power, prefix) in [(4, "T"), (3, "G"), (2, "M"), (1, "K")] {
+        for (base, suffix) in [(1024_i64, "iB"), (1000, "B")] {
+            let factor = base.pow(power);
+            if bytes % factor == 0 {
+                return Some(format!("{}{prefix}{suffix}", bytes / factor));
+            }
+        }
+    }
+    None
 }

@@ -1,4 +1,8 @@
 //! The interface through which the control socket and the HTTP server access a volume.
+//!
+//! Both transports hold a [`Handler`], and pass each request to it without knowing the operation.
+//! An upload is too large for one message, so the handler returns an [`Upload`] that receives the
+//! data piece by piece.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -61,7 +65,7 @@ pub struct Written {
     pub is_new: bool,
 }
 
-fn unchanged(path: &[u8], _: &Expected) -> Error {
+fn changes_unsupported(path: &[u8], _: &Expected) -> Error {
     usage(format!("{}: this handler does not support changing files", printable_path(path)))
 }
 
@@ -134,7 +138,7 @@ pub trait Handler: Send + Sync + 'static {
         expected: Expected,
         _: &Access,
     ) -> Result<Box<dyn Upload>, Failure> {
-        Err(unchanged(path, &expected).into())
+        Err(changes_unsupported(path, &expected).into())
     }
 
     /// Starts the upload of a CAR archive, to be imported at a path that does not exist.
@@ -150,7 +154,7 @@ pub trait Handler: Send + Sync + 'static {
     /// # Errors
     /// The errors of [`Handler::upload`], and `Busy` if the directory is not empty.
     fn remove(&self, path: &[u8], expected: &Expected, _: &Access) -> Result<(), Failure> {
-        Err(unchanged(path, expected).into())
+        Err(changes_unsupported(path, expected).into())
     }
 
     /// Records an audit entry for a change requested over HTTP: the caller, the request and its

@@ -91,6 +91,23 @@ fn undecodable(cause: impl std::fmt::Display) -> Error {
     usage(format!("cannot decode the request: {cause}"))
 }
 
+/// A JSON object of the wire form, split into its `verb` and its other fields.
+struct Tagged {
+    verb: String,
+    fields: Map<String, Value>,
+}
+
+impl Tagged {
+    fn parse(value: Option<Value>) -> Result<Self> {
+        if let Some(Value::Object(mut fields)) = value
+            && let Some(Value::String(verb)) = fields.remove("verb")
+        {
+            return Ok(Self { verb, fields });
+        }
+        Err(undecodable("expected an object with a `verb`"))
+    }
+}
+
 /// A request of any operation, in the form that transports carry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
@@ -98,6 +115,7 @@ pub struct Message {
     fields: Map<String, Value>,
     /// The local user whose permissions apply, or `None` for the owner's. Never sent on the socket.
     user: Option<String>,
+    /// See [`Request::is_open_to_user_tokens`]. False for a message that was read from the socket.
     open_to_user_tokens: bool,
     /// An HTTP client has sent it. Never sent on the socket.
     is_from_http: bool,
@@ -122,23 +140,14 @@ impl Message {
 
     /// Parses the JSON form that [`Message::to_wire`] writes.
     pub(crate) fn from_wire(value: Value) -> Result<Self> {
-        fn take_verb(value: Option<Value>) -> Result<(String, Map<String, Value>)> {
-            if let Some(Value::Object(mut fields)) = value
-                && let Some(Value::String(verb)) = fields.remove("verb")
-            {
-                return Ok((verb, fields));
-            }
-            Err(undecodable("expected an object with a `verb`"))
-        }
-
-        let (mut name, mut fields) = take_verb(Some(value))?;
+        let Tagged { verb: mut name, mut fields } = Tagged::parse(Some(value))?;
         if let Some(key) = nesting_key(&name) {
-            let (verb, inner) = take_verb(fields.remove(key))?;
+            let inner = Tagged::parse(fields.remove(key))?;
             if let Some(extra) = fields.keys().next() {
                 return Err(undecodable(format_args!("unknown field `{extra}`")));
             }
-            name = format!("{name}.{verb}");
-            fields = inner;
+            name = format!("{name}.{}", inner.verb);
+            fields = inner.fields;
         }
         Ok(Self { name, fields, user: None, open_to_user_tokens: false, is_from_http: false })
     }

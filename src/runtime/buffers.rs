@@ -41,6 +41,7 @@ struct IdleBuffer {
     since: Instant,
 }
 
+/// The idle buffers, and the accounting for those in use.
 struct Pool {
     /// Oldest first.
     idle: Vec<IdleBuffer>,
@@ -114,7 +115,7 @@ pub(crate) struct Buffer {
 impl Buffer {
     /// Returns an empty buffer.
     pub fn with_capacity(len: usize) -> Self {
-        let mut buffer = Self::used(len);
+        let mut buffer = Self::recycled(len);
         buffer.clear();
         buffer
     }
@@ -124,7 +125,8 @@ impl Buffer {
         if len <= MAX_UNPOOLED {
             return Self::with_capacity(len);
         }
-        Self::used(len + ALIGNMENT).align(0)
+        let initial_len = 0;
+        Self::recycled(len + ALIGNMENT).align(initial_len)
     }
 
     /// Sets the length to the padding and `len` more bytes, which must fit the capacity.
@@ -139,19 +141,19 @@ impl Buffer {
     }
 
     /// Returns a buffer that may still have the length and the data of its last use.
-    fn used(len: usize) -> Self {
+    fn recycled(len: usize) -> Self {
         if len <= MAX_UNPOOLED {
             return Self { memory: Vec::with_capacity(len), class: None, start: 0 };
         }
 
         let class = size_class(len);
-        let used = POOL.lock().take(class);
-        if used.is_none() {
+        let idle = POOL.lock().take(class);
+        if idle.is_none() {
             trim();
         }
 
         Self {
-            memory: used.unwrap_or_else(|| Vec::with_capacity(class)),
+            memory: idle.unwrap_or_else(|| Vec::with_capacity(class)),
             class: Some(class),
             start: 0,
         }
@@ -206,7 +208,7 @@ pub fn filled<E>(len: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> R
         fill(&mut memory)?;
         return Ok(memory.into());
     }
-    let mut buffer = Buffer::used(len + ALIGNMENT).align(len);
+    let mut buffer = Buffer::recycled(len + ALIGNMENT).align(len);
     fill(&mut buffer.memory[buffer.start..])?;
     Ok(buffer.freeze())
 }

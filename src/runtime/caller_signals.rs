@@ -9,6 +9,10 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use libc::{
+    SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN,
+    SIGTTOU, SIGURG, SIGWINCH,
+};
 use parking_lot::{Condvar, Mutex};
 
 use super::cancel::Cancel;
@@ -18,10 +22,10 @@ use super::worker::Worker;
 const MIN_WAIT_AGE: Duration = Duration::from_millis(50);
 /// Pause between polls. It is extended to the duration of the last poll if that was longer.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a handled signal must stay pending before it cancels a wait. An ordinary sync completes
+/// The time for which a handled signal must stay pending before it cancels a wait. An ordinary sync completes
 /// sooner, so its caller sees no EINTR.
 const HANDLED_SIGNAL_GRACE: Duration = Duration::from_millis(400);
-/// How long a normally exiting process may wait for its files to close. The kernel drops all
+/// The time that a normally exiting process may wait for its files to close. The kernel drops all
 /// signals to it in that state, including SIGKILL.
 const EXIT_GRACE: Duration = Duration::from_secs(10);
 /// Maximum concurrent waits. Each blocks an application thread, so real counts are lower.
@@ -30,17 +34,23 @@ const MAX_WAITS: usize = 65_536;
 /// because a killed process closes its files one at a time.
 const DYING_WINDOW: Duration = Duration::from_secs(10);
 
-/// Signals that request termination: HUP, INT, QUIT, TERM.
-const TERMINATION_SIGNALS: u64 = bit(1) | bit(2) | bit(3) | bit(15);
-const KILL: u64 = bit(9);
-/// Signals that do not terminate by default: CHLD, CONT, STOP, TSTP, TTIN, TTOU, URG, WINCH.
-const NON_FATAL_SIGNALS: u64 =
-    bit(17) | bit(18) | bit(19) | bit(20) | bit(21) | bit(22) | bit(23) | bit(28);
+/// Signals that request termination.
+const TERMINATION_SIGNALS: u64 = bit(SIGHUP) | bit(SIGINT) | bit(SIGQUIT) | bit(SIGTERM);
+const KILL: u64 = bit(SIGKILL);
+/// Signals that do not terminate by default.
+const NON_FATAL_SIGNALS: u64 = bit(SIGCHLD)
+    | bit(SIGCONT)
+    | bit(SIGSTOP)
+    | bit(SIGTSTP)
+    | bit(SIGTTIN)
+    | bit(SIGTTOU)
+    | bit(SIGURG)
+    | bit(SIGWINCH);
 /// The `PF_EXITING` flag in `/proc/TID/stat` (`include/linux/sched.h`).
 const EXITING: u64 = 0x4;
 
 /// Returns the bit of a signal in the masks of `/proc/TID/status`.
-const fn bit(signal: u32) -> u64 {
+const fn bit(signal: i32) -> u64 {
     1 << (signal - 1)
 }
 
@@ -146,6 +156,19 @@ struct WaitEntry {
     cancel: Cancel,
 }
 
+impl WaitEntry {
+    /// Returns whether the caller is visible and has waited long enough to be polled.
+    fn is_due(&self) -> bool {
+        self.tid != 0 && self.since.elapsed() >= MIN_WAIT_AGE && !self.cancel.is_cancelled()
+    }
+}
+
+/// A wait whose caller is polled after the state has been unlocked.
+struct DueWait {
+    id: u64,
+    tid: u32,
+}
+
 #[derive(Default)]
 struct State {
     waits: BTreeMap<u64, WaitEntry>,
@@ -157,6 +180,7 @@ struct State {
     idle: bool,
     #[cfg(test)]
     wakes: u64,
+    /// [`Callers`] has been dropped, so the watcher must exit.
     ended: bool,
 }
 
@@ -253,44 +277,41 @@ impl Callers {
 impl Shared {
     /// The loop of the watcher thread. It ends when [`Callers`] is dropped.
     fn run(&self) {
-        loop {
-            let due: Vec<(u64, u32)> = {
-                let mut state = self.state.lock();
-                while state.waits.is_empty() && !state.ended {
-                    state.idle = true;
-                    self.wake.wait(&mut state);
-                }
-
-                state.idle = false;
-                #[cfg(test)]
-                {
-                    state.wakes += 1;
-                }
-
-                if state.ended {
-                    return;
-                }
-
-                let is_due = |(_, entry): &(&u64, &WaitEntry)| {
-                    entry.tid != 0
-                        && entry.since.elapsed() >= MIN_WAIT_AGE
-                        && !entry.cancel.is_cancelled()
-                };
-                state.waits.iter().filter(is_due).map(|(id, entry)| (*id, entry.tid)).collect()
-            };
-
+        while let Some(due) = self.await_due_waits() {
             let start = Instant::now();
-            for (id, tid) in due {
+            for DueWait { id, tid } in due {
                 self.apply_verdict(id, tid, probe(tid));
             }
 
-            let took = start.elapsed();
+            let poll_time = start.elapsed();
             let mut state = self.state.lock();
             state.dying.retain(|_, cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
             if !state.ended {
-                self.wake.wait_for(&mut state, POLL_INTERVAL.max(took));
+                self.wake.wait_for(&mut state, POLL_INTERVAL.max(poll_time));
             }
         }
+    }
+
+    /// Sleeps while there are no waits, and then returns those whose callers are to be polled.
+    /// Returns `None` once [`Callers`] is dropped.
+    fn await_due_waits(&self) -> Option<Vec<DueWait>> {
+        let mut state = self.state.lock();
+        while state.waits.is_empty() && !state.ended {
+            state.idle = true;
+            self.wake.wait(&mut state);
+        }
+
+        state.idle = false;
+        #[cfg(test)]
+        {
+            state.wakes += 1;
+        }
+        if state.ended {
+            return None;
+        }
+
+        let due = state.waits.iter().filter(|(_, entry)| entry.is_due());
+        Some(due.map(|(id, entry)| DueWait { id: *id, tid: entry.tid }).collect())
     }
 
     /// Cancels the wait `id` if `verdict` calls for it and any grace period has passed.

@@ -1,5 +1,8 @@
 //! The syntax of key and token files: shell assignments, INI sections and single tokens.
 //!
+//! Users copy these files from other tools and from web pages, so the parser accepts the forms that
+//! those produce: `export`, `set` and `$env:` prefixes, typographic quotes, and trailing comments.
+//!
 //! An error gives the line and the cause, and never quotes the file.
 
 use std::collections::BTreeMap;
@@ -51,9 +54,17 @@ pub(crate) fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     lines.filter(|(_, line)| !line.is_empty() && !line.starts_with(['#', ';']))
 }
 
+/// A trimmed line that is neither blank nor a comment.
+#[derive(Clone, Copy)]
+struct ContentLine<'a> {
+    /// The line's number, starting at 1.
+    number: usize,
+    line: &'a str,
+}
+
 /// Returns the content lines of `section`. Lines before the first header belong to the default
 /// section, or to any section if there are no headers.
-fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<(usize, &'a str)>, KeyFileError> {
+fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>>, KeyFileError> {
     let mut leading = Vec::new();
     let mut selected = None::<Vec<_>>;
     // `None` until the first header.
@@ -76,8 +87,8 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<(usize, &'a str
         }
 
         match (is_in_section, &mut selected) {
-            (None, _) => leading.push((number, line)),
-            (Some(true), Some(lines)) => lines.push((number, line)),
+            (None, _) => leading.push(ContentLine { number, line }),
+            (Some(true), Some(lines)) => lines.push(ContentLine { number, line }),
             _ => {}
         }
     }
@@ -130,11 +141,12 @@ pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
 
     // A password may contain spaces, so there the comment mark must stand alone.
     let is_password = text.to_ascii_lowercase().contains("basic:");
-    let comment = text.match_indices(['#', ';']).find(|(at, mark)| {
-        let stands_alone = text[at + 1..].chars().next().is_none_or(char::is_whitespace);
-        text[..*at].ends_with(char::is_whitespace) && (!is_password || stands_alone && *mark == "#")
+    let comment = text.match_indices(['#', ';']).find(|(position, mark)| {
+        let stands_alone = text[position + 1..].chars().next().is_none_or(char::is_whitespace);
+        text[..*position].ends_with(char::is_whitespace)
+            && (!is_password || stands_alone && *mark == "#")
     });
-    Ok(comment.map_or(text, |(at, _)| text[..at].trim_end()))
+    Ok(comment.map_or(text, |(position, _)| text[..position].trim_end()))
 }
 
 /// Like [`value`], for the right side of an assignment, which may end in `;`.
@@ -152,7 +164,7 @@ fn assigned_value(text: &str) -> Result<&str, &'static str> {
 /// as unset. As in a shell, the last assignment to a name applies.
 pub(super) fn named(text: &str, section: &str) -> Result<BTreeMap<String, Secret>, KeyFileError> {
     let mut found = BTreeMap::new();
-    for (number, line) in section_lines(text, section)? {
+    for ContentLine { number, line } in section_lines(text, section)? {
         let fail = |cause| KeyFileError::Line(number, cause);
         let assignment = without_command(line).unwrap_or(line).split_once('=');
         let (name, text) = assignment.ok_or(fail("write NAME=VALUE"))?;
@@ -191,24 +203,7 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
         return Ok(Secret::new(only_word.to_owned()));
     }
 
-    let (number, line) = match section_lines(text, DEFAULT_SECTION) {
-        Ok(lines) => match lines[..] {
-            [] => return Err(KeyFileError::NoToken),
-            [only] => only,
-            [(first, _), (second, _), ..] => {
-                return Err(KeyFileError::SeveralTokens(first, second));
-            }
-        },
-        Err(KeyFileError::NoSection(_)) => {
-            let number = content_lines(text).next().map_or(1, |(number, _)| number);
-            return Err(KeyFileError::Line(
-                number,
-                "a token file can only have a [default] section",
-            ));
-        }
-        Err(error) => return Err(error),
-    };
-
+    let ContentLine { number, line } = token_line(text)?;
     let fail = |cause| KeyFileError::Line(number, cause);
     let command = without_command(line);
     // Base64 tokens contain `=` too, so only a plausible name makes the line an assignment.
@@ -237,6 +232,25 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
     }
 }
 
+/// Returns the only content line of a token file.
+fn token_line(text: &str) -> Result<ContentLine<'_>, KeyFileError> {
+    let lines = match section_lines(text, DEFAULT_SECTION) {
+        Err(KeyFileError::NoSection(_)) => {
+            let number = content_lines(text).next().map_or(1, |(number, _)| number);
+            let cause = "a token file can only have a [default] section";
+            return Err(KeyFileError::Line(number, cause));
+        }
+        lines => lines?,
+    };
+
+    match lines[..] {
+        [] => Err(KeyFileError::NoToken),
+        [only] => Ok(only),
+        [first, second, ..] => Err(KeyFileError::SeveralTokens(first.number, second.number)),
+    }
+}
+
+/// Returns whether `name` looks like a variable that holds a token, such as `API_KEY`.
 fn is_token_name(name: &str) -> bool {
     const WORDS: [&str; 6] = ["token", "jwt", "key", "auth", "secret", "password"];
     let name = name.trim_end().to_ascii_lowercase();

@@ -4,6 +4,12 @@
 //! at that moment (see `Worker::run`).
 
 use std::sync::mpsc::sync_channel;
+use std::thread::ScopedJoinHandle;
+
+/// Waits for a thread, and passes its panic on to the caller.
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
 
 /// Calls `produce` until it returns `None`, and passes each item in order to `consume` on another thread.
 /// At most two items are in memory at a time.
@@ -39,7 +45,7 @@ pub fn side_by_side<A, B: Send>(
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("cairn-beside".into());
         let thread = thread.spawn_scoped(scope, background)?;
-        Ok((foreground(), thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
+        Ok((foreground(), join(thread)))
     })
 }
 
@@ -50,16 +56,14 @@ pub(crate) fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R 
         let work = &work;
         let spawn = |item| std::thread::Builder::new().spawn_scoped(scope, move || work(item));
         let threads: Vec<_> = items.iter().map(spawn).collect();
-        let finish =
-            |(item, thread): (_, std::io::Result<std::thread::ScopedJoinHandle<'_, R>>)| {
-                match thread {
-                    Ok(thread) => {
-                        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-                    }
-                    Err(_) => work(item),
-                }
-            };
-        items.iter().zip(threads).map(finish).collect()
+        let mut results = Vec::with_capacity(items.len());
+        for (item, thread) in items.iter().zip(threads) {
+            results.push(match thread {
+                Ok(thread) => join(thread),
+                Err(_) => work(item),
+            });
+        }
+        results
     })
 }
 
@@ -71,7 +75,7 @@ pub(crate) fn on_threads(threads: usize, work: impl Fn() + Sync) {
         let others: Vec<_> = (1..threads).filter_map(spawn).collect();
         work();
         for thread in others {
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            join(thread);
         }
     });
 }

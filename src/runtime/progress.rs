@@ -20,7 +20,7 @@ use super::worker::Worker;
 const MIN_STEP_BYTES: usize = 4 << 10;
 /// [`reporting`] reports progress once per this many items.
 const ITEMS_PER_STEP: usize = 256;
-/// How often a call looks at the progress of the calls that it may be waiting for.
+/// The interval at which a call checks the progress of the calls that it may be waiting for.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
@@ -29,7 +29,9 @@ tokio::task_local! {
 
 /// The time of the latest progress among calls that wait for each other, such as those of a backend.
 #[derive(Default)]
-pub(crate) struct SharedProgress(Mutex<Option<Instant>>);
+pub(crate) struct SharedProgress {
+    latest: Mutex<Option<Instant>>,
+}
 
 /// The state of one watch's timeout.
 struct Timer {
@@ -78,7 +80,7 @@ impl Watch {
         // Work that has no transfer of its own may be queued behind another call's.
         let has_no_transfer = self.timer.lock().transfers == 0;
         if has_no_transfer
-            && let Some(latest) = self.shared.as_ref().and_then(|shared| *shared.0.lock())
+            && let Some(latest) = self.shared.as_ref().and_then(|shared| *shared.latest.lock())
         {
             self.restart(latest);
         }
@@ -156,7 +158,7 @@ pub(crate) fn report() {
     let now = Instant::now();
     watch.restart(now);
     for shared in self_and_outer(Some(&watch)).filter_map(|watch| watch.shared.as_ref()) {
-        *shared.0.lock() = Some(now);
+        *shared.latest.lock() = Some(now);
     }
 }
 
@@ -175,7 +177,8 @@ pub(crate) struct ReportingReader<R>(pub R);
 
 impl<R: Read> Read for ReportingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let len = self.0.read(buffer)?;
+        let Self(reader) = self;
+        let len = reader.read(buffer)?;
         report();
         Ok(len)
     }
@@ -192,19 +195,21 @@ pub(crate) fn restart_deadline(start: Instant) {
 /// Awaits `wait` with the current timeouts suspended, and restarts them afterwards. The caller must
 /// bound the wait itself.
 pub(crate) async fn paused<T>(wait: impl Future<Output = T>) -> T {
-    let pause = Pause(current());
-    for watch in self_and_outer(pause.0.as_deref()) {
+    let pause = Pause { watch: current() };
+    for watch in self_and_outer(pause.watch.as_deref()) {
         watch.timer.lock().pauses += 1;
     }
     wait.await
 }
 
 /// Ends a [`paused`] wait when it is dropped, even if the wait was cancelled.
-struct Pause(Option<Arc<Watch>>);
+struct Pause {
+    watch: Option<Arc<Watch>>,
+}
 
 impl Drop for Pause {
     fn drop(&mut self) {
-        for watch in self_and_outer(self.0.as_deref()) {
+        for watch in self_and_outer(self.watch.as_deref()) {
             let mut timer = watch.timer.lock();
             debug_assert!(timer.pauses > 0, "a pause ended that had not begun");
             timer.pauses -= 1;

@@ -24,8 +24,9 @@ struct State {
     /// Bytes in memory.
     memory: usize,
     file: Option<Arc<File>>,
-    /// Slots available for reuse. `slots` is the total allocated.
+    /// Slots available for reuse.
     free: Vec<u64>,
+    /// Number of slots allocated, including the free ones.
     slots: u64,
 }
 
@@ -47,7 +48,8 @@ pub struct Held {
     storage: Storage,
 }
 
-fn unnamed(dir: &Path) -> io::Result<File> {
+/// Creates a file without a name in `dir`.
+fn create_unnamed_file(dir: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).mode(0o600);
     let flag = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
@@ -92,7 +94,7 @@ impl Spool {
         let file = if let Some(file) = &state.file {
             Arc::clone(file)
         } else {
-            Arc::clone(state.file.insert(Arc::new(unnamed(&self.dir)?)))
+            Arc::clone(state.file.insert(Arc::new(create_unnamed_file(&self.dir)?)))
         };
 
         let slot = match state.free.pop() {

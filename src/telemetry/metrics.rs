@@ -1,4 +1,8 @@
 //! The process-wide Prometheus registry and the declarations of all metrics.
+//!
+//! The `metrics!` table declares each metric once, with its field, name and help text. Code updates
+//! a metric without labels through its public field of [`metrics()`]. A metric with labels has a
+//! method on [`Metrics`] instead, which keeps the label types private.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
@@ -262,7 +266,8 @@ metrics! {
     pub checkpoint_copies: Gauge = Gauge::default(),
         "cairn_checkpoint_copies", "Locations with a complete copy of the newest checkpoint";
     pub follower_lag_seconds: Gauge<f64, AtomicU64> = Gauge::default(),
-        "cairn_replication_follower_lag_seconds", "Time since a follower last had every acknowledged write, in seconds";
+        "cairn_replication_follower_lag_seconds",
+        "Time since a follower last had every acknowledged write, in seconds";
     cluster_node: Family<ClusterNode, Gauge> = Family::default(),
         "cairn_cluster_node", "1 for this node's role and state in its cluster";
     pub cluster_epoch: Gauge = Gauge::default(),
@@ -339,6 +344,7 @@ impl Metrics {
         self.replication_waiting_files.clear();
     }
 
+    /// Sets the time of a backend's last whole state, and the number of files that it lacks.
     pub(crate) fn backend_coverage(&self, backend: &str, whole_time_s: i64, lacking_files: i64) {
         let name = BackendName { backend: backend.to_owned() };
         self.replication_whole_time.get_or_create(&name).set(whole_time_s);

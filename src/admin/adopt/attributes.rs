@@ -25,6 +25,7 @@ use crate::vfs::{SetAttr, Vfs, VfsError};
 const FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 /// The longest value of an extended attribute, and the longest list of names.
 const MAX_XATTR_BYTES: usize = 64 << 10;
+/// The Linux file types, each with its counterpart in a volume.
 const KINDS: [(FileType, FileKind); 7] = [
     (FileType::RegularFile, FileKind::File),
     (FileType::Directory, FileKind::Directory),
@@ -34,6 +35,9 @@ const KINDS: [(FileType, FileKind); 7] = [
     (FileType::CharacterDevice, FileKind::CharDevice),
     (FileType::BlockDevice, FileKind::BlockDevice),
 ];
+
+/// The flags of `setxattr` that let it either create or replace an attribute.
+const CREATE_OR_REPLACE: (bool, bool) = (false, false);
 
 /// The attributes of a plain file or of an inode of the volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +54,7 @@ pub(super) struct Attributes {
     /// The target of a symbolic link.
     pub target: Vec<u8>,
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The immutable and append-only bits.
     pub flags: u32,
 }
 
@@ -61,6 +66,7 @@ pub(super) fn is_storable(name: &[u8]) -> bool {
     is_acl || (has_known_prefix && !name.starts_with(b"user.cairn."))
 }
 
+/// Lists the extended attributes of `path`. The list is empty if its filesystem supports none.
 pub(super) fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     let mut list = Vec::with_capacity(MAX_XATTR_BYTES);
     match rustix::fs::llistxattr(path, rustix::buffer::spare_capacity(&mut list)) {
@@ -70,11 +76,28 @@ pub(super) fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     Ok(list.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect())
 }
 
+/// Reads the values of the extended attributes that a volume can store.
+fn storable_xattrs(path: &Path) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let mut xattrs = BTreeMap::new();
+    for name in xattr_names(path)?.into_iter().filter(|name| is_storable(name)) {
+        let mut value = vec![0; MAX_XATTR_BYTES];
+        let len = match rustix::fs::lgetxattr(path, name.as_slice(), &mut value[..]) {
+            // The attribute has been removed since the listing.
+            Err(Errno::NODATA) => continue,
+            result => result?,
+        };
+        xattrs.insert(name, value[..len].to_vec());
+    }
+    Ok(xattrs)
+}
+
+/// Returns the immutable and append-only flags of `path`, without following a symbolic link.
 pub(super) fn flags_of(path: &Path) -> io::Result<u32> {
     let metadata = rustix::fs::statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
     Ok(metadata.stx_attributes.bits() as u32 & FLAGS.bits())
 }
 
+/// Sets the immutable and append-only flags. The file is opened only if they differ.
 pub(super) fn set_flags(path: &Path, flags: u32) -> io::Result<()> {
     if flags_of(path)? == flags {
         return Ok(());
@@ -114,19 +137,9 @@ impl Attributes {
     pub fn of_plain(path: &Path) -> io::Result<Self> {
         let metadata = fs::symlink_metadata(path)?;
         let file_type = FileType::from_raw_mode(metadata.mode());
-        let (_, kind) = *KINDS.iter().find(|(known, _)| *known == file_type).ok_or(Errno::INVAL)?;
+        let (_, kind) = *KINDS.iter().find(|(plain, _)| *plain == file_type).ok_or(Errno::INVAL)?;
 
-        let mut xattrs = BTreeMap::new();
-        for name in xattr_names(path)?.into_iter().filter(|name| is_storable(name)) {
-            let mut value = vec![0; MAX_XATTR_BYTES];
-            match rustix::fs::lgetxattr(path, name.as_slice(), &mut value[..]) {
-                Err(Errno::NODATA) => {}
-                len => {
-                    xattrs.insert(name, value[..len?].to_vec());
-                }
-            }
-        }
-
+        let xattrs = storable_xattrs(path)?;
         let target = if metadata.is_symlink() { fs::read_link(path)? } else { PathBuf::new() };
         let time = |seconds, nanoseconds: i64| Timestamp {
             seconds,
@@ -183,13 +196,15 @@ impl Attributes {
         Ok(vfs.make(parent, name, self.kind, (self.mode, self.rdev), owner, &self.target)?.ino)
     }
 
+    /// Gives an inode of the volume these attributes, and removes its other extended attributes.
+    /// The flags are cleared first and set last, because they forbid the other changes.
     pub fn apply_to_inode(&self, vfs: &Vfs, ino: Ino) -> Result<(), VfsError> {
         set_inode_flags(vfs, ino, 0)?;
         for name in vfs.list_xattrs(ino)?.iter().filter(|name| !self.xattrs.contains_key(*name)) {
             vfs.remove_xattr(ino, name)?;
         }
         for (name, value) in &self.xattrs {
-            vfs.set_xattr(ino, name, value, (false, false))?;
+            vfs.set_xattr(ino, name, value, CREATE_OR_REPLACE)?;
         }
 
         let set = SetAttr {

@@ -1,4 +1,7 @@
 //! Copies and compares the bytes of a plain file and a file of the volume. Holes are not read.
+//!
+//! Files are processed in aligned chunks of [`CHUNK`] bytes. A seek for data finds the next chunk
+//! that is not entirely a hole, so the work for a sparse file is proportional to its data.
 
 use std::fs::File;
 use std::io;
@@ -100,7 +103,8 @@ impl<'v> VolumeFile<'v> {
     }
 
     fn next_chunk(&self, offset: u64) -> io::Result<u64> {
-        match self.vfs.seek(self.handle, offset, false) {
+        let seeks_hole = false;
+        match self.vfs.seek(self.handle, offset, seeks_hole) {
             Err(VfsError::Posix(Errno::NXIO)) => Ok(u64::MAX),
             found => Ok(found.map_err(io::Error::other)? / CHUNK * CHUNK),
         }
@@ -111,6 +115,7 @@ impl<'v> VolumeFile<'v> {
         Ok(&buffer[..len])
     }
 
+    /// Fills this file with the data of `plain`. `copied` receives the length of each chunk.
     pub fn copy_from(&self, plain: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
         let mut buffer = self.buffer();
         let mut end = 0;
@@ -129,7 +134,8 @@ impl<'v> VolumeFile<'v> {
         Ok(())
     }
 
-    /// Leaves each page of zeros as a hole, which restores those that are smaller than a chunk.
+    /// Writes this file's data to `plain`. Each page of zeros is left as a hole, which restores the
+    /// holes that are smaller than a chunk.
     pub fn copy_to(&self, plain: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
         let mut buffer = self.buffer();
         let mut writeback = Writeback::default();
@@ -156,6 +162,7 @@ impl<'v> VolumeFile<'v> {
         plain.set_len(self.size)
     }
 
+    /// Returns whether `plain` has the same length and bytes as this file.
     pub fn equals(&self, plain: &File) -> io::Result<bool> {
         let mut volume_buffer = self.buffer();
         let mut plain_buffer = self.buffer();

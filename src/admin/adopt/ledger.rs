@@ -39,7 +39,7 @@ const BATCH_BYTES: u64 = 512 << 20;
 /// Each file is charged this much more than its data, for its metadata and its last block.
 const FILE_OVERHEAD: u64 = 4096;
 
-/// How far the move of an item has come. The numbers are stored in the ledger.
+/// The stage of an item's move. The numbers are stored in the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     /// The item is listed, and its copy has not been started.
@@ -79,6 +79,7 @@ pub(super) struct Link {
     /// The directory in the volume.
     pub parent: Ino,
     pub name: OsString,
+    /// The name in the volume, which differs from `name` after a conflict.
     pub copy_name: OsString,
     /// For a file that leaves the volume, its inode. For one that enters, a number that its hard
     /// links share, if it has any.
@@ -115,8 +116,10 @@ impl Item {
 
     /// Returns the inode of an item that leaves the volume.
     pub fn inode(&self) -> io::Result<Ino> {
-        let number = self.first().inode;
-        number.map(Ino).ok_or_else(|| io::Error::other("the ledger lacks an inode number"))
+        self.first()
+            .inode
+            .map(Ino)
+            .ok_or_else(|| io::Error::other("the ledger lacks an inode number"))
     }
 
     pub fn bytes(&self) -> u64 {
@@ -129,18 +132,18 @@ impl Item {
     }
 }
 
-fn number(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<u64>> {
+fn optional_u64(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<u64>> {
     Ok(row.get::<_, Option<i64>>(column)?.map(i64::cast_unsigned))
 }
 
-fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
+fn os_string(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
     Ok(OsString::from_vec(row.get::<_, Option<Vec<u8>>>(column)?.unwrap_or_default()))
 }
 
 /// `SQLite` opens its file by path, which another user may be able to redirect. So a name is not
 /// trusted to stay in its directory.
 fn entry_name(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
-    let name = text(row, column)?;
+    let name = os_string(row, column)?;
     if Path::new(&name).file_name() == Some(&name) {
         return Ok(name);
     }
@@ -152,7 +155,9 @@ fn unusable(error: rusqlite::Error) -> Error {
 }
 
 /// An open ledger.
-pub(super) struct Ledger(Connection);
+pub(super) struct Ledger {
+    connection: Connection,
+}
 
 impl Ledger {
     pub fn exists(volume: &Path) -> bool {
@@ -169,9 +174,9 @@ impl Ledger {
     }
 
     fn open_file(path: &Path) -> Result<Self> {
-        let db = Connection::open(path).map_err(unusable)?;
-        db.execute_batch(SCHEMA).map_err(unusable)?;
-        Ok(Self(db))
+        let connection = Connection::open(path).map_err(unusable)?;
+        connection.execute_batch(SCHEMA).map_err(unusable)?;
+        Ok(Self { connection })
     }
 
     pub fn delete(volume: &Path) -> Result<()> {
@@ -179,12 +184,13 @@ impl Ledger {
         if_present(std::fs::remove_file(&path)).map(drop).map_err(cannot("remove", &path))
     }
 
+    /// Makes the changes durable, and begins the next transaction.
     pub fn commit(&self) -> Result<()> {
-        self.0.execute_batch("COMMIT; BEGIN").map_err(unusable)
+        self.connection.execute_batch("COMMIT; BEGIN").map_err(unusable)
     }
 
     fn execute(&self, sql: &str, values: impl Params) -> Result<()> {
-        let mut statement = self.0.prepare_cached(sql).map_err(unusable)?;
+        let mut statement = self.connection.prepare_cached(sql).map_err(unusable)?;
         statement.execute(values).map(drop).map_err(unusable)
     }
 
@@ -194,12 +200,12 @@ impl Ledger {
         values: impl Params,
         read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>> {
-        let mut statement = self.0.prepare_cached(sql).map_err(unusable)?;
+        let mut statement = self.connection.prepare_cached(sql).map_err(unusable)?;
         statement.query_map(values, read).and_then(Iterator::collect).map_err(unusable)
     }
 
     fn count(&self, sql: &str, values: impl Params) -> Result<u64> {
-        Ok(self.query(sql, values, |row| number(row, 0))?.pop().flatten().unwrap_or(0))
+        Ok(self.query(sql, values, |row| optional_u64(row, 0))?.pop().flatten().unwrap_or(0))
     }
 
     /// Adds a directory, unless it is listed. The top has the empty path and no parent.
@@ -213,9 +219,9 @@ impl Ledger {
         let read = |row: &Row<'_>| {
             Ok(DirectoryRow {
                 id: row.get(0)?,
-                path: text(row, 1)?.into(),
-                ino: number(row, 2)?.map(Ino),
-                parent: number(row, 3)?.map(Ino),
+                path: os_string(row, 1)?.into(),
+                ino: optional_u64(row, 2)?.map(Ino),
+                parent: optional_u64(row, 3)?.map(Ino),
                 is_merged: row.get(4)?,
                 attributes: row.get(5)?,
             })
@@ -227,6 +233,7 @@ impl Ledger {
         self.find_directory("own.id = ?", id)
     }
 
+    /// Returns the folder itself, which is always the first row.
     pub fn top(&self) -> Result<Option<DirectoryRow>> {
         self.directory(1)
     }
@@ -241,6 +248,7 @@ impl Ledger {
         Ok(())
     }
 
+    /// Visits children before their parents.
     pub fn bottom_up(&self, mut visit: impl FnMut(DirectoryRow) -> Result<()>) -> Result<()> {
         let mut last = i64::MAX;
         while let Some(row) = self.find_directory("own.id < ? ORDER BY own.id DESC", last)? {
@@ -250,6 +258,7 @@ impl Ledger {
         Ok(())
     }
 
+    /// Records the inode that a directory has in the volume.
     pub fn set_directory_copy(&self, id: i64, ino: Ino, is_merged: bool) -> Result<()> {
         let sql = "UPDATE directories SET ino = ?, is_merged = ? WHERE id = ?";
         self.execute(sql, params![ino.0.cast_signed(), is_merged, id])
@@ -298,11 +307,11 @@ impl Ledger {
             Ok(Link {
                 id: row.get(0)?,
                 directory_id: row.get(1)?,
-                directory: text(row, 2)?.into(),
+                directory: os_string(row, 2)?.into(),
                 parent: Ino(row.get::<_, i64>(3)?.cast_unsigned()),
                 name: entry_name(row, 4)?,
-                copy_name: text(row, 5)?,
-                inode: number(row, 6)?,
+                copy_name: os_string(row, 5)?,
+                inode: optional_u64(row, 6)?,
                 bytes: row.get::<_, i64>(7)?.cast_unsigned(),
             })
         })
@@ -338,6 +347,13 @@ impl Ledger {
         }
 
         Ok(items)
+    }
+
+    /// Returns whether any item is in `state`.
+    pub fn has_items(&self, state: State) -> Result<bool> {
+        let mut cursor = 0;
+        let space = 0;
+        Ok(!self.batch(state, &mut cursor, space)?.is_empty())
     }
 
     /// Calls `visit` with all items in `state`, one batch at a time.

@@ -1,10 +1,13 @@
 //! `cairn adopt`: moves a folder's files into the volume, in passes until the folder is empty.
 //!
+//! Each pass lists the folder, copies the new entries, waits until a backend has the copies, and
+//! removes the originals. The [`Ledger`] records each step, so an interrupted run can resume.
 //! Originals are removed as late as the free space allows, so with enough space the folder stays
 //! complete while its files are uploaded.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
+use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -32,9 +35,9 @@ use crate::volume::mountpoint::transition::Transition;
 
 /// The passes after which a folder that other programs keep changing is reported as busy.
 const MAX_PASSES: u32 = 8;
-/// How many times, and at which interval, the folder is examined before a file that stays open for
-/// writing stops the adoption.
+/// The number of surveys after which a file that stays open for writing stops the adoption.
 const WRITER_CHECKS: u32 = 5;
+/// The pause between those surveys.
 const WRITER_PAUSE: Duration = Duration::from_secs(1);
 /// The states of items that have both an original and a copy.
 const DUPLICATED: [State; 2] = [State::Removing, State::Copied];
@@ -108,6 +111,23 @@ struct Stages {
     removed: u64,
 }
 
+/// An entry of the folder that is about to be copied.
+struct OpenOriginal {
+    attributes: Attributes,
+    /// `None` if the entry has no data to copy.
+    file: Option<File>,
+}
+
+impl OpenOriginal {
+    fn open(folder: &Folder, directory: &Path, name: &OsStr) -> io::Result<Self> {
+        let directory = folder.directory(directory)?;
+        let path = directory.entry(name);
+        let attributes = Attributes::of_plain(&path)?;
+        let file = if attributes.size > 0 { Some(open_for_reading(&path)?) } else { None };
+        Ok(Self { attributes, file })
+    }
+}
+
 /// One run of `cairn adopt`.
 struct Adoption<'a> {
     volume: &'a Volume,
@@ -138,6 +158,7 @@ impl<'a> Adoption<'a> {
         }
     }
 
+    /// Repeats the passes until the folder is empty, and fails after [`MAX_PASSES`].
     fn run(&mut self) -> Result<()> {
         self.undo_incomplete_steps()?;
         for state in DUPLICATED {
@@ -155,7 +176,7 @@ impl<'a> Adoption<'a> {
             self.originals.discard_outdated()?;
             self.commit()?;
             self.survey()?;
-            if self.ledger.batch(State::Found, &mut 0, 0)?.is_empty() {
+            if !self.ledger.has_items(State::Found)? {
                 self.remove_originals()?;
                 if self.survey()?.files == 0 && self.finish()? {
                     return Ok(());
@@ -164,7 +185,8 @@ impl<'a> Adoption<'a> {
         }
 
         let mut changing = Findings::default();
-        for item in self.ledger.batch(State::Found, &mut 0, u64::MAX)? {
+        let mut cursor = 0;
+        for item in self.ledger.batch(State::Found, &mut cursor, u64::MAX)? {
             changing.add_at(&self.originals.folder.path.join(item.first().path()), "changed again");
         }
         Err(busy(format!("a program keeps changing the folder:{changing}")).with_hint("close it"))
@@ -242,11 +264,11 @@ impl<'a> Adoption<'a> {
     /// Creates the volume's counterpart of a directory, or merges it with an existing one.
     fn make_directory(&mut self, row: &DirectoryRow, is_merging: bool) -> Result<()> {
         let vfs = &self.volume.vfs;
-        let shown = self.originals.folder.path.join(&row.path);
+        let display_path = self.originals.folder.path.join(&row.path);
         if let Some(ino) = row.ino {
             if !row.is_merged {
                 // An earlier pass may have finished it, and set its flags.
-                set_inode_flags(vfs, ino, 0).map_err(cannot("copy", &shown))?;
+                set_inode_flags(vfs, ino, 0).map_err(cannot("copy", &display_path))?;
             }
             return Ok(());
         }
@@ -264,21 +286,22 @@ impl<'a> Adoption<'a> {
             && let Some(name) = row.path.file_name()
         {
             let volume = self.volume;
-            let look_up = |name: &OsStr| find(volume, parent, name).map_err(cannot("copy", &shown));
-            let name = self.choose_name(parent, name, &shown, |name| {
+            let look_up =
+                |name: &OsStr| find(volume, parent, name).map_err(cannot("copy", &display_path));
+            let name = self.choose_name(parent, name, &display_path, |name| {
                 Ok(look_up(name)?.is_none_or(|entry| entry.kind == FileKind::Directory))
             })?;
             ino = if let Some(existing) = look_up(&name)? {
                 existing.ino
             } else {
                 is_merged = false;
-                let name = volume_name(&name).map_err(cannot("copy", &shown))?;
-                attributes.create(vfs, parent, &name).map_err(cannot("copy", &shown))?
+                let name = volume_name(&name).map_err(cannot("copy", &display_path))?;
+                attributes.create(vfs, parent, &name).map_err(cannot("copy", &display_path))?
             };
         }
 
         if !is_merged {
-            attributes.apply_to_inode(vfs, ino).map_err(cannot("copy", &shown))?;
+            attributes.apply_to_inode(vfs, ino).map_err(cannot("copy", &display_path))?;
         }
         self.ledger.set_directory_copy(row.id, ino, is_merged)
     }
@@ -289,7 +312,7 @@ impl<'a> Adoption<'a> {
         &mut self,
         parent: Ino,
         name: &OsStr,
-        shown: &Path,
+        display_path: &Path,
         mut is_usable: impl FnMut(&OsStr) -> Result<bool>,
     ) -> Result<OsString> {
         let is_reserved = [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name.as_bytes());
@@ -300,11 +323,13 @@ impl<'a> Adoption<'a> {
 
         let chosen = conflict_name(name, number);
         if number > 0 {
-            self.moved.renamed.add_at(shown, format_args!("now {}", chosen.display()));
+            self.moved.renamed.add_at(display_path, format_args!("now {}", chosen.display()));
         }
         Ok(chosen)
     }
 
+    /// Copies the listed items in batches. When the disk has no space for the next batch, the
+    /// originals of the earlier ones are removed first.
     fn copy_all(&mut self) -> Result<()> {
         let volume = self.volume;
         let spare = || spare_bytes(&volume.dir).map_err(cannot("examine", &volume.dir));
@@ -317,7 +342,6 @@ impl<'a> Adoption<'a> {
             }
 
             let cost: u64 = items.iter().map(Item::cost).sum();
-
             if cost > space {
                 self.await_protection()?;
                 self.remove_originals()?;
@@ -328,7 +352,7 @@ impl<'a> Adoption<'a> {
             self.reserve_names(&mut items)?;
             for item in &items {
                 let copied = self.copy(item);
-                if self.originals.at("copy", item.first(), copied)? {
+                if self.originals.with_context("copy", item.first(), copied)? {
                     self.ledger.update(item, State::Copied)?;
                 } else {
                     self.ledger.forget(item)?;
@@ -346,19 +370,20 @@ impl<'a> Adoption<'a> {
         let mut reserved = HashSet::new();
         for item in items {
             for link in &mut item.links {
-                let shown = self.originals.folder.path.join(link.path());
-                link.copy_name = self.choose_name(link.parent, &link.name, &shown, |name| {
-                    let existing =
-                        find(volume, link.parent, name).map_err(cannot("copy", &shown))?;
-                    if existing.is_some() {
-                        return Ok(false);
-                    }
-                    // A conflict name must not take the name of another original.
-                    if name != link.name && ledger.has_link(link.directory_id, name)? {
-                        return Ok(false);
-                    }
-                    Ok(reserved.insert((link.parent, name.to_owned())))
-                })?;
+                let display_path = self.originals.folder.path.join(link.path());
+                link.copy_name =
+                    self.choose_name(link.parent, &link.name, &display_path, |name| {
+                        let existing = find(volume, link.parent, name)
+                            .map_err(cannot("copy", &display_path))?;
+                        if existing.is_some() {
+                            return Ok(false);
+                        }
+                        // A conflict name must not take the name of another original.
+                        if name != link.name && ledger.has_link(link.directory_id, name)? {
+                            return Ok(false);
+                        }
+                        Ok(reserved.insert((link.parent, name.to_owned())))
+                    })?;
             }
             ledger.update(item, State::Copying)?;
         }
@@ -370,16 +395,8 @@ impl<'a> Adoption<'a> {
     fn copy(&mut self, item: &Item) -> io::Result<bool> {
         let vfs = &self.volume.vfs;
         let Link { directory, name, parent, copy_name, .. } = item.first();
-        let opened = self.originals.folder.directory(directory).and_then(|directory| {
-            let attributes = Attributes::of_plain(&directory.entry(name))?;
-            let plain = if attributes.size > 0 {
-                Some(open_for_reading(&directory.entry(name))?)
-            } else {
-                None
-            };
-            Ok((attributes, plain))
-        });
-        let Some((attributes, plain)) = if_present(opened)? else { return Ok(false) };
+        let opened = OpenOriginal::open(self.originals.folder, directory, name);
+        let Some(OpenOriginal { attributes, file }) = if_present(opened)? else { return Ok(false) };
         if attributes.kind == FileKind::Directory {
             return Ok(false);
         }
@@ -392,7 +409,7 @@ impl<'a> Adoption<'a> {
 
         // Closing the copy starts its commit, for which a change of attributes would have to wait.
         let mut copy = None;
-        if let Some(plain) = plain {
+        if let Some(plain) = file {
             let copy = copy.insert(VolumeFile::open_new(vfs, ino, attributes.size)?);
             copy.copy_from(&plain, &mut |bytes| {
                 self.stages.copied += bytes;
@@ -408,7 +425,8 @@ impl<'a> Adoption<'a> {
         let volume = self.volume;
         let ledger = self.ledger;
         // One backend suffices, so uploads that remain are no error.
-        volume.drain(None, &mut |_| self.report())?;
+        let deadline = None;
+        volume.drain(deadline, &mut |_| self.report())?;
         self.stages.sent_before = volume.registry.uploaded_bytes();
         self.stages.uploaded = self.stages.copied;
 
@@ -460,9 +478,11 @@ impl<'a> Adoption<'a> {
                 return Ok(());
             }
 
-            let shown = self.originals.folder.path.join(&row.path);
+            let display_path = self.originals.folder.path.join(&row.path);
             match self.originals.directory_attributes(&row)? {
-                Some(original) => original.apply_to_inode(vfs, ino).map_err(cannot("copy", &shown)),
+                Some(original) => {
+                    original.apply_to_inode(vfs, ino).map_err(cannot("copy", &display_path))
+                }
                 None => self.discard_if_empty(&row, ino),
             }
         })?;

@@ -2,6 +2,10 @@
 //!
 //! Nothing is unlinked in the volume. Its local store becomes a cache, so the backends and the
 //! metadata stay as they are.
+//!
+//! [`prepare`] lists the files in the [`Ledger`], and [`leave`] writes them in batches. Each file is
+//! written to the work directory, synced and verified before it gets its name. Its blocks are
+//! dropped only after that, which frees the space for later batches.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -25,6 +29,7 @@ use super::report::{Findings, Meter, Moved, cannot};
 use super::staging::Staging;
 use crate::admin::ticking::with_ticks;
 use crate::config::{Config, LocalChange, LocalRole, OwnerMap, Settings};
+use crate::metadata::DentryRecord;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::runtime::{
     Directory, DiskSpace, Refusal, Reopened, SavedAttributes, failpoint, free_inodes, has_writer,
@@ -75,12 +80,10 @@ pub(crate) fn prepare(
     let needs = list(volume, &ledger)?;
     if !force {
         check_space(volume, folder, ledger.bytes(State::Found)?, &needs)?;
-        let total = volume.replicator.progress().pending;
-        volume.drain(None, &mut |replication| {
-            let done = total.saturating_sub(replication.pending);
-            progress(ProgressReport { what: "files replicated".into(), done, total: Some(total) });
+        await_replication(volume, progress)?;
+        ledger.each_batch(State::Found, |items| {
+            await_contents(volume, &content_roots(volume, items)?)
         })?;
-        ledger.each_batch(State::Found, |items| await_contents(volume, &roots(volume, items)?))?;
     }
 
     note_departure(volume, folder)?;
@@ -92,6 +95,17 @@ pub(crate) fn prepare(
     failpoint::reach("leave.listed");
     Transition::Left.begin(&volume.dir, folder)?;
     failpoint::reach("leave.begun");
+    Ok(())
+}
+
+/// Waits for the pending uploads, without a deadline.
+fn await_replication(volume: &Volume, progress: Progress<'_>) -> Result<()> {
+    let total = volume.replicator.progress().pending;
+    let deadline = None;
+    volume.drain(deadline, &mut |replication| {
+        let done = total.saturating_sub(replication.pending);
+        progress(ProgressReport { what: "files replicated".into(), done, total: Some(total) });
+    })?;
     Ok(())
 }
 
@@ -114,7 +128,7 @@ struct DiskNeeds {
     inodes: u64,
 }
 
-/// Adds the live tree to the ledger.
+/// Adds the live tree to the ledger, and returns what it needs on disk.
 fn list(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
     let mut needs = DiskNeeds::default();
     ledger.add_directory(None, Path::new(""), Some(Ino::ROOT))?;
@@ -131,21 +145,7 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
                         "the move needs the name /{WORK_DIRECTORY}; rename it"
                     )));
                 }
-
-                if entry.kind == FileKind::Directory {
-                    ledger.add_directory(Some(row.id), &row.path.join(name), Some(entry.ino))?;
-                    needs.inodes += 1;
-                    needs.overhead_bytes += BLOCK_BYTES;
-                } else {
-                    let record = volume.namespace.inode(entry.ino).map_err(failed)?;
-                    let bytes = record.size.saturating_sub(record.holes);
-                    ledger.add_link(row.id, name, Some(entry.ino.0), bytes)?;
-                    if record.nlink == 1 || ledger.link_count(entry.ino.0)? == 1 {
-                        needs.inodes += 1;
-                        needs.largest_bytes = needs.largest_bytes.max(bytes);
-                        needs.overhead_bytes += bytes.wrapping_neg() % BLOCK_BYTES;
-                    }
-                }
+                list_entry(volume, ledger, &row, name, entry, &mut needs)?;
             }
 
             if page.last {
@@ -156,6 +156,36 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
     Ok(needs)
 }
 
+/// Adds one entry of `parent` to the ledger. An inode with several names counts once in `needs`.
+fn list_entry(
+    volume: &Volume,
+    ledger: &Ledger,
+    parent: &DirectoryRow,
+    name: &OsStr,
+    entry: &DentryRecord,
+    needs: &mut DiskNeeds,
+) -> Result<()> {
+    if entry.kind == FileKind::Directory {
+        ledger.add_directory(Some(parent.id), &parent.path.join(name), Some(entry.ino))?;
+        needs.inodes += 1;
+        needs.overhead_bytes += BLOCK_BYTES;
+        return Ok(());
+    }
+
+    let record = volume.namespace.inode(entry.ino).map_err(failed)?;
+    let bytes = record.size.saturating_sub(record.holes);
+    let Ino(inode) = entry.ino;
+    ledger.add_link(parent.id, name, Some(inode), bytes)?;
+    if record.nlink == 1 || ledger.link_count(inode)? == 1 {
+        needs.inodes += 1;
+        needs.largest_bytes = needs.largest_bytes.max(bytes);
+        needs.overhead_bytes += bytes.wrapping_neg() % BLOCK_BYTES;
+    }
+    Ok(())
+}
+
+/// Fails unless the folder's disk has the inodes and the space for `bytes` of plain files. If the
+/// volume is on the same disk, the blocks that the move frees count as space.
 fn check_space(volume: &Volume, folder: &Path, bytes: u64, needs: &DiskNeeds) -> Result<()> {
     if let Some(free) = free_inodes(folder).filter(|free| *free < needs.inodes) {
         return Err(failed(format!(
@@ -194,7 +224,8 @@ fn check_space_to_undo(volume: &Volume, folder: &Path) -> Result<()> {
     check_space(volume, folder, bytes, &needs)
 }
 
-fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
+/// Returns the root CIDs of the items that have content.
+fn content_roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
     let mut roots = Vec::new();
     for item in items {
         let record = volume.namespace.inode(item.inode().map_err(failed)?).map_err(failed)?;
@@ -342,12 +373,14 @@ impl<'d> Departure<'d> {
     /// name.
     fn displace(&mut self, directory: &Directory, path: &Path) -> io::Result<()> {
         let name = path.file_name().unwrap_or_default();
-        let renamed = receive(directory, &directory.entry(name), name, 1)?;
-        let shown = self.folder.path.join(path);
-        self.moved.renamed.add_at(&shown, format_args!("now {}", renamed.display()));
+        let first_conflict = 1;
+        let renamed = receive(directory, &directory.entry(name), name, first_conflict)?;
+        let display_path = self.folder.path.join(path);
+        self.moved.renamed.add_at(&display_path, format_args!("now {}", renamed.display()));
         Ok(())
     }
 
+    /// Creates a plain directory, or prepares an existing one for receiving files.
     fn make_directory(&mut self, row: &DirectoryRow) -> io::Result<()> {
         let path = &row.path;
         let Some(name) = path.file_name() else { return Ok(()) };
@@ -395,12 +428,12 @@ impl<'d> Departure<'d> {
     /// whether `result` is a success.
     fn record_outcome(&mut self, item: &Item, result: io::Result<()>) -> Result<bool> {
         let Err(error) = result else { return Ok(true) };
-        let shown = self.folder.path.join(item.first().path());
+        let display_path = self.folder.path.join(item.first().path());
         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             self.clear_work_directory().map_err(cannot("clean up", &self.folder.path))?;
-            return Err(cannot("write", &shown)(error));
+            return Err(cannot("write", &display_path)(error));
         }
-        self.failed.add_at(&shown, error);
+        self.failed.add_at(&display_path, error);
         Ok(false)
     }
 
@@ -408,6 +441,7 @@ impl<'d> Departure<'d> {
         PlainFiles { vfs: &self.volume.vfs, folder: self.folder, work: self.work }
     }
 
+    /// Writes, syncs, verifies and names the items, and then records them as copied.
     fn write_batch(&mut self, items: &[Item]) -> Result<()> {
         let plain = self.plain_files();
         let done = AtomicU64::new(self.meter.done);
@@ -453,7 +487,7 @@ impl<'d> Departure<'d> {
         let path = directory.entry(&link.name);
         match if_present(self.plain_files().has_content(&path, ino, expected)) {
             Ok(None) => {}
-            Ok(Some(true)) if !is_written(&path, expected)? => {
+            Ok(Some(true)) if !is_open_for_writing(&path, expected)? => {
                 set_flags(&path, 0)?;
                 fs::remove_file(&path)?;
             }
@@ -495,7 +529,7 @@ impl<'d> Departure<'d> {
         let mut pending = HashSet::new();
         let discard = |roots: HashSet<Cid>| self.volume.evictor.discard(&roots).map_err(failed);
         self.ledger.each_batch(State::Copied, |items| {
-            pending.extend(roots(self.volume, items)?);
+            pending.extend(content_roots(self.volume, items)?);
             if pending.len() < DROPPED_AT_ONCE {
                 Ok(())
             } else {
@@ -510,7 +544,7 @@ impl<'d> Departure<'d> {
     }
 }
 
-fn is_written(path: &Path, attributes: &Attributes) -> io::Result<bool> {
+fn is_open_for_writing(path: &Path, attributes: &Attributes) -> io::Result<bool> {
     Ok(attributes.kind == FileKind::File && has_writer(&open_for_reading(path)?)? == Some(true))
 }
 

@@ -5,7 +5,7 @@
 //! copies it again.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -28,6 +28,7 @@ pub(super) fn volume_name(name: &OsStr) -> io::Result<Name> {
     Name::new(name.as_bytes()).map_err(io::Error::other)
 }
 
+/// Looks `name` up in a directory of the volume.
 pub(super) fn find(volume: &Volume, parent: Ino, name: &OsStr) -> io::Result<Option<DentryRecord>> {
     match volume.namespace.lookup(parent, &volume_name(name)?) {
         Err(MetadataError::NotFound) => Ok(None),
@@ -38,9 +39,18 @@ pub(super) fn find(volume: &Volume, parent: Ino, name: &OsStr) -> io::Result<Opt
 /// An item whose remaining names are set aside.
 struct SetAside<'i> {
     item: &'i Item,
+    /// The names that have been set aside.
     moved: Vec<&'i Link>,
+    /// The names that no longer exist in the folder.
     missing: Vec<&'i Link>,
+    /// The item's copy in the volume, if it has all the names.
     copy: Option<Ino>,
+}
+
+/// The place to which an original was put back.
+struct Returned {
+    directory: Directory,
+    name: OsString,
 }
 
 /// The files of the folder that is being adopted, with the volume and the ledger that have their
@@ -53,7 +63,7 @@ pub(super) struct Originals<'o> {
 
 impl Originals<'_> {
     /// Adds the failed action and the link's path to the error in `result`.
-    pub fn at<T>(&self, action: &str, link: &Link, result: io::Result<T>) -> Result<T> {
+    pub fn with_context<T>(&self, action: &str, link: &Link, result: io::Result<T>) -> Result<T> {
         result.map_err(|error| cannot(action, &self.folder.path.join(link.path()))(error))
     }
 
@@ -62,7 +72,8 @@ impl Originals<'_> {
         let mut inodes = BTreeSet::new();
         for link in &item.links {
             let found = find(self.volume, link.parent, &link.copy_name);
-            inodes.insert(self.at("find the copy of", link, found)?.map(|entry| entry.ino));
+            inodes
+                .insert(self.with_context("find the copy of", link, found)?.map(|entry| entry.ino));
         }
         if inodes.len() > 1 {
             return Ok(None);
@@ -80,7 +91,7 @@ impl Originals<'_> {
             set_inode_flags(vfs, copy.ino, 0).map_err(io::Error::other)?;
             vfs.unlink(link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)
         };
-        self.at("discard the copy of", link, discard())
+        self.with_context("discard the copy of", link, discard())
     }
 
     /// Discards the copies of all items in `state`.
@@ -108,25 +119,25 @@ impl Originals<'_> {
 
     /// Discards the copies whose originals have other attributes now, or are gone.
     pub fn discard_outdated(&self) -> Result<()> {
-        let is_current = |item: &Item| -> Result<bool> {
-            let Some(copy) = self.copy_of(item)? else { return Ok(false) };
-            let expected = Attributes::of_inode(&self.volume.vfs, copy).map_err(failed)?;
-            let Link { directory, name, .. } = item.first();
-            let found = self.in_directory("read", directory, |parent| {
-                Attributes::of_plain(&parent.join(name))
-            })?;
-            Ok(found.is_some_and(|found| expected.matches(found)))
-        };
-
         self.ledger.each_batch(State::Copied, |items| {
             for item in items {
-                if !is_current(item)? {
+                if !self.is_copy_current(item)? {
                     item.links.iter().try_for_each(|link| self.discard_copy(link))?;
                     self.ledger.forget(item)?;
                 }
             }
             Ok(())
         })
+    }
+
+    /// Returns whether an item's original and copy both exist, with the same attributes.
+    fn is_copy_current(&self, item: &Item) -> Result<bool> {
+        let Some(copy) = self.copy_of(item)? else { return Ok(false) };
+        let expected = Attributes::of_inode(&self.volume.vfs, copy).map_err(failed)?;
+        let Link { directory, name, .. } = item.first();
+        let found = self
+            .in_directory("read", directory, |parent| Attributes::of_plain(&parent.join(name)))?;
+        Ok(found.is_some_and(|found| expected.matches(found)))
     }
 
     /// Returns the attributes that a directory had before any removal changed them, and records
@@ -183,7 +194,7 @@ impl Originals<'_> {
         let copy = self.copy_of(item)?;
         let mut names = SetAside { item, moved: Vec::new(), missing: Vec::new(), copy };
         for link in &item.links {
-            if self.at("move", link, aside.take(link))? {
+            if self.with_context("move", link, aside.take(link))? {
                 names.moved.push(link);
                 failpoint::reach("adopt.set_aside");
             } else {
@@ -198,20 +209,30 @@ impl Originals<'_> {
     fn put_back(&self, item: &Item, aside: &Aside<'_>) -> Result<()> {
         let mut returned = None;
         for link in &item.links {
-            let Some(from) = self.at("put back", link, aside.find(link))? else { continue };
-            let mut ancestors = link.directory.ancestors().map(|path| self.folder.directory(path));
-            let nearest = ancestors.find_map(|directory| if_present(directory).transpose());
-            let moved = nearest.unwrap_or(Err(ErrorKind::NotFound.into())).and_then(|directory| {
-                receive(&directory, &from.path, &link.name, 0).map(|name| (directory, name))
-            });
-            returned = Some(self.at("put back", link, moved)?);
+            let Some(from) = self.with_context("put back", link, aside.find(link))? else {
+                continue;
+            };
+            let moved = self.return_to_folder(link, &from.path);
+            returned = Some(self.with_context("put back", link, moved)?);
         }
 
         let Some(copy) = self.copy_of(item)? else { return Ok(()) };
-        let Some((directory, name)) = returned else { return Ok(()) };
+        let Some(Returned { directory, name }) = returned else { return Ok(()) };
         let flags = inode_flags(&self.volume.vfs, copy).map_err(failed)?;
         let restored = if_present(set_flags(&directory.entry(name), flags));
-        self.at("restore the flags of", item.first(), restored).map(drop)
+        self.with_context("restore the flags of", item.first(), restored).map(drop)
+    }
+
+    /// Moves `from` into the link's directory, or into its nearest ancestor that still exists.
+    fn return_to_folder(&self, link: &Link, from: &Path) -> io::Result<Returned> {
+        for ancestor in link.directory.ancestors() {
+            if let Some(directory) = if_present(self.folder.directory(ancestor))? {
+                let first_conflict = 0;
+                let name = receive(&directory, from, &link.name, first_conflict)?;
+                return Ok(Returned { directory, name });
+            }
+        }
+        Err(ErrorKind::NotFound.into())
     }
 
     /// Moves every original that is set aside back to its path, after an interruption or an error.
@@ -243,35 +264,47 @@ impl Originals<'_> {
         });
 
         for (names, verdicts) in batch.iter().zip(verdicts) {
-            let verdicts = self.at("compare", names.item.first(), verdicts)?;
-            debug_assert_eq!(verdicts.len(), names.moved.len(), "each name has its own verdict");
-            let mut changed = Vec::new();
-            for (link, is_unchanged) in names.moved.iter().zip(verdicts) {
-                if is_unchanged {
-                    self.at("remove", link, aside.remove(link))?;
-                    failpoint::reach("adopt.unlinked");
-                } else {
-                    changed.push(*link);
-                }
-            }
-
-            if !changed.is_empty() {
-                self.put_back(names.item, &aside)?;
-            }
-            if state != State::Removing {
-                changed.iter().try_for_each(|link| self.discard_copy(link))?;
-            }
-            // Another program has deleted or renamed these.
-            if state == State::Copied {
-                names.missing.iter().try_for_each(|link| self.discard_copy(link))?;
-            }
-            self.ledger.forget(names.item)?;
+            let verdicts = self.with_context("compare", names.item.first(), verdicts)?;
+            self.remove_unchanged(names, &verdicts, &aside, state)?;
         }
 
         self.volume.vfs.commit_all().map_err(failed)?;
         self.folder.sync().map_err(cannot("sync", &self.folder.path))?;
         failpoint::reach("adopt.removed");
         self.ledger.commit()
+    }
+
+    /// Unlinks the names of one item that equal its copy, and puts the others back. `verdicts` says
+    /// for each moved name whether it is unchanged.
+    fn remove_unchanged(
+        &self,
+        names: &SetAside<'_>,
+        verdicts: &[bool],
+        aside: &Aside<'_>,
+        state: State,
+    ) -> Result<()> {
+        debug_assert_eq!(verdicts.len(), names.moved.len(), "each name has its own verdict");
+        let mut changed = Vec::new();
+        for (link, is_unchanged) in names.moved.iter().zip(verdicts) {
+            if *is_unchanged {
+                self.with_context("remove", link, aside.remove(link))?;
+                failpoint::reach("adopt.unlinked");
+            } else {
+                changed.push(*link);
+            }
+        }
+
+        if !changed.is_empty() {
+            self.put_back(names.item, aside)?;
+        }
+        if state != State::Removing {
+            changed.iter().try_for_each(|link| self.discard_copy(link))?;
+        }
+        // Another program has deleted or renamed these.
+        if state == State::Copied {
+            names.missing.iter().try_for_each(|link| self.discard_copy(link))?;
+        }
+        self.ledger.forget(names.item)
     }
 
     /// Removes the empty directories. Returns whether the folder is empty then.

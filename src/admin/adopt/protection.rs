@@ -27,11 +27,13 @@ fn protects(locations: &Locations, id: &BackendId) -> bool {
         && same_disk_backends(locations).all(|backend| backend.id != *id)
 }
 
+/// Returns the error for data that no backend protects, with the cause that `cairn status` gives.
 fn unprotected(volume: &Volume, missing: &str) -> Error {
     let stats = volume.namespace.stats();
     let backends = volume.registry.statuses();
     let safety = Assessor::new(volume).assess();
-    let verdict = Diagnosis::new(volume, &stats, &backends).verdict(&safety, None);
+    let cache_over_budget = None;
+    let verdict = Diagnosis::new(volume, &stats, &backends).verdict(&safety, cache_over_budget);
 
     let problem = format!("no reachable backend on another disk has {missing}");
     match verdict.next_step {
@@ -77,8 +79,13 @@ impl Pending {
         {
             let backends = std::slice::from_ref(&copy.backend);
             let machine = volume.replicator.machine();
-            let is_requested =
-                machine.ask_for_proofs(backends, Job::Verify, (&self.root, &record), false);
+            let watches_outcome = false;
+            let is_requested = machine.ask_for_proofs(
+                backends,
+                Job::Verify,
+                (&self.root, &record),
+                watches_outcome,
+            );
             self.verifications += u32::from(is_requested);
         }
 

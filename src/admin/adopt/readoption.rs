@@ -96,6 +96,7 @@ struct Difference<'d> {
     is_in_folder: bool,
 }
 
+/// Walks the volume's tree beside the folder's, and calls `visit` with each [`Difference`].
 fn each_difference(
     volume: &Volume,
     folder: &Folder,
@@ -103,8 +104,8 @@ fn each_difference(
 ) -> Result<()> {
     let mut directories = vec![(Ino::ROOT, PathBuf::new())];
     while let Some((parent, directory)) = directories.pop() {
-        let shown = folder.path.join(&directory);
-        let plain = folder.directory(&directory).map_err(cannot("open", &shown))?;
+        let display_path = folder.path.join(&directory);
+        let plain = folder.directory(&directory).map_err(cannot("open", &display_path))?;
         let mut after = 0;
         loop {
             let page =
@@ -113,7 +114,7 @@ fn each_difference(
                 after = entry.cookie;
                 let plain_name = OsStr::from_bytes(name.as_bytes());
                 let found = if_present(plain.entry(plain_name).symlink_metadata());
-                let found = found.map_err(cannot("examine", &shown.join(plain_name)))?;
+                let found = found.map_err(cannot("examine", &display_path.join(plain_name)))?;
 
                 let path = directory.join(plain_name);
                 let is_directory = entry.kind == FileKind::Directory;
@@ -134,7 +135,7 @@ fn each_difference(
     Ok(())
 }
 
-/// How the adoption of a folder will treat the files that the volume has.
+/// The differences between a folder and the volume that is about to adopt it.
 #[derive(Default)]
 pub(crate) struct Overlap {
     /// The folder replaces the volume's files. Otherwise the two are merged.
@@ -146,6 +147,7 @@ pub(crate) struct Overlap {
 }
 
 impl Overlap {
+    /// Compares the names in the volume with those in `folder`, without changing either.
     pub fn of(volume: &Volume, folder: &Path) -> Result<Self> {
         let opened = Folder::open(folder).map_err(cannot("open", folder))?;
         let mut overlap = Self { folder_wins: is_superseded(volume, folder)?, ..Self::default() };

@@ -1,4 +1,8 @@
 //! Lists a plain folder, and finds what would stop its adoption.
+//!
+//! The survey walks the folder from the top and enters its entries in a [`Ledger`]. An entry that
+//! cannot be moved does not end the walk. It is recorded as an obstacle, so that the user learns of
+//! all obstacles at once.
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -19,6 +23,8 @@ use crate::types::Name;
 use crate::types::error::{Result, busy, failed};
 
 const STICKY: u32 = 0o1000;
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The size of a plain folder, and the problems that its adoption would meet.
 #[derive(Debug, Default)]
@@ -102,15 +108,19 @@ pub(super) fn stays(folder: &Path, name: &OsStr) -> bool {
 /// Returns a number that the hard links of a file share. A union of several disks can give different
 /// files one inode number, so that alone does not identify a file.
 fn link_group(file: &Metadata) -> u64 {
-    let times = [file.mtime(), file.mtime_nsec()].map(i64::cast_unsigned);
-    let facts = [file.dev(), file.ino(), file.size(), times[0], times[1]];
+    let seconds = file.mtime().cast_unsigned();
+    let nanoseconds = file.mtime_nsec().cast_unsigned();
+    let facts = [file.dev(), file.ino(), file.size(), seconds, nanoseconds];
     xxhash_rust::xxh3::xxh3_64(facts.map(u64::to_le_bytes).as_flattened())
 }
 
+/// The state of a survey in progress.
 struct Walk<'w> {
     folder: &'w Folder,
     ledger: &'w Ledger,
+    /// The mountpoints in the folder.
     mounts: Vec<PathBuf>,
+    /// The files in the folder that other processes have open for writing.
     uses: Vec<FileUse>,
     survey: Survey,
 }
@@ -121,28 +131,45 @@ struct Entry {
     bytes: u64,
 }
 
+/// A directory of the folder that is open for listing.
+struct Listing {
+    entries: fs::ReadDir,
+    metadata: Metadata,
+    directory: Directory,
+}
+
+impl Listing {
+    fn open(folder: &Folder, path: &Path) -> io::Result<Self> {
+        let directory = folder.directory(path)?;
+        let entries = fs::read_dir(directory.itself())?;
+        let metadata = fs::metadata(directory.itself())?;
+        Ok(Self { entries, metadata, directory })
+    }
+}
+
 impl Walk<'_> {
+    /// Examines the entries of one directory, and adds those that can be moved to the ledger.
     fn list(&mut self, row: &DirectoryRow) -> Result<()> {
-        let shown = self.folder.path.join(&row.path);
-        let opened = self.folder.directory(&row.path).and_then(|directory| {
-            Ok((fs::read_dir(directory.itself())?, fs::metadata(directory.itself())?, directory))
-        });
-        let Some((entries, parent, directory)) = self.unless_obstacle(&shown, opened) else {
+        let display_path = self.folder.path.join(&row.path);
+        let opened = Listing::open(self.folder, &row.path);
+        let Some(Listing { entries, metadata: parent, directory }) =
+            self.record_obstacle(&display_path, opened)
+        else {
             return Ok(());
         };
         for entry in entries {
-            let name = entry.map_err(cannot("list", &shown))?.file_name();
+            let name = entry.map_err(cannot("list", &display_path))?.file_name();
             if row.path.as_os_str().is_empty() && stays(&self.folder.path, &name) {
                 continue;
             }
 
-            let shown = shown.join(&name);
-            let examined = self.examine(&directory, &parent, &name, &shown);
-            match self.unless_obstacle(&shown, examined) {
+            let display_path = display_path.join(&name);
+            let examined = self.examine(&directory, &parent, &name, &display_path);
+            match self.record_obstacle(&display_path, examined) {
                 Some(entry) if entry.metadata.is_dir() => {
                     self.ledger.add_directory(Some(row.id), &row.path.join(name), None)?;
                 }
-                Some(entry) => self.add(row.id, &name, &entry)?,
+                Some(entry) => self.add_file(row.id, &name, &entry)?,
                 None => {}
             }
         }
@@ -150,22 +177,24 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn unless_obstacle<T>(&mut self, shown: &Path, result: io::Result<T>) -> Option<T> {
+    /// Returns the value of `result`, or records its error. An entry that has vanished is ignored.
+    fn record_obstacle<T>(&mut self, display_path: &Path, result: io::Result<T>) -> Option<T> {
         if_present(result).unwrap_or_else(|error| {
-            self.survey.obstacles.add_at(shown, error);
+            self.survey.obstacles.add_at(display_path, error);
             None
         })
     }
 
+    /// Reads one entry. The error of an entry that cannot be moved gives the reason.
     fn examine(
         &mut self,
         directory: &Directory,
         parent: &Metadata,
         name: &OsStr,
-        shown: &Path,
+        display_path: &Path,
     ) -> io::Result<Entry> {
         let refuse = |reason: &str| Err(io::Error::other(reason));
-        if self.mounts.iter().any(|point| point == shown) {
+        if self.mounts.iter().any(|point| point == display_path) {
             return refuse("another filesystem is mounted here");
         }
 
@@ -190,11 +219,11 @@ impl Walk<'_> {
         }
 
         for name in xattr_names(&path)?.iter().filter(|name| !is_storable(name)) {
-            self.survey.dropped.add_at(shown, String::from_utf8_lossy(name));
+            self.survey.dropped.add_at(display_path, String::from_utf8_lossy(name));
         }
 
         if metadata.is_dir() && self.survey.encrypted.is_none() && has_fscrypt(&path)? {
-            self.survey.encrypted = Some(shown.to_owned());
+            self.survey.encrypted = Some(display_path.to_owned());
         }
 
         if !metadata.is_file() {
@@ -202,18 +231,18 @@ impl Walk<'_> {
         }
 
         let file = open_for_reading(&path)?;
-        if let Some(writer) = self.uses.iter().find(|file_use| file_use.path == shown) {
+        if let Some(writer) = self.uses.iter().find(|file_use| file_use.path == display_path) {
             self.survey.writers.add(writer);
         } else if has_writer(&file)? == Some(true) {
-            self.survey.writers.add_at(shown, "by another user, or through another path");
+            self.survey.writers.add_at(display_path, "by another user, or through another path");
         }
 
-        let is_dense = metadata.blocks() * 512 >= metadata.len();
+        let is_dense = metadata.blocks() * STAT_BLOCK_BYTES >= metadata.len();
         let bytes = if is_dense { metadata.len() } else { stored_bytes(&file, metadata.len())? };
         Ok(Entry { metadata, bytes })
     }
 
-    fn add(&mut self, directory: i64, name: &OsStr, entry: &Entry) -> Result<()> {
+    fn add_file(&mut self, directory: i64, name: &OsStr, entry: &Entry) -> Result<()> {
         let Entry { metadata, bytes } = entry;
         let inode = (metadata.nlink() > 1).then(|| link_group(metadata));
         self.ledger.add_link(directory, name, inode, *bytes)?;
@@ -233,7 +262,7 @@ impl Walk<'_> {
             survey.linked_outside += 1;
         }
         if links_found == metadata.nlink() {
-            let freed = (metadata.blocks() * 512).min(*bytes);
+            let freed = (metadata.blocks() * STAT_BLOCK_BYTES).min(*bytes);
             survey.unfreed_bytes = survey.unfreed_bytes.saturating_sub(freed);
             survey.linked_outside = survey.linked_outside.saturating_sub(1);
         }

@@ -34,6 +34,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const PAGE: usize = 1024;
 /// Maximum number of paths in a preview.
 const MAX_LISTED_PATHS: usize = 5;
+/// Maximum number of queue rows searched for the cause of a stall.
+const MAX_SEARCHED_QUEUE_ROWS: usize = 64;
 
 impl Operation for PreviewDrain {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<DrainPreview> {
@@ -49,18 +51,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
         location.draining |= location.id == *id;
     }
 
-    let mut preview = DrainPreview {
-        id: id.clone(),
-        dry_run: true,
-        files: 0,
-        copies: 0,
-        bytes: 0,
-        destinations: Vec::new(),
-        blocked_copies: 0,
-        blocked_bytes: 0,
-        blocked_reason: String::new(),
-        blocked_paths: Vec::new(),
-    };
+    let mut preview = empty_preview(id);
 
     let mut destinations = BTreeMap::new();
     let mut blocked = Vec::new();
@@ -96,12 +87,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
             }
 
             for step in outcome.steps.into_iter().filter(|step| step.job == Job::Send) {
-                // Later pins see the space that this one takes.
-                let location = locations.all.iter_mut().find(|location| location.id == step.place);
-                if let Some((_, free)) = location.and_then(|location| location.space.as_mut()) {
-                    *free = free.saturating_sub(record.stored_bytes());
-                }
-
+                reserve_space(&mut locations, &step.place, record.stored_bytes());
                 let totals = destinations.entry(step.place).or_insert_with_key(|id: &BackendId| {
                     BackendTotals { id: id.to_string(), copies: 0, bytes: 0 }
                 });
@@ -120,6 +106,32 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
     preview.blocked_paths = volume.paths.paths(blocked).map_err(failed)?.into_values().collect();
     preview.blocked_paths.sort_unstable();
     Ok(preview)
+}
+
+/// Returns the preview for a backend that has no replicas.
+fn empty_preview(id: &BackendId) -> DrainPreview {
+    DrainPreview {
+        id: id.clone(),
+        dry_run: true,
+        files: 0,
+        copies: 0,
+        bytes: 0,
+        destinations: Vec::new(),
+        blocked_copies: 0,
+        blocked_bytes: 0,
+        blocked_reason: String::new(),
+        blocked_paths: Vec::new(),
+    }
+}
+
+/// Subtracts a planned upload from the free space of its destination, so that the plans for later
+/// pins see the space that it takes.
+fn reserve_space(locations: &mut Locations, destination: &BackendId, bytes: u64) {
+    if let Some(location) = locations.all.iter_mut().find(|location| location.id == *destination)
+        && let Some((_, free)) = &mut location.space
+    {
+        *free = free.saturating_sub(bytes);
+    }
 }
 
 impl Operation for DrainBackend {
@@ -190,6 +202,7 @@ fn replica_count(volume: &Volume, id: &BackendId) -> u64 {
     volume.namespace.stats().backends.get(id).map_or(0, |(copies, _)| *copies)
 }
 
+/// Polls until the backend has no replicas. Fails if the drain stalls or the wait is interrupted.
 fn wait_until_empty(
     volume: &Volume,
     id: &BackendId,
@@ -228,7 +241,7 @@ fn wait_until_empty(
 
 /// Returns the first queue error of a pin on the backend, formatted as a message suffix.
 fn stall_reason(volume: &Volume, id: &BackendId) -> Result<String> {
-    for (root, row) in volume.namespace.queue_page(None, 64).map_err(failed)? {
+    for (root, row) in volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS).map_err(failed)? {
         let record = volume.namespace.content(&root).map_err(failed)?;
         let mut copies = record.iter().flat_map(|record| &record.copies);
         if !row.last_error.is_empty() && copies.any(|copy| copy.backend == *id) {

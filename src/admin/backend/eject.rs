@@ -47,7 +47,7 @@ impl Operation for EjectBackend {
             let is_writable = volume.registry.spec_of(id).is_some_and(|spec| !spec.is_read_only());
             let is_graceful = is_writable && !self.force;
             if is_graceful {
-                ejector.update(progress)?;
+                ejector.catch_up(progress)?;
             }
             ejector.close(&path, is_graceful)?;
         }
@@ -149,7 +149,7 @@ impl Ejector<'_> {
     }
 
     /// Stores everything on the disk that was written before the call.
-    fn update(&self, progress: Progress<'_>) -> Result<()> {
+    fn catch_up(&self, progress: Progress<'_>) -> Result<()> {
         let Self { volume, id, .. } = *self;
         if !volume.checkpointer.await_backend(id) {
             let cause = volume.registry.write_refusal().or_else(|| self.last_error());
@@ -178,6 +178,7 @@ impl Ejector<'_> {
         Ok(())
     }
 
+    /// Uploads the files that the disk lacks. Fails if the uploads stall or any file remains.
     fn copy_files(&self, progress: Progress<'_>) -> Result<()> {
         let Self { volume, id, .. } = *self;
         let mut pass = CatchUp::new(&volume.replicator, id);
@@ -209,20 +210,27 @@ impl Ejector<'_> {
             return Ok(());
         }
 
-        let obstacle = match volume.registry.locations().get(id) {
-            Some(backend) if backend.paused => "its uploads are paused",
-            Some(backend) if !backend.available => "it accepts no writes",
-            _ => "it has too little space",
-        };
+        let obstacle = self.upload_obstacle();
         let cause = pass.error.or_else(|| self.last_error()).unwrap_or_else(|| obstacle.to_owned());
         let files = counted(pass.failed, "file", "files");
         Err(self.incomplete(&format!("it lacks {files} ({cause})")))
     }
 
+    /// Returns the likely reason why uploads to the disk fail without an error.
+    fn upload_obstacle(&self) -> &'static str {
+        match self.volume.registry.locations().get(self.id) {
+            Some(backend) if backend.paused => "its uploads are paused",
+            Some(backend) if !backend.available => "it accepts no writes",
+            _ => "it has too little space",
+        }
+    }
+
+    /// Writes a checkpoint, and waits until the disk has it.
     fn copy_metadata(&self) -> Result<()> {
         // A chain that ends after the checkpoint would leave the disk without the final row.
         let chains = self.volume.namespace.chains.all();
-        self.volume.vfs.release_chains(chains, true).map_err(failed)?;
+        let acknowledging = true;
+        self.volume.vfs.release_chains(chains, acknowledging).map_err(failed)?;
 
         let checkpointer = &self.volume.checkpointer;
         let sequence = checkpointer.write_local().map_err(failed)?;

@@ -27,7 +27,7 @@ use crate::volume::{Volume, record_event};
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<EditKeys>(), register::<ListEncrypted>(), register::<SyncKeys>()];
 
-/// How long a conversion waits for the uploads that started before it.
+/// The time that a conversion waits for the uploads that started before it.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(10);
 const LISTING_DEADLINE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

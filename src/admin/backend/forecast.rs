@@ -16,6 +16,7 @@ const EXAMPLE_BYTES: u64 = 100 << 30;
 /// change on its own also costs a checkpoint, which the files of a series share.
 const IDLE_REQUESTS_PER_MONTH: u64 = 30 * 1900;
 const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;
+const MICROS_PER_CENT: u64 = 10_000;
 
 /// Returns the notes that are shown when a backend is added: its costs, its latency, and warnings.
 pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
@@ -28,15 +29,14 @@ pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
     cost.into_iter().chain(spec.fees()).chain(latency(volume, spec)).chain(warnings).collect()
 }
 
+/// Forecasts the monthly cost of a backend, or its monthly use if it has a scrub budget but no price.
 fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {
     let price = spec.settings().price;
     let budget = spec.scrub_budget();
     let id = &spec.id;
-    let (bytes, basis) = if volume_bytes < EXAMPLE_BYTES / 100 {
-        (EXAMPLE_BYTES, "for example")
-    } else {
-        (volume_bytes, "the whole volume")
-    };
+    let is_example = volume_bytes < EXAMPLE_BYTES / 100;
+    let bytes = if is_example { EXAMPLE_BYTES } else { volume_bytes };
+    let basis = if is_example { "for example" } else { "the whole volume" };
 
     let scrubbed = (bytes.saturating_mul(30) / scrub_days.max(1)).min(budget.unwrap_or(u64::MAX));
     let usage = format!(
@@ -56,8 +56,9 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
         ));
     }
 
-    let used = price.of_use(scrubbed, IDLE_REQUESTS_PER_MONTH);
-    let cents = price.of_month(bytes).0.saturating_add(used.0).div_ceil(10_000);
+    let Micros(use_cost) = price.of_use(scrubbed, IDLE_REQUESTS_PER_MONTH);
+    let Micros(storage_cost) = price.of_month(bytes);
+    let cents = storage_cost.saturating_add(use_cost).div_ceil(MICROS_PER_CENT);
     let in_series = price.of_use(0, 1000);
     let separate = price.of_use(0, 1000 * REQUESTS_PER_SEPARATE_CHANGE);
     let requests = (in_series != Micros(0)).then(|| {

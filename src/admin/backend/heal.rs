@@ -55,9 +55,13 @@ const VERIFY_STALL_TIMEOUT: Duration = Duration::from_mins(10);
 enum Scope {
     All,
     /// The pins that have a replica on this backend.
-    At(BackendId),
+    Backend(BackendId),
     /// The files below a path; with a backend, only those that have a copy there.
-    Below(Ino, String, Option<BackendId>),
+    Below {
+        top: Ino,
+        path: String,
+        backend: Option<BackendId>,
+    },
     /// Pins with more replicas than their policy's maximum.
     Surplus,
 }
@@ -66,17 +70,21 @@ impl Scope {
     fn name(&self) -> String {
         match self {
             Self::All => "volume".into(),
-            Self::At(id) => id.to_string(),
-            Self::Below(_, path, _) => path.clone(),
+            Self::Backend(id) => id.to_string(),
+            Self::Below { path, .. } => path.clone(),
             Self::Surplus => "copies above their max".into(),
         }
     }
 
     /// Calls `visit` with the pins in this scope, one page at a time.
-    fn each(&self, volume: &Volume, visit: &mut dyn FnMut(&[Cid]) -> Result<()>) -> Result<()> {
+    fn each_page(
+        &self,
+        volume: &Volume,
+        visit: &mut dyn FnMut(&[Cid]) -> Result<()>,
+    ) -> Result<()> {
         match self {
-            Self::All | Self::At(_) | Self::Surplus => self.each_in_table(volume, visit),
-            Self::Below(top, _, backend) => each_below(volume, *top, backend.as_ref(), visit),
+            Self::All | Self::Backend(_) | Self::Surplus => self.each_in_table(volume, visit),
+            Self::Below { top, backend, .. } => each_below(volume, *top, backend.as_ref(), visit),
         }
     }
 
@@ -87,9 +95,9 @@ impl Scope {
         visit: &mut dyn FnMut(&[Cid]) -> Result<()>,
     ) -> Result<()> {
         let is_in_scope = |record: &ContentRecord| match self {
-            Self::At(id) => record.copies.iter().any(|copy| copy.backend == *id),
+            Self::Backend(id) => record.copies.iter().any(|copy| copy.backend == *id),
             Self::Surplus => record.pin == PinState::OverMax,
-            Self::All | Self::Below(..) => true,
+            Self::All | Self::Below { .. } => true,
         };
 
         let mut after = None;
@@ -145,11 +153,11 @@ fn each_below(
 impl Operation for Heal {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<HealReport> {
         let scope = match (self.backend.as_deref(), self.path.as_deref()) {
-            (Some(id), None) => Scope::At(known_backend(volume, id)?),
+            (Some(id), None) => Scope::Backend(known_backend(volume, id)?),
             (backend, Some(path)) => {
                 let backend = backend.map(|id| known_backend(volume, id)).transpose()?;
-                let (ino, path) = resolve(volume, path)?;
-                Scope::Below(ino, path, backend)
+                let (top, path) = resolve(volume, path)?;
+                Scope::Below { top, path, backend }
             }
             (None, None) => Scope::All,
         };
@@ -189,7 +197,9 @@ fn heal_scope(
     progress: Progress<'_>,
 ) -> Result<HealReport> {
     let mut latest = SurveyCounts::default();
-    scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut latest).map_err(failed))?;
+    scope.each_page(volume, &mut |roots| {
+        volume.replicator.heal(roots, &mut latest).map_err(failed)
+    })?;
     let first = latest.clone();
     if first.due > 0 {
         let detail =
@@ -205,10 +215,12 @@ fn heal_scope(
             format!("{}; {} remaining", counted(first.due, "file", "files"), grouped(latest.due));
         record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
-    response(volume, scope, &first, &latest, wait.is_some())
+    build_report(volume, scope, &first, &latest, wait.is_some())
 }
 
-fn response(
+/// Builds the report from the counts before and after the heal. Fails if files stay below their
+/// minimum number of copies.
+fn build_report(
     volume: &Volume,
     scope: &Scope,
     first: &SurveyCounts,
@@ -232,16 +244,7 @@ fn response(
         .collect();
 
     if below_min > 0 {
-        let reasons = blocked.iter().map(|pins| {
-            let names = if pins.paths.is_empty() { &pins.first } else { &pins.paths };
-            format!("{}: {}", abbreviated_list(names, pins.contents), pins.reason)
-        });
-        let reasons: Vec<String> = reasons.collect();
-        let reason =
-            if reasons.is_empty() { "see `cairn status`".into() } else { reasons.join("; ") };
-        let files = counted(below_min, "file is", "files are");
-        let text = format!("{files} still below the minimum number of copies; {reason}");
-        return Err(Error::new(ErrorCode::Degraded, text));
+        return Err(below_minimum_error(below_min, &blocked));
     }
 
     let pace = volume.replicator.pace();
@@ -260,6 +263,21 @@ fn response(
     })
 }
 
+/// Returns the error for `count` files that cannot reach their minimum, with the reasons.
+fn below_minimum_error(count: u64, blocked: &[BlockedPins]) -> Error {
+    let mut reasons = Vec::new();
+    for pins in blocked {
+        let names = if pins.paths.is_empty() { &pins.first } else { &pins.paths };
+        reasons.push(format!("{}: {}", abbreviated_list(names, pins.contents), pins.reason));
+    }
+
+    let reason = if reasons.is_empty() { "see `cairn status`".into() } else { reasons.join("; ") };
+    let files = counted(count, "file is", "files are");
+    let text = format!("{files} still below the minimum number of copies; {reason}");
+    Error::new(ErrorCode::Degraded, text)
+}
+
+/// Polls until no pin in `scope` needs work or the heal stalls, and returns the last counts.
 fn wait_until_healed(
     volume: &Volume,
     scope: &Scope,
@@ -267,13 +285,14 @@ fn wait_until_healed(
     interruption: &Interruption,
     progress: Progress<'_>,
 ) -> Result<SurveyCounts> {
-    let mut last = (SurveyCounts::default(), 0);
+    let mut previous_counts = SurveyCounts::default();
+    let mut previous_bytes_sent = 0;
     let mut progressed_at = Instant::now();
     loop {
         volume.replicator.flush_batches();
         let start = Instant::now();
         let mut latest = SurveyCounts::default();
-        scope.each(volume, &mut |roots| {
+        scope.each_page(volume, &mut |roots| {
             volume.replicator.survey(roots, &mut latest).map_err(failed)
         })?;
         progress(ProgressReport {
@@ -287,9 +306,10 @@ fn wait_until_healed(
         }
 
         interruption.check("the wait")?;
-        let state = (latest.clone(), volume.replicator.progress().bytes_sent);
-        if state != last {
-            last = state;
+        let bytes_sent = volume.replicator.progress().bytes_sent;
+        if latest != previous_counts || bytes_sent != previous_bytes_sent {
+            previous_counts.clone_from(&latest);
+            previous_bytes_sent = bytes_sent;
             progressed_at = Instant::now();
         }
 
@@ -307,22 +327,7 @@ impl Operation for RecoverBackend {
         Context { volume, client, progress, .. }: Context<'_>,
     ) -> Result<RecoveredBackend> {
         let id = known_backend(volume, &self.id)?;
-        crate::backends::forget_rejected_passwords();
-        volume.replicator.recover_backend(&id).map_err(|error| {
-            let text = format!(
-                "backend `{id}` is unreachable: {error}; reconnect it and try again, or rebuild \
-                 its copies on other backends (`cairn heal --backend {id}`)"
-            );
-            Error::new(ErrorCode::Degraded, text).caused_by(error)
-        })?;
-
-        volume.checkpointer.doubt(&id);
-        record_event(
-            volume,
-            EventKind::BackendBack,
-            id.as_str(),
-            "recovered manually; verifying its copies",
-        );
+        reconnect(volume, &id)?;
 
         let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
         let total = verification.waiting;
@@ -348,12 +353,7 @@ impl Operation for RecoverBackend {
                 } else {
                     "verification has stalled"
                 };
-                let text = format!(
-                    "{} at {id} could not be verified: {reason}; verification resumes when the \
-                     backend responds",
-                    counted(verification.waiting, "copy", "copies")
-                );
-                return Err(Error::new(ErrorCode::Degraded, text));
+                return Err(unverified_error(&id, verification.waiting, reason));
             }
 
             verification = volume.replicator.proven_at(&id).map_err(failed)?;
@@ -375,6 +375,32 @@ impl Operation for RecoverBackend {
             bad: verification.bad,
         })
     }
+}
+
+/// Returns a backend to service, and has its copies verified. Fails if it is still unreachable.
+fn reconnect(volume: &Volume, id: &BackendId) -> Result<()> {
+    crate::backends::forget_rejected_passwords();
+    volume.replicator.recover_backend(id).map_err(|error| {
+        let text = format!(
+            "backend `{id}` is unreachable: {error}; reconnect it and try again, or rebuild \
+             its copies on other backends (`cairn heal --backend {id}`)"
+        );
+        Error::new(ErrorCode::Degraded, text).caused_by(error)
+    })?;
+
+    volume.checkpointer.doubt(id);
+    let detail = "recovered manually; verifying its copies";
+    record_event(volume, EventKind::BackendBack, id.as_str(), detail);
+    Ok(())
+}
+
+fn unverified_error(id: &BackendId, copies: u64, reason: &str) -> Error {
+    let text = format!(
+        "{} at {id} could not be verified: {reason}; verification resumes when the backend \
+         responds",
+        counted(copies, "copy", "copies")
+    );
+    Error::new(ErrorCode::Degraded, text)
 }
 
 impl Operation for SetReadOnly {

@@ -29,6 +29,8 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<SimulateLoss>()];
 const PAGE: usize = 1024;
 /// Maximum number of paths in the report.
 const MAX_LISTED_PATHS: usize = 20;
+/// Maximum number of reasons given for copies that no backend would accept.
+const MAX_LISTED_REJECTIONS: usize = 16;
 /// Maximum number of files searched for those paths.
 const MAX_SEARCHED_FILES: u64 = 2_000_000;
 
@@ -67,12 +69,12 @@ impl Operation for SimulateLoss {
         }
 
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
-        let (paths, searched_all) = paths(volume, &affected)?;
+        let search = find_affected_files(volume, &affected)?;
         let versions = Evacuation::new(&volume.replicator).only_at(&gone).map_err(failed)?;
         Ok(LossReport {
             lost_versions: versions.versions,
             lost_version_bytes: versions.bytes,
-            ..response(volume, &gone, &loss, &files, &paths, searched_all)
+            ..build_report(volume, &gone, &loss, &files, &search)
         })
     }
 }
@@ -86,27 +88,49 @@ fn harm_name(harm: Harm) -> &'static str {
     }
 }
 
-/// Returns the paths of affected files, worst first, and whether the search stayed within its
-/// limit.
-pub(super) fn paths(
+/// A file that the loss would affect.
+pub(super) struct AffectedFile {
+    pub harm: Harm,
+    pub path: String,
+}
+
+/// The result of a search for the files of affected pins.
+pub(super) struct FileSearch {
+    /// At most [`MAX_LISTED_PATHS`] files, the worst affected first.
+    pub files: Vec<AffectedFile>,
+    /// False if the search stopped at [`MAX_SEARCHED_FILES`].
+    pub is_complete: bool,
+}
+
+/// An affected inode. The order puts the worst harm first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AffectedInode {
+    harm: Harm,
+    ino: Ino,
+}
+
+/// Searches the namespace for the files whose content is in `harm_by_root`.
+pub(super) fn find_affected_files(
     volume: &Volume,
     harm_by_root: &HashMap<Cid, Harm>,
-) -> Result<(Vec<(Harm, String)>, bool)> {
-    let Some(worst) = harm_by_root.values().min().copied() else { return Ok((Vec::new(), true)) };
+) -> Result<FileSearch> {
+    let Some(worst) = harm_by_root.values().min().copied() else {
+        return Ok(FileSearch { files: Vec::new(), is_complete: true });
+    };
     let enough = harm_by_root.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
-    let mut found: Vec<(Harm, Ino)> = Vec::new();
+    let mut found: Vec<AffectedInode> = Vec::new();
     let mut searched: u64 = 0;
     each_file_of_all(volume, &mut |ino, root| {
         searched += 1;
         if let Some(harm) = harm_by_root.get(&root)
             && (found.len() < MAX_LISTED_PATHS || *harm == worst)
         {
-            found.push((*harm, ino));
+            found.push(AffectedInode { harm: *harm, ino });
             found.sort_unstable();
             found.truncate(MAX_LISTED_PATHS);
         }
 
-        let worst_found = found.iter().filter(|(harm, _)| *harm == worst).count();
+        let worst_found = found.iter().filter(|inode| inode.harm == worst).count();
         let has_enough = worst_found >= MAX_LISTED_PATHS
             || (worst_found >= enough && found.len() >= MAX_LISTED_PATHS);
         let is_at_limit = searched >= MAX_SEARCHED_FILES;
@@ -117,14 +141,14 @@ pub(super) fn paths(
         })
     })?;
 
-    let mut paths = Vec::new();
-    for (harm, ino) in found {
+    let mut files = Vec::new();
+    for AffectedInode { harm, ino } in found {
         // The file may have been removed concurrently.
         if let Ok(Some(path)) = volume.namespace.path_of(ino) {
-            paths.push((harm, String::from_utf8_lossy(&path).into_owned()));
+            files.push(AffectedFile { harm, path: String::from_utf8_lossy(&path).into_owned() });
         }
     }
-    Ok((paths, searched < MAX_SEARCHED_FILES))
+    Ok(FileSearch { files, is_complete: searched < MAX_SEARCHED_FILES })
 }
 
 /// The number of files in each tally of a [`Loss`], which counts identical files once.
@@ -163,16 +187,8 @@ fn format_cost(micros: u64) -> String {
     Micros(micros).to_string()
 }
 
-/// Builds the report for the loss of the locations `gone`. `searched_all` is false if the search
-/// for `paths` stopped at its limit.
-fn response(
-    volume: &Volume,
-    gone: &[BackendId],
-    loss: &Loss,
-    files: &FileCounts,
-    paths: &[(Harm, String)],
-    searched_all: bool,
-) -> LossReport {
+/// Estimates the uploads that would restore the lost copies, and their duration.
+fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
     let pace = |id: &BackendId| {
         let (.., rate) = volume.replicator.machine().queues().lock().lane(id);
         Pace {
@@ -209,13 +225,12 @@ fn response(
         })
         .collect();
 
-    let (once, month) = loss.cost();
     let copies: u64 = loss.healed.values().map(|healed| healed.copies).sum();
     let bytes: u64 = loss.healed.values().map(|healed| healed.bytes).sum();
     let unplaced_because = loss
         .passed_over
         .iter()
-        .take(16)
+        .take(MAX_LISTED_REJECTIONS)
         .map(|((id, reason), times)| PlacementRejection {
             id: id.clone(),
             reason: (*reason).to_owned(),
@@ -223,9 +238,32 @@ fn response(
         })
         .collect();
 
-    let paths = paths
+    HealEstimate {
+        copies,
+        bytes,
+        backends,
+        seconds: seconds.map(|time| time.as_secs()),
+        not_measured,
+        unplaced_copies: loss.unplaced.copies,
+        unplaced_bytes: loss.unplaced.bytes,
+        unplaced_because,
+    }
+}
+
+/// Builds the report for the loss of the locations `gone`.
+fn build_report(
+    volume: &Volume,
+    gone: &[BackendId],
+    loss: &Loss,
+    files: &FileCounts,
+    search: &FileSearch,
+) -> LossReport {
+    let heal = estimate_heal(volume, loss);
+    let (once, month) = loss.cost();
+    let paths = search
+        .files
         .iter()
-        .map(|(harm, path)| AffectedPath { harm: harm_name(*harm).to_owned(), path: path.clone() })
+        .map(|file| AffectedPath { harm: harm_name(file.harm).to_owned(), path: file.path.clone() })
         .collect();
 
     LossReport {
@@ -239,18 +277,9 @@ fn response(
         below_target: tally(&loss.below_target, files.below_target),
         lost_versions: 0,
         lost_version_bytes: 0,
-        heal: HealEstimate {
-            copies,
-            bytes,
-            backends,
-            seconds: seconds.map(|time| time.as_secs()),
-            not_measured,
-            unplaced_copies: loss.unplaced.copies,
-            unplaced_bytes: loss.unplaced.bytes,
-            unplaced_because,
-        },
+        heal,
         cost: HealCost { once: format_cost(once), per_month: format_cost(month) },
         paths,
-        paths_of_all_files: searched_all,
+        paths_of_all_files: search.is_complete,
     }
 }

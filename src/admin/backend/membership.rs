@@ -1,4 +1,11 @@
 //! Adds, reconfigures and removes backends, and adopts data that a backend already holds.
+//!
+//! The list of backends exists twice, in `cairn.toml` and in the registry of the running volume. A
+//! change takes the membership lock, writes the file first and then updates the registry. The
+//! replicator plans every pin again afterwards.
+//!
+//! Different URLs can refer to the same storage, so a new backend is also compared with the
+//! existing ones by the marker that is stored on it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -42,15 +49,17 @@ pub(crate) const OPERATIONS: &[Registered] = &[
     register::<EjectBackend>(),
 ];
 
+/// Number of pins read per page.
+const PAGE: usize = 1024;
 /// Maximum number of pins reported as losing their last replica.
 const MAX_LISTED_CONTENTS: usize = 4096;
 
 /// The result of adding a backend URL.
 enum Addition {
     /// The backend was added, or moved to this URL.
-    Done(AddedBackend),
+    Added(AddedBackend),
     /// The URL refers to this existing backend of the volume.
-    Known(BackendId),
+    Existing(BackendId),
 }
 
 impl Operation for AddBackend {
@@ -64,18 +73,18 @@ pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Resu
     let disk = super::rotation::prepare(volume, url, None)?;
     let earlier = PartialBackends::current(volume);
     match try_add(volume, disk.as_ref().map_or(url, |disk| &disk.url), None, mountpoint)? {
-        Addition::Done(mut added) => {
+        Addition::Added(mut added) => {
             let warning = shares::warning_since(volume, &earlier);
             added.notes.extend(warning.map(|warning| format!("warning: {warning}")));
             added.notes.extend(disk.map(|disk| shared_path_note(&disk.earlier)));
             Ok(added)
         }
-        Addition::Known(id) if volume.registry.get(&id).is_none() => Err(usage(format!(
+        Addition::Existing(id) if volume.registry.get(&id).is_none() => Err(usage(format!(
             "{} is already a backend of this volume, as \"{id}\", and is unreachable; if its data \
              is there but its marker is lost, run `cairn backend remove {id}` and add it again",
             readable_url(url)
         ))),
-        Addition::Known(id) => Err(usage(format!(
+        Addition::Existing(id) => Err(usage(format!(
             "{} is already a backend of this volume, as \"{id}\"; `cairn backend set {id}` \
                  changes its settings",
             readable_url(url)
@@ -96,7 +105,7 @@ pub(crate) fn add_to_unmounted(dir: &Path, urls: &[&String], start: &StartOption
     let volume = Volume::start(dir, &VolumeMode::default(), start)?;
     let earlier = PartialBackends::current(&volume);
     let added = urls.iter().try_for_each(|url| {
-        if let Addition::Known(id) = try_add(&volume, url, None, None)? {
+        if let Addition::Existing(id) = try_add(&volume, url, None, None)? {
             (start.notify)(&format!(
                 "{url} is already the volume's backend \"{id}\"; its settings are unchanged"
             ));
@@ -166,16 +175,16 @@ fn try_add(
     mountpoint: Option<&Path>,
 ) -> Result<Addition> {
     crate::backends::forget_rejected_passwords();
-    let known = volume.registry.specs();
+    let existing = volume.registry.specs();
     let requested = BackendSpec::parse(url, &[]).map_err(usage)?;
     // Of the disks that take turns at one path, the one that is plugged in is meant.
-    let same = known.iter().filter(|spec| spec.is_same_backend(&requested));
+    let same = existing.iter().filter(|spec| spec.is_same_backend(&requested));
     if let Some(same) = same.min_by_key(|spec| volume.registry.get(&spec.id).is_none()) {
-        return Ok(Addition::Known(same.id.clone()));
+        return Ok(Addition::Existing(same.id.clone()));
     }
 
     // The id may belong to the same backend that the URL refers to, so a clash is reported later.
-    let taken: Vec<BackendId> = known.iter().map(|spec| spec.id.clone()).collect();
+    let taken: Vec<BackendId> = existing.iter().map(|spec| spec.id.clone()).collect();
     let spec = BackendSpec::parse(url, &taken).map_err(usage);
     let as_opened = spec.as_ref().unwrap_or(&requested).clone();
     let as_opened = match volume.registry.write_refusal() {
@@ -188,7 +197,7 @@ fn try_add(
     };
 
     let markers = volume.registry.markers();
-    let twins = known
+    let twins = existing
         .iter()
         .filter(|other| markers.get(&other.id).is_some_and(|id| Some(*id) == opened.id()));
     let mut moved = None;
@@ -199,17 +208,14 @@ fn try_add(
         };
         if aliases::is_alias((twin, &backend), (&requested, &opened), &volume.bridge) != Some(false)
         {
-            return Ok(Addition::Known(twin.id.clone()));
+            return Ok(Addition::Existing(twin.id.clone()));
         }
     }
 
     if let Some(twin) = moved {
         drop(opened);
-        // Reconciliation compares the addresses, and an earlier release has recorded none.
-        let mut note = BackendNote::load(&volume.namespace, &twin.id).map_err(failed)?;
-        note.url.get_or_insert_with(|| twin.without_auth().url);
-        note.store(&volume.namespace, &twin.id).map_err(failed)?;
-        return relocate(volume, &twin.moved_to(&requested), mountpoint).map(Addition::Done);
+        record_address(volume, twin)?;
+        return relocate(volume, &twin.moved_to(&requested), mountpoint).map(Addition::Added);
     }
 
     let spec = with_completeness(volume, spec?.pinned_if_removable(opened.id()), replaced)?;
@@ -218,6 +224,19 @@ fn try_add(
     if replaced.is_none() {
         keep_complete(volume, &spec, &earlier, mountpoint)?;
     }
+    start_using(volume, spec).map(Addition::Added)
+}
+
+/// Stores a backend's present address in its note, unless the note has one. Reconciliation compares
+/// the addresses, and an earlier release has recorded none.
+fn record_address(volume: &Volume, spec: &BackendSpec) -> Result<()> {
+    let mut note = BackendNote::load(&volume.namespace, &spec.id).map_err(failed)?;
+    note.url.get_or_insert_with(|| spec.without_auth().url);
+    note.store(&volume.namespace, &spec.id).map_err(failed)
+}
+
+/// Gives a newly registered backend its first checkpoint, and plans the replicas that it will get.
+fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     volume.replicator.look_at_space();
 
     // The last checkpoint may need patches that only the journals of the other backends have.
@@ -233,7 +252,7 @@ fn try_add(
 
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);
-    Ok(Addition::Done(AddedBackend {
+    Ok(AddedBackend {
         notes: super::forecast::notes(volume, &spec),
         warning: public_warning(&spec),
         id: spec.id,
@@ -241,14 +260,14 @@ fn try_add(
         contents_considered: contents,
         same_place_as: twin,
         moved: false,
-    }))
+    })
 }
 
 /// Enters an opened backend in `cairn.toml` and in the registry, under the membership lock.
 fn register_backend(volume: &Volume, spec: &BackendSpec, opened: Arc<dyn Backend>) -> Result<()> {
     let _membership_lock = volume.registry.arrange();
     let mut specs = volume.registry.specs();
-    if specs.iter().any(|known| known.id == spec.id) {
+    if specs.iter().any(|existing| existing.id == spec.id) {
         return Err(busy(format!(
             "backend `{}` was just added by another request; choose another id=",
             spec.id
@@ -273,8 +292,9 @@ fn relocate(
 ) -> Result<AddedBackend> {
     let writes = volume.registry.write_refusal().is_none();
     let as_opened = if writes { spec.clone() } else { spec.read_only() };
+    let may_create = false;
     let opened =
-        connect::open_backend(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
+        connect::open_backend(&as_opened, &volume.dir, mountpoint, may_create)?.map_err(failed)?;
     {
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
@@ -358,11 +378,8 @@ fn change_settings(
         });
     }
 
-    // Opening must not write to a backend that the user made read-only.
-    let read_only =
-        volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
-    let read_only = read_only || volume.registry.write_refusal().is_some();
-    let requested = if read_only { changed.read_only() } else { changed.clone() };
+    let requested =
+        if must_open_read_only(volume, &id) { changed.read_only() } else { changed.clone() };
     let changes_lock = values.keys().any(|key| key.starts_with("lock"));
     if changes_lock && let Some(lock) = object_lock(&requested).map_err(failed)? {
         volume.bridge.block_on(lock.test()).map_err(settings_unchanged)?;
@@ -377,7 +394,8 @@ fn change_settings(
         unencrypted = volume.registry.get(&id).map(|old| Arc::downgrade(&old));
     }
 
-    let opened = match connect::open_backend(&requested, &volume.dir, mountpoint, false)? {
+    let may_create = false;
+    let opened = match connect::open_backend(&requested, &volume.dir, mountpoint, may_create)? {
         Err(error) if volume.registry.get(&id).is_some() => return Err(settings_unchanged(error)),
         opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
     };
@@ -395,11 +413,7 @@ fn change_settings(
     }
 
     let keys: Vec<String> = values.into_keys().collect();
-    for key in &keys {
-        // Record only the key: a value may reveal where a secret is stored, and events are kept
-        // for a long time.
-        record_event(volume, EventKind::SettingChanged, id.as_str(), key);
-    }
+    record_changed_keys(volume, &id, &keys);
 
     let contents = volume.replicator.replan().map_err(failed)?;
     Ok(ChangedBackend {
@@ -411,6 +425,22 @@ fn change_settings(
     })
 }
 
+/// Records an event for each changed setting. It names only the key, because a value may reveal
+/// where a secret is stored, and events are kept for a long time.
+fn record_changed_keys(volume: &Volume, id: &BackendId, keys: &[String]) {
+    for key in keys {
+        record_event(volume, EventKind::SettingChanged, id.as_str(), key);
+    }
+}
+
+/// Returns whether opening a backend must not write to it, because the user has made it read-only
+/// or the volume refuses writes.
+fn must_open_read_only(volume: &Volume, id: &BackendId) -> bool {
+    let is_read_only =
+        volume.registry.statuses().iter().any(|status| status.id == *id && status.read_only);
+    is_read_only || volume.registry.write_refusal().is_some()
+}
+
 /// Returns the id of the backend at `url`, adding it as the successor of `replaced` if necessary.
 pub(super) fn add_or_known(
     volume: &Volume,
@@ -419,8 +449,8 @@ pub(super) fn add_or_known(
     mountpoint: Option<&Path>,
 ) -> Result<BackendId> {
     match try_add(volume, url, Some(replaced), mountpoint)? {
-        Addition::Done(added) => Ok(added.id),
-        Addition::Known(id) => Ok(id),
+        Addition::Added(added) => Ok(added.id),
+        Addition::Existing(id) => Ok(id),
     }
 }
 
@@ -442,9 +472,15 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
         .find(|other| other != id && volume.registry.domain_of(other).as_ref() == Some(&domain))
 }
 
-/// Finds the pins on backend `id` that have no verified, readable replica elsewhere. Returns their
-/// number, and the first of them.
-fn find_last_copies(volume: &Volume, id: &BackendId) -> Result<(u64, HashMap<Cid, Harm>)> {
+/// The pins that would be lost with a backend.
+struct LastCopies {
+    count: u64,
+    /// The first [`MAX_LISTED_CONTENTS`] of them.
+    lost: HashMap<Cid, Harm>,
+}
+
+/// Finds the pins on backend `id` that have no verified, readable replica elsewhere.
+fn find_last_copies(volume: &Volume, id: &BackendId) -> Result<LastCopies> {
     let locations = volume.replicator.machine().locations();
     let is_verified = |copy: &CopyRecord| match locations.standing(copy) {
         Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
@@ -455,8 +491,8 @@ fn find_last_copies(volume: &Volume, id: &BackendId) -> Result<(u64, HashMap<Cid
     let mut count = 0;
     let mut lost = HashMap::new();
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
-        let Some((last, _)) = page.last() else { return Ok((count, lost)) };
+        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+        let Some((last, _)) = page.last() else { return Ok(LastCopies { count, lost }) };
         after = Some(*last);
 
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
@@ -485,38 +521,17 @@ impl Operation for RemoveBackend {
         }
 
         if volume.registry.voting.majority_depends_on(&id) && !force {
-            let problem = format!(
-                "cannot remove `{id}`: the other voting stores that are in sync would be no \
-                 majority"
-            );
-            return Err(busy(problem).with_hint(
-                "first bring back or remove the store that is not in sync; see `cairn cluster \
-                 status`",
-            ));
+            return Err(majority_error(&id));
         }
-
         if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
-            return Err(busy(format!(
-                "cannot remove `{id}`: it is the only backend and the local store is a cache, so \
-                 nothing would keep written data. Add another backend first, or make the local \
-                 store a replica (`cairn mount --local-role replica`)"
-            )));
+            return Err(only_backend_error(&id));
         }
 
-        let (last_copies, lost) = find_last_copies(volume, &id)?;
-        let (paths, _) = super::loss::paths(volume, &lost)?;
-        let paths: Vec<String> = paths.into_iter().map(|(_, path)| path).collect();
+        let LastCopies { count: last_copies, lost } = find_last_copies(volume, &id)?;
+        let affected = super::loss::find_affected_files(volume, &lost)?.files;
+        let paths: Vec<String> = affected.into_iter().map(|file| file.path).collect();
         if last_copies > 0 && !force {
-            let shown: Vec<String> = paths.iter().map(|path| printable(path)).collect();
-            let named = match shown.as_slice() {
-                [] => String::new(),
-                shown => format!(" ({})", abbreviated_list(shown, last_copies)),
-            };
-            return Err(busy(format!(
-                "backend `{id}` holds the last verified copy of {}{named}; move its copies first \
-                 (`cairn backend drain {id} --wait`), or use --force to abandon them",
-                counted(last_copies, "file", "files")
-            )));
+            return Err(last_copies_error(&id, last_copies, &paths));
         }
 
         let versions = Evacuation::new(&volume.replicator).only_at(std::slice::from_ref(&id));
@@ -541,6 +556,38 @@ impl Operation for RemoveBackend {
             given_up_versions: versions.versions,
         })
     }
+}
+
+fn majority_error(id: &BackendId) -> Error {
+    let problem = format!(
+        "cannot remove `{id}`: the other voting stores that are in sync would be no majority"
+    );
+    busy(problem).with_hint(
+        "first bring back or remove the store that is not in sync; see `cairn cluster status`",
+    )
+}
+
+fn only_backend_error(id: &BackendId) -> Error {
+    busy(format!(
+        "cannot remove `{id}`: it is the only backend and the local store is a cache, so \
+         nothing would keep written data. Add another backend first, or make the local \
+         store a replica (`cairn mount --local-role replica`)"
+    ))
+}
+
+/// Returns the error for a backend with the last copy of `count` files, among them `paths`.
+fn last_copies_error(id: &BackendId, count: u64, paths: &[String]) -> Error {
+    let paths: Vec<String> = paths.iter().map(|path| printable(path)).collect();
+    let examples = if paths.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", abbreviated_list(&paths, count))
+    };
+    busy(format!(
+        "backend `{id}` holds the last verified copy of {}{examples}; move its copies first \
+         (`cairn backend drain {id} --wait`), or use --force to abandon them",
+        counted(count, "file", "files")
+    ))
 }
 
 impl Operation for ImportBackend {

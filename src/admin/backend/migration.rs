@@ -4,6 +4,7 @@
 //! starts, monitors and stops jobs.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::membership;
@@ -20,7 +21,7 @@ use crate::replication::Evacuation;
 use crate::replication::machine::{MoveReport, plain_reason};
 use crate::runtime::failpoint;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
-use crate::types::{BackendId, ByteSize, counted};
+use crate::types::{BackendId, ByteSize, Ino, counted};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
 use crate::volume::{Volume, record_event};
@@ -30,6 +31,8 @@ pub(crate) const OPERATIONS: &[Registered] =
 
 /// The wait fails after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of queue rows searched for the cause of a stall.
+const MAX_SEARCHED_QUEUE_ROWS: usize = 64;
 
 /// The flags shared by the migration commands.
 #[derive(Debug, Clone, Copy)]
@@ -39,10 +42,27 @@ struct MigrationOptions {
     stop: bool,
 }
 
+/// A job that the replicator is executing.
+struct ActiveJob {
+    number: u32,
+    record: MoveRecord,
+    report: MoveReport,
+}
+
+fn active_jobs(volume: &Volume) -> impl Iterator<Item = ActiveJob> + use<> {
+    let moves = volume.replicator.machine().moves();
+    moves.into_iter().map(|(number, record, report)| ActiveJob { number, record, report })
+}
+
+/// Returns the record of a job that starts now, and names no backend or path yet.
+fn new_job(volume: &Volume, kind: MoveKind) -> MoveRecord {
+    let since = volume.clock.now();
+    MoveRecord { kind, from: None, to: None, below: None, since, contents: 0, bytes: 0 }
+}
+
 /// Returns the active jobs for `cairn status`.
 pub(crate) fn active_moves(volume: &Volume) -> Vec<Move> {
-    let moves = volume.replicator.machine().moves();
-    moves.iter().map(|(_, record, report)| describe(record, report)).collect()
+    active_jobs(volume).map(|job| describe(&job.record, &job.report)).collect()
 }
 
 fn describe(record: &MoveRecord, report: &MoveReport) -> Move {
@@ -60,7 +80,7 @@ fn describe(record: &MoveRecord, report: &MoveReport) -> Move {
         kind: kind.to_owned(),
         from: record.from.as_ref().map(|id| id.as_str().to_owned()),
         to: record.to.as_ref().map(|id| id.as_str().to_owned()),
-        below: record.below.map(|ino| ino.0),
+        below: record.below.map(|Ino(number)| number),
         since: humantime::format_rfc3339_seconds(record.since.to_system()).to_string(),
         moved: record.contents,
         moved_bytes: record.bytes,
@@ -80,15 +100,18 @@ impl Operation for Migrate {
             return Err(usage("FROM and TO are the same backend"));
         }
 
-        let below = self.path.map(|path| resolve(volume, &path)).transpose()?.map(|(ino, _)| ino);
+        let below = match self.path {
+            Some(path) => {
+                let (ino, _) = resolve(volume, &path)?;
+                Some(ino)
+            }
+            None => None,
+        };
         let job = MoveRecord {
-            kind: MoveKind::Migrate,
             from: Some(from),
             to: Some(to),
             below,
-            since: volume.clock.now(),
-            contents: 0,
-            bytes: 0,
+            ..new_job(volume, MoveKind::Migrate)
         };
         execute(volume, job, options, client, progress)
     }
@@ -97,15 +120,7 @@ impl Operation for Migrate {
 impl Operation for Rebalance {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<RebalanceReport> {
         let options = MigrationOptions { wait: self.wait, dry_run: self.dry_run, stop: self.stop };
-        let job = MoveRecord {
-            kind: MoveKind::Rebalance,
-            from: None,
-            to: None,
-            below: None,
-            since: volume.clock.now(),
-            contents: 0,
-            bytes: 0,
-        };
+        let job = new_job(volume, MoveKind::Rebalance);
 
         volume.replicator.look_at_space();
         let locations = volume.replicator.machine().locations();
@@ -130,12 +145,11 @@ impl Operation for ReplaceBackend {
     ) -> Result<MigrationReport> {
         let options = MigrationOptions { wait: self.wait, dry_run: false, stop: self.stop };
         let old = known_backend(volume, &self.old)?;
-        let known = volume.replicator.machine().moves();
-        let running = known.into_iter().find(|(_, record, _)| {
-            record.kind == MoveKind::Replace && record.from.as_ref() == Some(&old)
-        });
+        let running = active_jobs(volume)
+            .map(|job| job.record)
+            .find(|record| record.kind == MoveKind::Replace && record.from.as_ref() == Some(&old));
         let job = match (running, self.url.as_deref()) {
-            (Some((_, record, _)), _) => record,
+            (Some(record), _) => record,
             (None, _) if options.stop => {
                 return Err(not_found(format!("`{old}` is not being replaced")));
             }
@@ -145,25 +159,8 @@ impl Operation for ReplaceBackend {
                 )));
             }
             (None, Some(url)) => {
-                refuse_overlapping_job(volume, &[&old])?;
-                let disk = super::rotation::prepare(volume, url, Some(&old))?;
-                let url = disk.as_ref().map_or(url, |disk| &disk.url);
-                super::encryption::check_replacement(volume, &old, url)?;
-                let new = membership::add_or_known(volume, url, &old, mountpoint)?;
-                if new == old {
-                    return Err(usage("OLD and NEW are the same backend"));
-                }
-                failpoint::reach("daemon.replace.added");
-
-                MoveRecord {
-                    kind: MoveKind::Replace,
-                    from: Some(old),
-                    to: Some(new),
-                    below: None,
-                    since: volume.clock.now(),
-                    contents: 0,
-                    bytes: 0,
-                }
+                let new = add_replacement(volume, &old, url, mountpoint)?;
+                MoveRecord { from: Some(old), to: Some(new), ..new_job(volume, MoveKind::Replace) }
             }
         };
 
@@ -178,24 +175,44 @@ impl Operation for ReplaceBackend {
     }
 }
 
+/// Adds the backend at `url` as the successor of `old`, unless the volume has it, and returns its id.
+fn add_replacement(
+    volume: &Volume,
+    old: &BackendId,
+    url: &str,
+    mountpoint: Option<&Path>,
+) -> Result<BackendId> {
+    refuse_overlapping_job(volume, &[old])?;
+    let disk = super::rotation::prepare(volume, url, Some(old))?;
+    let url = disk.as_ref().map_or(url, |disk| &disk.url);
+    super::encryption::check_replacement(volume, old, url)?;
+
+    let new = membership::add_or_known(volume, url, old, mountpoint)?;
+    if new == *old {
+        return Err(usage("OLD and NEW are the same backend"));
+    }
+    failpoint::reach("daemon.replace.added");
+    Ok(new)
+}
+
 /// Fails if another job involves these backends. Two such jobs could move replicas back and forth.
 fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> {
-    let moves = volume.replicator.machine().moves();
-    let other = moves.iter().find(|(_, record, _)| {
-        let involved =
+    for ActiveJob { record, .. } in active_jobs(volume) {
+        let is_involved =
             |id: &&BackendId| record.from.as_ref() == Some(*id) || record.to.as_ref() == Some(*id);
-        ids.is_empty() || record.kind == MoveKind::Rebalance || ids.iter().any(involved)
-    });
-
-    let Some((_, record, _)) = other else { return Ok(()) };
-    Err(busy(format!(
-        "`{}` is in progress; wait for it to finish (see `cairn status`), or cancel it with --stop",
-        job_name(record)
-    )))
+        if ids.is_empty() || record.kind == MoveKind::Rebalance || ids.iter().any(is_involved) {
+            return Err(busy(format!(
+                "`{}` is in progress; wait for it to finish (see `cairn status`), or cancel it \
+                 with --stop",
+                job_name(&record)
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn is_same_job(a: &MoveRecord, b: &MoveRecord) -> bool {
-    (a.kind, &a.from, &a.to, a.below) == (b.kind, &b.from, &b.to, b.below)
+    a.kind == b.kind && a.from == b.from && a.to == b.to && a.below == b.below
 }
 
 /// Previews, stops or starts a job, as `options` say. If the same job is already running, it is
@@ -213,9 +230,9 @@ fn execute(
         return Ok(MigrationReport { dry_run: true, ..describe(&job, &report).into() });
     }
 
-    let known = machine.moves().into_iter().find(|(_, record, _)| is_same_job(record, &job));
+    let running = active_jobs(volume).find(|active| is_same_job(&active.record, &job));
     if options.stop {
-        let Some((number, record, report)) = known else {
+        let Some(ActiveJob { number, record, report }) = running else {
             return Err(not_found(format!("no `{}` is in progress", job_name(&job))));
         };
         volume.replicator.end_move(number, &record).map_err(failed)?;
@@ -223,8 +240,8 @@ fn execute(
         return Ok(MigrationReport { stopped: true, ..describe(&record, &report).into() });
     }
 
-    let number = if let Some((number, ..)) = known {
-        number
+    let number = if let Some(running) = running {
+        running.number
     } else {
         if job.kind != MoveKind::Replace {
             let ids: Vec<&BackendId> = job.from.iter().chain(&job.to).collect();
@@ -250,6 +267,15 @@ fn execute(
     Ok(describe(&job, &report).into())
 }
 
+/// The state of a job at one poll. A job whose state stays the same has stalled.
+#[derive(PartialEq)]
+struct Observation {
+    record: MoveRecord,
+    report: MoveReport,
+    bytes_sent: u64,
+}
+
+/// Polls until the job has ended. Fails if it stalls or the wait is interrupted.
 fn wait_until_moved(
     volume: &Volume,
     number: u32,
@@ -259,24 +285,28 @@ fn wait_until_moved(
 ) -> Result<MigrationReport> {
     // A daemon has a migration thread. An offline command must run the steps itself.
     let offline_worker = (!volume.is_served()).then(|| MigrationWorker::new(volume));
-    let mut last = None;
+    let mut last: Option<Observation> = None;
     let mut progressed_at = Instant::now();
     let mut most_remaining = 0;
-    let mut known = (job.clone(), MoveReport::default());
+
     loop {
         volume.replicator.flush_batches();
         if let Some(worker) = &offline_worker {
             worker.step()?;
         }
 
-        let moves = volume.replicator.machine().moves();
-        let Some((_, record, report)) = moves.into_iter().find(|(n, ..)| *n == number) else {
-            let (record, report) = volume.replicator.machine().ended_move(number).unwrap_or(known);
+        let active = active_jobs(volume).find(|active| active.number == number);
+        let Some(ActiveJob { record, report, .. }) = active else {
+            let (record, report) = match (volume.replicator.machine().ended_move(number), last) {
+                (Some(ended), _) => ended,
+                (None, Some(last)) => (last.record, last.report),
+                (None, None) => (job.clone(), MoveReport::default()),
+            };
             let finished = Move { left: 0, left_bytes: 0, ..describe(&record, &report) };
             return Ok(MigrationReport { done: true, ..finished.into() });
         };
 
-        let bytes = volume.replicator.progress().bytes_sent;
+        let bytes_sent = volume.replicator.progress().bytes_sent;
         most_remaining = most_remaining.max(report.contents);
         let done = record.contents;
         let pace = pace_suffix(volume.replicator.pace());
@@ -286,20 +316,17 @@ fn wait_until_moved(
             format!("copies moved ({}), {}{pace}", job_name(&record), ByteSize(record.bytes));
         progress(ProgressReport { what, done, total: Some(total.max(done)) });
 
-        let state = Some((record.clone(), report.clone(), bytes));
-        if state != last {
-            last = state;
+        let current = Observation { record: record.clone(), report: report.clone(), bytes_sent };
+        if last.as_ref() != Some(&current) {
+            last = Some(current);
             progressed_at = Instant::now();
         }
-
-        known = (record, report);
         Interruption::of_client(volume, client).check("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
-            let (record, report) = &known;
             let text = format!(
                 "`{}` has stalled ({}); it continues in the background, or cancel it with --stop",
-                job_name(record),
-                stall_reasons(volume, job, report)?.join("; ")
+                job_name(&record),
+                stall_reasons(volume, job, &report)?.join("; ")
             );
             return Err(Error::new(ErrorCode::Degraded, text));
         }
@@ -319,7 +346,7 @@ fn stall_reasons(volume: &Volume, job: &MoveRecord, report: &MoveReport) -> Resu
         reasons.extend(super::drain::describe_versions(left.map_err(failed)?));
     }
 
-    let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
+    let rows = volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS).map_err(failed)?;
     let mut errors = rows.into_iter().map(|(_, row)| row.last_error);
     reasons.extend(errors.find(|error| !error.is_empty()));
     Ok(reasons)

@@ -31,7 +31,9 @@ pub(crate) fn with_keys_of(spec: &BackendSpec, source: &str) -> Result<BackendSp
 }
 
 fn open(volume: &Volume, spec: &BackendSpec) -> Result<Arc<dyn Backend>, BackendError> {
-    let opened = open_backend(spec, &volume.dir, None, false)
+    let mountpoint = None;
+    let may_create = false;
+    let opened = open_backend(spec, &volume.dir, mountpoint, may_create)
         .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
     Ok(wrap_backend(volume, opened?, spec))
 }

@@ -50,12 +50,7 @@ pub(super) fn prepare(
 
     let model = earlier.iter().find(|spec| Some(&spec.id) == replaced).or(earlier.first());
     let Some(model) = model else { return Ok(None) };
-    let is_new = match marker_at(&path).map_err(failed)? {
-        Some(found) => earlier.iter().all(|spec| pinned_disk(&spec.url) != Some(disk_id(found))),
-        // With blocks, it is the same disk, which has lost its marker.
-        None => !path.join("blocks").exists(),
-    };
-    if !is_new || volume.registry.write_refusal().is_some() {
+    if !is_new_disk(&path, &earlier)? || volume.registry.write_refusal().is_some() {
         return Ok(None);
     }
 
@@ -83,24 +78,41 @@ pub(super) fn prepare(
         volume.registry.change(spec.clone(), Err(unplugged));
     }
 
-    let marker = open_plain(&new, true).map_err(failed)?.backend.id();
+    Ok(Some(NewDisk { url: initialize(&new, url)?, earlier: model.clone() }))
+}
+
+/// Returns whether the disk at `path` is none of the `earlier` backends of that path.
+fn is_new_disk(path: &Path, earlier: &[BackendSpec]) -> Result<bool> {
+    Ok(match marker_at(path).map_err(failed)? {
+        Some(found) => earlier.iter().all(|spec| pinned_disk(&spec.url) != Some(disk_id(found))),
+        // With blocks, it is the same disk, which has lost its marker.
+        None => !path.join("blocks").exists(),
+    })
+}
+
+/// Gives a new disk its marker. Returns a URL that is tied to that marker, and has the `id=` of
+/// `requested_url` if it has one.
+fn initialize(spec: &BackendSpec, requested_url: &str) -> Result<String> {
+    let may_create = true;
+    let marker = open_plain(spec, may_create).map_err(failed)?.backend.id();
     let marker = marker.ok_or_else(|| failed("the new backend has no marker"))?;
-    let mut pinned = Url::parse(&new.pinned(marker).url).map_err(failed)?;
-    if let Some(id) = BackendSpec::given_id(url).map_err(usage)? {
+
+    let mut pinned = Url::parse(&spec.pinned(marker).url).map_err(failed)?;
+    if let Some(id) = BackendSpec::given_id(requested_url).map_err(usage)? {
         pinned.query_pairs_mut().append_pair("id", id.as_str());
     }
-    Ok(Some(NewDisk { url: pinned.into(), earlier: model.clone() }))
+    Ok(pinned.into())
 }
 
 /// Refuses an empty mountpoint, which looks like a blank disk.
-fn require_mounted_disk(path: &Path, volume: &Path, known: &BackendId) -> Result<()> {
+fn require_mounted_disk(path: &Path, volume: &Path, existing: &BackendId) -> Result<()> {
     let point = mount_point_of(path).map_err(failed)?;
     if !volume.canonicalize().map_err(failed)?.starts_with(point) {
         return Ok(());
     }
-    let shown = printable(&path.to_string_lossy());
+    let display_path = printable(&path.to_string_lossy());
     let problem = format!(
-        "{shown} is already a backend of this volume, as \"{known}\", and no disk is mounted there"
+        "{display_path} is already a backend of this volume, as \"{existing}\", and no disk is mounted there"
     );
     Err(usage(problem).with_hint("mount that disk or a new one, or choose another directory"))
 }

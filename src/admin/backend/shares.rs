@@ -13,7 +13,9 @@ use crate::types::{BackendId, Suggestion};
 use crate::volume::Volume;
 
 /// The set of backends that receive only some of the files, as of the time it was computed.
-pub(crate) struct PartialBackends(BTreeSet<BackendId>);
+pub(crate) struct PartialBackends {
+    ids: BTreeSet<BackendId>,
+}
 
 impl PartialBackends {
     /// Returns the backends that are partial under the policy of the root directory.
@@ -31,12 +33,13 @@ impl PartialBackends {
                 .is_some_and(|location| location.holds_copies() && !location.draining);
             takes_copies && !spec.is_read_only() && !locations.gets_every_file(&spec.id, policy)
         };
-        Self(volume.registry.specs().into_iter().filter(is_partial).map(|spec| spec.id).collect())
+        let partial = volume.registry.specs().into_iter().filter(is_partial);
+        Self { ids: partial.map(|spec| spec.id).collect() }
     }
 
     /// Returns the backends that are partial in this set, but were not in `earlier`.
     pub fn added_since<'s>(&'s self, earlier: &'s Self) -> impl Iterator<Item = &'s BackendId> {
-        self.0.difference(&earlier.0)
+        self.ids.difference(&earlier.ids)
     }
 
     /// Returns a warning that names the backends which have become partial since `earlier`, if any.
@@ -64,7 +67,7 @@ pub(crate) fn status_note(volume: &Volume) -> Option<String> {
     let partial = PartialBackends::under_policy(volume, &policy);
     let specs = volume.registry.specs();
     let unintended = specs.iter().filter(|spec| {
-        partial.0.contains(&spec.id)
+        partial.ids.contains(&spec.id)
             && spec.options().complete.is_none()
             && !policy.exclude.contains(&spec.id)
     });

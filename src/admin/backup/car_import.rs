@@ -1,4 +1,8 @@
 //! Imports CAR archives. Everything is validated first, and the tree appears atomically.
+//!
+//! An import has three stages. It reads and indexes the archives, walks their tree once to find
+//! invalid entries, and walks it again to create the inodes under a hidden name. The blocks enter
+//! the local store through an [`Intake`]. The tree gets its real name when it is complete.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -29,7 +33,7 @@ use crate::volume::spool::Spool;
 /// Number of directory entries between progress reports.
 const PROGRESS_EVERY: u64 = 256;
 
-/// How an import treats the DAGs in its archives.
+/// The form in which the DAGs of an archive appear in the volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unpacking {
     /// `UnixFS` becomes files and directories, and any other DAG a CAR file.
@@ -49,7 +53,7 @@ enum Sender {
 
 /// Removes the attributes of an imported inode that would give a local user the rights of another,
 /// or access to a device.
-fn disarm(node: &mut ImportNode) {
+fn strip_privileges(node: &mut ImportNode) {
     match node.kind {
         FileKind::File => {
             node.mode = node.mode.map(|mode| mode & !acl::SETUID_AND_SETGID);
@@ -74,7 +78,9 @@ impl Operation for Import {
         resolve_new_entry(volume, &self.path)?;
         let fds = std::iter::once(&self.fd).chain(&self.more_fds);
         let inputs: Vec<PathBuf> = fds.map(|fd| client_path(client, *fd)).collect();
-        let (spool, allowance) = prepare(volume, inputs.first().cloned())?;
+        let allowance =
+            memory_allowance(volume, Interruption::new(volume, inputs.first().cloned()));
+        let spool = Spool::new(&volume.dir).map_err(failed)?;
         let tolerance = if self.salvage { Tolerance::Damage } else { Tolerance::Index };
         let scanner = scan(&inputs, spool.path(), &allowance, tolerance, progress)?;
         let roots = if roots.is_empty() { Roots::ToImport } else { Roots::Given(&roots) };
@@ -100,7 +106,8 @@ pub(crate) fn import(
     progress: Progress<'_>,
 ) -> Result<ImportedTree> {
     resolve_new_entry(volume, path)?;
-    let (spool, allowance) = prepare(volume, None)?;
+    let allowance = memory_allowance(volume, Interruption::new(volume, None));
+    let spool = Spool::new(&volume.dir).map_err(failed)?;
     let read =
         Archive::read_within(file, spool.path(), &allowance, Tolerance::Index, &mut |done| {
             progress(ProgressReport { what: "blocks checked".into(), done, total: None });
@@ -111,12 +118,9 @@ pub(crate) fn import(
     job.unpack(path, spool, unpacking, progress)
 }
 
-/// Creates the scratch directory and the memory allowance of an import. The import is cancelled
-/// once the path `client` disappears.
-fn prepare(volume: &Volume, client: Option<PathBuf>) -> Result<(Spool, Allowance)> {
-    let interruption = Interruption::new(volume, client);
-    let allowance = Allowance::new(volume.memory.budget, move || interruption.check_import());
-    Ok((Spool::new(&volume.dir).map_err(failed)?, allowance))
+/// Returns the memory allowance of an import, which also cancels the import at an interruption.
+fn memory_allowance(volume: &Volume, interruption: Interruption) -> Allowance {
+    Allowance::new(volume.memory.budget, move || interruption.check_import())
 }
 
 /// Reads the client's archives. Among several, an error names the one that caused it.
@@ -170,14 +174,19 @@ fn scan(
     Ok(scanner)
 }
 
-/// Walks the tree without creating it, to find invalid entries before anything is stored. Returns
-/// the number of entries.
+/// A tree that has no invalid entries.
+struct ValidTree<'t> {
+    tree: Tree<'t>,
+    entries: u64,
+}
+
+/// Walks the tree without creating it, to find invalid entries before anything is stored.
 fn validate_tree<'t>(
     tree: Tree<'t>,
     progress: Progress<'_>,
-) -> Result<(Tree<'t>, u64), ArchiveError> {
+) -> Result<ValidTree<'t>, ArchiveError> {
     let mut done = 0u64;
-    let walked = tree.walk_files(&mut |step| {
+    tree.walk_files(&mut |step| {
         if step.is_entry() {
             done += 1;
             if done.is_multiple_of(PROGRESS_EVERY) {
@@ -185,8 +194,8 @@ fn validate_tree<'t>(
             }
         }
         Ok(done)
-    });
-    walked.map(|_| (tree, done))
+    })?;
+    Ok(ValidTree { tree, entries: done })
 }
 
 /// The import of an archive that has been read.
@@ -209,23 +218,37 @@ impl Job<'_> {
         let archive = self.archive;
         let tree =
             if unpacking == Unpacking::Car { Ok(Tree::as_car(archive)) } else { Tree::of(archive) };
-        let (tree, names) = match validate_tree(tree.map_err(archive_error)?, progress) {
+        let validated = match validate_tree(tree.map_err(archive_error)?, progress) {
             Err(ArchiveError::Unusable(_)) if unpacking == Unpacking::FilesIfPossible => {
                 validate_tree(Tree::as_car(archive), progress)
             }
             validated => validated,
-        }
-        .map_err(archive_error)?;
+        };
+        let ValidTree { tree, entries } = validated.map_err(archive_error)?;
 
         // The closure owns the tree, whose files must be dropped before the spool.
-        let (imported, path) =
-            create_atomically(self.volume, None, path, spool, move |making, top| {
+        let mountpoint = None;
+        let created = create_atomically(
+            self.volume,
+            mountpoint,
+            path,
+            spool,
+            move |making, parent, hidden| {
                 let intake = &RefCell::new(Intake::new(self.volume, making, &self.interruption));
-                let meter = Meter { progress, files: 0, total_files: names, bytes: 0, archive };
-                let damaged = Problems::default();
-                Builder { job: self, making, intake, top, meter, nodes: 0, damaged }.build(&tree)
-            })?;
-        Ok(ImportedTree { path, ..imported })
+                let builder = Builder {
+                    job: self,
+                    making,
+                    intake,
+                    top_parent: parent,
+                    hidden_name: hidden,
+                    meter: Meter { progress, files: 0, total_files: entries, bytes: 0, archive },
+                    nodes: 0,
+                    damaged: Problems::default(),
+                };
+                builder.build(&tree)
+            },
+        )?;
+        Ok(ImportedTree { path: created.display_path, ..created.output })
     }
 }
 
@@ -264,8 +287,10 @@ struct Builder<'b, 'i, 'p> {
     job: &'b Job<'b>,
     making: &'b Making,
     intake: &'b RefCell<Intake<'i>>,
-    /// The directory and the hidden name of the top.
-    top: (Ino, &'b Name),
+    /// The directory in which the tree is created.
+    top_parent: Ino,
+    /// The name of the tree until it is complete.
+    hidden_name: &'b Name,
     meter: Meter<'b, 'p>,
     nodes: u64,
     damaged: Problems,
@@ -314,6 +339,7 @@ impl Builder<'_, '_, '_> {
         })
     }
 
+    /// Applies one step of the walk. Returns the number of the inode that it has created, or 0.
     fn execute(&mut self, step: Step) -> Result<u64> {
         let vfs = &self.job.volume.vfs;
         if step.is_entry() {
@@ -325,9 +351,8 @@ impl Builder<'_, '_, '_> {
                 return self.make(Ino(parent), &name, node);
             }
             Step::Make { place: None, node, .. } => {
-                let (parent, hidden) = self.top;
-                let ino = self.make(parent, hidden, node)?;
-                vfs.names_changed_behind(parent);
+                let ino = self.make(self.top_parent, self.hidden_name, node)?;
+                vfs.names_changed_behind(self.top_parent);
                 return Ok(ino);
             }
             Step::Link { parent, name, node, .. } => {
@@ -354,17 +379,17 @@ impl Builder<'_, '_, '_> {
     /// Creates an inode, and returns its number.
     fn make(&mut self, parent: Ino, name: &Name, mut node: ImportNode) -> Result<u64> {
         if self.job.sender == Sender::Remote {
-            disarm(&mut node);
+            strip_privileges(&mut node);
         }
 
-        let usual_mode = match node.kind {
+        let default_mode = match node.kind {
             FileKind::Directory => 0o755,
             FileKind::Symlink => 0o777,
             _ => 0o644,
         };
         let new = NewNode {
             kind: node.kind,
-            mode: node.mode.unwrap_or(usual_mode),
+            mode: node.mode.unwrap_or(default_mode),
             umask: None,
             uid: node.uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
             gid: node.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
@@ -392,6 +417,7 @@ impl Builder<'_, '_, '_> {
         Ok(ino.0)
     }
 
+    /// Stores the blocks of `content`, and attaches it to `ino` in the given role.
     fn fill(&mut self, ino: Ino, content: ImportContent, role: Role) -> Result<()> {
         let archive = self.job.archive;
         let mut intake = self.intake.borrow_mut();

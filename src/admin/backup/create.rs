@@ -1,6 +1,7 @@
 //! `cairn backup create`: connects a backup to the volume's metadata and blocks.
 
 use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
 
 use super::locks::{LockedTargets, test_lock};
 use super::log::BackupLog;
@@ -58,9 +59,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     test_lock(&request.target)?;
     let target = Repository::open(&request.target, &request.credentials, Access::Write)?;
     log.note_target(&request.target);
-    let caches = volume.dir.join(CACHE_FOLDER);
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&caches).map_err(failed)?;
-    let cache = caches.join(hex(&cid::sha256(request.target.to_string().as_bytes())[..16]));
+    let cache = index_cache_path(volume, &request.target)?;
 
     // Block garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
@@ -74,7 +73,8 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let prefetch = |id: &Cid, bytes: u64| {
         // The read itself reports any error.
         if !replicator.is_here(id).unwrap_or(true) {
-            replicator.ahead(&Wanted { bytes, ..Wanted::new(*id) }, true);
+            let is_whole_file = true;
+            replicator.ahead(&Wanted { bytes, ..Wanted::new(*id) }, is_whole_file);
         }
     };
     let source = Source {
@@ -104,11 +104,22 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
 
     // Its idle connections would count against a server's limit.
     drop(target);
-    let renewed = LockedTargets::of(&volume.dir).renew_after_backup(&request.target);
-    let renewed = renewed.map_err(|error| {
-        failed(format!("backup {} is stored, but not all of it is locked: {error}", created.id))
-    })?;
-    created.locked_until =
-        renewed.map(|renewal| humantime::format_rfc3339_seconds(renewal.until()).to_string());
+    created.locked_until = renew_locks(volume, &request.target, &created.id)?;
     Ok(created)
+}
+
+/// Returns the path of a target's index cache, and creates the folder that holds it.
+fn index_cache_path(volume: &Volume, target: &Location) -> Result<PathBuf> {
+    let caches = volume.dir.join(CACHE_FOLDER);
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&caches).map_err(failed)?;
+    Ok(caches.join(hex(&cid::sha256(target.to_string().as_bytes())[..16])))
+}
+
+/// Renews the Object Lock of a target after a backup. Returns the time until which it is locked
+/// (RFC 3339), or `None` if the target has no lock.
+fn renew_locks(volume: &Volume, target: &Location, backup_id: &str) -> Result<Option<String>> {
+    let renewed = LockedTargets::of(&volume.dir).renew_after_backup(target).map_err(|error| {
+        failed(format!("backup {backup_id} is stored, but not all of it is locked: {error}"))
+    })?;
+    Ok(renewed.map(|renewal| humantime::format_rfc3339_seconds(renewal.until()).to_string()))
 }

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
-use super::target::{Job, locate, settings};
+use super::target::{Job, LocatedTarget, locate, settings};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::Location;
 use crate::archive::backup::repository::{Encryption, Repository};
@@ -88,7 +88,7 @@ fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
 impl Operation for DescribeTarget {
     fn run(self, context: Context<'_>) -> Result<TargetDescription> {
         let job = Job::of(context);
-        let (location, credentials) = locate(job.volume, &self.target)?;
+        let LocatedTarget { location, credentials } = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
         let encryption = Repository::encryption_at(&location)?;
         let mut description = TargetDescription {

@@ -46,8 +46,9 @@ struct Grafter<'g> {
 }
 
 impl Grafter<'_> {
+    /// Applies one graft. An outer error ends the whole request.
     fn graft(&mut self, path: &[u8], change: GraftChange) -> Result<Outcome> {
-        let mut names = split_path(path)?.0;
+        let (mut names, _) = split_path(path)?;
         match change {
             GraftChange::File { root, policy } => {
                 let name = names.pop().ok_or_else(|| usage("a file needs a name"))?;
@@ -71,9 +72,12 @@ impl Grafter<'_> {
         blocks: Option<&str>,
     ) -> Result<Outcome> {
         let vfs = &self.volume.vfs;
-        let resolved = vfs.resolve(names).and_then(|ino| Ok((ino, vfs.attributes(ino)?.kind)));
-        let (ino, kind) = match resolved {
-            Ok(resolved) => resolved,
+        let ino = match vfs.resolve(names) {
+            Ok(ino) => ino,
+            Err(error) => return Ok(Err(refused(error))),
+        };
+        let kind = match vfs.attributes(ino) {
+            Ok(inode) => inode.kind,
             Err(error) => return Ok(Err(refused(error))),
         };
 
@@ -86,6 +90,7 @@ impl Grafter<'_> {
         self.copy(ino, root, Role::DirectoryNodes(origin))
     }
 
+    /// Creates an empty, private file that has `policy`.
     fn create_file(
         &mut self,
         parents: &[Name],
@@ -116,6 +121,7 @@ impl Grafter<'_> {
         Ok(ino)
     }
 
+    /// Copies the DAG at `root` from the client, and gives it to `ino` in the given role.
     fn copy(&mut self, ino: Ino, root: &str, role: Role) -> Result<Outcome> {
         let Some(root) = cid::parse(root) else {
             return Ok(Err(GraftFailure::Damaged("an entry has no valid CID".into())));

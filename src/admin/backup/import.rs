@@ -21,7 +21,7 @@ use crate::metadata::{NewNode, QuotaLimits, SetAttributes, overriding_flags};
 use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use crate::protocol::operations::pins::What;
 use crate::types::error::{Error, Result, failed};
-use crate::types::{Cid, FileKind, Ino, Name, acl, printable, printable_path};
+use crate::types::{Cid, FileKind, Ino, Name, Timestamp, acl, printable, printable_path};
 use crate::vfs::{Making, VfsError};
 use crate::volume::Volume;
 use crate::volume::spool::Spool;
@@ -30,6 +30,23 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ImportBackup>()];
 
 fn volume_failure(error: Error) -> BackupError {
     BackupError::Failed(error.to_string())
+}
+
+fn entry_failure(path: &[u8], error: &VfsError) -> BackupError {
+    BackupError::Failed(format!("{}: {error}", printable_path(path)))
+}
+
+fn new_node(entry: &Entry, now: Timestamp) -> NewNode {
+    NewNode {
+        kind: entry.kind,
+        mode: entry.mode & 0o7777,
+        umask: None,
+        uid: entry.uid,
+        gid: entry.gid,
+        rdev: entry.rdev,
+        target: unescape_name(&entry.target),
+        now,
+    }
 }
 
 fn attributes_of(entry: &Entry) -> SetAttributes {
@@ -54,7 +71,23 @@ struct Builder<'b, 't> {
     /// The new inode of each hard-linked one.
     links: HashMap<u64, Ino>,
     /// The directories that get a quota once the tree is complete.
-    quotas: Vec<(Vec<u8>, Ino, String)>,
+    quotas: Vec<PendingQuota>,
+}
+
+/// The quota of a restored directory.
+struct PendingQuota {
+    path: Vec<u8>,
+    ino: Ino,
+    /// The limits, as the manifest spells them.
+    limits: String,
+}
+
+impl PendingQuota {
+    fn apply(&self, volume: &Volume) -> Result<()> {
+        let limits: QuotaLimits = self.limits.parse().map_err(failed)?;
+        volume.vfs.set_quota(self.ino, limits).map_err(failed)?;
+        Ok(())
+    }
 }
 
 impl Builder<'_, '_> {
@@ -84,12 +117,11 @@ impl Builder<'_, '_> {
         path: &[u8],
         progress: Progress<'_>,
     ) -> Result<Ino, BackupError> {
-        let fail =
-            |error: VfsError| BackupError::Failed(format!("{}: {error}", printable_path(path)));
+        let fail = |error| entry_failure(path, &error);
         let volume = self.volume;
-        if let Some(known) = entry.link.and_then(|link| self.links.get(&link)) {
-            overriding_flags(|| volume.vfs.link(*known, parent, name)).map_err(fail)?;
-            return Ok(*known);
+        if let Some(linked) = entry.link.and_then(|link| self.links.get(&link)) {
+            overriding_flags(|| volume.vfs.link(*linked, parent, name)).map_err(fail)?;
+            return Ok(*linked);
         }
 
         let mut xattrs = Vec::new();
@@ -99,16 +131,7 @@ impl Builder<'_, '_> {
             xattrs.push((unescape_name(name), value));
         }
 
-        let node = NewNode {
-            kind: entry.kind,
-            mode: entry.mode & 0o7777,
-            umask: None,
-            uid: entry.uid,
-            gid: entry.gid,
-            rdev: entry.rdev,
-            target: unescape_name(&entry.target),
-            now: volume.clock.now(),
-        };
+        let node = new_node(entry, volume.clock.now());
 
         // A directory gets the others last, because its flags would forbid new entries.
         xattrs.retain(|(name, _)| entry.kind != FileKind::Directory || name == acl::ACCESS);
@@ -132,17 +155,7 @@ impl Builder<'_, '_> {
             return Err(error);
         }
 
-        let block_file = if entry.kind == FileKind::Directory { entry.data() } else { None };
-        match (entry.origin.clone(), block_file) {
-            (Some(origin), Some(file)) => {
-                let copied = self.copy(ino, &file, Role::DirectoryNodes(origin), progress);
-                if let Err(reason) = catch_damage(copied)? {
-                    self.report.warnings.add(path, format_args!("it gets a new CID: {reason}"));
-                }
-            }
-            (Some(origin), None) => self.making.set_origin(ino, &origin, None).map_err(fail)?,
-            (None, _) => {}
-        }
+        self.restore_origin(ino, entry, path, progress)?;
 
         if let Some(link) = entry.link {
             self.links.insert(link, ino);
@@ -150,20 +163,51 @@ impl Builder<'_, '_> {
         Ok(ino)
     }
 
+    /// Restores the origin of an imported entry, which lets it keep its CID. For a directory, damage
+    /// to the origin's blocks is only a warning.
+    fn restore_origin(
+        &mut self,
+        ino: Ino,
+        entry: &Entry,
+        path: &[u8],
+        progress: Progress<'_>,
+    ) -> Result<(), BackupError> {
+        let block_file = if entry.kind == FileKind::Directory { entry.data() } else { None };
+        let Some(origin) = entry.origin.clone() else { return Ok(()) };
+        let Some(file) = block_file else {
+            let set = self.making.set_origin(ino, &origin, None);
+            return set.map_err(|error| entry_failure(path, &error));
+        };
+
+        let copied = self.copy(ino, &file, Role::DirectoryNodes(origin), progress);
+        if let Err(reason) = catch_damage(copied)? {
+            self.report.warnings.add(path, format_args!("it gets a new CID: {reason}"));
+        }
+        Ok(())
+    }
+
+    /// Sets the extended attributes and the times of a directory that has all its entries.
     fn finish_directory(&mut self, ino: Ino, entry: &Entry, path: &[u8]) -> Result<(), VfsError> {
         let namespace = &self.volume.namespace;
         let now = self.volume.clock.now();
+        let create_or_replace = (false, false);
         for (name, value) in &entry.xattrs {
             let value = BASE64.decode(value.as_bytes()).unwrap_or_default();
-            namespace.set_xattr(ino, &unescape_name(name), &value, (false, false), now)?;
+            namespace.set_xattr(ino, &unescape_name(name), &value, create_or_replace, now)?;
         }
 
         if !entry.quota.is_empty() {
-            self.quotas.push((path.to_vec(), ino, entry.quota.clone()));
+            self.quotas.push(PendingQuota {
+                path: path.to_vec(),
+                ino,
+                limits: entry.quota.clone(),
+            });
         }
         self.volume.vfs.set_times(ino, &attributes_of(entry))
     }
 
+    /// Creates the entries of `walk`, the first of them as `top_name` in `top_parent`. A damaged file
+    /// is reported and skipped, but a damaged directory or top entry fails the restore.
     fn build(
         &mut self,
         mut walk: Walk,
@@ -224,8 +268,8 @@ impl Operation for ImportBackup {
         let mut report = ImportedBackup { id: manifest.id, ..ImportedBackup::default() };
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let interruption = Interruption::of_client(volume, job.client);
-        let (quotas, path) =
-            create_atomically(volume, job.mountpoint, &to, spool, |making, (parent, name)| {
+        let created =
+            create_atomically(volume, job.mountpoint, &to, spool, |making, parent, name| {
                 let mut builder = Builder {
                     volume,
                     making,
@@ -243,14 +287,10 @@ impl Operation for ImportBackup {
             })?;
         drop(browser);
 
-        report.path = format!("/{}", path.trim_matches('/'));
-        for (path, ino, limits) in quotas {
-            let set = limits
-                .parse::<QuotaLimits>()
-                .map_err(failed)
-                .and_then(|limits| volume.vfs.set_quota(ino, limits).map_err(failed));
-            if let Err(error) = set {
-                report.warnings.add(&path, format_args!("cannot set the quota: {error}"));
+        report.path = format!("/{}", created.display_path.trim_matches('/'));
+        for quota in created.output {
+            if let Err(error) = quota.apply(volume) {
+                report.warnings.add(&quota.path, format_args!("cannot set the quota: {error}"));
             }
         }
 
@@ -259,14 +299,10 @@ impl Operation for ImportBackup {
         }
 
         if let Some(id) = backend.filter(|id| !id.is_local()) {
-            let placed = replicate_to(
-                volume,
-                job.client,
-                &[What::Path(to)],
-                id.as_str(),
-                true,
-                job.progress,
-            );
+            let selectors = [What::Path(to)];
+            let wait = true;
+            let placed =
+                replicate_to(volume, job.client, &selectors, id.as_str(), wait, job.progress);
             placed.map_err(|error| error.after(&format!("{} was restored", report.path)))?;
         }
 

@@ -42,6 +42,7 @@ impl Record {
         Location::Backend(self.url.clone()).to_string()
     }
 
+    /// Returns whether a renewal is due. A failed one is retried after [`RETRY_DELAY`].
     fn is_due(&self, now: SystemTime) -> bool {
         match &self.failure {
             Some((failed_at, _)) => {
@@ -65,13 +66,15 @@ fn locked_url(target: &Location) -> Result<Option<String>> {
     Ok(locked.map(|spec| spec.url))
 }
 
+/// Opens the object lock of the target at `url`, and runs `work` on a runtime of its own.
 fn with_lock<T>(
     url: &str,
     work: impl AsyncFnOnce(&ObjectLock) -> Result<T, BackendError>,
 ) -> Result<T> {
     let lock = object_lock(&BackendSpec::parse(url, &[]).map_err(usage)?).map_err(failed)?;
     let lock = lock.ok_or_else(|| usage(NOT_LOCKED))?;
-    Bridge::start(1).map_err(failed)?.block_on(work(&lock)).map_err(failed)
+    let threads = 1;
+    Bridge::start(threads).map_err(failed)?.block_on(work(&lock)).map_err(failed)
 }
 
 /// Fails unless the store of a target with `lock=` has a lock that works.
@@ -94,22 +97,26 @@ pub(crate) fn stop(target: &Location) -> Result<bool> {
 }
 
 /// The locked targets that a volume has made backups to. Its backup log has a record for each.
-pub(crate) struct LockedTargets(BackupLog);
+pub(crate) struct LockedTargets {
+    log: BackupLog,
+}
 
 impl LockedTargets {
     pub fn of(volume: &Path) -> Self {
-        Self(BackupLog::of(volume))
+        Self { log: BackupLog::of(volume) }
     }
 
+    /// Returns the record of `target` with its file name in the log.
     fn find(&self, target: &Location) -> Option<(String, Record)> {
         let spec = spec_of(target)?;
-        self.0.records::<Record>(RECORD_PREFIX).into_iter().find(|(_, record)| {
-            BackendSpec::parse(&record.url, &[]).is_ok_and(|known| known.is_same_backend(&spec))
+        self.log.records::<Record>(RECORD_PREFIX).into_iter().find(|(_, record)| {
+            BackendSpec::parse(&record.url, &[]).is_ok_and(|earlier| earlier.is_same_backend(&spec))
         })
     }
 
-    fn renew_and_note(&self, name: &str, mut record: Record) -> Result<Renewed> {
-        let existed = self.0.contains(name);
+    /// Renews a target, and stores the outcome in the record `name`.
+    fn renew_and_record(&self, name: &str, mut record: Record) -> Result<Renewed> {
+        let existed = self.log.contains(name);
         let result = renew(&Location::Backend(record.url.clone()));
         match &result {
             Ok(renewed) => {
@@ -120,8 +127,8 @@ impl LockedTargets {
         }
 
         // The user may have stopped the renewals meanwhile.
-        if !existed || self.0.contains(name) {
-            self.0.note(name, &record);
+        if !existed || self.log.contains(name) {
+            self.log.write_record(name, &record);
         }
         result
     }
@@ -129,7 +136,9 @@ impl LockedTargets {
     /// Renews a target that has `lock=`, or that had it in an earlier backup.
     pub(super) fn renew_after_backup(&self, target: &Location) -> Result<Option<Renewed>> {
         let (name, record) = match (self.find(target), locked_url(target)?) {
-            (Some((name, known)), url) => (name, Record { url: url.unwrap_or(known.url), ..known }),
+            (Some((name, earlier)), url) => {
+                (name, Record { url: url.unwrap_or(earlier.url), ..earlier })
+            }
             (None, Some(url)) => {
                 let name =
                     format!("{RECORD_PREFIX}{}.json", hex(&cid::sha256(url.as_bytes())[..16]));
@@ -137,25 +146,26 @@ impl LockedTargets {
             }
             (None, None) => return Ok(None),
         };
-        self.renew_and_note(&name, record).map(Some)
+        self.renew_and_record(&name, record).map(Some)
     }
 
     /// Records a renewal of a known target that another process has made.
     pub fn note_renewal(&self, target: &Location, renewed: Renewed) {
-        if let Some((name, known)) = self.find(target) {
-            self.0.note(&name, &Record { renewed: Some(renewed), failure: None, ..known });
+        if let Some((name, earlier)) = self.find(target) {
+            self.log
+                .write_record(&name, &Record { renewed: Some(renewed), failure: None, ..earlier });
         }
     }
 
     /// Stops renewing a target. Returns whether it was known.
     pub fn forget(&self, target: &Location) -> Result<bool> {
         let Some((name, _)) = self.find(target) else { return Ok(false) };
-        self.0.remove(&name).map(|()| true).map_err(failed)
+        self.log.remove(&name).map(|()| true).map_err(failed)
     }
 
     /// Returns when the locks of each target expire.
     pub fn expiries(&self) -> Vec<LockExpiry> {
-        let records = self.0.records::<Record>(RECORD_PREFIX).into_iter();
+        let records = self.log.records::<Record>(RECORD_PREFIX).into_iter();
         records
             .filter_map(|(_, record)| {
                 Some(LockExpiry::new(record.target(), record.renewed?.until()))
@@ -163,9 +173,10 @@ impl LockedTargets {
             .collect()
     }
 
+    /// Raises an alarm for each target whose last renewal failed, and clears those of the others.
     fn update_alarms(&self, events: &Events) {
         let mut failing = Vec::new();
-        for (_, record) in self.0.records::<Record>(RECORD_PREFIX) {
+        for (_, record) in self.log.records::<Record>(RECORD_PREFIX) {
             let Some((_, cause)) = &record.failure else { continue };
             let subject = format!("{BACKUP_LOCK_ALARM}{}", record.target());
             let detail = format!("The locks of a backup target were not renewed: {cause}");
@@ -187,11 +198,14 @@ impl LockedTargets {
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         Worker::new("cairn-locks").every(schedule, move || {
-            for (name, record) in targets.0.records::<Record>(RECORD_PREFIX) {
+            for (name, record) in targets.log.records::<Record>(RECORD_PREFIX) {
                 if record.is_due(SystemTime::now())
-                    && let Err(error) = targets.renew_and_note(&name, record)
+                    && let Err(error) = targets.renew_and_record(&name, record)
                 {
-                    tracing::warn!(%error, "cannot renew the locks of a backup target; retrying later");
+                    tracing::warn!(
+                        %error,
+                        "cannot renew the locks of a backup target; retrying later"
+                    );
                 }
             }
             targets.update_alarms(&events);

@@ -49,7 +49,7 @@ impl BackupLog {
     }
 
     /// Reads the record `name`. Returns `None` if it is missing or cannot be decoded.
-    fn record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+    fn read_record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_slice(&std::fs::read(self.folder.join(name)).ok()?).ok()
     }
 
@@ -64,7 +64,7 @@ impl BackupLog {
         names.sort();
         names
             .into_iter()
-            .filter_map(|name| self.record(&name).map(|record| (name, record)))
+            .filter_map(|name| self.read_record(&name).map(|record| (name, record)))
             .collect()
     }
 
@@ -72,8 +72,8 @@ impl BackupLog {
         self.folder.join(name).exists()
     }
 
-    /// Stores `record` as JSON under `name`.
-    pub(super) fn note(&self, name: &str, record: &impl Serialize) {
+    /// Stores `read_record` as JSON under `name`.
+    pub(super) fn write_record(&self, name: &str, record: &impl Serialize) {
         self.save(name, serde_json::to_vec(record).map_err(Into::into));
     }
 
@@ -82,27 +82,27 @@ impl BackupLog {
     }
 
     pub fn last_backup(&self) -> Option<BackupRecord> {
-        self.record(BACKUP)
+        self.read_record(BACKUP)
     }
 
     pub fn last_drill(&self) -> Option<BackupRecord> {
-        self.record(DRILL)
+        self.read_record(DRILL)
     }
 
     pub fn note_backup(&self, record: &BackupRecord) {
-        self.note(BACKUP, record);
+        self.write_record(BACKUP, record);
     }
 
     pub fn note_drill(&self, record: &BackupRecord) {
-        self.note(DRILL, record);
+        self.write_record(DRILL, record);
     }
 
     /// Remembers where the disk of a directory target is mounted.
     pub fn note_target(&self, target: &Location) {
         let Location::Directory(path) = target else { return };
         let point = mount_point_of(path).map(|point| point.into_os_string().into_vec());
-        let known = std::fs::read(self.folder.join(target_record_name(path))).ok();
-        if known.as_ref() != point.as_ref().ok() {
+        let recorded_mount = std::fs::read(self.folder.join(target_record_name(path))).ok();
+        if recorded_mount.as_ref() != point.as_ref().ok() {
             self.save(&target_record_name(path), point);
         }
     }
@@ -113,15 +113,15 @@ impl BackupLog {
         let Location::Directory(path) = target else { return Ok(()) };
         let recorded =
             if_exists(std::fs::read(self.folder.join(target_record_name(path)))).map_err(failed)?;
-        let Some(known) = recorded else { return Ok(()) };
-        let known = PathBuf::from(std::ffi::OsString::from_vec(known));
+        let Some(recorded_mount) = recorded else { return Ok(()) };
+        let recorded_mount = PathBuf::from(std::ffi::OsString::from_vec(recorded_mount));
         let is_unmounted = mount_point_of(path)
-            .is_ok_and(|current| current != known && known.starts_with(&current));
+            .is_ok_and(|current| current != recorded_mount && recorded_mount.starts_with(&current));
         if !is_unmounted {
             return Ok(());
         }
 
-        let mountpoint = printable(&known.to_string_lossy());
+        let mountpoint = printable(&recorded_mount.to_string_lossy());
         let problem =
             format!("{target} no longer holds backups: no disk is mounted at {mountpoint}");
         Err(not_found(problem).with_hint("mount its disk, or name another directory"))

@@ -1,8 +1,12 @@
 //! The backup commands for HTTP clients, which name a configured target.
+//!
+//! Each operation resolves the name to a location and its keys, opens the repository there, and runs
+//! the same code of `archive::backup` as the command line. A [`Job`] reports the progress, and stops
+//! the work when it is interrupted.
 
 use super::create::{create_backup, known_location};
 use super::log::BackupLog;
-use super::target::{Job, locate};
+use super::target::{Job, LocatedTarget, locate};
 use super::transfer::client_output;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::browse::download::Download;
@@ -35,7 +39,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 impl Operation for ExportBackup {
     fn run(self, context: Context<'_>) -> Result<Created> {
         let Self { path, target, backend, options } = self;
-        let (target, credentials) = locate(context.volume, &target)?;
+        let LocatedTarget { location: target, credentials } = locate(context.volume, &target)?;
         let request = CreateBackup { path, target, backend, options, credentials };
         create_backup(&mut Job::of(context), &request)
     }
@@ -44,7 +48,7 @@ impl Operation for ExportBackup {
 impl Operation for ListBackups {
     fn run(self, context: Context<'_>) -> Result<ListedBackups> {
         let job = Job::of(context);
-        let (location, credentials) = locate(job.volume, &self.target)?;
+        let LocatedTarget { location, credentials } = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
 
         let mut listed = ListedBackups { backups: Vec::new() };
@@ -129,11 +133,9 @@ impl Operation for DrillBackup {
         let drilled =
             job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))?;
         if manifest.volume == job.volume.identity.id.to_string() {
-            let record = BackupRecord::of_drill(
-                std::slice::from_ref(&manifest),
-                &locate(job.volume, &self.target)?.0,
-                &drilled,
-            );
+            let location = locate(job.volume, &self.target)?.location;
+            let record =
+                BackupRecord::of_drill(std::slice::from_ref(&manifest), &location, &drilled);
             BackupLog::of(&job.volume.dir).note_drill(&record);
         }
 
@@ -154,8 +156,10 @@ impl Operation for ChangeBackup {
     fn run(self, context: Context<'_>) -> Result<ChangedBackup> {
         let target = Job::of(context).open_named(&self.target)?;
         match self.change {
-            BackupChange::Held => target.set_hold(&self.id, true)?,
-            BackupChange::Released => target.set_hold(&self.id, false)?,
+            BackupChange::Held | BackupChange::Released => {
+                let is_held = self.change == BackupChange::Held;
+                target.set_hold(&self.id, is_held)?;
+            }
             BackupChange::Removed => target.remove(&self.id)?,
         }
         Ok(ChangedBackup { id: self.id, state: self.change })

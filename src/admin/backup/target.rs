@@ -1,5 +1,8 @@
 //! Opens backup targets inside the daemon: which ones a client may name, their keys, and the
 //! progress and interruption of work on them.
+//!
+//! A [`TargetName`] can refer only to the target of a schedule, or to a directory in one of the
+//! configured backup folders. So an HTTP client cannot make the daemon read or write anywhere else.
 
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -71,28 +74,42 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
             .with_hint(format!("use a path in {allowed}")));
     };
 
-    let shown = printable(&path.to_string_lossy());
-    let (Ok(real_folder), Some(real_path)) = (folder.canonicalize(), resolved(&path)) else {
-        return Err(not_found(format!("the directory of {shown} does not exist"))
-            .with_hint("check that its disk is mounted"));
+    let display_path = printable(&path.to_string_lossy());
+    let missing = || {
+        not_found(format!("the directory of {display_path} does not exist"))
+            .with_hint("check that its disk is mounted")
     };
+    let real_folder = folder.canonicalize().map_err(|_| missing())?;
+    let real_path = resolved(&path).ok_or_else(missing)?;
     if !real_path.starts_with(&real_folder) {
-        return Err(denied(format!("{shown} is a link that leads outside the backup folders")));
+        return Err(denied(format!(
+            "{display_path} is a link that leads outside the backup folders"
+        )));
     }
     Ok(path)
 }
 
-/// Returns the address and the keys of a target. A path gets the keys of the schedules that use it.
-pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<(Location, Credentials)> {
+/// The address of a backup target, and the keys for it.
+pub(super) struct LocatedTarget {
+    pub location: Location,
+    pub credentials: Credentials,
+}
+
+/// Resolves the name of a target. A path gets the keys of the schedules that use it.
+pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<LocatedTarget> {
     let settings = settings(volume)?;
     let location = match name {
-        TargetName::WithKey(name, key) => return Ok((locate(volume, name)?.0, key.credentials())),
+        TargetName::WithKey(name, key) => {
+            let location = locate(volume, name)?.location;
+            return Ok(LocatedTarget { location, credentials: key.credentials() });
+        }
         TargetName::Schedule(name) => find_schedule(&settings, name)?.location().map_err(usage)?,
         TargetName::Path(text) => Location::Directory(confine(&settings.backup.folders, text)?),
     };
     let users = settings.schedules.iter().filter(|spec| spec.location().as_ref() == Ok(&location));
     let best = users.max_by_key(|spec| (spec.identity.is_some(), spec.encrypt_to.len()));
-    Ok((location, best.map(credentials_of).transpose()?.unwrap_or_default()))
+    let credentials = best.map(credentials_of).transpose()?.unwrap_or_default();
+    Ok(LocatedTarget { location, credentials })
 }
 
 /// Work on backups for one client.
@@ -113,12 +130,12 @@ impl<'j> Job<'j> {
     pub fn refuse_own_directory(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
         let volume = Some(self.volume.dir.as_path());
-        for (own, what) in [(self.mountpoint, "mount"), (volume, "directory")] {
+        for (own, description) in [(self.mountpoint, "mount"), (volume, "directory")] {
             // The first check keeps the daemon from making requests to its own mount.
             if let Some(own) = own
                 && (path.starts_with(own) || overlaps(path, own).map_err(failed)?)
             {
-                return Err(usage(format!("{target} overlaps the volume's own {what}"))
+                return Err(usage(format!("{target} overlaps the volume's own {description}"))
                     .with_hint("keep backups on another disk or backend"));
             }
         }
@@ -144,7 +161,7 @@ impl<'j> Job<'j> {
     }
 
     pub(super) fn open_named(&self, name: &TargetName) -> Result<Repository> {
-        let (location, credentials) = locate(self.volume, name)?;
+        let LocatedTarget { location, credentials } = locate(self.volume, name)?;
         self.open(&location, &credentials)
     }
 
@@ -156,7 +173,7 @@ impl<'j> Job<'j> {
     ) -> Result<T> {
         let interruption = Interruption::of_client(self.volume, self.client);
         let mut steps = 0u64;
-        Ok(work(&mut |what, done, total| {
+        Ok(work(&mut |description, done, total| {
             if let Some(cause) = interruption.cause()? {
                 return Err(BackupError::Failed(format!(
                     "{name} was interrupted because {cause}; run it again to continue"
@@ -164,7 +181,7 @@ impl<'j> Job<'j> {
             }
 
             if steps.is_multiple_of(PROGRESS_EVERY) {
-                (self.progress)(ProgressReport { what: what.into(), done, total });
+                (self.progress)(ProgressReport { what: description.into(), done, total });
             }
             steps += 1;
             Ok(())

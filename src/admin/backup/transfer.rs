@@ -1,4 +1,8 @@
 //! Exports CAR archives and Filecoin pieces, and creates trees atomically for the imports.
+//!
+//! An export reads from a cut, which is a consistent view of a tree at one moment, and holds off
+//! garbage collection until the archive is written. The daemon writes directly to the client's file
+//! descriptor, which it opens through `/proc`.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -34,6 +38,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 
 /// Number of rows read per page.
 const PAGE: usize = 1024;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum number of pins per directory in a backend export.
 const PINS_PER_DIRECTORY: usize = 10_000;
 
@@ -48,12 +53,9 @@ pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
     opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }
 
-/// Takes a cut (a consistent view of a tree at one moment) of an inode, and returns it with the
-/// inode's CID. All blocks of the cut stay readable while it exists.
-fn cut_of<'v>(volume: &'v Volume, ino: Ino, label: &str) -> Result<(Cut<'v>, WideCid)> {
-    let cut = volume.vfs.cut(ino).map_err(|e| vfs_failure(e, label))?;
-    let root = volume.vfs.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
-    Ok((cut, root))
+/// Takes a cut of the tree at `ino`. All blocks of the cut stay readable while it exists.
+fn cut_of<'v>(volume: &'v Volume, ino: Ino, display_path: &str) -> Result<Cut<'v>> {
+    volume.vfs.cut(ino).map_err(|error| vfs_failure(error, display_path))
 }
 
 pub(super) fn archive_error(error: ArchiveError) -> Error {
@@ -67,7 +69,7 @@ impl Operation for Export {
         let out = client_output(client, fd)?;
         let (ino, display_path) = resolve(volume, &path)?;
         let fail = |error| vfs_failure(error, &display_path);
-        let cut = volume.vfs.cut(ino).map_err(fail)?;
+        let cut = cut_of(volume, ino, &display_path)?;
         let mut unreadable = Unreadable::default();
         if salvage {
             let interruption = Interruption::of_client(volume, client);
@@ -94,7 +96,7 @@ impl Operation for Export {
 
         let _hold = cut.into_hold();
         let mut failed_block = None;
-        let written = write(volume, &roots, out, version, &mut failed_block, progress);
+        let written = write_archive(volume, &roots, out, version, &mut failed_block, progress);
         let report = written.map_err(|error| match failed_block {
             Some(id) => name_unreadable_file(volume, ino, &id, error),
             None => error,
@@ -153,7 +155,7 @@ impl Operation for ExportBackend {
 
                 if entries.len() == PINS_PER_DIRECTORY {
                     let name = format!("{:06}", subdirectories.len());
-                    let link = directory(volume, std::mem::take(&mut entries))?;
+                    let link = store_directory(volume, std::mem::take(&mut entries))?;
                     subdirectories.push(DirectoryEntry { name, link });
                 }
 
@@ -169,14 +171,16 @@ impl Operation for ExportBackend {
         }
 
         let top = if subdirectories.is_empty() {
-            directory(volume, entries)?
+            store_directory(volume, entries)?
         } else {
             let name = format!("{:06}", subdirectories.len());
-            subdirectories.push(DirectoryEntry { name, link: directory(volume, entries)? });
-            directory(volume, subdirectories)?
+            subdirectories.push(DirectoryEntry { name, link: store_directory(volume, entries)? });
+            store_directory(volume, subdirectories)?
         };
 
-        let report = write(volume, &[top.cid.into()], out, version, &mut None, progress)?;
+        let mut failed_block = None;
+        let report =
+            write_archive(volume, &[top.cid.into()], out, version, &mut failed_block, progress)?;
         Ok(ExportedBackend {
             id: id.to_string(),
             cid: top.cid.to_string(),
@@ -192,7 +196,8 @@ impl Operation for ExportPieces {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedPieces> {
         check_piece_size(self.piece_size).map_err(usage)?;
         let (ino, path) = resolve(volume, &self.path)?;
-        let (cut, root) = cut_of(volume, ino, &path)?;
+        let cut = cut_of(volume, ino, &path)?;
+        let root = volume.vfs.cid_at(&cut, ino).map_err(|error| vfs_failure(error, &path))?;
         let _hold = cut.into_hold();
         let dir = client_path(client, self.fd);
         let interruption = Interruption::new(volume, Some(client_path(client, self.fd)));
@@ -219,7 +224,7 @@ impl Operation for ExportPieces {
 }
 
 /// Builds a directory DAG. Its nodes stay in the local store until garbage collection removes them.
-fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link> {
+fn store_directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link> {
     let profile: Profile = volume.identity.profile.parse().map_err(failed)?;
     let mut blocks = Vec::new();
     let link = build_directory(&profile, entries, &mut |cid, data| {
@@ -236,7 +241,7 @@ fn cannot_write(error: std::io::Error) -> Error {
 }
 
 /// Writes an archive. If a block cannot be read, `failed_block` is set to it.
-fn write(
+fn write_archive(
     volume: &Volume,
     roots: &[WideCid],
     file: File,
@@ -244,7 +249,7 @@ fn write(
     failed_block: &mut Option<Cid>,
     progress: Progress<'_>,
 ) -> Result<ExportReport> {
-    let mut out = BufWriter::with_capacity(1 << 20, Streamed::new(&file));
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, Streamed::new(&file));
     let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
     let mut load = |id: &Cid| {
         blocks::fetch(volume, id).map_err(|error| {
@@ -260,11 +265,18 @@ fn write(
         &mut load,
         &mut prefetch,
         &mut |written| {
-            let (what, done, total) = match written.total_bytes {
-                Some(total) => ("bytes exported", written.bytes, total),
-                None => ("blocks exported", written.blocks, written.total_blocks),
-            };
-            progress(ProgressReport { what: what.into(), done, total: Some(total) });
+            progress(match written.total_bytes {
+                Some(total) => ProgressReport {
+                    what: "bytes exported".into(),
+                    done: written.bytes,
+                    total: Some(total),
+                },
+                None => ProgressReport {
+                    what: "blocks exported".into(),
+                    done: written.blocks,
+                    total: Some(written.total_blocks),
+                },
+            });
         },
     )
     .map_err(|error| match error {
@@ -345,18 +357,25 @@ fn subtree_rows(
     Ok(rows)
 }
 
-/// Resolves a path that must not exist yet. Returns its parent, its name and a printable path.
-pub(crate) fn resolve_new_entry(volume: &Volume, path: &[u8]) -> Result<(Ino, Name, String)> {
-    let (mut names, display_path) = split_path(path)?;
+/// Resolves a path that must not exist yet.
+pub(crate) fn resolve_new_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath> {
+    let (mut parents, display_path) = split_path(path)?;
     let name =
-        names.pop().ok_or_else(|| usage("the destination must be a new path, not the root"))?;
-    let parent = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &display_path))?;
+        parents.pop().ok_or_else(|| usage("the destination must be a new path, not the root"))?;
+    let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &display_path))?;
     if volume.vfs.lookup(parent, &name).is_ok() {
         return Err(usage(format!(
             "{display_path} already exists and is not replaced; choose a new path"
         )));
     }
-    Ok((parent, name, display_path))
+    Ok(EntryPath { parents, parent, name, what: display_path })
+}
+
+/// The result of [`create_atomically`].
+pub(crate) struct Created<T> {
+    /// The value that the builder returned.
+    pub output: T,
+    pub display_path: String,
 }
 
 /// Atomically creates a tree at a path that does not exist.
@@ -369,19 +388,17 @@ pub(crate) fn create_atomically<T>(
     mountpoint: Option<&Path>,
     path: &[u8],
     spool: Spool,
-    build: impl FnOnce(&Making, (Ino, &Name)) -> Result<T>,
-) -> Result<(T, String)> {
-    let (parent, name, display_path) = resolve_new_entry(volume, path)?;
+    build: impl FnOnce(&Making, Ino, &Name) -> Result<T>,
+) -> Result<Created<T>> {
+    let entry = resolve_new_entry(volume, path)?;
+    let parent = entry.parent;
     let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
     spool.record(parent, &hidden).map_err(failed)?;
     failpoint::reach("daemon.import.recorded");
 
     let hidden = Name::new(hidden).map_err(failed)?;
     let builder = volume.vfs.begin_making(parent, &hidden);
-    let mut parents = split_path(path)?.0;
-    parents.pop();
-    let entry = EntryPath { parents, parent, name, what: display_path.clone() };
-    let finished = build(&builder, (parent, &hidden)).and_then(|built| {
+    let finished = build(&builder, parent, &hidden).and_then(|built| {
         failpoint::reach("daemon.import.grafted");
         NameEditor::new(mountpoint.map(Into::into)).publish(volume, &hidden, &entry)?;
         drop(builder);
@@ -397,5 +414,5 @@ pub(crate) fn create_atomically<T>(
         tracing::error!(%left, "cannot remove the partially created tree");
         spool.leave();
     }
-    finished.map(|built| (built, display_path))
+    finished.map(|output| Created { output, display_path: entry.what })
 }

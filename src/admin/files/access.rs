@@ -14,6 +14,20 @@ use crate::volume::lookup::{split_path, vfs_failure};
 /// The sticky bit: only the owner of a file or of its directory may remove the file.
 const STICKY: u32 = 0o1000;
 
+/// The user and the group that own a new file.
+#[derive(Clone, Copy)]
+pub(crate) struct FileOwner {
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl FileOwner {
+    /// Returns the effective user and group of this process.
+    pub fn daemon() -> Self {
+        Self { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
+    }
+}
+
 /// Returns the identity behind an [`Access`], with the user's current groups.
 ///
 /// # Errors
@@ -28,8 +42,8 @@ pub(crate) fn principal(access: &Access) -> Result<Principal> {
     })
 }
 
-pub(crate) fn denied(shown: &str) -> Error {
-    Error::new(ErrorCode::Denied, format!("{shown}: permission denied for the token's user"))
+pub(crate) fn denied(display_path: &str) -> Error {
+    Error::new(ErrorCode::Denied, format!("{display_path}: permission denied for the token's user"))
 }
 
 /// Follows `names` from `top` through directories that grant `permissions`. Each directory is checked
@@ -43,17 +57,17 @@ pub(crate) fn find_as(
     top: Ino,
     names: &[Name],
     permissions: u32,
-    shown: &str,
+    display_path: &str,
 ) -> Result<Ino> {
     let namespace = &volume.namespace;
-    let fail = |error: MetadataError| vfs_failure(error.into(), shown);
+    let fail = |error: MetadataError| vfs_failure(error.into(), display_path);
     let mut ino = top;
     for name in names {
         let record = namespace.inode(ino).map_err(fail)?;
         if record.kind == FileKind::Directory
             && !caller.may(&namespace.tree, ino, &record, permissions).map_err(fail)?
         {
-            return Err(denied(shown));
+            return Err(denied(display_path));
         }
         ino = namespace.lookup(ino, name).map_err(fail)?.ino;
     }
@@ -68,8 +82,9 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
     if !matches!(access, Access::User(_)) {
         return Ok(());
     }
-    let (names, shown) = split_path(path)?;
-    match find_as(volume, &principal(access)?, Ino::ROOT, &names, Principal::SEARCH, &shown) {
+    let (names, display_path) = split_path(path)?;
+    match find_as(volume, &principal(access)?, Ino::ROOT, &names, Principal::SEARCH, &display_path)
+    {
         Err(failure) if failure.code == ErrorCode::Denied => Err(failure),
         _ => Ok(()),
     }
@@ -82,14 +97,15 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
 /// # Errors
 /// `Denied` unless the caller is the file's owner or root.
 pub(crate) fn may_replace(
-    owner: Option<(u32, u32)>,
+    owner: Option<FileOwner>,
     existing: Option<&InodeRecord>,
-    shown: &str,
+    display_path: &str,
 ) -> Result<()> {
     match (owner, existing) {
-        (Some((uid, _)), Some(row)) if uid != 0 && uid != row.uid => {
-            let text =
-                format!("{shown}: the file belongs to another user; only its owner can replace it");
+        (Some(FileOwner { uid, .. }), Some(row)) if uid != 0 && uid != row.uid => {
+            let text = format!(
+                "{display_path}: the file belongs to another user; only its owner can replace it"
+            );
             Err(Error::new(ErrorCode::Denied, text))
         }
         _ => Ok(()),
@@ -97,7 +113,7 @@ pub(crate) fn may_replace(
 }
 
 /// Checks that the caller may create, replace or remove an entry, and that no flag forbids it.
-/// Returns the uid and gid for a new file, or `None` for the daemon's own user.
+/// Returns the owner for a new file, or `None` for the daemon's own user.
 ///
 /// # Errors
 /// `Denied`, or `Failed` if the metadata cannot be read.
@@ -105,7 +121,7 @@ pub(crate) fn may_change(
     volume: &Volume,
     access: &Access,
     entry: &EntryPath,
-) -> Result<Option<(u32, u32)>> {
+) -> Result<Option<FileOwner>> {
     let owner = check_permissions(volume, access, entry)?;
     entry.check_flags(volume).map(|()| owner)
 }
@@ -114,7 +130,7 @@ fn check_permissions(
     volume: &Volume,
     access: &Access,
     entry: &EntryPath,
-) -> Result<Option<(u32, u32)>> {
+) -> Result<Option<FileOwner>> {
     let caller = principal(access)?;
     let Principal::User(user) = &caller else { return Ok(None) };
     let denied = |reason: &str| {
@@ -138,12 +154,14 @@ fn check_permissions(
     }
 
     let existing = match volume.vfs.lookup(entry.parent, &entry.name) {
+        Ok((_, record)) => Some(record),
         Err(VfsError::Metadata(MetadataError::NotFound)) => None,
-        existing => Some(existing.map_err(failed)?.1),
+        Err(error) => return Err(failed(error)),
     };
     let is_restricted = parent.mode & STICKY != 0 && user.uid != 0 && user.uid != parent.uid;
     if is_restricted && existing.is_some_and(|row| row.uid != user.uid) {
         return Err(denied("may not change another user's entry in a sticky directory"));
     }
-    Ok(Some((user.uid, user.groups.first().copied().unwrap_or(parent.gid))))
+    let gid = user.groups.first().copied().unwrap_or(parent.gid);
+    Ok(Some(FileOwner { uid: user.uid, gid }))
 }

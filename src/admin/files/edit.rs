@@ -1,7 +1,10 @@
 //! Creates directories, and renames and deletes entries, with the permissions of an HTTP caller.
+//!
+//! Each entry is checked and then changed under the lock of the [`NameEditor`], so two requests
+//! cannot interleave there. An edit is durable before it is reported as a success.
 
-use super::access::{denied, may_change, may_reach, principal};
-use super::names::{EntryPath, NameEditor};
+use super::access::{FileOwner, denied, may_change, may_reach, principal};
+use super::names::{EntryPath, ExistingEntry, NameEditor};
 use super::upload::resolve_entry;
 use crate::admin::pin::format::display_path;
 use crate::metadata::{InodeRecord, Principal};
@@ -40,6 +43,7 @@ pub(crate) fn edit(
     Ok(edited)
 }
 
+/// Makes the changes of one request, as the user in `access`.
 struct Editor<'e> {
     volume: &'e Volume,
     names: &'e NameEditor,
@@ -61,14 +65,14 @@ impl Editor<'_> {
     }
 
     /// Returns an entry that exists and that the caller may rename or remove.
-    fn existing(&self, entry: &EntryPath) -> Result<(Ino, InodeRecord)> {
+    fn require_existing(&self, entry: &EntryPath) -> Result<ExistingEntry> {
         may_change(self.volume, &self.access, entry)?;
         let missing = || not_found(format!("{} does not exist", entry.what));
         entry.check(self.volume, &Expected::Whatever)?.ok_or_else(missing)
     }
 
     /// Checks that the caller may create the entry. Returns the owner, as [`may_change`] does.
-    fn vacant(&self, entry: &EntryPath) -> Result<Option<(u32, u32)>> {
+    fn require_vacant(&self, entry: &EntryPath) -> Result<Option<FileOwner>> {
         let owner = may_change(self.volume, &self.access, entry)?;
         if entry.check(self.volume, &Expected::Whatever)?.is_some() {
             return Err(busy(format!("{} already exists; choose another name", entry.what)));
@@ -76,7 +80,13 @@ impl Editor<'_> {
         Ok(owner)
     }
 
-    fn require(&self, ino: Ino, record: &InodeRecord, wanted: u32, what: &str) -> Result<()> {
+    fn require_permission(
+        &self,
+        ino: Ino,
+        record: &InodeRecord,
+        wanted: u32,
+        what: &str,
+    ) -> Result<()> {
         let allowed =
             principal(&self.access)?.may(&self.volume.namespace.tree, ino, record, wanted);
         if allowed.map_err(failed)? { Ok(()) } else { Err(denied(what)) }
@@ -86,25 +96,32 @@ impl Editor<'_> {
         let vfs = &self.volume.vfs;
         let _making = vfs.begin_making(entry.parent, &entry.name);
         let _lock = self.names.lock();
-        let daemon = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let owner = self.vacant(entry)?.unwrap_or_else(daemon);
-        let mode = (0o777, 0o022, 0);
-        let created =
-            vfs.make_masked(entry.parent, &entry.name, FileKind::Directory, mode, owner, b"");
+        let FileOwner { uid, gid } = self.require_vacant(entry)?.unwrap_or_else(FileOwner::daemon);
+        let mode = 0o777;
+        let umask = 0o022;
+        let rdev = 0;
+        let created = vfs.make_masked(
+            entry.parent,
+            &entry.name,
+            FileKind::Directory,
+            (mode, umask, rdev),
+            (uid, gid),
+            b"",
+        );
         created.map(drop).map_err(|error| vfs_failure(error, &entry.what))
     }
 
     fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<()> {
         let _lock = self.names.lock();
-        let (ino, record) = self.existing(from)?;
-        self.vacant(to)?;
+        let ExistingEntry { ino, record } = self.require_existing(from)?;
+        self.require_vacant(to)?;
         if record.kind == FileKind::Directory && from.parent != to.parent {
             let depth = from.parents.len();
             if to.parents.starts_with(&from.parents) && to.parents.get(depth) == Some(&from.name) {
                 return Err(usage(format!("{} cannot be moved into itself", from.what)));
             }
             // Moving a directory changes its `..` entry.
-            self.require(ino, &record, Principal::WRITE, &from.what)?;
+            self.require_permission(ino, &record, Principal::WRITE, &from.what)?;
         }
 
         self.names.rename(self.volume, from, to)
@@ -112,7 +129,7 @@ impl Editor<'_> {
 
     fn delete(&self, entry: &EntryPath) -> Result<()> {
         let _lock = self.names.lock();
-        let (_, record) = self.existing(entry)?;
+        let record = self.require_existing(entry)?.record;
         self.names.remove(self.volume, entry, record.kind)
     }
 
@@ -132,6 +149,7 @@ impl Editor<'_> {
         }
     }
 
+    /// Deletes `top` depth first, and calls `on_delete` after each entry.
     fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<()> {
         let mut open = Vec::new();
         let mut next = Some(top);
@@ -141,9 +159,9 @@ impl Editor<'_> {
             }
 
             if let Some(entry) = next.take() {
-                let (ino, record) = self.existing(&entry)?;
+                let ExistingEntry { ino, record } = self.require_existing(&entry)?;
                 if record.kind == FileKind::Directory {
-                    self.require(ino, &record, Principal::READ, &entry.what)?;
+                    self.require_permission(ino, &record, Principal::READ, &entry.what)?;
                     open.push(OpenDirectory { entry, ino, after: 0 });
                 } else {
                     self.delete(&entry)?;

@@ -64,7 +64,7 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
         .collect();
 
     let pin: Vec<_> = info.inode.content.zip(info.content.clone()).into_iter().collect();
-    let shown = volume.replicator.show_pins(&pin).map_err(failed)?;
+    let pins = volume.replicator.show_pins(&pin).map_err(failed)?;
     Ok(Info {
         path: label,
         inode: ino.0,
@@ -74,14 +74,14 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
         blocks: info.content.as_ref().map_or(u64::from(!is_directory), |content| content.blocks),
         dag_bytes: info.link.tsize,
         pin: info.content.as_ref().map(|content| content.pin),
-        status: shown.first().map(|shown| shown.status),
+        status: pins.first().map(|pin| pin.status),
         policy: info.policy.to_string(),
         copies,
         result: None,
     })
 }
 
-/// Also reports while one file takes long, with the bytes that the backends have stored meanwhile.
+/// Syncs `ino`, and reports progress even while one file takes long, with the bytes that the backends have stored meanwhile.
 fn sync_reporting(
     volume: &Volume,
     ino: Ino,

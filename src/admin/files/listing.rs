@@ -1,23 +1,38 @@
 //! Lists directories and searches by name, with the attributes and replication state of each entry.
+//!
+//! A page is produced in two steps. The first selects the entries: in storage order, in sorted order,
+//! or by a search of the subtree. Each of these has its own kind of cursor. The second step reads the
+//! attributes and pins of the selected entries.
 
 use super::sorted::sorted_page;
 use super::tree_walk::TreeWalk;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::cursor::cursor_error;
+use crate::admin::pin::cursor::{cursor_error, cursor_of_position, position_of_cursor};
 use crate::admin::pin::format::{display_path, listed_pin, rfc3339};
 use crate::admin::pin::list::MAX_EXAMINED;
 use crate::admin::pin::select::content_of;
+use crate::metadata::MetadataError;
 use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
 use crate::types::error::{Result, failed, usage};
 use crate::types::{FileKind, Ino, path_in_url, printable_path};
-use crate::vfs::HIDDEN;
+use crate::vfs::{HIDDEN, VfsError};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListFiles>()];
 
-/// An entry's path and inode.
-type Row = (Vec<u8>, Ino);
+/// An entry that has been selected for a page.
+struct Row {
+    path: Vec<u8>,
+    ino: Ino,
+}
+
+/// The entries of one page, before their attributes are read.
+struct Page {
+    rows: Vec<Row>,
+    /// The cursor of the next page, if there may be one.
+    next: Option<String>,
+}
 
 impl Operation for ListFiles {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<FileListing> {
@@ -40,17 +55,20 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
     let path = path.strip_prefix(b"/").unwrap_or(path);
     let path = path.strip_suffix(b"/").unwrap_or(path);
     let mut total = None;
-    let (rows, next) =
-        match (request.name.as_deref().filter(|name| !name.is_empty()), request.order) {
-            (Some(name), _) => search(volume, ino, path, name, limit, after)?,
-            (None, None) => entries(volume, ino, path, limit, after)?,
-            (None, Some(order)) => {
-                let page = sorted_page(volume, ino, order, limit, after)?;
-                total = Some(page.total);
-                let rows = page.entries.into_iter().map(|(name, ino)| (join(path, &name), ino));
-                (rows.collect(), page.next)
-            }
-        };
+    let name = request.name.as_deref().filter(|name| !name.is_empty());
+    let Page { rows, next } = if let Some(name) = name {
+        search(volume, ino, path, name, limit, after)?
+    } else if let Some(order) = request.order {
+        let page = sorted_page(volume, ino, order, limit, after)?;
+        total = Some(page.total);
+        let rows = page
+            .entries
+            .into_iter()
+            .map(|entry| Row { path: join(path, &entry.name), ino: entry.ino });
+        Page { rows: rows.collect(), next: page.next }
+    } else {
+        unsorted_page(volume, ino, path, limit, after)?
+    };
 
     Ok(FileListing {
         path: display_path(path),
@@ -64,13 +82,14 @@ fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
 }
 
-fn entries(
+/// Returns entries of a directory in the order in which they are stored.
+fn unsorted_page(
     volume: &Volume,
     ino: Ino,
     path: &[u8],
     limit: usize,
     after: Option<&str>,
-) -> Result<(Vec<Row>, Option<String>)> {
+) -> Result<Page> {
     let cookie = match after {
         None => 0,
         Some(text) => {
@@ -82,9 +101,11 @@ fn entries(
         Some((_, last)) if !page.last => Some(format!("d{}", last.cookie)),
         _ => None,
     };
-    let rows =
-        page.entries.into_iter().map(|(name, dentry)| (join(path, name.as_bytes()), dentry.ino));
-    Ok((rows.collect(), next))
+    let rows = page
+        .entries
+        .into_iter()
+        .map(|(name, dentry)| Row { path: join(path, name.as_bytes()), ino: dentry.ino });
+    Ok(Page { rows: rows.collect(), next })
 }
 
 /// Searches a bounded number of entries, so a page may be empty although more follow.
@@ -95,14 +116,12 @@ fn search(
     name: &str,
     limit: usize,
     after: Option<&str>,
-) -> Result<(Vec<Row>, Option<String>)> {
+) -> Result<Page> {
     let wanted = name.to_lowercase();
     let mut walk = match after {
         None => TreeWalk::below(ino, path.to_vec()),
         Some(text) => {
-            let numbers = text.strip_prefix('t').ok_or_else(cursor_error)?;
-            let position: Result<Vec<u64>, _> = numbers.split('.').map(str::parse).collect();
-            let position = position.map_err(|_| cursor_error())?;
+            let position = position_of_cursor(text)?;
             TreeWalk::resume(&volume.namespace, ino, path.to_vec(), &position).map_err(failed)?
         }
     };
@@ -110,11 +129,11 @@ fn search(
     let mut rows = Vec::new();
     for _ in 0..MAX_EXAMINED {
         let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? else {
-            return Ok((rows, None));
+            return Ok(Page { rows, next: None });
         };
         let entry_name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         if String::from_utf8_lossy(entry_name).to_lowercase().contains(&wanted) {
-            rows.push((path, dentry.ino));
+            rows.push(Row { path, ino: dentry.ino });
         }
 
         if rows.len() >= limit {
@@ -122,20 +141,18 @@ fn search(
         }
     }
 
-    let position: Vec<String> = walk.position().iter().map(ToString::to_string).collect();
-    Ok((rows, Some(format!("t{}", position.join(".")))))
+    Ok(Page { rows, next: Some(cursor_of_position(&walk.position())) })
 }
 
+/// Reads the attributes and pins of `rows`. Hidden entries and those that have vanished are left out.
 fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>> {
     let mut entries = Vec::new();
     let mut contents = Vec::new();
-    for (path, ino) in rows {
+    for Row { path, ino } in rows {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         let inode = match volume.vfs.attributes(ino) {
             // The entry was removed concurrently.
-            Err(crate::vfs::VfsError::Metadata(crate::metadata::MetadataError::NotFound)) => {
-                continue;
-            }
+            Err(VfsError::Metadata(MetadataError::NotFound)) => continue,
             inode => inode.map_err(failed)?,
         };
         if name.starts_with(HIDDEN.as_bytes()) {

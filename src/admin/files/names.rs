@@ -53,23 +53,30 @@ pub(crate) struct EntryPath {
     pub what: String,
 }
 
+/// The inode that an [`EntryPath`] refers to.
+pub(crate) struct ExistingEntry {
+    pub ino: Ino,
+    pub record: InodeRecord,
+}
+
 fn os_error(error: VfsError) -> io::Error {
     io::Error::from_raw_os_error(error.errno().0)
 }
 
-fn refused(error: &io::Error, what: &str) -> Error {
-    let (code, reason) = match Errno::from_io_error(error) {
+/// Translates the error of a change of the entry at `path`.
+fn refused(error: &io::Error, path: &str) -> Error {
+    let with_reason = |code, reason: &str| Error::new(code, format!("{path}: {reason}"));
+    match Errno::from_io_error(error) {
         Some(Errno::NOTEMPTY) => {
-            (ErrorCode::Busy, "directory not empty; remove its entries first".into())
+            with_reason(ErrorCode::Busy, "directory not empty; remove its entries first")
         }
-        Some(Errno::NOENT) => (ErrorCode::NotFound, "no such file".into()),
-        Some(Errno::EXIST) => (ErrorCode::Busy, "already exists".into()),
+        Some(Errno::NOENT) => with_reason(ErrorCode::NotFound, "no such file"),
+        Some(Errno::EXIST) => with_reason(ErrorCode::Busy, "already exists"),
         Some(Errno::ROFS) => {
-            (ErrorCode::Busy, "it is in a snapshot, or the volume is mounted read-only".into())
+            with_reason(ErrorCode::Busy, "it is in a snapshot, or the volume is mounted read-only")
         }
-        _ => (ErrorCode::Failed, error.to_string()),
-    };
-    Error::new(code, format!("{what}: {reason}"))
+        _ => with_reason(ErrorCode::Failed, &error.to_string()),
+    }
 }
 
 impl EntryPath {
@@ -79,19 +86,27 @@ impl EntryPath {
         permitted.map_err(|error| vfs_failure(error.into(), &self.what))
     }
 
+    /// Renames `name` in the directory `parent` to this entry, without going through the mount.
+    pub fn rename_from(
+        &self,
+        volume: &Volume,
+        parent: Ino,
+        name: &Name,
+        mode: RenameMode,
+    ) -> Result<(), VfsError> {
+        volume.vfs.rename((parent, name), (self.parent, &self.name), mode)
+    }
+
     /// Checks the entry against `expected`, and returns it if it exists.
     ///
     /// # Errors
     /// `Busy` if it exists but must not; `Changed` for any other mismatch.
-    pub fn check(
-        &self,
-        volume: &Volume,
-        expected: &Expected,
-    ) -> Result<Option<(Ino, InodeRecord)>> {
+    pub fn check(&self, volume: &Volume, expected: &Expected) -> Result<Option<ExistingEntry>> {
         let what = &self.what;
         let existing = match volume.vfs.lookup(self.parent, &self.name) {
+            Ok((ino, record)) => Some(ExistingEntry { ino, record }),
             Err(VfsError::Metadata(MetadataError::NotFound)) => None,
-            existing => Some(existing.map_err(|e| vfs_failure(e, what))?),
+            Err(error) => return Err(vfs_failure(error, what)),
         };
 
         let changed =
@@ -103,8 +118,8 @@ impl EntryPath {
             (Some(_), Expected::Nothing) => {
                 Err(busy(format!("{what} already exists; {HOW_TO_REPLACE}")))
             }
-            (Some((ino, row)), Expected::Tagged(tags)) => {
-                let tag = found(*ino, row).map(|found| found.tag());
+            (Some(ExistingEntry { ino, record }), Expected::Tagged(tags)) => {
+                let tag = found(*ino, record).map(|found| found.tag());
                 if tag.as_ref().is_some_and(|tag| tags.contains(tag)) {
                     return Ok(existing);
                 }
@@ -153,12 +168,12 @@ impl NameEditor {
 
     /// Renames `from`, which is in the same directory, over `entry`.
     pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
-        let in_mount = self.rename_in_mount(volume, entry, from, entry, RenameFlags::empty());
-        let renamed = in_mount.unwrap_or_else(|| {
-            let from = (entry.parent, from);
-            let to = (entry.parent, &entry.name);
-            volume.vfs.rename(from, to, RenameMode::Replace).map_err(os_error)
-        });
+        let renamed = match self.rename_in_mount(volume, entry, from, entry, RenameFlags::empty()) {
+            Some(result) => result,
+            None => {
+                entry.rename_from(volume, entry.parent, from, RenameMode::Replace).map_err(os_error)
+            }
+        };
         renamed.map_err(|error| refused(&error, &entry.what))
     }
 
@@ -175,20 +190,19 @@ impl NameEditor {
         // The mount also refuses a protected name, and a directory that is not writable or whose
         // path is too long. Only the watchers lose by that.
         let _making = volume.vfs.begin_making(entry.parent, &entry.name);
-        let from = (entry.parent, from);
-        let to = (entry.parent, &entry.name);
-        overriding_flags(|| volume.vfs.rename(from, to, RenameMode::NoReplace))
+        overriding_flags(|| entry.rename_from(volume, entry.parent, from, RenameMode::NoReplace))
             .map_err(|e| vfs_failure(e, &entry.what))
     }
 
     /// Moves `from` to `to`, which must not exist.
     pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<()> {
-        let in_mount = self.rename_in_mount(volume, from, &from.name, to, RenameFlags::NOREPLACE);
-        let renamed = in_mount.unwrap_or_else(|| {
-            let old = (from.parent, &from.name);
-            let new = (to.parent, &to.name);
-            volume.vfs.rename(old, new, RenameMode::NoReplace).map_err(os_error)
-        });
+        let renamed =
+            match self.rename_in_mount(volume, from, &from.name, to, RenameFlags::NOREPLACE) {
+                Some(result) => result,
+                None => to
+                    .rename_from(volume, from.parent, &from.name, RenameMode::NoReplace)
+                    .map_err(os_error),
+            };
         renamed.map_err(|error| refused(&error, &format!("{} to {}", from.what, to.what)))
     }
 
@@ -215,7 +229,9 @@ impl NameEditor {
         };
 
         match entry.check(volume, &Expected::Whatever)? {
-            Some((ino, row)) if ino == file.ino && row.content == Some(file.root) => {
+            Some(ExistingEntry { ino, record })
+                if ino == file.ino && record.content == Some(file.root) =>
+            {
                 self.remove(volume, &entry, file.kind)
             }
             _ => Ok(()),
@@ -236,6 +252,7 @@ impl NameEditor {
     }
 }
 
+/// Describes a file or a directory for HTTP clients. Returns `None` for any other kind of inode.
 pub(crate) fn found(ino: Ino, record: &InodeRecord) -> Option<Found> {
     let is_directory = match record.kind {
         FileKind::Directory => true,

@@ -1,6 +1,7 @@
 //! The dry run of removing a file over HTTP.
 
 use super::access::{may_change, may_reach};
+use super::names::ExistingEntry;
 use super::upload::resolve_entry;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::auth::Access;
@@ -18,7 +19,7 @@ impl Operation for CheckRemoval {
         let entry = resolve_entry(volume, &self.path)?;
         may_change(volume, &access, &entry)?;
         let what = &entry.what;
-        let Some((ino, record)) = entry.check(volume, &self.expected)? else {
+        let Some(ExistingEntry { ino, record }) = entry.check(volume, &self.expected)? else {
             return Err(not_found(format!("{what} does not exist")));
         };
 

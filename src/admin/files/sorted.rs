@@ -87,9 +87,15 @@ fn collate(name: &[u8]) -> Vec<u8> {
     key
 }
 
+/// An entry of a [`SortedPage`].
+pub(super) struct SortedEntry {
+    pub name: Vec<u8>,
+    pub ino: Ino,
+}
+
 /// One page of a sorted directory.
 pub(super) struct SortedPage {
-    pub entries: Vec<(Vec<u8>, Ino)>,
+    pub entries: Vec<SortedEntry>,
     pub next: Option<String>,
     /// Number of entries in the whole directory.
     pub total: u64,
@@ -161,7 +167,10 @@ pub(super) fn sorted_page(
     let first = first.into_sorted_vec();
     debug_assert!(first.len() <= limit, "the page exceeds its limit");
     let next = if has_more { first.last().map(|(key, _)| key.to_cursor()) } else { None };
-    let entries = first.iter().map(|(key, ino)| (key.fields().name.clone(), *ino)).collect();
+    let entries = first
+        .iter()
+        .map(|(key, ino)| SortedEntry { name: key.fields().name.clone(), ino: *ino })
+        .collect();
     Ok(SortedPage { entries, next, total })
 }
 

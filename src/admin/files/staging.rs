@@ -11,8 +11,23 @@ use crate::volume::spool::Spool;
 /// The hidden name under which the new entries of one directory are built, one after the other.
 pub(crate) struct StagingName {
     pub directory: Ino,
-    /// The name, and the record that removes it after a crash.
-    hidden: Option<(Name, Spool)>,
+    /// `None` until the first entry is built.
+    hidden: Option<HiddenName>,
+}
+
+/// A hidden name, with the record that removes it after a crash.
+struct HiddenName {
+    name: Name,
+    spool: Spool,
+}
+
+impl HiddenName {
+    fn reserve(volume: &Volume, directory: Ino) -> Result<Self> {
+        let text = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
+        let spool = Spool::new(&volume.dir).map_err(failed)?;
+        spool.record(directory, &text).map_err(failed)?;
+        Ok(Self { name: Name::new(text).map_err(failed)?, spool })
+    }
 }
 
 impl StagingName {
@@ -26,13 +41,9 @@ impl StagingName {
         volume: &Volume,
         work: impl FnOnce(&Name) -> Result<T>,
     ) -> Result<T> {
-        let (name, spool) = if let Some(hidden) = self.hidden.take() {
-            hidden
-        } else {
-            let text = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
-            let spool = Spool::new(&volume.dir).map_err(failed)?;
-            spool.record(self.directory, &text).map_err(failed)?;
-            (Name::new(text).map_err(failed)?, spool)
+        let HiddenName { name, spool } = match self.hidden.take() {
+            Some(hidden) => hidden,
+            None => HiddenName::reserve(volume, self.directory)?,
         };
 
         let result = work(&name);
@@ -42,7 +53,7 @@ impl StagingName {
             tracing::error!(%error, "cannot remove a partially restored file");
             spool.leave();
         } else {
-            self.hidden = Some((name, spool));
+            self.hidden = Some(HiddenName { name, spool });
         }
 
         result
@@ -67,7 +78,7 @@ impl StagingName {
     /// no power failure can bring the hidden name back.
     pub fn close(self, volume: &Volume) -> Result<()> {
         match self.hidden {
-            Some(_spool) => volume.namespace.engine().persist().map_err(failed),
+            Some(_hidden) => volume.namespace.engine().persist().map_err(failed),
             None => Ok(()),
         }
     }

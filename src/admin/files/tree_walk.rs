@@ -1,4 +1,8 @@
 //! A resumable depth-first walk of the directory tree.
+//!
+//! The walk keeps one [`Level`] for each directory on the current path, and reads its entries in
+//! small batches. Its position is a short list of numbers, so a listing can continue in a later
+//! request without any state in the daemon.
 
 use std::collections::VecDeque;
 
@@ -14,6 +18,7 @@ struct Level {
     path: Vec<u8>,
     /// Cookie of the last visited entry.
     cookie: u64,
+    /// The entries that have been read but not visited.
     buffered: VecDeque<(Name, DentryRecord)>,
 }
 
@@ -29,7 +34,7 @@ pub(crate) struct TreeWalk {
 impl TreeWalk {
     /// Starts a walk of everything below `directory`.
     pub fn below(directory: Ino, path: Vec<u8>) -> Self {
-        Self { levels: vec![Level::new(directory, path, 0)] }
+        Self { levels: vec![Level::new(directory, path)] }
     }
 
     /// Resumes a walk at a [`TreeWalk::position`], skipping directories that have been removed.
@@ -54,7 +59,7 @@ impl TreeWalk {
             }
 
             let path = level.path_of(&name);
-            walk.levels.push(Level::new(dentry.ino, path, 0));
+            walk.levels.push(Level::new(dentry.ino, path));
         }
 
         Ok(walk)
@@ -83,7 +88,7 @@ impl TreeWalk {
             level.cookie = dentry.cookie;
             let path = level.path_of(&name);
             if dentry.kind == FileKind::Directory {
-                self.levels.push(Level::new(dentry.ino, path.clone(), 0));
+                self.levels.push(Level::new(dentry.ino, path.clone()));
             }
             return Ok(Some((path, dentry)));
         }
@@ -93,8 +98,8 @@ impl TreeWalk {
 }
 
 impl Level {
-    fn new(directory: Ino, path: Vec<u8>, cookie: u64) -> Self {
-        Self { directory, path, cookie, buffered: VecDeque::new() }
+    fn new(directory: Ino, path: Vec<u8>) -> Self {
+        Self { directory, path, cookie: 0, buffered: VecDeque::new() }
     }
 
     fn path_of(&self, name: &Name) -> Vec<u8> {

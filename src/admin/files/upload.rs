@@ -7,9 +7,9 @@ use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
-use super::access::{may_change, may_replace};
+use super::access::{FileOwner, may_change, may_replace};
 use super::info::{describe, sync};
-use super::names::{EntryPath, NameEditor, found};
+use super::names::{EntryPath, ExistingEntry, NameEditor, found};
 use crate::admin::backup::car_import::{Unpacking, import};
 use crate::admin::backup::transfer::resolve_new_entry;
 use crate::metadata::{RenameMode, overriding_flags};
@@ -34,7 +34,9 @@ pub(crate) struct FileUpload {
     /// Precondition on the target, checked again when the upload completes.
     expected: Expected,
     name_editor: Arc<NameEditor>,
+    /// The name of the file until it is complete.
     hidden: Name,
+    /// `None` once the file is closed.
     handle: Option<HandleId>,
     offset: u64,
     making: Option<Making>,
@@ -65,14 +67,14 @@ impl FileUpload {
         let entry = resolve_entry(&volume, path)?;
         let owner = may_change(&volume, access, &entry)?;
         let existing = entry.check(&volume, &expected)?;
-        if existing.as_ref().is_some_and(|(_, row)| row.kind != FileKind::File) {
+        if existing.as_ref().is_some_and(|old| old.record.kind != FileKind::File) {
             return Err(busy(format!(
                 "{} is not a regular file and cannot be replaced",
                 entry.what
             )));
         }
 
-        may_replace(owner, existing.as_ref().map(|(_, row)| row), &entry.what)?;
+        may_replace(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
         let parent = entry.parent;
         let what = &entry.what;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
@@ -80,15 +82,17 @@ impl FileUpload {
         spool.record(parent, &hidden).map_err(failed)?;
         let hidden = Name::new(hidden).map_err(failed)?;
         let making = volume.vfs.begin_making(parent, &entry.name);
-        let daemon = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let owner = owner.unwrap_or_else(daemon);
+        let FileOwner { uid, gid } = owner.unwrap_or_else(FileOwner::daemon);
 
         // A replacement is private until it has the permissions of its predecessor.
         let mode = if existing.is_some() { 0o600 } else { 0o644 };
-        let created = volume.vfs.make(parent, &hidden, FileKind::File, (mode, 0), owner, b"");
+        let rdev = 0;
+        let link_target = b"";
+        let created =
+            volume.vfs.make(parent, &hidden, FileKind::File, (mode, rdev), (uid, gid), link_target);
         let created = created.map_err(|e| vfs_failure(e, what))?;
         let inherited = match &existing {
-            Some((ino, row)) => making.dress(created.ino, (*ino, row)),
+            Some(ExistingEntry { ino, record }) => making.dress(created.ino, (*ino, record)),
             None => Ok(()),
         };
 
@@ -132,14 +136,15 @@ impl FileUpload {
         // The target may have changed during the upload.
         let owner = may_change(&self.volume, &self.access, entry)?;
         let existing = entry.check(&self.volume, &self.expected)?;
-        may_replace(owner, existing.as_ref().map(|(_, row)| row), &entry.what)?;
+        may_replace(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
 
         let is_new = existing.is_none();
         if is_new {
-            let from = (entry.parent, &self.hidden);
-            let to = (entry.parent, &entry.name);
             // An append-only directory accepts a new file.
-            if let Err(error) = overriding_flags(|| vfs.rename(from, to, RenameMode::NoReplace)) {
+            let renamed = overriding_flags(|| {
+                entry.rename_from(&self.volume, entry.parent, &self.hidden, RenameMode::NoReplace)
+            });
+            if let Err(error) = renamed {
                 // A process may have created the name through the mount first.
                 entry.check(&self.volume, &Expected::Nothing)?;
                 return Err(vfs_failure(error, &entry.what));
@@ -170,8 +175,8 @@ pub(crate) fn remove(
     let lock = name_editor.lock();
     let existing = entry.check(volume, expected)?;
     let missing = || not_found(format!("{} does not exist", entry.what));
-    let (_, row) = existing.ok_or_else(missing)?;
-    name_editor.remove(volume, &entry, row.kind)?;
+    let record = existing.ok_or_else(missing)?.record;
+    name_editor.remove(volume, &entry, record.kind)?;
     drop(lock);
 
     // The removal must survive a power failure once success is reported.
@@ -222,7 +227,8 @@ impl Upload for ArchiveUpload {
                 _ => failure,
             }
         })?;
-        Ok(written_response(&volume, &path, true)?)
+        let is_new = true;
+        Ok(written_response(&volume, &path, is_new)?)
     }
 }
 

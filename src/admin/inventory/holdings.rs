@@ -20,8 +20,13 @@ const MAX_HOLDINGS: usize = 4096;
 
 /// A version 1 CID with a 256-bit hash. Other CIDs are not indexed.
 type Key = [u8; 36];
-/// A content, and the position of its holding.
-type Entry = (Key, u16);
+/// A content in the index.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Entry {
+    key: Key,
+    /// The position of its holding in [`Index::holdings`].
+    position: u16,
+}
 
 /// The copies of a content, and how many it should have. Most contents have equal holdings, so the
 /// index stores each distinct one once.
@@ -32,9 +37,9 @@ pub(super) struct Holding {
 }
 
 impl Holding {
-    fn of(content: &ContentRecord, states: &CopyStates) -> Self {
-        let shown = |copy: &CopyRecord| Some((copy.backend.clone(), states.status(copy)?));
-        let copies = content.copies.iter().filter_map(shown).collect();
+    fn new(content: &ContentRecord, states: &CopyStates) -> Self {
+        let with_status = |copy: &CopyRecord| Some((copy.backend.clone(), states.status(copy)?));
+        let copies = content.copies.iter().filter_map(with_status).collect();
         Self { target_copies: content.target, copies }
     }
 
@@ -65,12 +70,12 @@ impl Index {
             }
 
             if let Ok(key) = Key::try_from(root) {
-                let position = positions.entry(Holding::of(content, states));
+                let position = positions.entry(Holding::new(content, states));
                 let position = *position.or_insert_with_key(|holding| {
                     index.holdings.push(Rc::new(holding.clone()));
                     (index.holdings.len() - 1) as u16
                 });
-                index.entries.push((key, position));
+                index.entries.push(Entry { key, position });
             }
 
             ControlFlow::Continue(())
@@ -83,8 +88,8 @@ impl Index {
 
     fn get(&self, root: &Cid) -> Option<Rc<Holding>> {
         let key = Key::try_from(cid::bytes(root)).ok()?;
-        let found = self.entries.binary_search_by(|(known, _)| known.cmp(&key)).ok()?;
-        self.holdings.get(usize::from(self.entries[found].1)).cloned()
+        let found = self.entries.binary_search_by(|entry| entry.key.cmp(&key)).ok()?;
+        self.holdings.get(usize::from(self.entries[found].position)).cloned()
     }
 }
 
@@ -108,7 +113,7 @@ impl<'h> Holdings<'h> {
     }
 
     /// Returns the holding of the content `root`, or `None` if the volume no longer stores it.
-    pub fn of(&mut self, root: &Cid) -> Result<Option<Rc<Holding>>> {
+    pub fn look_up(&mut self, root: &Cid) -> Result<Option<Rc<Holding>>> {
         // The index is read once the lookups have cost as much, so a small directory never pays for it.
         if self.index.is_none() && self.lookups * RECORDS_PER_LOOKUP > self.capacity as u64 {
             self.index = Some(Index::read(self.catalog, &self.states, self.capacity)?);
@@ -119,6 +124,6 @@ impl<'h> Holdings<'h> {
 
         self.lookups += 1;
         let content = self.catalog.find_content(root).map_err(failed)?;
-        Ok(content.map(|content| Rc::new(Holding::of(&content, &self.states))))
+        Ok(content.map(|content| Rc::new(Holding::new(&content, &self.states))))
     }
 }

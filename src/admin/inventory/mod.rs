@@ -1,4 +1,7 @@
 //! `cairn inventory`: writes one row for each path, with its attributes and its copies.
+//!
+//! The rows describe one moment: a cut of the live tree, or an earlier state. The tree is walked
+//! depth first with an explicit stack, and each directory is read one page at a time.
 
 mod holdings;
 
@@ -53,7 +56,7 @@ fn cannot_write(error: std::io::Error) -> Error {
     failed(format!("cannot write the inventory: {error}"))
 }
 
-fn text(value: Option<&str>) -> Field<'_> {
+fn optional_text(value: Option<&str>) -> Field<'_> {
     value.map_or(Field::Null, |text| Field::Text(text.into()))
 }
 
@@ -62,12 +65,15 @@ struct Frame {
     ino: Ino,
     /// The length of its path, with the slash that follows it.
     path_len: usize,
+    /// The entries that have been read but not visited.
     page: std::vec::IntoIter<(Name, Ino)>,
+    /// The last name that has been read.
     after: Option<Name>,
 }
 
 impl Frame {
-    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
+    /// Returns the next entry, and reads another page when the current one is used up.
+    fn next_entry(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
         if self.page.len() == 0 {
             let page = view.entries_after(self.ino, self.after.as_ref()).map_err(failed)?;
             self.after = page.last().map(|(name, _)| name.clone());
@@ -103,7 +109,7 @@ impl Lister<'_> {
         let mut stack = Vec::from_iter(self.visit(top, &mut path)?);
 
         while let Some(frame) = stack.last_mut() {
-            let Some((name, ino)) = frame.next(self.tree)? else {
+            let Some((name, ino)) = frame.next_entry(self.tree)? else {
                 stack.pop();
                 continue;
             };
@@ -147,7 +153,7 @@ impl Lister<'_> {
         let link_target = (inode.kind == FileKind::Symlink).then(|| name_text(&inode.target));
 
         let holding = match &inode.content {
-            Some(root) if is_file => self.holdings.of(root)?,
+            Some(root) if is_file => self.holdings.look_up(root)?,
             _ => None,
         };
         let holding = holding.as_deref();
@@ -166,18 +172,18 @@ impl Lister<'_> {
             Field::Text(path.into()),
             Field::Text(inode.kind.as_str().into()),
             Field::Integer(if is_file { inode.size.cast_signed() } else { 0 }),
-            text(cid.as_deref()),
+            optional_text(cid.as_deref()),
             Field::time(inode.mtime),
             Field::time(inode.atime),
             Field::time(inode.ctime),
             Field::time(inode.btime),
-            text(owner.as_deref()),
+            optional_text(owner.as_deref()),
             Field::Integer(inode.uid.into()),
             Field::Integer(inode.gid.into()),
             Field::Integer(inode.mode.into()),
             Field::Integer(ino.0.cast_signed()),
             Field::Integer(inode.nlink.into()),
-            text(link_target.as_deref()),
+            optional_text(link_target.as_deref()),
             good_copies.map_or(Field::Null, Field::Integer),
             holding.map_or(Field::Null, |holding| Field::Integer(holding.target_copies.into())),
             holding.map_or(Field::Null, |_| Field::Copies(&copies)),
@@ -216,7 +222,7 @@ impl Operation for WriteInventory {
                 || not_found(format!("{label} did not exist at {}", printable(&state.name)));
             list(&view, &volume.namespace.views.now().map_err(failed)?, top.ok_or_else(missing)?)?
         } else {
-            let top = resolve(volume, &self.path)?.0;
+            let (top, _) = resolve(volume, &self.path)?;
             let view = volume.vfs.cut(top).map_err(|error| vfs_failure(error, &label))?.view;
             list(&view, &view, top)?
         };

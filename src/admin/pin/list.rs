@@ -1,4 +1,7 @@
 //! `cairn pin ls`: one page of pins, in index order or in tree order below a path.
+//!
+//! A page that is not the last one ends with a cursor. In index order it encodes the key of the last
+//! pin. In tree order it is `t` followed by the position of the walk, as numbers joined by dots.
 
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -6,11 +9,13 @@ use crate::protocol::operations::pins::{ListPins, PinListing, What};
 use crate::replication::{PinFilter, PinQuery};
 use crate::types::error::{Result, failed, usage};
 use crate::types::input::cid::{is_cid_reference, parse_cid};
-use crate::types::{BackendId, FileKind, printable};
+use crate::types::{BackendId, FileKind, Ino, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve};
 
-use super::cursor::{cursor_error, cursor_of_key, key_of_cursor};
+use super::cursor::{
+    cursor_error, cursor_of_key, cursor_of_position, key_of_cursor, position_of_cursor,
+};
 use super::format::{fill_paths, listed_pin};
 use super::select::{content_of, stored_cid_version};
 
@@ -24,7 +29,7 @@ const PLAN_BATCH: usize = 64;
 const BASE_32: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// Returns the start and end of the range of binary CIDs whose text form begins with `text`.
-fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+fn cid_range(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     if is_cid_reference(text) {
         let cid = parse_cid(text).map_err(usage)?.narrow();
         let bytes = stored_cid_version(volume, cid)?.to_bytes();
@@ -42,16 +47,28 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
         usage(format!("`{text}` is neither a path in the mount nor a CID prefix (b...)"))
     })?;
 
-    // Each digit is five bits. The rest of the last byte is 0s for the start and 1s for the end.
-    let bytes = |padding: bool| {
-        let mut bits: Vec<bool> =
-            digits.iter().flat_map(|d| (0..5).rev().map(move |n| d >> n & 1 == 1)).collect();
-        bits.resize(bits.len().div_ceil(8) * 8, padding);
-        let byte = |bits: &[bool]| bits.iter().fold(0u8, |byte, bit| byte << 1 | u8::from(*bit));
-        bits.chunks(8).map(byte).collect::<Vec<u8>>()
-    };
-    let end = [bytes(true), vec![0xff; 64]].concat();
-    Ok((bytes(false), end))
+    let start = pack_digits(&digits, Padding::Zeros);
+    let end = [pack_digits(&digits, Padding::Ones), vec![0xff; 64]].concat();
+    Ok((start, end))
+}
+
+/// The bits that complete the last byte of a prefix.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Padding {
+    Zeros,
+    Ones,
+}
+
+/// Packs base32 digits, of five bits each, into bytes.
+fn pack_digits(digits: &[usize], padding: Padding) -> Vec<u8> {
+    let mut bits = Vec::new();
+    for digit in digits {
+        bits.extend((0..5).rev().map(|shift| digit >> shift & 1 == 1));
+    }
+    bits.resize(bits.len().div_ceil(8) * 8, padding == Padding::Ones);
+
+    let to_byte = |bits: &[bool]| bits.iter().fold(0u8, |byte, bit| byte << 1 | u8::from(*bit));
+    bits.chunks(8).map(to_byte).collect()
 }
 
 impl Operation for ListPins {
@@ -104,7 +121,7 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
             return Err(usage(text));
         }
         Some(What::Path(path)) => return list_below(volume, path, &query, after.as_deref()),
-        Some(What::Cid(text)) => query.cids = Some(range_of(volume, text)?),
+        Some(What::Cid(text)) => query.cids = Some(cid_range(volume, text)?),
         None => {}
     }
 
@@ -121,6 +138,25 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
     })
 }
 
+/// Lists the pin of one file, if it matches the query.
+fn list_file(volume: &Volume, ino: Ino, path: &[u8], query: &PinQuery) -> Result<PinListing> {
+    let replicator = &volume.replicator;
+    let locations = replicator.machine().locations();
+    let content = content_of(volume, ino)?;
+    let moment = replicator.machine().moment(&locations);
+
+    let mut pins = Vec::new();
+    if let Some((root, record)) = content
+        && query.may_match(&record, &moment)
+    {
+        let found = replicator.show_pins(&[(root, record)]).map_err(failed)?;
+        for pin in found.iter().filter(|pin| query.matches(pin)) {
+            pins.push(listed_pin(Some(path), pin));
+        }
+    }
+    Ok(PinListing { pins, examined: 1, next: None })
+}
+
 /// Lists the pins of the files below `path`, in tree order.
 fn list_below(
     volume: &Volume,
@@ -131,32 +167,19 @@ fn list_below(
     let (ino, _) = resolve(volume, path)?;
     let namespace = &volume.namespace;
     let replicator = &volume.replicator;
-    let mut pins = Vec::new();
-    let is_directory = namespace.inode(ino).map_err(failed)?.kind == FileKind::Directory;
-    if !is_directory {
-        let locations = replicator.machine().locations();
-        let content = content_of(volume, ino)?;
-        let moment = replicator.machine().moment(&locations);
-        if let Some((root, record)) = content.filter(|(_, record)| query.may_match(record, &moment))
-        {
-            let found = replicator.show_pins(&[(root, record)]).map_err(failed)?;
-            for pin in found.iter().filter(|pin| query.matches(pin)) {
-                pins.push(listed_pin(Some(path), pin));
-            }
-        }
-        return Ok(PinListing { pins, examined: 1, next: None });
+    if namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+        return list_file(volume, ino, path, query);
     }
 
     let mut walk = match after {
         None => TreeWalk::below(ino, path.to_vec()),
-        Some(text) => {
-            let numbers = text.strip_prefix('t').ok_or_else(cursor_error)?;
-            let position: Result<Vec<u64>, _> = numbers.split('.').map(str::parse).collect();
-            let position = position.map_err(|_| cursor_error())?;
+        Some(cursor) => {
+            let position = position_of_cursor(cursor)?;
             TreeWalk::resume(namespace, ino, path.to_vec(), &position).map_err(failed)?
         }
     };
 
+    let mut pins = Vec::new();
     let locations = volume.registry.backend_table().read().locations();
     let moment = replicator.machine().moment(&locations);
     let mut examined = 0;
@@ -194,8 +217,7 @@ fn list_below(
             break None;
         }
         if pins.len() >= limit || examined >= MAX_EXAMINED {
-            let position: Vec<String> = walk.position().iter().map(ToString::to_string).collect();
-            break Some(format!("t{}", position.join(".")));
+            break Some(cursor_of_position(&walk.position()));
         }
     };
     Ok(PinListing { pins, examined: examined as u64, next })

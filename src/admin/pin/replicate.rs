@@ -111,7 +111,7 @@ fn replicate(
     })
 }
 
-/// How far a pin is from its target replica count.
+/// The state of a pin relative to its target replica count.
 enum TargetState {
     /// It has the replicas, or needs none any more.
     Reached,

@@ -52,7 +52,9 @@ struct Placement<'v> {
     id: &'v BackendId,
     meter: Meter,
     window: Vec<Upload>,
+    /// Number of pins whose upload has finished.
     placed: u64,
+    /// Number of pins that the backend had already.
     present: u64,
     failures: Failures,
 }
@@ -85,7 +87,9 @@ impl Placement<'_> {
             }
 
             let ids = std::slice::from_ref(id);
-            if volume.replicator.machine().ask_for_proofs(ids, Job::Send, (&root, record), false) {
+            let watches_outcome = false;
+            let machine = volume.replicator.machine();
+            if machine.ask_for_proofs(ids, Job::Send, (&root, record), watches_outcome) {
                 break;
             }
             self.poll(progress)?;
@@ -107,8 +111,9 @@ impl Placement<'_> {
             // Read in this order, so that an upload that ends in between does not count as failed.
             let is_busy = self.volume.replicator.machine().is_busy(&upload.root);
             let record = self.volume.namespace.content(&upload.root).map_err(failed)?;
-            match record.filter(|record| !record.good_copies().any(|copy| copy.backend == *self.id))
-            {
+            let has_replica =
+                |record: &ContentRecord| record.good_copies().any(|copy| copy.backend == *self.id);
+            match record.filter(|record| !has_replica(record)) {
                 None => self.placed += 1,
                 Some(_) if is_busy => {
                     self.window.push(upload);

@@ -65,7 +65,8 @@ pub(super) fn each_pin(
     let mut by_cid = Vec::new();
     for selector in selectors {
         if let What::Cid(text) = selector {
-            by_cid.push(find_pin(volume, text)?.0);
+            let (root, _) = find_pin(volume, text)?;
+            by_cid.push(root);
         }
     }
 

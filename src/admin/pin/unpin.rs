@@ -1,4 +1,8 @@
 //! `cairn pin unpin`: reduces files to a single replica by setting their policy.
+//!
+//! A pin exists as long as a file has its content, so unpinning never removes it. The command sets
+//! [`UNPINNED_POLICY`] on paths instead, and the replicator then releases the surplus replicas. A
+//! CID stands for all files that have it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
@@ -25,6 +29,8 @@ const UNPINNED_POLICY: &str = "min=1,target=1,max=1,tiers=";
 const MAX_FILES: usize = 1000;
 /// Maximum number of paths named in an error.
 const MAX_LISTED_PATHS: usize = 4;
+/// Number of files between progress reports.
+const PROGRESS_EVERY: u64 = 4096;
 
 impl Operation for Unpin {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsUnpinned> {
@@ -40,7 +46,10 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     let mut tops = HashSet::new();
     for selector in of {
         match selector {
-            What::Cid(text) => roots.push(find_pin(volume, text)?.0),
+            What::Cid(text) => {
+                let (root, _) = find_pin(volume, text)?;
+                roots.push(root);
+            }
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
                 volume.vfs.check_rule(ino, UNPINNED_POLICY).map_err(|e| vfs_failure(e, &text))?;
@@ -51,10 +60,10 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
 
     roots.sort_unstable();
     roots.dedup();
-    let mut files_by_root =
-        files_of(volume, &roots, if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS }, progress)?;
+    let limit = if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS };
+    let mut files_by_root = files_of(volume, &roots, limit, progress)?;
     if !files && let Some(root) = roots.first() {
-        return Err(refusal(volume, root, &files_by_root)?);
+        return Err(still_referenced_error(volume, root, &files_by_root)?);
     }
     if files_by_root.values().map(Vec::len).sum::<usize>() > MAX_FILES {
         return Err(usage(format!(
@@ -65,18 +74,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
 
     exclude_snapshot_files(&mut files_by_root)?;
 
-    let mut found = Vec::new();
-    for root in &roots {
-        let before = found.len();
-        for ino in files_by_root.get(root).into_iter().flatten() {
-            // An unlinked open file has no path and disappears on close.
-            let path = volume.namespace.path_of(*ino).map_err(failed)?;
-            found.extend(path.map(|path| (root, path)));
-        }
-        if found.len() == before {
-            return Err(refusal(volume, root, &files_by_root)?);
-        }
-    }
+    let found = locate_files(volume, &roots, &files_by_root)?;
 
     tops.extend(files_by_root.values().flatten());
     volume.vfs.commit_all().map_err(failed)?;
@@ -88,21 +86,18 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     }
 
     let shared = !found.is_empty() && !dry_run;
-    for (root, path) in found {
+    for FoundFile { root, path } in found {
         let path = path.strip_prefix(b"/").unwrap_or(&path);
-        unpinned.push(unpin_path(volume, path, Some(root), dry_run, progress)?);
+        unpinned.push(unpin_path(volume, path, Some(&root), dry_run, progress)?);
     }
 
     if shared {
         // A walk below one path keeps the policies that a pin has from other files. Only a walk
         // from the root sees all of its files.
-        volume
-            .vfs
-            .converge(Ino::ROOT, &mut |done| {
-                let what = "files updated".into();
-                progress(ProgressReport { what, done, total: None });
-            })
-            .map_err(failed)?;
+        let mut report = |done| {
+            progress(ProgressReport { what: "files updated".into(), done, total: None });
+        };
+        volume.vfs.converge(Ino::ROOT, &mut report).map_err(failed)?;
     }
 
     Ok(PinsUnpinned {
@@ -113,6 +108,35 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         files_kept: effect.files_kept,
         released: effect.into_released(),
     })
+}
+
+/// A file that was selected by its CID.
+struct FoundFile {
+    root: Cid,
+    path: Vec<u8>,
+}
+
+/// Looks up the paths of the files that have each of `roots`. Fails if a root has no file with a
+/// path.
+fn locate_files(
+    volume: &Volume,
+    roots: &[Cid],
+    files_by_root: &BTreeMap<Cid, Vec<Ino>>,
+) -> Result<Vec<FoundFile>> {
+    let mut found = Vec::new();
+    for root in roots {
+        let before = found.len();
+        for ino in files_by_root.get(root).into_iter().flatten() {
+            // An unlinked open file has no path and disappears on close.
+            if let Some(path) = volume.namespace.path_of(*ino).map_err(failed)? {
+                found.push(FoundFile { root: *root, path });
+            }
+        }
+        if found.len() == before {
+            return Err(still_referenced_error(volume, root, files_by_root)?);
+        }
+    }
+    Ok(found)
 }
 
 /// Leaves out the files of snapshots, whose policies cannot change, so that they keep their
@@ -151,7 +175,7 @@ fn files_of(
     let mut searched = 0u64;
     each_file_of_all(volume, &mut |ino, root| {
         searched += 1;
-        if searched.is_multiple_of(4096) {
+        if searched.is_multiple_of(PROGRESS_EVERY) {
             let what = "files scanned".into();
             progress(ProgressReport { what, done: searched, total: None });
         }
@@ -172,7 +196,11 @@ fn files_of(
 }
 
 /// Builds the error for a CID that files still reference.
-fn refusal(volume: &Volume, root: &Cid, files_by_root: &BTreeMap<Cid, Vec<Ino>>) -> Result<Error> {
+fn still_referenced_error(
+    volume: &Volume,
+    root: &Cid,
+    files_by_root: &BTreeMap<Cid, Vec<Ino>>,
+) -> Result<Error> {
     let refs = volume.namespace.content(root).map_err(failed)?.map_or(0, |record| record.refs);
     let mut named = Vec::new();
     for ino in files_by_root.get(root).into_iter().flatten().take(MAX_LISTED_PATHS) {

@@ -1,4 +1,8 @@
 //! Predicts which replicas unpinning releases, by running the planner with the new policies.
+//!
+//! Identical files share one pin, whose policy depends on all of them. So a pin that several files
+//! have is set aside during the walk of the selected paths, and is planned after a second walk has
+//! found its other files in the whole volume.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -37,6 +41,7 @@ struct SharedPin {
 }
 
 impl SharedPin {
+    /// Takes the policy of another file with this content, if its limits are higher.
     fn require(&mut self, policy: Policy) {
         if (policy.max, policy.target) > (self.policy.max, self.policy.target) {
             self.policy = policy;
@@ -61,7 +66,7 @@ impl UnpinEffect {
         let mut shared = HashMap::<Cid, SharedPin>::new();
         for top in tops {
             each_file(volume, *top, &mut |ino, root| {
-                let (policy, outermost) = change.policy_of(ino)?;
+                let NewPolicy { policy, outermost } = change.policy_of(ino)?;
                 let record = volume.namespace.content(&root).map_err(failed)?;
                 let Some(record) = record else { return Ok(ControlFlow::Continue(())) };
                 // A file below several of the paths is counted for the outermost one.
@@ -91,7 +96,7 @@ impl UnpinEffect {
         if !shared.is_empty() {
             each_file_of_all(volume, &mut |ino, root| {
                 if let Some(pin) = shared.get_mut(&root) {
-                    pin.require(change.policy_of(ino)?.0);
+                    pin.require(change.policy_of(ino)?.policy);
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -105,6 +110,7 @@ impl UnpinEffect {
         Ok(effect)
     }
 
+    /// Plans one pin, which `files` selected files have, and counts the replicas that it releases.
     fn add(
         &mut self,
         root: &Cid,
@@ -135,6 +141,13 @@ impl UnpinEffect {
     }
 }
 
+/// The policy of a file after a [`RuleChange`].
+struct NewPolicy {
+    policy: Policy,
+    /// The outermost changed inode that contains the file.
+    outermost: Option<Ino>,
+}
+
 /// A rule that is about to replace the rules of some inodes.
 struct RuleChange<'c> {
     volume: &'c Volume,
@@ -144,8 +157,8 @@ struct RuleChange<'c> {
 }
 
 impl RuleChange<'_> {
-    /// Returns a file's policy after the change, and the outermost changed inode that contains it.
-    fn policy_of(&self, ino: Ino) -> Result<(Policy, Option<Ino>)> {
+    /// Resolves a file's policy from the rules of its ancestors, as they will be after the change.
+    fn policy_of(&self, ino: Ino) -> Result<NewPolicy> {
         let mut rules = Vec::new();
         let mut outermost = None;
         let mut ancestor = ino;
@@ -169,6 +182,7 @@ impl RuleChange<'_> {
         }
 
         rules.reverse();
-        Ok((self.volume.replicator.policies().resolve(&self.base, &rules).policy, outermost))
+        let policy = self.volume.replicator.policies().resolve(&self.base, &rules).policy;
+        Ok(NewPolicy { policy, outermost })
     }
 }

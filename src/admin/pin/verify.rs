@@ -1,4 +1,8 @@
 //! `cairn pin verify`: reads replicas back and reports which were good, repaired or unreadable.
+//!
+//! The replicator does the reading. This module queues a request for each selected pin, keeps a
+//! window of the pins in flight, and counts their outcomes as they finish. A verification of the
+//! whole volume also covers the checkpoints and packs on the backends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -139,87 +143,150 @@ impl Operation for VerifyPins {
     }
 }
 
-/// Requests the verification of the selected replicas and, if the request waits, collects the
-/// results. At most [`MAX_IN_FLIGHT`] pins are awaited at a time.
-fn verify(
-    volume: &Volume,
-    request: &VerifyPins,
+/// One request in progress. At most [`MAX_IN_FLIGHT`] pins are awaited at a time.
+struct Verification<'v> {
+    volume: &'v Volume,
     client: i32,
-    progress: Progress<'_>,
-) -> Result<PinsVerified> {
-    let of = &request.of;
-    let audit = request.audit;
-    let wait = must_wait(volume, request.wait);
-    let older = request.older_s.map(Duration::from_secs);
-    let job = if audit { Job::Audit } else { Job::Verify };
-    let only = match request.backend.as_deref() {
-        Some("local") => Some(BackendId::local()),
-        Some(id) => Some(known_backend(volume, id)?),
-        None => None,
-    };
+    job: Job,
+    /// The results are collected. Otherwise the jobs are only queued.
+    wait: bool,
+    filter: ReplicaFilter<'v>,
+    meter: Meter,
+    tally: VerificationTally,
+    /// The pins whose results are outstanding.
+    window: VecDeque<PendingVerification>,
+}
 
-    let mut window = VecDeque::<PendingVerification>::new();
-    let mut tally = VerificationTally::default();
-    let machine = volume.replicator.machine();
-    let filter = ReplicaFilter { backend: only.as_ref(), min_age: older, now: volume.clock.now() };
-    let mut meter = Meter::start(volume, of, "files verified".into())?;
-    let files = each_pin(volume, of, &mut |label, root, record| {
-        tally.contents += 1;
-        if !wait && tally.contents > MAX_WITHOUT_WAIT {
+impl Verification<'_> {
+    /// Queues the verification of one pin's replicas, and waits while the window is full.
+    fn submit(
+        &mut self,
+        label: &str,
+        root: Cid,
+        record: &ContentRecord,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        let volume = self.volume;
+        self.tally.contents += 1;
+        if !self.wait && self.tally.contents > MAX_WITHOUT_WAIT {
             return Err(usage(format!(
                 "more than {} files are selected; use --wait",
                 grouped(MAX_WITHOUT_WAIT)
             )));
         }
 
-        let readable = filter.replicas_to_read(volume, label, &record, &mut tally);
-        if readable.is_empty() {
-            meter.skip(record.size);
+        let backends = self.filter.replicas_to_read(volume, label, record, &mut self.tally);
+        if backends.is_empty() {
+            self.meter.skip(record.size);
             return Ok(());
         }
 
-        while !machine.ask_for_proofs(&readable, job, (&root, &record), wait) {
+        let machine = volume.replicator.machine();
+        while !machine.ask_for_proofs(&backends, self.job, (&root, record), self.wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
-            reap_finished(volume, &mut window, &mut tally, &mut meter)?;
-            sleep_unless_closing(volume, client)?;
-            progress(meter.report());
+            self.reap_finished()?;
+            sleep_unless_closing(volume, self.client)?;
+            progress(self.meter.report());
 
-            let locations = volume.registry.backend_table().read().locations();
-            let is_available = |id| {
-                locations.get(id).is_some_and(|location| location.readable && !location.paused)
-            };
-            if !readable.iter().all(is_available) {
-                tally.unread.add(label, "a backend became unavailable during verification");
-                meter.skip(record.size);
+            if !are_all_readable(volume, &backends) {
+                self.tally.unread.add(label, "a backend became unavailable during verification");
+                self.meter.skip(record.size);
                 return Ok(());
             }
         }
 
-        if wait {
-            let replicator = Arc::clone(&volume.replicator);
-            let label = label.to_owned();
-            let size = record.size;
-            let backends = readable;
-            window.push_back(PendingVerification { label, root, size, backends, replicator });
+        if self.wait {
+            self.window.push_back(PendingVerification {
+                label: label.to_owned(),
+                root,
+                size: record.size,
+                backends,
+                replicator: Arc::clone(&volume.replicator),
+            });
         } else {
-            meter.skip(record.size);
+            self.meter.skip(record.size);
         }
 
-        while window.len() >= MAX_IN_FLIGHT {
-            reap_finished(volume, &mut window, &mut tally, &mut meter)?;
-            sleep_unless_closing(volume, client)?;
+        while self.window.len() >= MAX_IN_FLIGHT {
+            self.reap_finished()?;
+            sleep_unless_closing(volume, self.client)?;
         }
-        progress(meter.report());
+        progress(self.meter.report());
         Ok(())
-    })?;
-
-    while wait && !window.is_empty() {
-        reap_finished(volume, &mut window, &mut tally, &mut meter)?;
-        progress(meter.report());
-        sleep_unless_closing(volume, client)?;
     }
 
-    let metadata_repaired = if wait && !audit && of.iter().any(is_whole_volume) {
+    /// Waits for the results of all pins in the window.
+    fn await_remaining(&mut self, progress: Progress<'_>) -> Result<()> {
+        while !self.window.is_empty() {
+            self.reap_finished()?;
+            progress(self.meter.report());
+            sleep_unless_closing(self.volume, self.client)?;
+        }
+        Ok(())
+    }
+
+    /// Removes finished verifications from the window and counts their results.
+    fn reap_finished(&mut self) -> Result<()> {
+        let machine = self.volume.replicator.machine();
+        for _ in 0..self.window.len() {
+            let Some(pending) = self.window.pop_front() else { break };
+            if machine.is_busy(&pending.root)
+                || !tally_if_finished(self.volume, &pending, &mut self.tally)?
+            {
+                self.window.push_back(pending);
+            } else {
+                self.meter.finish(pending.size);
+            }
+        }
+
+        Ok(())
+    }
+}
+
+fn are_all_readable(volume: &Volume, backends: &[BackendId]) -> bool {
+    let locations = volume.registry.backend_table().read().locations();
+    backends
+        .iter()
+        .all(|id| locations.get(id).is_some_and(|location| location.readable && !location.paused))
+}
+
+/// Requests the verification of the selected replicas and, if the request waits, collects the
+/// results.
+fn verify(
+    volume: &Volume,
+    request: &VerifyPins,
+    client: i32,
+    progress: Progress<'_>,
+) -> Result<PinsVerified> {
+    let selectors = &request.of;
+    let wait = must_wait(volume, request.wait);
+    let only = match request.backend.as_deref() {
+        Some("local") => Some(BackendId::local()),
+        Some(id) => Some(known_backend(volume, id)?),
+        None => None,
+    };
+
+    let mut verification = Verification {
+        volume,
+        client,
+        job: if request.audit { Job::Audit } else { Job::Verify },
+        wait,
+        filter: ReplicaFilter {
+            backend: only.as_ref(),
+            min_age: request.older_s.map(Duration::from_secs),
+            now: volume.clock.now(),
+        },
+        meter: Meter::start(volume, selectors, "files verified".into())?,
+        tally: VerificationTally::default(),
+        window: VecDeque::new(),
+    };
+    let files = each_pin(volume, selectors, &mut |label, root, record| {
+        verification.submit(label, root, &record, progress)
+    })?;
+    verification.await_remaining(progress)?;
+
+    let mut tally = verification.tally;
+    let metadata_repaired = if wait && !request.audit && selectors.iter().any(is_whole_volume) {
         verify_metadata(volume, client, only.as_ref(), &mut tally.unread, progress)?
     } else {
         0
@@ -274,6 +341,7 @@ fn verify_metadata(
     Ok(repaired)
 }
 
+/// Checks the structure of all packs on a backend, and returns the number repaired.
 fn scrub_packs(volume: &Volume, id: &BackendId) -> Result<u64, ReplicationError> {
     let mut repaired = 0;
     let mut next = Some(String::new());
@@ -283,26 +351,6 @@ fn scrub_packs(volume: &Volume, id: &BackendId) -> Result<u64, ReplicationError>
         next = step.next;
     }
     Ok(repaired)
-}
-
-/// Removes finished verifications from the window and counts their results.
-fn reap_finished(
-    volume: &Volume,
-    window: &mut VecDeque<PendingVerification>,
-    tally: &mut VerificationTally,
-    meter: &mut Meter,
-) -> Result<()> {
-    let machine = volume.replicator.machine();
-    for _ in 0..window.len() {
-        let Some(pending) = window.pop_front() else { break };
-        if machine.is_busy(&pending.root) || !tally_if_finished(volume, &pending, tally)? {
-            window.push_back(pending);
-        } else {
-            meter.finish(pending.size);
-        }
-    }
-
-    Ok(())
 }
 
 /// Counts the results for one pin. Returns `false` while a repair is still pending.

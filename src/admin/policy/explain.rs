@@ -1,16 +1,24 @@
 //! `cairn policy explain`: the source of each rule of a path, and the resulting placement.
 
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::ContentRecord;
 use crate::protocol::operations::policy::{
     AppliedRule, ContentPolicies, ExplainPolicy, ExplainedCost, ExplainedWait, Part, PathRule,
     Placement, PolicyExplanation, PolicyReference, Step,
 };
 use crate::replication::{self, Policy, split_rule};
 use crate::types::error::{Result, failed};
-use crate::types::{FileKind, printable_path};
+use crate::types::{Cid, FileKind, printable_path};
+use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ExplainPolicy>()];
+
+/// A rule, and the policy that results from it and from the rules before it.
+struct RuleStep {
+    rule: AppliedRule,
+    policy: Policy,
+}
 
 impl Operation for ExplainPolicy {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<PolicyExplanation> {
@@ -25,42 +33,32 @@ impl Operation for ExplainPolicy {
 
         let volume_rule =
             |from: &str, text| AppliedRule { from: from.to_owned(), text, on_path: None };
-        let mut steps = vec![(volume_rule("cairn.toml", default.to_string()), default)];
+        let rule = volume_rule("cairn.toml", default.to_string());
+        let mut steps = vec![RuleStep { rule, policy: default }];
         if !volume.policy_override.is_empty() {
             let rule = volume_rule("options of this mount", volume.policy_override.clone());
-            steps.push((rule, base));
+            steps.push(RuleStep { rule, policy: base });
         }
 
         let definitions = book.definitions();
         for ((ancestor, text), (policy, problem)) in path_rules.iter().zip(&resolved.steps) {
             let from = volume.namespace.path_of(*ancestor).map_err(failed)?.unwrap_or_default();
-            let name = split_rule(text).0;
+            let (name, _) = split_rule(text);
             let on_path = Some(PathRule {
                 name: name.map(str::to_owned),
                 definition: name.and_then(|name| definitions.get(name)).map(|d| d.text.clone()),
                 problem: problem.clone(),
             });
-            steps.push((
-                AppliedRule { from: printable_path(&from), text: text.clone(), on_path },
-                policy.clone(),
-            ));
+            let rule = AppliedRule { from: printable_path(&from), text: text.clone(), on_path };
+            steps.push(RuleStep { rule, policy: policy.clone() });
         }
 
         let plan = volume
             .replicator
             .explain(info.inode.content.as_ref().zip(info.content.as_ref()), &resolved.policy)
             .map_err(failed)?;
-        let content = info.content.as_ref().map(|record| {
-            let numbers = if record.policies.is_empty() { &[0][..] } else { &record.policies };
-            let reference = |&number| PolicyReference { number, rules: book.expression_of(number) };
-            ContentPolicies {
-                cid: info.link.cid.to_string(),
-                files: record.refs,
-                asked_by: numbers.iter().map(reference).collect(),
-                policy: book.of(&record.policies).to_string(),
-                pin: record.pin,
-            }
-        });
+        let content =
+            info.content.as_ref().map(|record| content_policies(volume, &info.link.cid, record));
 
         Ok(PolicyExplanation {
             path,
@@ -68,7 +66,7 @@ impl Operation for ExplainPolicy {
             policy: resolved.policy.to_string(),
             values: resolved.policy,
             parts: origins(&steps),
-            rules: steps.into_iter().map(|(rule, _)| rule).collect(),
+            rules: steps.into_iter().map(|step| step.rule).collect(),
             content,
             empty: info.inode.kind == FileKind::File && info.content.is_none(),
             places: plan.places.into_iter().map(placement).collect(),
@@ -89,6 +87,23 @@ impl Operation for ExplainPolicy {
                 above: plan.cost.above,
             },
         })
+    }
+}
+
+/// Describes the policies of all files that have the content `root`.
+fn content_policies(volume: &Volume, root: &Cid, record: &ContentRecord) -> ContentPolicies {
+    /// The number of the volume's own policy.
+    const VOLUME_POLICY: u32 = 0;
+
+    let book = volume.replicator.policies();
+    let numbers = if record.policies.is_empty() { &[VOLUME_POLICY][..] } else { &record.policies };
+    let reference = |&number| PolicyReference { number, rules: book.expression_of(number) };
+    ContentPolicies {
+        cid: root.to_string(),
+        files: record.refs,
+        asked_by: numbers.iter().map(reference).collect(),
+        policy: book.of(&record.policies).to_string(),
+        pin: record.pin,
     }
 }
 
@@ -113,13 +128,13 @@ fn placement(location: replication::ExplainedPlace) -> Placement {
 }
 
 /// Returns the last rule that set each policy option.
-fn origins(steps: &[(AppliedRule, Policy)]) -> Vec<Part> {
+fn origins(steps: &[RuleStep]) -> Vec<Part> {
     let mut parts = Policy::default().parts().map(|(key, value)| Part {
         part: key.to_owned(),
         value,
         from: "built in".to_owned(),
     });
-    for (rule, policy) in steps {
+    for RuleStep { rule, policy } in steps {
         // A named policy sets every option.
         let is_named = rule.on_path.as_ref().is_some_and(|rule| rule.definition.is_some());
         for (part, (_, value)) in parts.iter_mut().zip(policy.parts()) {

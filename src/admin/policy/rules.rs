@@ -1,4 +1,8 @@
 //! `cairn policy`: shows, sets, lists and removes replication policies.
+//!
+//! The volume has a default policy and any number of named policies, which `cairn.toml` stores. A
+//! path can have a rule of its own, which is stored in its inode and applies to the tree below it.
+//! After a change, the affected pins are planned again.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -49,7 +53,7 @@ impl Operation for SetPolicy {
         match &self.path {
             Some(path) => set_path(volume, path, &self.text, progress).map(PolicyChange::Path),
             None if self.dry_run => {
-                let (policy, definitions) = changed_policy(volume, &self.text)?;
+                let VolumePolicies { policy, definitions } = changed_policy(volume, &self.text)?;
                 preview(volume, &policy, &definitions, progress).map(PolicyChange::Preview)
             }
             None => set_volume(volume, &self.text, progress).map(PolicyChange::Volume),
@@ -95,6 +99,7 @@ fn rule_failure(error: VfsError, path: &str) -> Error {
     }
 }
 
+/// Fails if `policy` excludes a voting store, which must hold every file.
 fn refuse_excluded_voter(volume: &Volume, policy: &Policy) -> Result<()> {
     let voters = volume.registry.voting.newest_set().unwrap_or_default().voters;
     let Some(id) = voters.values().find(|id| policy.exclude.contains(id)) else { return Ok(()) };
@@ -107,8 +112,8 @@ fn progress_reporter(progress: Progress<'_>) -> impl FnMut(u64) {
 }
 
 fn definitions_of(volume: &Volume) -> BTreeMap<String, String> {
-    let known = volume.replicator.policies().definitions();
-    known.into_iter().map(|(name, definition)| (name, definition.text)).collect()
+    let definitions = volume.replicator.policies().definitions();
+    definitions.into_iter().map(|(name, definition)| (name, definition.text)).collect()
 }
 
 /// Installs the default and named policies in the replicator and the checkpointer.
@@ -130,12 +135,17 @@ fn record_applied(volume: &Volume, policy: &Policy) -> Result<()> {
         .map_err(failed)
 }
 
+/// The policies that `cairn.toml` stores.
+pub(crate) struct VolumePolicies {
+    /// The default policy.
+    pub policy: Policy,
+    /// The text of each named policy.
+    pub definitions: BTreeMap<String, String>,
+}
+
 /// Returns the volume's policy with the options in `text` applied, and the named policies. Fails if
 /// a named policy would be invalid on top of it.
-pub(crate) fn changed_policy(
-    volume: &Volume,
-    text: &str,
-) -> Result<(Policy, BTreeMap<String, String>)> {
+pub(crate) fn changed_policy(volume: &Volume, text: &str) -> Result<VolumePolicies> {
     if let (Some(name), _) = split_rule(text) {
         return Err(usage(format!(
             "`{name}` is not key=value; a named policy applies to a path: run `cairn policy set \
@@ -151,7 +161,7 @@ pub(crate) fn changed_policy(
             usage(format!("this change would make policy `{name}` invalid: {error}"))
         })?;
     }
-    Ok((policy, definitions))
+    Ok(VolumePolicies { policy, definitions })
 }
 
 /// Changes options of the volume's policy.
@@ -160,7 +170,7 @@ pub(crate) fn set_volume(
     text: &str,
     progress: Progress<'_>,
 ) -> Result<VolumePolicyChange> {
-    let (policy, definitions) = changed_policy(volume, text)?;
+    let VolumePolicies { policy, definitions } = changed_policy(volume, text)?;
     let mounted = policy.overridden_by(&volume.policy_override).map_err(usage)?;
     let earlier = PartialBackends::current(volume);
     Config::set_policy(&volume.dir, &policy).map_err(failed)?;
@@ -212,9 +222,9 @@ pub(crate) fn set_path(
 
 /// Returns the backends that `policy` names but the volume does not have.
 fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
-    let known = volume.registry.specs();
+    let specs = volume.registry.specs();
     let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
-    let unknown = named.filter(|id| !id.is_local() && !known.iter().any(|spec| spec.id == **id));
+    let unknown = named.filter(|id| !id.is_local() && !specs.iter().any(|spec| spec.id == **id));
     unknown.map(ToString::to_string).collect()
 }
 
@@ -244,8 +254,8 @@ fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
 }
 
 fn show_named(volume: &Volume, name: &str) -> Result<ShownPolicy> {
-    let known = volume.replicator.policies().definitions();
-    let definition = known.get(name).ok_or_else(|| not_defined(name, known.keys()))?;
+    let definitions = volume.replicator.policies().definitions();
+    let definition = definitions.get(name).ok_or_else(|| not_defined(name, definitions.keys()))?;
     Ok(ShownPolicy {
         name: Some(name.to_owned()),
         text: Some(definition.text.clone()),
@@ -254,10 +264,10 @@ fn show_named(volume: &Volume, name: &str) -> Result<ShownPolicy> {
     })
 }
 
-fn not_defined<'n>(name: &str, known: impl Iterator<Item = &'n String>) -> Error {
-    let known: Vec<&str> = known.map(String::as_str).collect();
-    let known = if known.is_empty() { "none".into() } else { known.join(", ") };
-    not_found(format!("policy `{name}` is not defined; defined policies: {known}"))
+fn not_defined<'n>(name: &str, defined: impl Iterator<Item = &'n String>) -> Error {
+    let names: Vec<&str> = defined.map(String::as_str).collect();
+    let list = if names.is_empty() { "none".into() } else { names.join(", ") };
+    not_found(format!("policy `{name}` is not defined; defined policies: {list}"))
 }
 
 /// Removes a named policy. Fails if any path uses it.
@@ -282,7 +292,7 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
 
 /// Deletes a named policy from `cairn.toml`, unless a path uses it.
 fn delete_if_unused(volume: &Volume, name: &str) -> Result<()> {
-    let paths = users(volume, name)?;
+    let paths = paths_using(volume, name)?;
     if paths.is_empty() {
         return Config::set_definition(&volume.dir, name, None).map_err(failed);
     }
@@ -293,11 +303,12 @@ fn delete_if_unused(volume: &Volume, name: &str) -> Result<()> {
 }
 
 /// Returns some paths that use a named policy, followed by the number of further ones.
-fn users(volume: &Volume, name: &str) -> Result<Vec<String>> {
+fn paths_using(volume: &Volume, name: &str) -> Result<Vec<String>> {
     let mut inos = Vec::new();
     let mut more = 0u64;
     let scan = volume.namespace.each_policy(&mut |ino, text| {
-        if split_rule(text).0 == Some(name) {
+        let (rule_name, _) = split_rule(text);
+        if rule_name == Some(name) {
             if inos.len() < MAX_LISTED_PATHS { inos.push(ino) } else { more += 1 }
         }
         ControlFlow::Continue(())
@@ -306,9 +317,10 @@ fn users(volume: &Volume, name: &str) -> Result<Vec<String>> {
 
     let mut used = Vec::new();
     for ino in inos {
-        let path = volume.namespace.path_of(ino).map_err(failed)?;
-        let text = |path: Vec<u8>| printable_path(&path);
-        used.push(path.map_or_else(|| format!("inode {ino} (deleted but still open)"), text));
+        used.push(match volume.namespace.path_of(ino).map_err(failed)? {
+            Some(path) => printable_path(&path),
+            None => format!("inode {ino} (deleted but still open)"),
+        });
     }
 
     if more > 0 {

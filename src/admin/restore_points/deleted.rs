@@ -29,9 +29,18 @@ const MAX_DEPTH: usize = 4096;
 /// The names of directories by restore point. An inode records only its parent, so without them
 /// each directory of a deleted tree would scan all of its ancestors.
 #[derive(Default)]
-struct DirectoryNames(HashMap<(u64, Ino), Name>);
+struct DirectoryNames {
+    cache: HashMap<DirectoryAtPoint, Name>,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct DirectoryAtPoint {
+    point: u64,
+    ino: Ino,
+}
 
 impl DirectoryNames {
+    /// Returns the name of the directory `ino` in `parent`. A miss caches all of its siblings too.
     fn name_in(
         &mut self,
         view: &TreeView<'_>,
@@ -39,24 +48,29 @@ impl DirectoryNames {
         parent: Ino,
         ino: Ino,
     ) -> Result<Option<Name>, MetadataError> {
-        let mut found = self.0.get(&(point, ino)).cloned();
-        if found.is_some() {
-            return Ok(found);
+        let key = DirectoryAtPoint { point, ino };
+        if let Some(name) = self.cache.get(&key) {
+            return Ok(Some(name.clone()));
         }
 
+        let mut found = None;
         let mut last = None;
         loop {
             let page = view.dentries_after(parent, last.as_ref())?;
             let Some((name, _)) = page.last() else { return Ok(found) };
             last = Some(name.clone());
-            if self.0.len() >= CACHED_NAMES {
-                self.0.clear();
+            if self.cache.len() >= CACHED_NAMES {
+                self.cache.clear();
             }
 
-            let directories =
-                page.into_iter().filter(|(_, entry)| entry.kind == FileKind::Directory);
-            self.0.extend(directories.map(|(name, entry)| ((point, entry.ino), name)));
-            found = found.or_else(|| self.0.get(&(point, ino)).cloned());
+            for (name, entry) in page {
+                if entry.kind == FileKind::Directory {
+                    self.cache.insert(DirectoryAtPoint { point, ino: entry.ino }, name);
+                }
+            }
+            if found.is_none() {
+                found = self.cache.get(&key).cloned();
+            }
         }
     }
 
@@ -88,11 +102,18 @@ fn open(namespace: &Namespace, point: u64) -> Result<Option<TreeView<'_>>, Metad
     }
 }
 
+/// The position of a deleted path in the listing: the newest point first, and then by path.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    point: Reverse<u64>,
+    path: Vec<Name>,
+}
+
 /// Collects the newest deletions.
 struct Search<'n> {
     volume: &'n Volume,
     current: TreeView<'n>,
-    /// In lower case.
+    /// The text that a name must contain, in lower case.
     term: Option<String>,
     capacity: usize,
     names: DirectoryNames,
@@ -100,7 +121,7 @@ struct Search<'n> {
     directory: Ino,
     /// Its path by point, or `None` if its entries are not listed.
     paths: HashMap<u64, Option<Vec<Name>>>,
-    found: BTreeMap<(Reverse<u64>, Vec<Name>), DeletedPath>,
+    found: BTreeMap<Rank, DeletedPath>,
     /// The point of each path in `found`.
     points: HashMap<Vec<Name>, u64>,
 }
@@ -117,9 +138,9 @@ impl Search<'_> {
             self.paths.clear();
         }
 
-        let unknown = match self.paths.entry(point) {
-            Entry::Occupied(known) => return Ok(known.get().clone()),
-            Entry::Vacant(unknown) => unknown,
+        let vacant = match self.paths.entry(point) {
+            Entry::Occupied(cached) => return Ok(cached.get().clone()),
+            Entry::Vacant(vacant) => vacant,
         };
 
         let Some(view) = open(&self.volume.namespace, point)? else { return Ok(None) };
@@ -131,9 +152,10 @@ impl Search<'_> {
         {
             path = None;
         }
-        Ok(unknown.insert(path).clone())
+        Ok(vacant.insert(path).clone())
     }
 
+    /// Considers one name that `directory` had at `point`, and lists it if it counts as deleted.
     fn visit(
         &mut self,
         point: &RestorePoint,
@@ -148,7 +170,9 @@ impl Search<'_> {
         }
 
         let is_full = self.found.len() >= self.capacity;
-        if is_full && self.found.keys().next_back().is_some_and(|(oldest, _)| number <= oldest.0) {
+        if is_full
+            && self.found.keys().next_back().is_some_and(|last| Reverse(number) >= last.point)
+        {
             return Ok(());
         }
         let Some(mut path) = self.listed_path(number, directory)? else { return Ok(()) };
@@ -157,7 +181,7 @@ impl Search<'_> {
         }
 
         path.push(name);
-        if self.points.get(&path).is_some_and(|known| *known >= number)
+        if self.points.get(&path).is_some_and(|listed| *listed >= number)
             || self.current.resolve(Ino::ROOT, &path)?.is_some()
         {
             return Ok(());
@@ -172,15 +196,15 @@ impl Search<'_> {
 
         let entry = describe(self.volume, &self.current, &path, &old)?;
         if let Some(older) = self.points.insert(path.clone(), number) {
-            self.found.remove(&(Reverse(older), path.clone()));
+            self.found.remove(&Rank { point: Reverse(older), path: path.clone() });
         }
 
         let last_seen = rfc3339_rounded_up(point.created);
-        self.found.insert((Reverse(number), path), DeletedPath { entry, last_seen });
+        self.found.insert(Rank { point: Reverse(number), path }, DeletedPath { entry, last_seen });
         if self.found.len() > self.capacity
-            && let Some(((_, path), _)) = self.found.pop_last()
+            && let Some((last, _)) = self.found.pop_last()
         {
-            self.points.remove(&path);
+            self.points.remove(&last.path);
         }
         debug_assert_eq!(self.found.len(), self.points.len(), "each path is listed once");
         Ok(())
@@ -194,7 +218,7 @@ impl Operation for ListDeleted {
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
             // A directory that was deleted and created again has had several inodes.
             let (names, _) = split_path(path)?;
-            let earlier = history(volume, &names)?.into_iter().filter_map(|(_, node)| node);
+            let earlier = history(volume, &names)?.into_iter().filter_map(|path| path.node);
             let present = node_at(&current, &names).map_err(failed)?;
             earlier.chain(present).map(|node| Some(node.ino)).collect()
         } else {

@@ -91,6 +91,7 @@ impl InPlace<'_, '_> {
         restored
     }
 
+    /// Compares the two trees from `top` down, and changes each entry that differs.
     fn walk(&mut self, top: Ino, parent: Ino, path: &[Name]) -> Result<()> {
         let volume = self.volume;
         let current = volume.namespace.views.now().map_err(failed)?;
@@ -104,20 +105,7 @@ impl InPlace<'_, '_> {
             match step {
                 Compared::Entry(pair) => match (&pair.old, &pair.new) {
                     (Some(old), Some(new)) if old.is_directory() && new.is_directory() => {
-                        (self.progress)(self.report.files)?;
-
-                        // First, so that the files below it are not replicated by another rule.
-                        if old.inode.policy != new.inode.policy && new.flags().is_empty() {
-                            let set = volume.vfs.set_policy_at(new.ino, &old.inode.policy);
-                            set.map_err(|error| vfs_failure(error, &path_of(names)))?;
-                        }
-
-                        // Likewise, so that they are never more open than they were.
-                        let is_restricted = new.flags().is_empty()
-                            && !has_same_attributes(old, new)
-                            && volume.vfs.restrict_directory_to(new.ino, old).map_err(failed)?;
-                        let entered =
-                            Directory { is_changed: is_restricted, ..Directory::new(new.ino) };
+                        let entered = self.enter_directory(old, new, names)?;
                         ancestors.push(std::mem::replace(&mut directory, entered));
                         walk.enter(pair);
                     }
@@ -128,7 +116,7 @@ impl InPlace<'_, '_> {
                     {
                         self.restore_flags(old, new)?;
                     }
-                    _ => self.change(
+                    _ => self.restore_entry(
                         &pair,
                         &mut directory,
                         names.cloned().collect(),
@@ -136,22 +124,11 @@ impl InPlace<'_, '_> {
                     )?,
                 },
                 Compared::Leave(Pair { old, new }) => {
-                    let (Some(old), Some(new), Some(above)) = (old, new, ancestors.pop()) else {
-                        break;
-                    };
+                    let Some(above) = ancestors.pop() else { break };
+                    let Some(old) = old else { break };
+                    let Some(new) = new else { break };
                     let finished = std::mem::replace(&mut directory, above);
-                    let has_old_time = !finished.is_changed && old.inode.mtime == new.inode.mtime;
-                    let is_same = has_same_attributes(&old, &new);
-                    if !new.flags().is_empty() {
-                        if !is_same {
-                            protected.add(path_of(names));
-                        }
-                    } else if !has_old_time || !is_same {
-                        let restored = volume.vfs.restore_attributes(new.ino, &old);
-                        restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
-                    }
-
-                    self.restore_flags(&old, &new)?;
+                    self.leave_directory(&finished, &old, &new, names, &mut protected)?;
                     finished.staging.close(volume)?;
                 }
             }
@@ -161,6 +138,53 @@ impl InPlace<'_, '_> {
         protected.into_result(self.report.undo.as_deref().unwrap_or_default())
     }
 
+    /// Prepares a directory that both trees have for the restore of its entries.
+    fn enter_directory<'n>(
+        &mut self,
+        old: &TreeNode,
+        new: &TreeNode,
+        names: impl Iterator<Item = &'n Name>,
+    ) -> Result<Directory> {
+        let vfs = &self.volume.vfs;
+        (self.progress)(self.report.files)?;
+
+        // The policy comes first, so that the files below are not replicated by another rule.
+        if old.inode.policy != new.inode.policy && new.flags().is_empty() {
+            let set = vfs.set_policy_at(new.ino, &old.inode.policy);
+            set.map_err(|error| vfs_failure(error, &path_of(names)))?;
+        }
+
+        // So does the mode, so that they are never more open than they were.
+        let is_restricted = new.flags().is_empty()
+            && !has_same_attributes(old, new)
+            && vfs.restrict_directory_to(new.ino, old).map_err(failed)?;
+        Ok(Directory { is_changed: is_restricted, ..Directory::new(new.ino) })
+    }
+
+    /// Restores the attributes of a directory whose entries have been restored.
+    fn leave_directory<'n>(
+        &self,
+        directory: &Directory,
+        old: &TreeNode,
+        new: &TreeNode,
+        names: impl Iterator<Item = &'n Name>,
+        protected: &mut Protected,
+    ) -> Result<()> {
+        let has_old_time = !directory.is_changed && old.inode.mtime == new.inode.mtime;
+        let is_same = has_same_attributes(old, new);
+        if !new.flags().is_empty() {
+            if !is_same {
+                protected.add(path_of(names));
+            }
+        } else if !has_old_time || !is_same {
+            let restored = self.volume.vfs.restore_attributes(new.ino, old);
+            restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
+        }
+
+        self.restore_flags(old, new)
+    }
+
+    /// Gives `new` the flags of `old`, unless it has flags of its own.
     fn restore_flags(&self, old: &TreeNode, new: &TreeNode) -> Result<()> {
         if old.flags().is_empty() || !new.flags().is_empty() {
             return Ok(());
@@ -198,7 +222,7 @@ impl InPlace<'_, '_> {
     }
 
     /// Creates, replaces or removes one entry of `directory`.
-    fn change(
+    fn restore_entry(
         &mut self,
         pair: &Pair,
         directory: &mut Directory,
@@ -243,21 +267,9 @@ impl InPlace<'_, '_> {
                 return Ok(());
             }
             (Some(old), Some(new)) => {
-                directory.staging.with_hidden_name(volume, |staged| {
-                    self.copy(old, &entry, staged)?;
-                    if old.is_directory() || new.is_directory() {
-                        self.editor.remove_all(volume, &entry, new.inode.kind)?;
-                    }
-
-                    // The mount renames no protected file.
-                    let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
-                    volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
-                    let replaced = self.editor.replace(volume, staged, &entry);
-                    if !old.flags().is_empty() {
-                        volume.vfs.set_inode_flags(ino, old.flags()).map_err(failed)?;
-                    }
-                    replaced
-                })?;
+                directory
+                    .staging
+                    .with_hidden_name(volume, |staged| self.replace(old, new, &entry, staged))?;
                 self.report.replaced += 1;
             }
             (None, Some(new)) if self.deletes => {
@@ -272,6 +284,30 @@ impl InPlace<'_, '_> {
 
         directory.is_changed = true;
         Ok(())
+    }
+
+    /// Copies `old` to the hidden name `staged`, and renames it over `entry`, which is `new`.
+    fn replace(
+        &mut self,
+        old: &TreeNode,
+        new: &TreeNode,
+        entry: &EntryPath,
+        staged: &Name,
+    ) -> Result<()> {
+        let volume = self.volume;
+        self.copy(old, entry, staged)?;
+        if old.is_directory() || new.is_directory() {
+            self.editor.remove_all(volume, entry, new.inode.kind)?;
+        }
+
+        // The mount renames no protected file.
+        let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
+        volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
+        let replaced = self.editor.replace(volume, staged, entry);
+        if !old.flags().is_empty() {
+            volume.vfs.set_inode_flags(ino, old.flags()).map_err(failed)?;
+        }
+        replaced
     }
 
     /// Copies `old` and everything below it to `name`, beside `entry`.

@@ -16,7 +16,7 @@ const RECENT_S: i64 = 10;
 /// A state before a burst that lasted no longer than this may be a pause within one deletion.
 const PAUSE_S: i64 = 60;
 
-/// How a tree has changed from one state to the next.
+/// The change of a tree from one state to the next.
 enum Change {
     /// Both states have the same names and contents.
     Nothing,
@@ -67,8 +67,8 @@ fn change_between(
 /// Returns the newest state that has a path, or the one before its deletion began.
 pub(super) fn last_state_with(volume: &Volume, names: &[Name]) -> Result<State> {
     let newest_first =
-        history(volume, names)?.into_iter().rev().skip_while(|(_, node)| node.is_none());
-    let mut states = newest_first.map_while(|(state, node)| node.map(|_| state));
+        history(volume, names)?.into_iter().rev().skip_while(|path| path.node.is_none());
+    let mut states = newest_first.map_while(|path| path.node.is_some().then_some(path.state));
     let mut state = states.next().ok_or_else(|| never_existed(names))?;
 
     // The oldest state so far that has the same tree as `state`. Changes elsewhere in the volume

@@ -1,4 +1,8 @@
 //! `cairn restore`: brings back a path as it was at a restore point or snapshot. No data is copied.
+//!
+//! The restored inodes refer to the contents that the earlier state still keeps. With `--to`, the
+//! tree appears atomically at a new path. Otherwise [`InPlace`] changes the current tree, after a
+//! restore point has been made with which the restore can be undone.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -22,7 +26,7 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::restore_points::{
     LocateVersion, LocatedVersion, RestorePath, RestoredPath,
 };
-use crate::types::error::{Result, damaged, failed, not_found, usage};
+use crate::types::error::{Error, Result, damaged, failed, not_found, usage};
 use crate::types::input::time::exact_local_time;
 use crate::types::{FileKind, Ino, Name, Suggestion, printable};
 use crate::vfs::VfsError;
@@ -41,12 +45,16 @@ fn list_versions(volume: &Volume, names: &[Name]) -> Suggestion {
     Suggestion::cairn("versions").path(path).on(&volume.dir)
 }
 
+/// The earlier version of a path.
+struct Source<'v> {
+    state: State,
+    view: TreeView<'v>,
+    /// The inode of the path in `view`.
+    top: Ino,
+}
+
 /// Opens the state that `at` selects, or the last one with the path, and finds the path in it.
-fn open_source<'v>(
-    volume: &'v Volume,
-    names: &[Name],
-    at: Option<&str>,
-) -> Result<(State, TreeView<'v>, Ino)> {
+fn open_source<'v>(volume: &'v Volume, names: &[Name], at: Option<&str>) -> Result<Source<'v>> {
     let state = match at {
         Some(at) => State::select(volume, at)?,
         None => last_state_with(volume, names)?,
@@ -67,7 +75,7 @@ fn open_source<'v>(
         ))
         .with_hint(format!("{} shows when it did", list_versions(volume, names)))
     })?;
-    Ok((state, view, top))
+    Ok(Source { state, view, top })
 }
 
 /// Fails if the top of a restore is a file whose content `sources` cannot supply.
@@ -123,7 +131,7 @@ pub(in crate::admin) fn report_lost_files(
 impl Operation for LocateVersion {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<LocatedVersion> {
         let (names, _) = split_path(&self.path)?;
-        let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
+        let Source { state, view, top } = open_source(volume, &names, self.at.as_deref())?;
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
         let mut restoration = Restoration::limited_to(VolumeSources::probing(volume));
         let mut walk = Comparison::new(&view, Some(top), &view, None).map_err(failed)?;
@@ -219,6 +227,31 @@ pub(super) fn point_of_now(volume: &Volume) -> Result<String> {
     Ok(point.map_err(|error| vfs_failure(error, "restore"))?.name())
 }
 
+/// Returns the error for a path that still exists, and for which no version was chosen.
+fn version_required_error(volume: &Volume, names: &[Name]) -> Error {
+    let problem = format!("{} exists, so --at must say which version to restore", path_of(names));
+    usage(problem).with_hint(format!("{} lists them", list_versions(volume, names)))
+}
+
+/// Returns the rule that a copy of `top` needs in the directory `parent` to keep its earlier policy.
+fn rule_to_keep(
+    volume: &Volume,
+    view: &TreeView<'_>,
+    top: Ino,
+    inode: &InodeRecord,
+    parent: Ino,
+) -> Result<Option<String>> {
+    let saved = volume.vfs.policy_in(view, top).map_err(failed)?;
+    volume.vfs.rule_to_keep(&saved, parent, &inode.policy).map_err(failed)
+}
+
+/// Logs the restore point with which a restore in place can be undone.
+fn record_undo_point(volume: &Volume, report: &RestoredPath) {
+    let detail = format!("before {} was restored from {}", report.path, report.from.name);
+    let undo = report.undo.as_deref().unwrap_or_default();
+    record_event(volume, EventKind::SnapshotCreated, undo, &detail);
+}
+
 impl Operation for RestorePath {
     fn run(self, context: Context<'_>) -> Result<RestoredPath> {
         let Context { volume, mountpoint, client, progress, .. } = context;
@@ -231,13 +264,10 @@ impl Operation for RestorePath {
         let _hold = volume.store.hold();
         let _intended = volume.vfs.bursts().intend_losses();
         if self.at.is_none() && self.to.is_none() && volume.vfs.resolve(&names).is_ok() {
-            let problem =
-                format!("{} exists, so --at must say which version to restore", path_of(&names));
-            let hint = format!("{} lists them", list_versions(volume, &names));
-            return Err(usage(problem).with_hint(hint));
+            return Err(version_required_error(volume, &names));
         }
 
-        let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
+        let Source { state, view, top } = open_source(volume, &names, self.at.as_deref())?;
         let sources: Arc<dyn Sources> = VolumeSources::probing(volume);
         let mut restoration = Restoration::limited_to(Arc::clone(&sources));
         let inode = view.inode(top).map_err(failed)?;
@@ -256,12 +286,9 @@ impl Operation for RestorePath {
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
         if let Some(to) = &self.to {
             let spool = Spool::new(&volume.dir).map_err(failed)?;
-            let (counts, _) =
-                create_atomically(volume, mountpoint, to, spool, |making, (parent, name)| {
-                    let saved = volume.vfs.policy_in(&view, top).map_err(failed)?;
-                    let rule = volume.vfs.rule_to_keep(&saved, parent, &inode.policy);
-                    restoration.top_rule = rule.map_err(failed)?;
-
+            let created =
+                create_atomically(volume, mountpoint, to, spool, |making, parent, name| {
+                    restoration.top_rule = rule_to_keep(volume, &view, top, &inode, parent)?;
                     let mut on_page = |counts: &TreeCounts| {
                         report_files(counts.files)
                             .map_err(|error| std::io::Error::other(error).into())
@@ -269,8 +296,10 @@ impl Operation for RestorePath {
                     let copied =
                         making.copy_from(&view, top, parent, name, &mut restoration, &mut on_page);
                     copied.map_err(|error| vfs_failure(error, "restore"))
-                })?;
-            report.path = path_of(&split_path(to)?.0);
+                });
+            let counts = created?.output;
+            let (new_names, _) = split_path(to)?;
+            report.path = path_of(&new_names);
             report.files = counts.files;
             report.directories = counts.directories;
             report.bytes = counts.bytes;
@@ -295,9 +324,7 @@ impl Operation for RestorePath {
             excuse_losses(&volume.namespace).map_err(failed)?;
             restored?;
             volume.namespace.engine().persist().map_err(failed)?;
-            let detail = format!("before {} was restored from {}", report.path, report.from.name);
-            let undo = report.undo.as_deref().unwrap_or_default();
-            record_event(volume, EventKind::SnapshotCreated, undo, &detail);
+            record_undo_point(volume, &report);
         }
 
         report_lost_files(&view, top, &names, &restoration, &mut report)?;

@@ -1,4 +1,7 @@
 //! Resolves a time or a name to a restore point, a snapshot or the current tree.
+//!
+//! [`State`] gives the three one interface. A snapshot may have been taken of a single directory, so
+//! a path is first mapped into the state's scope, and then looked up in its tree.
 
 use crate::metadata::{
     MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,
@@ -14,12 +17,15 @@ use crate::volume::Volume;
 /// The name of the current tree.
 const NOW: &str = "now";
 
-/// Where the tree of a [`State`] is stored.
+/// The storage of a [`State`]'s tree.
 enum Source {
     Current,
     Point(RestorePoint),
-    /// A snapshot's root, and the printable path of the directory that it was taken of.
-    Snapshot(Ino, String),
+    Snapshot {
+        top: Ino,
+        /// The printable path of the directory that the snapshot was taken of.
+        path: String,
+    },
 }
 
 /// A state of the tree that can be read.
@@ -59,7 +65,7 @@ impl State {
             volume.namespace.points.list().all.iter().map(Self::of_point).collect();
         for (name, top, note) in volume.namespace.snapshots().map_err(failed)? {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
-            states.push(Self::new(name, note.created, Source::Snapshot(top, note.path)));
+            states.push(Self::new(name, note.created, Source::Snapshot { top, path: note.path }));
         }
 
         states.sort_by_key(|state| state.time.as_nanos());
@@ -91,7 +97,7 @@ impl State {
                 .with_hint("`cairn versions` lists the names")
         })?;
 
-        states.retain(|state| !matches!(&state.source, Source::Snapshot(_, path) if path != "/"));
+        states.retain(Self::covers_whole_volume);
         let hint = match states.first() {
             Some(first) => format!(
                 "the oldest is {} of {}; older states are in backups (`cairn backup ls`)",
@@ -111,6 +117,14 @@ impl State {
             let time = local_time(&rfc3339(time));
             not_found(format!("there is no restore point from {time} or earlier")).with_hint(hint)
         })
+    }
+
+    /// Returns false for a snapshot of a single directory.
+    fn covers_whole_volume(&self) -> bool {
+        match &self.source {
+            Source::Snapshot { path, .. } => path == "/",
+            Source::Current | Source::Point(_) => true,
+        }
     }
 
     pub fn is_current(&self) -> bool {
@@ -137,6 +151,7 @@ impl State {
         matches!(&self.source, Source::Point(point) if point.is_incomplete)
     }
 
+    /// Returns the name and the time of the state, as responses show them.
     pub fn moment(&self) -> Moment {
         let format = match self.source {
             Source::Current => rfc3339,
@@ -149,7 +164,7 @@ impl State {
     /// Returns the root of the state, and the part of a path that lies below it. A snapshot of one
     /// directory knows nothing of other paths.
     pub fn scope<'n>(&self, names: &'n [Name]) -> Option<(Ino, &'n [Name])> {
-        let Source::Snapshot(top, path) = &self.source else { return Some((Ino::ROOT, names)) };
+        let Source::Snapshot { top, path } = &self.source else { return Some((Ino::ROOT, names)) };
         let depth = (0..=names.len()).find(|depth| path_of(&names[..*depth]) == *path)?;
         Some((*top, &names[depth..]))
     }

@@ -13,12 +13,19 @@ use crate::volume::lookup::split_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListVersions>()];
 
-/// Returns each earlier state that covers a path, with the path's inode in it, oldest first.
-pub(super) fn history(volume: &Volume, names: &[Name]) -> Result<Vec<(State, Option<TreeNode>)>> {
+/// A path in one state of the tree.
+pub(super) struct PathState {
+    pub state: State,
+    /// `None` if the path did not exist then.
+    pub node: Option<TreeNode>,
+}
+
+/// Looks a path up in each earlier state that covers it, oldest first.
+pub(super) fn history(volume: &Volume, names: &[Name]) -> Result<Vec<PathState>> {
     let mut found = Vec::new();
     for state in State::earlier(volume)? {
         match node_in(volume, &state, names) {
-            Ok(node) => found.push((state, node)),
+            Ok(node) => found.push(PathState { state, node }),
             Err(failure) if failure.code == ErrorCode::NotFound => {}
             Err(failure) => return Err(failure),
         }
@@ -70,14 +77,14 @@ impl Operation for ListVersions {
         let mut states = history(volume, &names)?;
         let current = State::current(volume);
         let current_node = node_in(volume, &current, &names)?;
-        states.push((current, current_node));
+        states.push(PathState { state: current, node: current_node });
 
-        let first = states.iter().position(|(_, node)| node.is_some());
+        let first = states.iter().position(|path| path.node.is_some());
         let states = &states[first.ok_or_else(|| never_existed(&names))?..];
         let mut versions = Vec::new();
-        for (position, (state, node)) in states.iter().enumerate() {
+        for (position, PathState { state, node }) in states.iter().enumerate() {
             let next = states.get(position + 1);
-            if !next.is_some_and(|(_, next)| is_same_version(node.as_ref(), next.as_ref())) {
+            if !next.is_some_and(|next| is_same_version(node.as_ref(), next.node.as_ref())) {
                 versions.push(describe(volume, state, node.as_ref())?);
             }
         }

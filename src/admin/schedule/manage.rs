@@ -1,4 +1,8 @@
 //! `cairn schedule`: lists, adds, removes and runs schedules.
+//!
+//! Schedules are stored in `cairn.toml`, which each operation reads again. A new schedule is checked
+//! against its target and its source before it is saved, so that a mistake shows at once and not at
+//! its first run.
 
 use super::run::{Permit, status};
 use crate::admin::backup::locks::test_lock;
@@ -40,7 +44,7 @@ impl Operation for ListSchedules {
 fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     let Some(target) = spec.target.clone() else { return Ok(()) };
     if spec.location().is_err()
-        || !settings.schedules.iter().any(|known| known.location() == spec.location())
+        || !settings.schedules.iter().any(|other| other.location() == spec.location())
     {
         let path =
             confine(&settings.backup.folders, &target).map_err(|error| error.after("target"))?;
@@ -48,7 +52,7 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     }
 
     let peers: Vec<_> =
-        settings.schedules.iter().filter(|known| known.location() == spec.location()).collect();
+        settings.schedules.iter().filter(|other| other.location() == spec.location()).collect();
     let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 4] = [
         ("exclude_file", |spec| &spec.exclude_file),
         ("identity", |spec| &spec.identity),
@@ -76,6 +80,40 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     Ok(())
 }
 
+/// Checks the location, the Object Lock and the keys of a schedule's target, if it has one.
+fn check_target(job: &Job<'_>, spec: &ScheduleSpec) -> Result<()> {
+    let Ok(target) = spec.location() else { return Ok(()) };
+    job.refuse_own_directory(&target).map_err(|error| error.after("target"))?;
+    test_lock(&target).map_err(|error| error.after("target"))?;
+
+    let credentials = credentials_of(spec)?;
+    if credentials.is_comment && !Repository::exists(&target)? {
+        credentials.check_for_new_target()?;
+    }
+    Ok(())
+}
+
+/// Checks the source and the exclude file of a backup schedule, and records the disk of its target.
+fn prepare_backup(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
+    let found = resolve(volume, spec.source_path().as_bytes());
+    let (ino, path) = found.map_err(|error| error.after("path"))?;
+    if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+        return Err(InvalidKey::new("path", format!("{path} is not a directory")).into());
+    }
+
+    if let Some(file) = &spec.exclude_file {
+        Patterns::read_file(file.as_ref())?;
+    }
+
+    // A disk that is missing now stays known.
+    let log = BackupLog::of(&volume.dir);
+    let target = spec.location()?;
+    if log.refuse_missing_disk(&target).is_ok() {
+        log.note_target(&target);
+    }
+    Ok(())
+}
+
 impl Operation for SetSchedule {
     fn run(self, context: Context<'_>) -> Result<ScheduleStatus> {
         let job = Job::of(context);
@@ -88,7 +126,7 @@ impl Operation for SetSchedule {
 
         spec.check()?;
         spec.check_encryption()?;
-        let exists = settings.schedules.iter().any(|known| known.name == spec.name);
+        let exists = settings.schedules.iter().any(|other| other.name == spec.name);
         if exists && !self.replace {
             let taken = InvalidKey::new("name", format!("schedule `{}` already exists", spec.name));
             let hint = format!("choose another name{}", Self::OR_REPLACE);
@@ -99,32 +137,9 @@ impl Operation for SetSchedule {
             return Err(usage(format!("a volume can have at most {MAX_SCHEDULES} schedules")));
         }
 
-        if let Ok(target) = spec.location() {
-            job.refuse_own_directory(&target).map_err(|error| error.after("target"))?;
-            test_lock(&target).map_err(|error| error.after("target"))?;
-            let credentials = credentials_of(&spec)?;
-            if credentials.is_comment && !Repository::exists(&target)? {
-                credentials.check_for_new_target()?;
-            }
-        }
-
+        check_target(&job, &spec)?;
         if spec.task == ScheduleTask::Backup {
-            let found = resolve(volume, spec.source_path().as_bytes());
-            let (ino, path) = found.map_err(|error| error.after("path"))?;
-            if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
-                return Err(InvalidKey::new("path", format!("{path} is not a directory")).into());
-            }
-
-            if let Some(file) = &spec.exclude_file {
-                Patterns::read_file(file.as_ref())?;
-            }
-
-            // A disk that is missing now stays known.
-            let log = BackupLog::of(&volume.dir);
-            let target = spec.location()?;
-            if log.refuse_missing_disk(&target).is_ok() {
-                log.note_target(&target);
-            }
+            prepare_backup(volume, &spec)?;
         }
 
         Config::set_schedule(&volume.dir, &spec.name, Some(&spec)).map_err(failed)?;

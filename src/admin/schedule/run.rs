@@ -1,4 +1,7 @@
 //! Runs a schedule once, records the result, and derives its state and alarms.
+//!
+//! A run needs a [`Permit`], which enters it in the volume's table of active runs. Its result is
+//! added to the schedule's history, from which the status and the alarms are computed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun, ScheduleStatus};
 use crate::replication::AlarmKind;
-use crate::types::error::{ErrorCode, Result};
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::time::{local_time, rfc3339};
 use crate::types::{Timestamp, printable};
 use crate::volume::Volume;
@@ -59,61 +62,77 @@ impl Permit {
         let log = &self.volume.schedule_log;
         let started = volume.clock.now();
         let stopwatch = Instant::now();
-        let mut done = log.read(spec, started, |record| TaskOutcome {
+        let mut outcome = log.read(spec, started, |record| TaskOutcome {
             backup: record.backup.clone(),
             has_target: record.succeeded.is_some(),
             ..TaskOutcome::default()
         });
 
         let mut publish = |report: ProgressReport| {
-            if let Some(ActiveRun { progress: shown, .. }) = log.active.lock().get_mut(&spec.name) {
-                shown.what.clone_from(&report.what);
-                shown.done = report.done;
-                shown.total = report.total;
+            if let Some(ActiveRun { progress: published, .. }) =
+                log.active.lock().get_mut(&spec.name)
+            {
+                published.what.clone_from(&report.what);
+                published.done = report.done;
+                published.total = report.total;
             }
             progress(report);
         };
 
         let mut job = Job { volume, mountpoint, client, progress: &mut publish };
-        let performed = perform(&mut job, spec, &mut done);
-        let is_interrupted =
-            || matches!(Interruption::of_client(volume, client).cause(), Ok(Some(_)));
+        let performed = perform(&mut job, spec, &mut outcome);
         let result = match &performed {
-            Ok(()) if done.is_skipped => RunResult::Skipped,
+            Ok(()) if outcome.is_skipped => RunResult::Skipped,
             Ok(()) => RunResult::Ok,
-            // A replaced session fails its reads, and the next one repeats the run.
-            Err(_) if volume.shutdown.is_triggered() => RunResult::Interrupted,
-            Err(failure) if failure.code == ErrorCode::Damaged => RunResult::Damaged,
-            // This node is handing over, and the next leader repeats the run.
-            Err(_) if is_shared(spec) && volume.vfs.is_frozen() => RunResult::Interrupted,
-            Err(_) if is_interrupted() => RunResult::Interrupted,
-            Err(_) => RunResult::Failed,
+            Err(failure) => self.classify_failure(failure, client),
         };
 
         let run = ScheduleRun {
             started: rfc3339(started),
             duration_ms: stopwatch.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
             result,
-            bytes: done.bytes,
-            written_bytes: done.written_bytes,
+            bytes: outcome.bytes,
+            written_bytes: outcome.written_bytes,
             detail: match &performed {
-                Ok(()) => done.detail,
+                Ok(()) => outcome.detail,
                 Err(failure) => failure.one_line(),
             },
         };
 
         log.update(spec, started, |record| {
             let had_failed = record.failure().is_some();
-            record.backup = done.backup;
+            record.backup = outcome.backup;
             record.add(run.clone(), started, volume.clock.now());
             // A daemon saves no skipped run by itself, so that an unused disk can sleep.
-            ((), result != RunResult::Skipped || had_failed || !volume.is_served())
+            let must_save = result != RunResult::Skipped || had_failed || !volume.is_served();
+            ((), must_save)
         });
 
         if volume.is_served() && !volume.shutdown.is_triggered() {
             update_alarms(volume, spec)?;
         }
         performed.map(|()| run)
+    }
+
+    /// Tells a failure of the task itself from an interruption.
+    fn classify_failure(&self, failure: &Error, client: i32) -> RunResult {
+        let volume = &self.volume;
+        // A replaced session fails its reads, and the next one repeats the run.
+        if volume.shutdown.is_triggered() {
+            return RunResult::Interrupted;
+        }
+        if failure.code == ErrorCode::Damaged {
+            return RunResult::Damaged;
+        }
+        // This node is handing over, and the next leader repeats the run.
+        if is_shared(&self.spec) && volume.vfs.is_frozen() {
+            return RunResult::Interrupted;
+        }
+
+        match Interruption::of_client(volume, client).cause() {
+            Ok(Some(_)) => RunResult::Interrupted,
+            Ok(None) | Err(_) => RunResult::Failed,
+        }
     }
 }
 
@@ -196,6 +215,7 @@ pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<()> 
     Ok(())
 }
 
+/// Describes a schedule: its next run, its problem, the run in progress and its history.
 pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleStatus> {
     let log = &volume.schedule_log;
     let now = volume.clock.now();

@@ -1,4 +1,7 @@
-//! The work of each kind of schedule.
+//! The work of each kind of schedule: snapshots, backups, verifications and restore drills.
+//!
+//! A task writes its results to a [`TaskOutcome`] as it goes, so the history shows what a failed run
+//! has achieved. Snapshot and backup tasks also apply their schedule's retention rules.
 
 use std::path::PathBuf;
 
@@ -50,18 +53,21 @@ pub(super) fn perform(
     }
 }
 
+/// Returns the restore points that a schedule has created.
+fn points_of_schedule(volume: &Volume, spec: &ScheduleSpec) -> Vec<RestorePoint> {
+    let points = volume.namespace.points.list();
+    let is_own = |point: &&RestorePoint| point.schedule.as_ref() == Some(&spec.name);
+    points.all.iter().filter(is_own).cloned().collect()
+}
+
+/// Creates a restore point, unless the volume is unchanged since the schedule's last one.
 fn snapshot(volume: &Volume, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
-    let own_points = || -> Vec<RestorePoint> {
-        let points = volume.namespace.points.list();
-        let is_own = |point: &&RestorePoint| point.schedule.as_ref() == Some(&spec.name);
-        points.all.iter().filter(is_own).cloned().collect()
-    };
     if let Some(reason) = volume.registry.fence_reason() {
         return Err(failed(format!("this mount accepts no changes: {reason}")));
     }
 
     let state = volume.vfs.unchanged_point_state().map_err(failed)?;
-    let unchanged = own_points().pop().filter(|last| Some(last.state) == state);
+    let unchanged = points_of_schedule(volume, spec).pop().filter(|last| Some(last.state) == state);
     outcome.is_skipped = unchanged.is_some();
     let point = match unchanged {
         Some(point) => point,
@@ -76,14 +82,21 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
         volume.events.emit(EventKind::SnapshotCreated, &outcome.detail, "/");
     }
 
-    let points = own_points();
+    expire_snapshots(volume, spec)
+}
+
+/// Removes the schedule's restore points that its rules do not keep and that are not held.
+fn expire_snapshots(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
+    let points = points_of_schedule(volume, spec);
     let times: Vec<_> = points.iter().map(|point| point.created).collect();
     let reasons = spec.retention()?.reasons(&times, volume.clock.now(), &TimeZone::system());
     let now_s = volume.namespace.points.list().clock.seconds();
-    let is_held = |point: &RestorePoint| point.is_held(now_s);
-    let unkept =
-        points.iter().zip(reasons).filter(|(point, reasons)| reasons.is_empty() && !is_held(point));
-    let expired: Vec<&RestorePoint> = unkept.map(|(point, _)| point).collect();
+    let mut expired = Vec::new();
+    for (point, reasons_to_keep) in points.iter().zip(reasons) {
+        if reasons_to_keep.is_empty() && !point.is_held(now_s) {
+            expired.push(point);
+        }
+    }
     let numbers: Vec<u64> = expired.iter().map(|point| point.number).collect();
     if volume.namespace.points.remove(&numbers).map_err(failed)? > 0 {
         for point in expired {
@@ -95,7 +108,7 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
 }
 
 /// Fails with `code` if there are problems, and names the first.
-fn refuse(
+fn require_no_problems(
     problems: &Problems,
     code: ErrorCode,
     [singular, plural]: [&str; 2],
@@ -121,6 +134,7 @@ fn require_current_tree(volume: &Volume) -> Result<()> {
     }
 }
 
+/// Backs up the schedule's path unless it is unchanged, and prunes the schedule's older backups.
 fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = spec.location()?;
     let path = spec.source_path();
@@ -135,10 +149,12 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
 
     spec.check_encryption()?;
     require_current_tree(job.volume)?;
-    let from_file = spec.exclude_file.as_deref().map(|file| Patterns::read_file(file.as_ref()));
+    let lines = match spec.exclude_file.as_deref() {
+        Some(file) => Patterns::read_file(file.as_ref())?,
+        None => Vec::new(),
+    };
     let in_mount = job.mountpoint.map(|top| top.join(path.trim_start_matches('/')));
-    let from_file = from_file.transpose()?.unwrap_or_default();
-    let from_file = Patterns::of_lines(from_file, &SourcePaths::exactly(in_mount));
+    let from_file = Patterns::of_lines(lines, &SourcePaths::exactly(in_mount));
     let options = Options {
         schedule: Some(spec.name.clone()),
         exclude: [from_file, spec.exclude.clone()].concat(),
@@ -160,7 +176,12 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     outcome.written_bytes = created.written_bytes;
     outcome.is_skipped = created.unchanged;
     outcome.detail.clone_from(&created.id);
-    refuse(&created.unreadable, ErrorCode::Damaged, ["file", "files"], "could not be read")?;
+    require_no_problems(
+        &created.unreadable,
+        ErrorCode::Damaged,
+        ["file", "files"],
+        "could not be read",
+    )?;
     outcome.backup = Some((created.id, created.fingerprint));
     let pruned = prune_own(job, spec, &request).map(drop);
     pruned.map_err(|error| error.after(&format!("{} exists, but pruning failed", outcome.detail)))
@@ -193,7 +214,8 @@ fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> 
         if !pruning.has_expired(&repository)? {
             return Ok(false);
         }
-        prune(&repository, &pruning, false, progress)?;
+        let dry_run = false;
+        prune(&repository, &pruning, dry_run, progress)?;
         Ok(true)
     })
 }
@@ -211,6 +233,7 @@ fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
     job.open(&spec.location()?, &credentials_of(spec)?)
 }
 
+/// Reads back the schedule's fraction of the target, and fails at any damage.
 fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = open(job, spec)?;
     let fraction = spec.fraction()?;
@@ -222,13 +245,19 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
 
     for backup in &verified.backups {
         let predicate = format!("of backup {} cannot be restored", printable(&backup.id));
-        refuse(&backup.affected, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
+        require_no_problems(&backup.affected, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
         let predicate = format!("{predicate} with IPFS tools");
-        refuse(&backup.lost_nodes, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
+        require_no_problems(&backup.lost_nodes, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
     }
-    refuse(&verified.damaged_parts, ErrorCode::Damaged, ["part is", "parts are"], "damaged")
+    require_no_problems(
+        &verified.damaged_parts,
+        ErrorCode::Damaged,
+        ["part is", "parts are"],
+        "damaged",
+    )
 }
 
+/// Restores this volume's newest backups into a scratch directory, to prove that they can be.
 fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = open(job, spec)?;
     let volume = job.volume.identity.id.to_string();
@@ -257,8 +286,18 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> R
         ids.push(printable(&manifest.id));
         outcome.bytes += drilled.bytes;
         outcome.detail = ids.join(", ");
-        refuse(&drilled.damaged, ErrorCode::Damaged, ["path is", "paths are"], "damaged")?;
-        refuse(&drilled.failed, ErrorCode::Failed, ["path", "paths"], "could not be restored")?;
+        require_no_problems(
+            &drilled.damaged,
+            ErrorCode::Damaged,
+            ["path is", "paths are"],
+            "damaged",
+        )?;
+        require_no_problems(
+            &drilled.failed,
+            ErrorCode::Failed,
+            ["path", "paths"],
+            "could not be restored",
+        )?;
     }
 
     Ok(())

@@ -17,7 +17,7 @@ use crate::volume::workers::hooks;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListEvents>(), register::<TestHooks>()];
 
-/// How often to check whether a follower is still connected.
+/// The interval between checks of whether a follower is still connected.
 pub(crate) const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of events sent to a follower per batch.
 pub(crate) const PAGE: usize = 256;

@@ -5,13 +5,16 @@ use crate::telemetry::resident_bytes;
 use crate::volume::Volume;
 
 /// Returns the bytes that `part` uses, if known.
-fn used(volume: &Volume, part: &str) -> Option<u64> {
+fn used_bytes(volume: &Volume, part: &str) -> Option<u64> {
     let prorate = |bytes: u64, capacity: u64, count: u64| bytes * count / capacity.max(1);
     let memory = &volume.memory;
     let (rows, directories) = volume.vfs.cached();
     let (blocks, verified) = volume.store.cached();
     match part {
-        "dirty" => Some(volume.vfs.dirty_bytes().1),
+        "dirty" => {
+            let (_, in_memory) = volume.vfs.dirty_bytes();
+            Some(in_memory)
+        }
         "rows" => Some(
             prorate(memory.rows / 4 * 3, memory.cached_rows() as u64, rows)
                 + prorate(memory.rows / 4, memory.cached_directories() as u64, directories),
@@ -24,19 +27,29 @@ fn used(volume: &Volume, part: &str) -> Option<u64> {
     }
 }
 
-/// Returns the name, limit and usage (if known) of each part of the budget.
-pub(crate) fn parts(volume: &Volume) -> Vec<(&'static str, u64, Option<u64>)> {
-    let parts = volume.memory.parts();
-    parts.iter().map(|(name, bound)| (*name, *bound, used(volume, name))).collect()
+/// The limit and the use of one part of the budget.
+pub(crate) struct PartUse {
+    pub name: &'static str,
+    pub limit: u64,
+    /// `None` if the part's use is not measured.
+    pub used: Option<u64>,
+}
+
+pub(crate) fn parts(volume: &Volume) -> Vec<PartUse> {
+    let limits = volume.memory.parts();
+    limits
+        .into_iter()
+        .map(|(name, limit)| PartUse { name, limit, used: used_bytes(volume, name) })
+        .collect()
 }
 
 /// Returns the memory section of `cairn status`.
 pub(crate) fn report(volume: &Volume) -> Memory {
     let (resident_bytes, most_resident_bytes) = resident_bytes();
-    let parts = parts(volume).into_iter().map(|(name, most_bytes, used_bytes)| MemoryPart {
-        part: name.to_owned(),
-        most_bytes,
-        used_bytes,
+    let parts = parts(volume).into_iter().map(|part| MemoryPart {
+        part: part.name.to_owned(),
+        most_bytes: part.limit,
+        used_bytes: part.used,
     });
 
     Memory {

@@ -1,4 +1,8 @@
 //! Builds the report of `cairn status`.
+//!
+//! The report is assembled from counters and from the last known state of each backend, so its cost
+//! does not depend on the number of files. [`Diagnosis`] supplies the verdict, which problems of the
+//! volume's directory can make worse.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,10 +29,10 @@ use crate::protocol::operations::status::volume::{
     BackendDetails, Location, LocationDetails, VolumeStatus,
 };
 use crate::protocol::request::encode;
-use crate::replication::{AlarmKind, BackendState, BackendStatus, WHOLE_POINT_ALARM};
+use crate::replication::{self, AlarmKind, BackendState, BackendStatus, WHOLE_POINT_ALARM};
 use crate::types::error::Result;
 use crate::types::input::time::rfc3339_rounded_up;
-use crate::types::{BackendId, name_volume, named_path};
+use crate::types::{BackendId, ByteSize, name_volume, named_path};
 use crate::volume::folder_check::inode_shortage;
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::transition::Transition;
@@ -43,6 +47,8 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register
 
 /// `cairn snapshot ls` lists the others.
 const MAX_HOLDS: usize = 100;
+/// A backend that has just come back is usually checked within this time.
+const RECONCILE_WAIT: Duration = Duration::from_millis(200);
 
 impl Operation for GetStatus {
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<VolumeStatus> {
@@ -152,97 +158,45 @@ fn complete_safety(volume: &Volume, safety: &mut Safety) {
 
 /// Gathers all sections of the status from the volume's counters and the backends' known states.
 fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
-    // A backend that has just come back is usually checked within this time.
-    volume.checkpointer.await_reconciled(Duration::from_millis(200));
+    volume.checkpointer.await_reconciled(RECONCILE_WAIT);
     let assessor = Assessor::new(volume);
     let mut safety = assessor.assess();
     complete_safety(volume, &mut safety);
 
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
-    let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
+
     let runtime_settings = volume.runtime_settings.read().clone();
     let cache = cache_use(volume);
     let over_budget = cache.as_ref().and_then(|cache| cache.above_budget.clone());
-    let mut backends =
-        vec![local_store(volume, &stats, runtime_settings.capacity.local_alarm_bytes.0, cache)];
+    let ByteSize(local_alarm_bytes) = runtime_settings.capacity.local_alarm_bytes;
+    let mut backends = vec![local_store(volume, &stats, local_alarm_bytes, cache)];
     let statuses = volume.registry.statuses();
     backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
 
-    let Verdict { mut state, mut summary, mut next_step, mut awaits_disk } =
-        Diagnosis::new(volume, &stats, &statuses)
-            .mounted_at(mountpoint)
-            .verdict(&safety, over_budget.as_deref());
-    if let Some(shortage) = inode_shortage(&volume.dir) {
-        let problem = as_sentence(&shortage);
-        if state == VolumeState::Ok {
-            state = VolumeState::Degraded;
-            summary = problem;
-        } else {
-            summary = format!("{problem} {summary}");
-        }
-        awaits_disk = false;
-        next_step = Some("Delete some files on that disk; `df -i` counts its inodes.".to_owned());
-    }
-
-    // Files in the plain folder are not protected, and the usual remedies would be refused.
-    for transition in [Transition::Adopting, Transition::Left] {
-        match transition.folder(&volume.dir) {
-            Ok(None) => {}
-            Ok(Some(folder)) => {
-                state = VolumeState::AtRisk;
-                awaits_disk = false;
-                summary = as_sentence(&transition.problem(&folder));
-                next_step = Some(as_sentence(&transition.remedy(&volume.dir, &folder)));
-            }
-            Err(failure) => safety.warnings.push(failure.to_string()),
-        }
-    }
+    let mut verdict = Diagnosis::new(volume, &stats, &statuses)
+        .mounted_at(mountpoint)
+        .verdict(&safety, over_budget.as_deref());
+    add_inode_shortage(volume, &mut verdict);
+    add_transitions(volume, &mut verdict, &mut safety);
 
     let mut alarms = volume.events.alarms();
     let is_readable = safety.conditions.iter().all(|condition| !condition.kind.needs_operator());
-    safety.awaits_disk = awaits_disk && is_readable && alarms.is_empty();
-
-    // The stored detail is as old as the monitor's last check, or as the last mount.
-    for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {
-        let Some(status) = statuses.iter().find(|status| status.id.as_str() == alarm.subject)
-        else {
-            continue;
-        };
-        alarm.detail = if status.state == BackendState::Down {
-            assessor.describe_outage(|context| context.alarm_detail(status))
-        } else {
-            format!("Backend \"{}\" was unreachable, and is responding again", status.id)
-        };
-    }
-
-    // The usual advice for a full backend frees nothing that its last whole state keeps.
-    let stuck = alarms.iter().find(|alarm| alarm.subject.ends_with(WHOLE_POINT_ALARM));
-    if let Some(step) = &mut next_step
-        && let Some(alarm) = stuck
-    {
-        step.push(' ');
-        step.push_str(&as_sentence(&format!("if that is not enough, {}", advice(alarm))));
-    }
-
-    let next_step = next_step.or_else(|| alarms.first().map(|alarm| as_sentence(&advice(alarm))));
+    safety.awaits_disk = verdict.awaits_disk && is_readable && alarms.is_empty();
+    refresh_outage_details(&mut alarms, &statuses, &assessor);
+    let next_step = next_step_with_alarms(verdict.next_step, &alarms);
     file_names::name_in_alarms(&volume.paths, &mut alarms);
-    let checkpoint = volume.checkpointer.status();
+
+    let checkpoint = checkpoint(volume);
     let domain_count = count_failure_domains(volume, &statuses);
-
-    volume.registry.settle_spending();
-    let ((costs, ceiling), used_up) = {
-        let backend_table = volume.registry.backend_table().read();
-        (backend_table.costs(), backend_table.used_up())
-    };
-
+    let capacity = capacity(volume, runtime_settings.capacity.alarm_bytes);
     let policy = volume.policy_in_effect();
     let paused = volume.registry.backend_table().read().is_paused();
     let backups = BackupLog::of(&volume.dir);
     VolumeStatus {
         volume: volume.identity.id.to_string(),
-        state,
-        summary,
+        state: verdict.state,
+        summary: verdict.summary,
         next_step,
         safety: Some(safety),
         last_backup: backups.last_backup(),
@@ -254,14 +208,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         undefined_policies: volume.vfs.undefined_policies(),
         places: domain_count,
         wanted_places: policy.target.into(),
-        pins: PinCounts {
-            total: stats.pins,
-            at_target,
-            below_target,
-            below_min,
-            over_max,
-            unverified: stats.unverified,
-        },
+        pins: pin_counts(&stats),
         queue: QueueCounts {
             pending: progress.pending,
             failed: progress.failed,
@@ -269,25 +216,122 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
             automatic: runtime_settings.replication.automatic,
         },
         backends,
-        checkpoint: Checkpoint {
-            sequence: checkpoint.sequence,
-            cid: checkpoint.cid,
-            age_s: checkpoint.age_s,
-            copies: checkpoint.copies.into(),
-            places: checkpoint.places.iter().map(ToString::to_string).collect(),
-            refused: checkpoint.refused,
-        },
+        checkpoint,
         alarms: alarms.iter().map(describe_alarm).collect(),
         moves: migration::active_moves(volume),
-        capacity: Capacity {
-            used_bytes: volume.namespace.holdings.bytes_without_holes(),
-            alarm_bytes: runtime_settings.capacity.alarm_bytes.0,
-            cost_per_month: costs.to_string(),
-            spent_this_month: used_up.to_string(),
-            cost_forecast: volume.registry.cost_forecast().to_string(),
-            cost_ceiling: ceiling.map(|ceiling| ceiling.to_string()),
-        },
+        capacity,
         memory: memory::report(volume),
+    }
+}
+
+/// Makes the state at least `degraded` if the volume's disk is running out of inodes.
+fn add_inode_shortage(volume: &Volume, verdict: &mut Verdict) {
+    let Some(shortage) = inode_shortage(&volume.dir) else { return };
+    let problem = as_sentence(&shortage);
+    if verdict.state == VolumeState::Ok {
+        verdict.state = VolumeState::Degraded;
+        verdict.summary = problem;
+    } else {
+        verdict.summary = format!("{problem} {}", verdict.summary);
+    }
+
+    verdict.awaits_disk = false;
+    verdict.next_step =
+        Some("Delete some files on that disk; `df -i` counts its inodes.".to_owned());
+}
+
+/// Replaces the verdict during an adoption or after a leave. Files in the plain folder are not
+/// protected, and the usual remedies would be refused.
+fn add_transitions(volume: &Volume, verdict: &mut Verdict, safety: &mut Safety) {
+    for transition in [Transition::Adopting, Transition::Left] {
+        match transition.folder(&volume.dir) {
+            Ok(None) => {}
+            Ok(Some(folder)) => {
+                *verdict = Verdict {
+                    state: VolumeState::AtRisk,
+                    summary: as_sentence(&transition.problem(&folder)),
+                    next_step: Some(as_sentence(&transition.remedy(&volume.dir, &folder))),
+                    awaits_disk: false,
+                };
+            }
+            Err(failure) => safety.warnings.push(failure.to_string()),
+        }
+    }
+}
+
+/// Updates the details of the `backend_down` alarms. A stored detail is as old as the monitor's
+/// last check, or as the last mount.
+fn refresh_outage_details(
+    alarms: &mut [replication::Alarm],
+    statuses: &[BackendStatus],
+    assessor: &Assessor,
+) {
+    for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {
+        let Some(status) = statuses.iter().find(|status| status.id.as_str() == alarm.subject)
+        else {
+            continue;
+        };
+        alarm.detail = if status.state == BackendState::Down {
+            assessor.describe_outage(|context| context.alarm_detail(status))
+        } else {
+            format!("Backend \"{}\" was unreachable, and is responding again", status.id)
+        };
+    }
+}
+
+/// Returns the verdict's next step, or else the advice for the first alarm.
+fn next_step_with_alarms(step: Option<String>, alarms: &[replication::Alarm]) -> Option<String> {
+    let Some(mut step) = step else {
+        return alarms.first().map(|alarm| as_sentence(&advice(alarm)));
+    };
+
+    // The usual advice for a full backend frees nothing that its last whole state keeps.
+    if let Some(alarm) = alarms.iter().find(|alarm| alarm.subject.ends_with(WHOLE_POINT_ALARM)) {
+        step.push(' ');
+        step.push_str(&as_sentence(&format!("if that is not enough, {}", advice(alarm))));
+    }
+    Some(step)
+}
+
+fn pin_counts(stats: &Stats) -> PinCounts {
+    let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
+    PinCounts {
+        total: stats.pins,
+        at_target,
+        below_target,
+        below_min,
+        over_max,
+        unverified: stats.unverified,
+    }
+}
+
+fn checkpoint(volume: &Volume) -> Checkpoint {
+    let status = volume.checkpointer.status();
+    Checkpoint {
+        sequence: status.sequence,
+        cid: status.cid,
+        age_s: status.age_s,
+        copies: status.copies.into(),
+        places: status.places.iter().map(ToString::to_string).collect(),
+        refused: status.refused,
+    }
+}
+
+/// Returns the volume's size and the costs of its backends.
+fn capacity(volume: &Volume, ByteSize(alarm_bytes): ByteSize) -> Capacity {
+    volume.registry.settle_spending();
+    let backend_table = volume.registry.backend_table().read();
+    let (costs, ceiling) = backend_table.costs();
+    let spent = backend_table.used_up();
+    drop(backend_table);
+
+    Capacity {
+        used_bytes: volume.namespace.holdings.bytes_without_holes(),
+        alarm_bytes,
+        cost_per_month: costs.to_string(),
+        spent_this_month: spent.to_string(),
+        cost_forecast: volume.registry.cost_forecast().to_string(),
+        cost_ceiling: ceiling.map(|ceiling| ceiling.to_string()),
     }
 }
 
@@ -358,9 +402,11 @@ fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
         send_mib_ms: status.send_mebibyte.map(millis),
         answers_by_ms: histogram(&status.latencies),
         errors: status.errors.clone(),
-        encryption: UrlOptions::of(&status.url)
-            .is_encrypted()
-            .then(|| StateFile::new(KeyStore::of_volume(&volume.dir), &status.url).progress().0),
+        encryption: UrlOptions::of(&status.url).is_encrypted().then(|| {
+            let state_file = StateFile::new(KeyStore::of_volume(&volume.dir), &status.url);
+            let (state, _) = state_file.progress();
+            state
+        }),
         public: is_public(&status.url),
     };
 
@@ -379,7 +425,7 @@ fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
     }
 }
 
-fn describe_alarm(alarm: &crate::replication::Alarm) -> Alarm {
+fn describe_alarm(alarm: &replication::Alarm) -> Alarm {
     Alarm {
         alarm: alarm.kind.as_str().to_owned(),
         subject: alarm.subject.clone(),
@@ -393,8 +439,12 @@ fn describe_alarm(alarm: &crate::replication::Alarm) -> Alarm {
 /// cumulative, and empty ones are omitted.
 fn histogram(counts: &[u64]) -> BTreeMap<String, u64> {
     let last = counts.len().saturating_sub(1);
-    let name = |n: usize| if n == last { "longer".to_owned() } else { (1u64 << n).to_string() };
-    counts.iter().enumerate().filter(|(_, n)| **n > 0).map(|(n, count)| (name(n), *count)).collect()
+    let mut buckets = BTreeMap::new();
+    for (index, count) in counts.iter().enumerate().filter(|(_, count)| **count > 0) {
+        let bound = if index == last { "longer".to_owned() } else { (1u64 << index).to_string() };
+        buckets.insert(bound, *count);
+    }
+    buckets
 }
 
 /// Returns the local store's cache usage, or `None` if it is a replica.

@@ -31,7 +31,7 @@ struct Storage<'p> {
 /// up to `target`. Returns `None` if there are none.
 pub(super) fn find(volume: &Volume, locations: &Locations, target: usize) -> Option<SharedDisks> {
     let storages = storages(volume, locations);
-    let (backend, cause) = describe(&storages)?;
+    let Dependence { backend, cause } = find_dependence(&storages)?;
     let is_short = |holders: &Holders| {
         let held: Vec<_> =
             holders.copies.iter().filter_map(|copy| storages.get(&copy.id)).collect();
@@ -49,18 +49,20 @@ pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
     storages
         .retain(|_, storage| storage.domain.starts_with("device:") && !storage.disks.is_empty());
 
-    storages.iter().filter(|(id, _)| !id.is_local()).find_map(|(id, storage)| {
-        let mut others =
-            storages.iter().filter(|(_, other)| other.disks.is_disjoint(&storage.disks));
-        others.find_map(|(other_id, other)| {
-            let filesystem = storage.opaque.as_ref().or(other.opaque.as_ref())?;
-            let declare = Suggestion::cairn("backend set").arg(id).words("domain=NAME");
-            Some(format!(
-                "it is unknown whether \"{id}\" and \"{other_id}\" are on separate disks, because \
-                 {filesystem} hides them; if they are, confirm it with {declare}"
-            ))
-        })
-    })
+    for (id, storage) in storages.iter().filter(|(id, _)| !id.is_local()) {
+        for (other_id, other) in &storages {
+            if other.disks.is_disjoint(&storage.disks)
+                && let Some(filesystem) = storage.opaque.as_ref().or(other.opaque.as_ref())
+            {
+                let declare = Suggestion::cairn("backend set").arg(id).words("domain=NAME");
+                return Some(format!(
+                    "it is unknown whether \"{id}\" and \"{other_id}\" are on separate disks, \
+                     because {filesystem} hides them; if they are, confirm it with {declare}"
+                ));
+            }
+        }
+    }
+    None
 }
 
 fn storages<'p>(volume: &Volume, locations: &'p Locations) -> BTreeMap<&'p BackendId, Storage<'p>> {
@@ -80,23 +82,32 @@ fn storages<'p>(volume: &Volume, locations: &'p Locations) -> BTreeMap<&'p Backe
     storages
 }
 
-/// Finds a backend that is in memory, or shares a disk with another failure domain. Returns it with
-/// a sentence that says so.
-fn describe(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<(BackendId, String)> {
-    storages.iter().filter(|(id, _)| !id.is_local()).find_map(|(id, storage)| {
+/// A backend whose copies are not independent of the others.
+struct Dependence {
+    backend: BackendId,
+    /// The reason, as a sentence.
+    cause: String,
+}
+
+/// Finds a backend that is in memory, or shares a disk with another failure domain.
+fn find_dependence(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<Dependence> {
+    for (&id, storage) in storages.iter().filter(|(id, _)| !id.is_local()) {
         if storage.disks.is_empty() {
             let cause = format!("Backend \"{id}\" is in memory, and is lost at a restart.");
-            return Some(((*id).clone(), cause));
+            return Some(Dependence { backend: id.clone(), cause });
         }
 
-        let mut others = storages.iter().filter(|(_, other)| other.domain != storage.domain);
-        others.find_map(|(other_id, other)| {
-            let disk = storage.disks.intersection(&other.disks).next()?;
-            let cause =
-                format!("\"{id}\" and \"{other_id}\" are on the same physical disk ({disk}).");
-            Some(((*id).clone(), cause))
-        })
-    })
+        for (other_id, other) in storages {
+            if other.domain != storage.domain
+                && let Some(disk) = storage.disks.intersection(&other.disks).next()
+            {
+                let cause =
+                    format!("\"{id}\" and \"{other_id}\" are on the same physical disk ({disk}).");
+                return Some(Dependence { backend: id.clone(), cause });
+            }
+        }
+    }
+    None
 }
 
 /// Counts storages that share no disk, preferring those with few disks.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::memory::{self, PartUse};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::status::history::{GetStats, MetricsText};
 use crate::replication::BackendState;
@@ -38,7 +39,7 @@ fn stats(volume: &Volume) -> String {
     let (dirty, memory) = volume.vfs.dirty_bytes();
     metrics.vfs_dirty_bytes.set(number(dirty));
     metrics.vfs_memory_bytes.set(number(memory));
-    for (part, bound, used) in super::memory::parts(volume) {
+    for PartUse { name: part, limit: bound, used } in memory::parts(volume) {
         metrics.memory_part(part, number(bound), used.map(number));
     }
 

@@ -38,6 +38,7 @@ pub(crate) struct Verdict {
 struct Finding {
     problem: String,
     remedy: String,
+    /// Plugging in a removable disk solves the problem.
     awaits_disk: bool,
 }
 
@@ -55,6 +56,15 @@ impl Finding {
         let Self { problem, remedy, awaits_disk } = self;
         Verdict { state, summary: problem, next_step: Some(remedy), awaits_disk }
     }
+}
+
+/// Returns the condition that names the files that only this machine has, if a disk is unplugged.
+/// Those files matter more then than a count of missing copies.
+fn local_only_while_unplugged(safety: &Safety) -> Option<&Condition> {
+    if safety.unplugged.is_empty() {
+        return None;
+    }
+    safety.conditions.iter().find(|condition| condition.kind == ConditionKind::LocalOnlyFiles)
 }
 
 /// A snapshot of the counters and backend states that determine the verdict.
@@ -130,72 +140,81 @@ impl<'a> Diagnosis<'a> {
         // A follower neither makes copies nor knows which are being made.
         let is_writer = safety.following.is_none();
         let [below_min, below_target, ..] =
-            self.stats.pins_by_state.map(|n| n * u64::from(is_writer));
-
-        // While a disk is unplugged, what matters is which files only this machine has.
-        let local_only = if safety.unplugged.is_empty() {
-            None
-        } else {
-            safety
-                .conditions
-                .iter()
-                .find(|condition| condition.kind == ConditionKind::LocalOnlyFiles)
-        };
-        let condition = |matches: fn(ConditionKind) -> bool| {
-            let found = safety.conditions.iter().find(|condition| matches(condition.kind))?;
-            let shown = match local_only {
-                Some(local_only) if found.kind == ConditionKind::CheckpointNotReplicated => {
-                    local_only
-                }
-                _ => found,
-            };
-            Some(self.explain(shown).verdict(found.kind.state()))
-        };
-
-        let degraded = |finding: Finding| finding.verdict(VolumeState::Degraded);
-        let shortage = |pins: u64, limit: &str, needed: u8| {
-            if pins == 0 {
-                return None;
-            }
-            let cause = self.shortage_cause(&self.policy, needed.into());
-            let effect = match local_only {
-                Some(condition) => condition.detail.clone(),
-                None => {
-                    format!("{} fewer copies than the policy's {limit}.", self.files_have(pins))
-                }
-            };
-            Some(cause.causing(&effect))
-        };
-
-        let cache = || {
-            let problem = format!("Eviction is blocked: {}.", cache_over_budget?);
-            let remedy = format!(
-                "Run {} so that cached data can be evicted, or mount with a larger --cache-size.",
-                self.command("heal --wait")
-            );
-            Some(Finding::new(problem, remedy))
-        };
+            self.stats.pins_by_state.map(|pins| pins * u64::from(is_writer));
 
         // The findings, from the most serious to the least.
-        condition(ConditionKind::needs_operator)
-            .or_else(|| {
-                let finding = shortage(below_min, "minimum", self.policy.min)?;
-                Some(finding.verdict(VolumeState::AtRisk))
-            })
-            .or_else(|| condition(|kind| kind.state() == VolumeState::AtRisk))
-            .or_else(|| shortage(below_target, "target", self.policy.target).map(degraded))
-            .or_else(|| self.outage().or_else(|| self.backend_problem()).map(degraded))
-            .or_else(|| condition(|_| true))
-            .or_else(|| self.suspect_copies().or_else(|| self.failures()).map(degraded))
-            .or_else(|| self.shared_disks().or_else(cache).map(degraded))
-            .or_else(|| self.hidden_files().map(degraded))
-            .unwrap_or_else(|| {
-                let mut sentences =
-                    vec![if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() }];
-                sentences.extend(safety.unplugged.iter().map(|disk| disk.detail.clone()));
-                let summary = sentences.join(" ");
-                Verdict { state: VolumeState::Ok, summary, next_step: None, awaits_disk: false }
-            })
+        if let Some(verdict) = self.first_condition(safety, ConditionKind::needs_operator) {
+            return verdict;
+        }
+        if below_min > 0 {
+            let finding = self.shortage(safety, below_min, "minimum", self.policy.min);
+            return finding.verdict(VolumeState::AtRisk);
+        }
+        if let Some(verdict) =
+            self.first_condition(safety, |kind| kind.state() == VolumeState::AtRisk)
+        {
+            return verdict;
+        }
+        if below_target > 0 {
+            let finding = self.shortage(safety, below_target, "target", self.policy.target);
+            return finding.verdict(VolumeState::Degraded);
+        }
+        if let Some(finding) = self.outage().or_else(|| self.backend_problem()) {
+            return finding.verdict(VolumeState::Degraded);
+        }
+        if let Some(verdict) = self.first_condition(safety, |_| true) {
+            return verdict;
+        }
+
+        let minor = self
+            .suspect_copies()
+            .or_else(|| self.failures())
+            .or_else(|| self.shared_disks())
+            .or_else(|| cache_over_budget.map(|reason| self.blocked_eviction(reason)))
+            .or_else(|| self.hidden_files());
+        if let Some(finding) = minor {
+            return finding.verdict(VolumeState::Degraded);
+        }
+
+        let mut sentences =
+            vec![if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() }];
+        sentences.extend(safety.unplugged.iter().map(|disk| disk.detail.clone()));
+        let summary = sentences.join(" ");
+        Verdict { state: VolumeState::Ok, summary, next_step: None, awaits_disk: false }
+    }
+
+    /// Returns the verdict for the first condition of the safety assessment whose kind `matches`.
+    fn first_condition(
+        &self,
+        safety: &Safety,
+        matches: fn(ConditionKind) -> bool,
+    ) -> Option<Verdict> {
+        let condition = safety.conditions.iter().find(|condition| matches(condition.kind))?;
+        let explained = match local_only_while_unplugged(safety) {
+            Some(local_only) if condition.kind == ConditionKind::CheckpointNotReplicated => {
+                local_only
+            }
+            _ => condition,
+        };
+        Some(self.explain(explained).verdict(condition.kind.state()))
+    }
+
+    /// Describes `pins` pins that lack the `needed` copies of the policy's `limit`, and the cause.
+    fn shortage(&self, safety: &Safety, pins: u64, limit: &str, needed: u8) -> Finding {
+        let cause = self.shortage_cause(&self.policy, needed.into());
+        let effect = match local_only_while_unplugged(safety) {
+            Some(condition) => condition.detail.clone(),
+            None => format!("{} fewer copies than the policy's {limit}.", self.files_have(pins)),
+        };
+        cause.causing(&effect)
+    }
+
+    fn blocked_eviction(&self, reason: &str) -> Finding {
+        let remedy = format!(
+            "Run {} so that cached data can be evicted, or mount with a larger --cache-size.",
+            self.command("heal --wait")
+        );
+        Finding::new(format!("Eviction is blocked: {reason}."), remedy)
     }
 
     /// Returns the start of a sentence about the files of `pins` pins. Files with equal content
@@ -247,56 +266,57 @@ impl<'a> Diagnosis<'a> {
     /// Returns the problem and the remedy for a condition of the safety assessment. If a more
     /// specific cause is known, such as an outage, its remedy is used.
     fn explain(&self, condition: &Condition) -> Finding {
-        let own = |remedy: String| Finding::new(&*condition.detail, remedy);
+        let with_remedy = |remedy: String| Finding::new(&*condition.detail, remedy);
         let cause =
             |finding: Option<Finding>| finding.map(|finding| finding.causing(&condition.detail));
         match condition.kind {
-            ConditionKind::MetadataDamaged => {
-                own(format!("Unmount the volume, and run {}.", self.command("fsck --repair")))
-            }
-            ConditionKind::Fenced => own(format!(
+            ConditionKind::MetadataDamaged => with_remedy(format!(
+                "Unmount the volume, and run {}.",
+                self.command("fsck --repair")
+            )),
+            ConditionKind::Fenced => with_remedy(format!(
                 "{} to load the newer changes or see the conflict.",
                 self.remount_advice()
             )),
-            ConditionKind::Conflict => own(format!(
+            ConditionKind::Conflict => with_remedy(format!(
                 "Compare the two sides with {}, then run {}. SIDE is mine or, once unmounted, theirs.",
                 self.command("conflict show"),
                 self.command("conflict resolve --keep SIDE")
             )),
             ConditionKind::UnreadableFiles => cause(self.outage().or_else(|| self.unplugged()))
                 .unwrap_or_else(|| {
-                    own(format!(
+                    with_remedy(format!(
                         "List the files with {}, then add a backend that held them or restore them \
                      from their source.",
                         self.command("pin ls --state below_min")
                     ))
                 }),
             ConditionKind::Behind if self.volume.vfs.is_frozen() => {
-                own(format!("See {}.", self.command("cluster status")))
+                with_remedy(format!("See {}.", self.command("cluster status")))
             }
-            ConditionKind::Behind if self.volume.follower.is_some() => own(format!(
+            ConditionKind::Behind if self.volume.follower.is_some() => with_remedy(format!(
                 "Check the backends with {}, and the status of the writer.",
                 self.command("doctor")
             )),
-            ConditionKind::Behind => own(format!("{}.", self.remount_advice())),
+            ConditionKind::Behind => with_remedy(format!("{}.", self.remount_advice())),
             ConditionKind::BackendUnchecked => {
-                own(format!("Run {} again in a few seconds.", self.command("status")))
+                with_remedy(format!("Run {} again in a few seconds.", self.command("status")))
             }
-            ConditionKind::RecoveryCheckFailed => own(format!(
+            ConditionKind::RecoveryCheckFailed => with_remedy(format!(
                 "Fix the cause and run {}, or move the copies with {}.",
                 self.command("heal"),
                 self.command("backend replace ID URL")
             )),
-            ConditionKind::RecoveryUnverified => {
-                own("Keep the volume mounted for writing until the check has finished.".to_owned())
-            }
+            ConditionKind::RecoveryUnverified => with_remedy(
+                "Keep the volume mounted for writing until the check has finished.".to_owned(),
+            ),
             ConditionKind::LocalOnlyFiles if self.has_no_other_disk() => {
                 let remedy = format!("{}.", self.add_backend_advice());
                 let finding = self.same_disk().map(|cause| Finding::new(cause, &remedy));
-                cause(finding).unwrap_or_else(|| own(remedy))
+                cause(finding).unwrap_or_else(|| with_remedy(remedy))
             }
             ConditionKind::LocalOnlyFiles if self.policy.target < 2 && self.stats.queued == 0 => {
-                own(format!("Keep a second copy with {}.", self.set_copies(2, 2)))
+                with_remedy(format!("Keep a second copy with {}.", self.set_copies(2, 2)))
             }
             ConditionKind::CheckpointNotReplicated
             | ConditionKind::LocalOnlyFiles
@@ -308,11 +328,12 @@ impl<'a> Diagnosis<'a> {
                     .or_else(|| self.backend_problem())
                     .or_else(|| self.unplugged())
                     .or_else(|| self.read_only());
-                cause(obstacle).unwrap_or_else(|| own(self.wait_advice()))
+                cause(obstacle).unwrap_or_else(|| with_remedy(self.wait_advice()))
             }
         }
     }
 
+    /// Reports files whose copies are not independent, because their backends share a disk.
     fn shared_disks(&self) -> Option<Finding> {
         let shared =
             super::shared_disks::find(self.volume, &self.locations, self.policy.target.into())?;
@@ -543,6 +564,7 @@ impl<'a> Diagnosis<'a> {
         (files > 0).then(|| Finding::new(problem, format!("Run {}.", self.command("heal --wait"))))
     }
 
+    /// Collects the counts that describe a volume without findings.
     fn healthy(&self) -> HealthySummary {
         let mut domains = DomainSet::default();
         for (number, location) in self.locations.all.iter().enumerate() {

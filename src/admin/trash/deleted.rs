@@ -1,5 +1,8 @@
 //! Finds the last path and attributes of unreferenced content, in the restore points and the local
 //! checkpoints.
+//!
+//! The metadata forgets the name of a deleted file, but these older states still have it. The
+//! checkpoints are searched newest first and within fixed limits, so a path may be incomplete.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -60,38 +63,74 @@ pub(super) fn find_deleted(
     Ok(found)
 }
 
+/// A file as an older state has it.
+struct FormerFile {
+    root: Cid,
+    ino: Ino,
+    inode: InodeRecord,
+}
+
+/// A file in the restore point with the number `point`.
+struct FileAtPoint {
+    point: u64,
+    file: FormerFile,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DirectoryAtPoint {
+    point: u64,
+    directory: Ino,
+}
+
+/// The last known directory entry of an inode.
+struct FormerEntry {
+    parent: Ino,
+    name: Name,
+}
+
+/// The known part of a path.
+struct PartialPath {
+    names: Vec<Name>,
+    /// The names start at the root.
+    is_rooted: bool,
+}
+
+/// Finds each wanted content in the newest restore point that has it.
 fn in_restore_points(
     namespace: &Namespace,
     is_wanted: &dyn Fn(&Cid) -> bool,
 ) -> Result<HashMap<Cid, DeletedFile>, MetadataError> {
-    let mut newest: HashMap<Cid, (u64, Ino, InodeRecord)> = HashMap::new();
+    let mut newest: HashMap<Cid, FileAtPoint> = HashMap::new();
     namespace.versions.each_file_version::<MetadataError>(&mut |version| {
-        let number = version.newest.number;
-        if is_wanted(&version.root) && newest.get(&version.root).is_none_or(|old| old.0 < number) {
-            newest.insert(version.root, (number, version.ino, version.inode));
+        let root = version.root;
+        let point = version.newest.number;
+        if is_wanted(&root) && newest.get(&root).is_none_or(|other| other.point < point) {
+            let file = FormerFile { root, ino: version.ino, inode: version.inode };
+            newest.insert(root, FileAtPoint { point, file });
         }
         Ok(())
     })?;
 
     // Grouped by point and directory, so that each directory is listed once.
-    let mut directories: BTreeMap<_, HashMap<_, _>> = BTreeMap::new();
-    for (root, (number, ino, inode)) in newest {
-        directories.entry((number, inode.parent)).or_default().insert(ino, (root, inode));
+    let mut directories: BTreeMap<DirectoryAtPoint, HashMap<Ino, FormerFile>> = BTreeMap::new();
+    for FileAtPoint { point, file } in newest.into_values() {
+        let key = DirectoryAtPoint { point, directory: file.inode.parent };
+        directories.entry(key).or_default().insert(file.ino, file);
     }
 
     let mut found = HashMap::new();
-    for ((number, directory), mut files) in directories {
-        let view = match namespace.views.at(number) {
+    for (DirectoryAtPoint { point, directory }, mut files) in directories {
+        let view = match namespace.views.at(point) {
             Err(MetadataError::NotFound) => continue,
             view => view?,
         };
 
         // A file that was unlinked but still open may have outlived its directory.
-        files.retain(|_, (_, inode)| inode.nlink > 0);
+        files.retain(|_, file| file.inode.nlink > 0);
         let parents = if files.is_empty() { None } else { view.path_of(directory)? };
         let Some(parents) = parents else { continue };
         view.each_entry(directory, &mut |name, ino| {
-            if let Some((root, inode)) = files.remove(&ino) {
+            if let Some(FormerFile { root, inode, .. }) = files.remove(&ino) {
                 let names = parents.iter().chain([name]).cloned().collect();
                 found.insert(root, DeletedFile { names, is_rooted: true, inode });
             }
@@ -102,6 +141,7 @@ fn in_restore_points(
     Ok(found)
 }
 
+/// Finds the last inode and the time of deletion of each of `roots` in the checkpoints in `dir`.
 fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
     let files = checkpoints_newest_first(dir);
     let mut wanted = roots.clone();
@@ -116,7 +156,7 @@ fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
                 if let Some(root) = inode.content
                     && wanted.remove(&root)
                 {
-                    inodes.push((root, ino, inode));
+                    inodes.push(FormerFile { root, ino, inode });
                 }
             }
             // Rows come newest first, so this ends at the first one after the deletion.
@@ -131,27 +171,30 @@ fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
 }
 
 /// Returns the path that each inode has in the newest of `files` that knows it.
-fn paths_of(files: &[PathBuf], inodes: Vec<(Cid, Ino, InodeRecord)>) -> HashMap<Cid, DeletedFile> {
+fn paths_of(files: &[PathBuf], inodes: Vec<FormerFile>) -> HashMap<Cid, DeletedFile> {
     if inodes.is_empty() {
         return HashMap::new();
     }
 
-    let is_wanted: HashSet<Ino> = inodes.iter().map(|(_, ino, _)| *ino).collect();
-    let mut entries: HashMap<Ino, (Ino, Name)> = HashMap::new();
+    let is_wanted: HashSet<Ino> = inodes.iter().map(|file| file.ino).collect();
+    let mut entries: HashMap<Ino, FormerEntry> = HashMap::new();
     for row in rows_of(files, Table::Dentries) {
         if let Change::Dentry(parent, name, Some(entry)) = row
             && (is_wanted.contains(&entry.ino)
                 || (entry.kind == FileKind::Directory && entries.len() < MAX_DIRECTORIES))
         {
-            entries.entry(entry.ino).or_insert((parent, name));
+            entries.entry(entry.ino).or_insert(FormerEntry { parent, name });
         }
     }
 
-    let locate = |(root, ino, inode): (Cid, Ino, InodeRecord)| {
-        let (names, is_rooted) = path_of(&entries, ino);
-        (!names.is_empty()).then_some((root, DeletedFile { names, is_rooted, inode }))
-    };
-    inodes.into_iter().filter_map(locate).collect()
+    let mut found = HashMap::new();
+    for FormerFile { root, ino, inode } in inodes {
+        let PartialPath { names, is_rooted } = path_of(&entries, ino);
+        if !names.is_empty() {
+            found.insert(root, DeletedFile { names, is_rooted, inode });
+        }
+    }
+    found
 }
 
 /// Returns the deleted inodes of every kind that the checkpoints last saw at or below `top`, and the
@@ -162,29 +205,26 @@ pub(super) fn deleted_along(
     limit: usize,
 ) -> Result<BTreeMap<Vec<Name>, InodeRecord>, MetadataError> {
     let files = checkpoints_newest_first(&volume.dir.join("checkpoints"));
-    let entries = || {
-        rows_of(&files, Table::Dentries).filter_map(|row| match row {
-            Change::Dentry(parent, name, Some(entry)) => Some((parent, name, entry)),
-            _ => None,
-        })
-    };
-
     let mut directories = HashMap::new();
-    for (parent, name, entry) in entries() {
-        if entry.kind == FileKind::Directory && directories.len() < MAX_DIRECTORIES {
-            directories.entry(entry.ino).or_insert((parent, name));
+    for row in rows_of(&files, Table::Dentries) {
+        if let Change::Dentry(parent, name, Some(entry)) = row
+            && entry.kind == FileKind::Directory
+            && directories.len() < MAX_DIRECTORIES
+        {
+            directories.entry(entry.ino).or_insert(FormerEntry { parent, name });
         }
     }
 
     // Rows come newest first, so each inode gets its last name, and each path its last inode.
     let mut visited = HashSet::new();
     let mut inodes = BTreeMap::new();
-    for (parent, name, entry) in entries() {
+    for row in rows_of(&files, Table::Dentries) {
+        let Change::Dentry(parent, name, Some(entry)) = row else { continue };
         if !visited.insert(entry.ino) {
             continue;
         }
 
-        let (mut names, is_rooted) = path_of(&directories, parent);
+        let PartialPath { mut names, is_rooted } = path_of(&directories, parent);
         names.push(name);
         if !is_rooted || names.iter().zip(top).any(|(own, wanted)| own != wanted) {
             continue;
@@ -238,17 +278,17 @@ pub(super) fn deleted_since(
     Ok(deleted)
 }
 
-/// Returns the known names that lead to `ino`, and whether they start at the root.
-fn path_of(entries: &HashMap<Ino, (Ino, Name)>, mut ino: Ino) -> (Vec<Name>, bool) {
+/// Follows `entries` from `ino` toward the root, as far as they reach.
+fn path_of(entries: &HashMap<Ino, FormerEntry>, mut ino: Ino) -> PartialPath {
     let mut names = Vec::new();
     while names.len() < MAX_DEPTH
-        && let Some((parent, name)) = entries.get(&ino)
+        && let Some(FormerEntry { parent, name }) = entries.get(&ino)
     {
         names.push(name.clone());
         ino = *parent;
     }
     names.reverse();
-    (names, ino == Ino::ROOT)
+    PartialPath { names, is_rooted: ino == Ino::ROOT }
 }
 
 /// Lists the directories of the bases and the files of the deltas.

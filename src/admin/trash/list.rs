@@ -13,6 +13,8 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ListTrash>()];
 
 /// Maximum number of metadata rows scanned for one page of the trash.
 const MAX_SCANNED_ROWS: usize = 10_000;
+/// Number of rows read at once.
+const PAGE: usize = 1000;
 
 /// Consecutive contents of the trash in CID order, with the files that last had them.
 pub(super) struct Batch {
@@ -33,7 +35,7 @@ impl Batch {
         let mut contents = Vec::new();
         let mut scanned = 0;
         let has_more = loop {
-            let page = volume.namespace.contents_page(after.as_ref(), 1000).map_err(failed)?;
+            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
             if page.is_empty() {
                 break false;
             }

@@ -160,7 +160,7 @@ impl Operation for RestoreTrash {
         let _hold = volume.store.hold();
         volume.replicator.fetch_all(&[root]).map_err(|error| incomplete(root, &path, error))?;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
-        create_atomically(volume, mountpoint, &self.path, spool, |_, (parent, name)| {
+        create_atomically(volume, mountpoint, &self.path, spool, |_, parent, name| {
             create_file(volume, root, &record, parent, name, None, &path)
         })?;
         let copies_elsewhere = record.good_copies().count();
@@ -174,8 +174,23 @@ fn content_root(inode: &InodeRecord) -> Option<Cid> {
 }
 
 /// Orders the states of a path by age.
-fn changed(inode: &InodeRecord) -> impl Ord {
+fn age_key(inode: &InodeRecord) -> impl Ord {
     (inode.ctime.as_nanos(), inode.version)
+}
+
+/// Returns whether `candidate` should be restored instead of `current`, the best inode found for its
+/// path so far.
+fn supersedes(
+    volume: &Volume,
+    candidate: &InodeRecord,
+    current: Option<&InodeRecord>,
+) -> Result<bool> {
+    let Some(root) = content_root(candidate) else {
+        let needs_content = candidate.kind == FileKind::File && candidate.size > 0;
+        return Ok(current.is_none() && !needs_content);
+    };
+    let is_newer = current.is_none_or(|current| age_key(current) < age_key(candidate));
+    Ok(is_newer && stored(volume, &root)?.is_some())
 }
 
 /// Returns the newest trashed file of each path at or below `top`, by its path below `top`.
@@ -189,7 +204,7 @@ fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, Inod
                 continue;
             }
             let Some(below) = file.names.strip_prefix(top) else { continue };
-            if found.get(below).is_none_or(|known| changed(known) < changed(&file.inode)) {
+            if found.get(below).is_none_or(|current| age_key(current) < age_key(&file.inode)) {
                 found.insert(below.to_vec(), file.inode);
             }
         }
@@ -200,6 +215,19 @@ fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, Inod
             return Ok(found);
         }
     }
+}
+
+/// A directory that was created with the attributes that a restore point has for it.
+struct RecreatedDirectory {
+    ino: Ino,
+    old: TreeNode,
+}
+
+/// An inode in one of the restore points of a [`PathRestore`].
+struct SavedNode {
+    /// The index of the point in [`PathRestore::points`].
+    position: usize,
+    node: TreeNode,
 }
 
 /// One restore by path.
@@ -214,11 +242,12 @@ struct PathRestore<'v> {
     deleted: &'v BTreeMap<Vec<Name>, InodeRecord>,
     staging: StagingName,
     /// The directories that were created as they were, whose times are set last.
-    directories: Vec<(Ino, TreeNode)>,
+    directories: Vec<RecreatedDirectory>,
     report: RestoredFiles,
 }
 
 impl<'v> PathRestore<'v> {
+    /// Opens the newest restore points that have `path`, at most [`MAX_POINTS`].
     fn points_with(volume: &'v Volume, path: &[Name]) -> Result<Vec<TreeView<'v>>, MetadataError> {
         let mut views = Vec::new();
         for point in volume.namespace.points.list().all.iter().rev() {
@@ -246,17 +275,18 @@ impl<'v> PathRestore<'v> {
         }
     }
 
-    /// Finds what is restored to `names` in the newest point in which it `fits`.
-    fn saved(
+    /// Finds the inode that is restored to `names`, in the newest point in which it `fits`.
+    fn find_saved(
         &self,
         names: &[Name],
         fits: impl Fn(&InodeRecord) -> bool,
-    ) -> Result<Option<(usize, TreeNode)>, MetadataError> {
+    ) -> Result<Option<SavedNode>, MetadataError> {
         let Some(path) = self.source_of(names) else { return Ok(None) };
         for (position, view) in self.points.iter().enumerate() {
-            let node = view.resolve(Ino::ROOT, &path)?.map(|ino| TreeNode::load(view, ino));
-            if let Some(node) = node.transpose()?.filter(|node| fits(&node.inode)) {
-                return Ok(Some((position, node)));
+            let Some(ino) = view.resolve(Ino::ROOT, &path)? else { continue };
+            let node = TreeNode::load(view, ino)?;
+            if fits(&node.inode) {
+                return Ok(Some(SavedNode { position, node }));
             }
         }
         Ok(None)
@@ -290,8 +320,9 @@ impl<'v> PathRestore<'v> {
             }
 
             let entry = self.enter(parent, &names[..=depth])?;
-            let saved = self.saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
-            let saved = saved.map_err(failed)?.map(|(_, node)| node);
+            let saved =
+                self.find_saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
+            let saved = saved.map_err(failed)?.map(|saved| saved.node);
             let deleted = self.source_of(&names[..=depth]).and_then(|path| self.deleted.get(&path));
             parent = self.staging.create(volume, &self.editor, &entry, |hidden| {
                 let created = if let Some(old) = &saved {
@@ -306,13 +337,14 @@ impl<'v> PathRestore<'v> {
                 created.map_err(|error| vfs_failure(error, &entry.what))
             })?;
 
-            self.directories.extend(saved.map(|old| (parent, old)));
+            self.directories.extend(saved.map(|old| RecreatedDirectory { ino: parent, old }));
             self.report.directories += 1;
         }
 
         Ok(Some(parent))
     }
 
+    /// Restores the inode `old` at the path `below` the destination, unless that name is in use.
     fn restore(&mut self, below: &[Name], old: &InodeRecord) -> Result<()> {
         let volume = self.volume;
         let names = [self.destination.as_slice(), below].concat();
@@ -346,9 +378,9 @@ impl<'v> PathRestore<'v> {
             fetched => fetched.map_err(|error| incomplete(root, &entry.what, error))?,
         };
 
-        let saved = self.saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
+        let saved = self.find_saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
         self.staging.create(volume, &self.editor, &entry, |hidden| {
-            let Some((position, node)) = saved else {
+            let Some(SavedNode { position, node }) = saved else {
                 return create_file(volume, root, &record, parent, hidden, Some(old), &entry.what);
             };
             let view = &self.points[position];
@@ -375,7 +407,7 @@ impl<'v> PathRestore<'v> {
     }
 
     fn finish(self) -> Result<RestoredFiles> {
-        for (ino, old) in &self.directories {
+        for RecreatedDirectory { ino, old } in &self.directories {
             self.volume.vfs.restore_attributes(*ino, old).map_err(failed)?;
             self.volume.vfs.set_inode_flags(*ino, old.flags()).map_err(failed)?;
         }
@@ -397,21 +429,15 @@ impl Operation for RestoreTrashPath {
         // The trash knows one path of each content, and no entry that lacks content of its own.
         let deleted = deleted_along(volume, &top, MAX_FILES).map_err(failed)?;
         let points = PathRestore::points_with(volume, &top).map_err(failed)?;
-        let saved = points.first().map(|newest| deleted_since(volume, newest, &top, MAX_FILES));
-        let saved = saved.transpose().map_err(failed)?.unwrap_or_default();
+        let saved = match points.first() {
+            Some(newest) => deleted_since(volume, newest, &top, MAX_FILES).map_err(failed)?,
+            None => Vec::new(),
+        };
         check_count(deleted.len().max(saved.len()))?;
 
         for (names, old) in saved.iter().map(|(names, old)| (names, old)).chain(&deleted) {
             let Some(below) = names.strip_prefix(top.as_slice()) else { continue };
-            let known = files.get(below);
-            let is_better = match content_root(old) {
-                Some(root) => {
-                    known.is_none_or(|known| changed(known) < changed(old))
-                        && stored(volume, &root)?.is_some()
-                }
-                None => known.is_none() && (old.kind != FileKind::File || old.size == 0),
-            };
-            if is_better {
+            if supersedes(volume, old, files.get(below))? {
                 files.insert(below.to_vec(), old.clone());
             }
         }

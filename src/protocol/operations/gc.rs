@@ -1,4 +1,7 @@
 //! Requests and responses of `cairn gc` and `cairn trash`.
+//!
+//! Both commands deal with content that no file refers to any more. Until garbage collection deletes
+//! its blocks, that content is in the trash, and can be restored by its CID or its last known path.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,10 @@
 //! Requests and responses of `cairn pin`, and the path or CID that names a pin.
+//!
+//! A pin is the stored content of one or more identical files, together with its replicas. Requests
+//! select pins with [`What`].
+//!
+//! Some responses have two types. The daemon encodes a crate-private one, such as [`PinListing`],
+//! and clients decode the same JSON as a released one, such as [`PinsPage`].
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

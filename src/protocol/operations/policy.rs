@@ -1,4 +1,8 @@
 //! Requests and responses of `cairn policy`.
+//!
+//! A policy says how many replicas a file gets, where they go, and what a write waits for. The
+//! volume has a default policy, and a rule on a path overrides it for the tree below that path.
+//! Policies travel in their text form, such as `min=1,target=2`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,4 +1,8 @@
 //! `Command`: every request of release 37b5821 as one enum.
+//!
+//! The enum is a part of the released API, so its variants stay as they are. Its JSON is the wire
+//! form of the control socket, in which the key `verb` names the operation. The crate itself uses
+//! one struct per request, from `protocol::operations`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

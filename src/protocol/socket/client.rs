@@ -9,7 +9,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
 
-use super::wire::{Envelope, Response, VERSION, short_path};
+use super::wire::{Envelope, Response, ShortPath, VERSION, short_path};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::progress_label::waiting_label;
 use crate::protocol::released::command::Command;
@@ -18,7 +18,7 @@ use crate::types::error::{Error, Failure, Result, failed};
 
 /// After this much silence, the client checks that the daemon still runs. It waits as long for that.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// How long a connection may wait in a full queue, and a request in a full buffer.
+/// The time that a connection may wait in a full queue, and a request in a full buffer.
 const SEND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Sends a command to the volume's daemon. Returns `None` if no daemon is running.
@@ -87,7 +87,7 @@ struct Connection<'c> {
 
 impl<'c> Connection<'c> {
     fn open(volume: &'c Path, patience: Duration) -> Option<Self> {
-        let (_dir, path) = short_path(volume).ok()?;
+        let ShortPath { directory: _directory, path } = short_path(volume).ok()?;
         let flags = SocketFlags::CLOEXEC;
         let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None);
         let socket = socket.ok()?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::wire::{Envelope, Response, VERSION, short_path};
+use super::wire::{Envelope, Response, ShortPath, VERSION, short_path};
 use crate::protocol::handler::Handler;
 use crate::protocol::request::Message;
 use crate::runtime::{Worker, if_exists};
@@ -33,7 +33,7 @@ const WRITE_DEADLINE: Duration = Duration::from_mins(1);
 pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     let socket = volume.join("control.sock");
     if_exists(std::fs::remove_file(&socket))?;
-    let (_dir, path) = short_path(volume)?;
+    let ShortPath { directory: _directory, path } = short_path(volume)?;
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o600))?;
 

@@ -1,6 +1,7 @@
 //! The messages on the control socket, and the path of the socket.
 
 use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -28,11 +29,17 @@ pub(super) enum Response {
     Error(Error),
 }
 
-/// Returns a short path to the socket, valid while the returned directory stays open. A socket
-/// address holds only 107 bytes, and a volume's path may be longer.
-pub(super) fn short_path(volume: &Path) -> std::io::Result<(File, PathBuf)> {
-    use std::os::fd::AsRawFd;
-    let dir = File::open(volume)?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}/control.sock", dir.as_raw_fd()));
-    Ok((dir, path))
+/// A path to the socket that leads through a descriptor of the volume's directory.
+pub(super) struct ShortPath {
+    /// The path is valid only while this stays open.
+    pub directory: File,
+    pub path: PathBuf,
+}
+
+/// Returns a short path to the socket. A socket address holds only 107 bytes, and a volume's path
+/// may be longer.
+pub(super) fn short_path(volume: &Path) -> std::io::Result<ShortPath> {
+    let directory = File::open(volume)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/control.sock", directory.as_raw_fd()));
+    Ok(ShortPath { directory, path })
 }

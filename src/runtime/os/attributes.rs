@@ -91,7 +91,8 @@ impl SavedAttributes {
             return Ok(());
         }
 
-        let has_same_users = (metadata.uid(), metadata.gid()) == (self.uid, self.gid)
+        let has_same_users = metadata.uid() == self.uid
+            && metadata.gid() == self.gid
             && read_acl(path, acl::ACCESS)?.as_deref() == self.access_acl();
         let removed = GROUP_AND_OTHERS & if has_same_users { !self.mode } else { u32::MAX };
         if metadata.mode() & removed == 0 {
@@ -159,6 +160,7 @@ impl SavedAttributes {
         refusals
     }
 
+    /// Sets the saved access ACL, adjusted to `mode`, or removes the file's if none was saved.
     fn replace_acl(&self, path: &Path, mode: u32) -> io::Result<()> {
         let Some(saved) = self.access_acl() else { return remove_acl(path, acl::ACCESS) };
         let mut list = Acl::parse(saved).ok_or(Errno::INVAL)?;

@@ -21,8 +21,14 @@ pub(crate) fn is_closed(directory: &Metadata) -> bool {
 /// A guard that gives the owner access to a closed directory. Dropping it restores the mode, even
 /// if something has been mounted over the directory meanwhile.
 pub(crate) struct Reopened {
-    /// The directory with its closed mode. `None` if nothing was changed.
-    closed: Option<(File, Permissions)>,
+    /// `None` if nothing was changed.
+    closed: Option<ClosedDirectory>,
+}
+
+/// An open directory, with the mode that closes it again.
+struct ClosedDirectory {
+    directory: File,
+    mode: Permissions,
 }
 
 impl Reopened {
@@ -45,13 +51,15 @@ impl Reopened {
         }
 
         fs::set_permissions(&path, Permissions::from_mode(0o700))?;
-        Ok(Self { closed: Some((File::open(&path)?, metadata.permissions())) })
+        let closed =
+            ClosedDirectory { directory: File::open(&path)?, mode: metadata.permissions() };
+        Ok(Self { closed: Some(closed) })
     }
 }
 
 impl Drop for Reopened {
     fn drop(&mut self) {
-        if let Some((directory, mode)) = self.closed.take()
+        if let Some(ClosedDirectory { directory, mode }) = self.closed.take()
             && let Err(error) = directory.set_permissions(mode).and_then(|()| directory.sync_all())
         {
             tracing::warn!(%error, "cannot close a mountpoint again");

@@ -52,17 +52,19 @@ pub(crate) fn is_replaceable(path: &Path) -> bool {
 /// An open directory. The paths that its methods return lead through `/proc/self/fd`, and are valid
 /// only until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Directory(OwnedFd);
+pub(crate) struct Directory {
+    fd: OwnedFd,
+}
 
 impl AsFd for Directory {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.fd.as_fd()
     }
 }
 
 impl From<Directory> for OwnedFd {
     fn from(directory: Directory) -> Self {
-        directory.0
+        directory.fd
     }
 }
 
@@ -74,9 +76,10 @@ impl Directory {
             return Err(io::Error::other("/proc is not mounted; run `mount -t proc proc /proc`"));
         }
         if !geteuid().is_root() {
-            return Ok(Self(openat(CWD, path, FOLLOWING, Mode::empty())?));
+            return Ok(Self { fd: openat(CWD, path, FOLLOWING, Mode::empty())? });
         }
-        Walk { is_replaceable: None, links: 0 }.start(path).map(Self)
+        let fd = Walk { is_replaceable: None, links: 0 }.start(path)?;
+        Ok(Self { fd })
     }
 
     /// Like [`Self::open`], and first creates what is missing. The last directory gets `mode`.
@@ -86,9 +89,8 @@ impl Directory {
             opened => return opened,
         };
         let path = std::path::absolute(path)?;
-        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(missing);
-        };
+        let Some(parent) = path.parent() else { return Err(missing) };
+        let Some(name) = path.file_name() else { return Err(missing) };
         let parent = Self::create_all(parent, 0o777)?;
 
         match mkdirat(&parent, name, Mode::from_raw_mode(mode)) {
@@ -99,12 +101,12 @@ impl Directory {
 
     /// Opens a directory at or below this one, and follows no link.
     pub fn below(&self, relative: &Path) -> io::Result<Self> {
-        let mut directory = self.0.try_clone()?;
+        let mut directory = self.fd.try_clone()?;
         for component in relative.components() {
             let Component::Normal(name) = component else { return Err(Errno::INVAL.into()) };
             directory = openat(&directory, name, DIRECTORY, Mode::empty())?;
         }
-        Ok(Self(directory))
+        Ok(Self { fd: directory })
     }
 
     /// Opens a subdirectory in which only this user can work, and creates it if it is missing.
@@ -116,10 +118,7 @@ impl Directory {
         let directory = self.below(Path::new(name))?;
         let stat = fstat(&directory)?;
 
-        // Some filesystems give every file the same owner, which a new file shows.
-        let own_user =
-            || Ok::<_, io::Error>(tempfile::tempfile_in(directory.itself())?.metadata()?.uid());
-        if stat.st_uid != geteuid().as_raw() && stat.st_uid != own_user()? {
+        if stat.st_uid != geteuid().as_raw() && stat.st_uid != directory.owner_of_new_files()? {
             let text = format!("{} belongs to user {}; remove it", name.display(), stat.st_uid);
             return Err(io::Error::new(ErrorKind::PermissionDenied, printable(&text)));
         }
@@ -130,6 +129,12 @@ impl Directory {
             tracing::debug!(%error, "the filesystem has no private directories");
         }
         Ok(directory)
+    }
+
+    /// Returns the owner that a file gets when this process creates it here. Some filesystems give
+    /// every file the same owner.
+    fn owner_of_new_files(&self) -> io::Result<u32> {
+        Ok(tempfile::tempfile_in(self.itself())?.metadata()?.uid())
     }
 
     /// Returns a path to the entry `name` that leads through this directory's descriptor.
@@ -165,6 +170,7 @@ impl Walk {
         self.descend(openat(CWD, first, DIRECTORY, Mode::empty())?, path)
     }
 
+    /// Opens `path`, starting at `directory`.
     fn descend(&mut self, mut directory: OwnedFd, path: &Path) -> io::Result<OwnedFd> {
         for component in path.components() {
             let name = component.as_os_str();

@@ -17,7 +17,7 @@ use super::mounts::Mount;
 /// another mount namespace.
 const MAX_DEPTH: u32 = 8;
 
-/// Where a filesystem keeps its data.
+/// The physical storage of a filesystem.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Medium {
     /// The names of the disks, such as `sda`. The set is empty if the data is in memory. A
@@ -64,6 +64,7 @@ struct Search<'s> {
 }
 
 impl Search<'_> {
+    /// Returns the medium of the filesystem with the device number `device`, which contains `path`.
     fn filesystem(self, device: &str, path: &Path) -> Medium {
         if let Some(medium) = self.block_device(&self.sysfs.join("dev/block").join(device)) {
             return medium;
@@ -166,9 +167,11 @@ fn branches(pool: &Path) -> Vec<PathBuf> {
 /// Returns the server of `//HOST/share`, `HOST:/path` or `user@HOST:path`.
 fn server_of(source: &Path) -> Option<Medium> {
     let source = source.to_str()?;
-    let host = match source.strip_prefix("//") {
-        Some(share) => share.split('/').next()?,
-        None => source.split_once(":/").or_else(|| source.rsplit_once(':'))?.0,
+    let host = if let Some(share) = source.strip_prefix("//") {
+        share.split('/').next()?
+    } else {
+        let (host, _path) = source.split_once(":/").or_else(|| source.rsplit_once(':'))?;
+        host
     };
     Some(Medium::named(format!("server {}", host.rsplit('@').next()?.to_lowercase())))
 }

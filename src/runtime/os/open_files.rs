@@ -53,6 +53,14 @@ struct Process {
     dir: PathBuf,
 }
 
+/// An open file descriptor of a [`Process`].
+struct Descriptor {
+    /// Its link in `/proc/PID/fd`.
+    entry: fs::DirEntry,
+    /// The target of that link.
+    path: PathBuf,
+}
+
 impl Process {
     fn others() -> impl Iterator<Item = Self> {
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
@@ -61,24 +69,29 @@ impl Process {
         })
     }
 
-    fn text(&self, name: impl AsRef<Path>) -> String {
+    fn read_text(&self, name: impl AsRef<Path>) -> String {
         String::from_utf8_lossy(&fs::read(self.dir.join(name)).unwrap_or_default()).into_owned()
     }
 
-    /// Returns each descriptor's entry, with the path that it refers to.
-    fn descriptors(&self) -> impl Iterator<Item = (fs::DirEntry, PathBuf)> {
+    /// Lists the process's descriptors, except those that cannot be read.
+    fn descriptors(&self) -> impl Iterator<Item = Descriptor> {
         let entries = fs::read_dir(self.dir.join("fd")).into_iter().flatten().flatten();
-        entries.filter_map(|entry| fs::read_link(entry.path()).ok().map(|path| (entry, path)))
+        entries.filter_map(|entry| {
+            let path = fs::read_link(entry.path()).ok()?;
+            Some(Descriptor { entry, path })
+        })
     }
 
     fn using(&self, kind: UseKind, path: PathBuf) -> FileUse {
-        FileUse { kind, pid: self.pid, program: self.text("comm").trim_end().to_owned(), path }
+        FileUse { kind, pid: self.pid, program: self.read_text("comm").trim_end().to_owned(), path }
     }
 
     fn uses_below(&self, top: &Path) -> Vec<FileUse> {
         let kind = |writes| if writes { UseKind::Writing } else { UseKind::Reading };
         let mut uses = Vec::new();
-        for (entry, path) in self.descriptors().filter(|(_, path)| path.starts_with(top)) {
+        for Descriptor { entry, path } in
+            self.descriptors().filter(|open| open.path.starts_with(top))
+        {
             // The mode of the link is the access mode of the descriptor.
             let access = entry.metadata().map_or(0o400, |link| link.mode() & 0o600);
             // The daemon of an adopted folder holds the directory below its mount in this way.
@@ -87,8 +100,8 @@ impl Process {
             }
         }
 
-        for line in self.text("maps").lines() {
-            let path = Path::new(line.find('/').map_or("", |at| &line[at..]));
+        for line in self.read_text("maps").lines() {
+            let path = Path::new(line.find('/').map_or("", |start| &line[start..]));
             if path.starts_with(top) {
                 let access = line.split(' ').nth(1).unwrap_or_default();
                 let writes = access.contains('w') && access.ends_with('s');
@@ -126,9 +139,9 @@ pub(crate) fn watchers_of(directory: &Path) -> std::io::Result<Vec<FileUse>> {
     let device = rustix::fs::major(found.dev()) << 20 | rustix::fs::minor(found.dev());
     let watch = format!(" ino:{:x} sdev:{device:x} ", found.ino());
     let watches = |process: &Process| {
-        process.descriptors().any(|(entry, path)| {
+        process.descriptors().any(|Descriptor { entry, path }| {
             path.as_os_str() == "anon_inode:inotify"
-                && process.text(Path::new("fdinfo").join(entry.file_name())).contains(&watch)
+                && process.read_text(Path::new("fdinfo").join(entry.file_name())).contains(&watch)
         })
     };
     let watchers = Process::others().filter(watches);
@@ -142,8 +155,9 @@ pub(crate) fn other_mount_tables() -> Vec<(String, Vec<Mount>)> {
     let mut tables = Vec::new();
     for process in Process::others() {
         if namespaces.insert(fs::read_link(process.dir.join("ns/mnt")).ok()) {
-            let name = format!("{} (process {})", process.text("comm").trim_end(), process.pid);
-            tables.push((name, Mount::parse_table(&process.text("mountinfo"))));
+            let name =
+                format!("{} (process {})", process.read_text("comm").trim_end(), process.pid);
+            tables.push((name, Mount::parse_table(&process.read_text("mountinfo"))));
         }
     }
     tables

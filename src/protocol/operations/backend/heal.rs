@@ -1,5 +1,8 @@
 //! Requests that restore the number of replicas or predict the effect of a loss, and their
 //! responses.
+//!
+//! [`Heal`] and [`Trim`] act on the volume, and both respond with a [`HealReport`].
+//! [`SimulateLoss`] changes nothing, and responds with a [`LossReport`].
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,4 +1,7 @@
 //! Requests that add, change, test and remove backends, and their responses.
+//!
+//! A new backend is named by its URL, and an existing one by its id. The requests come first in
+//! this file, and the responses follow. `admin::backend` implements them.
 
 use std::collections::BTreeMap;
 

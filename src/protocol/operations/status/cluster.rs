@@ -1,4 +1,7 @@
 //! `cairn cluster`: the nodes of a cluster, and changes of its leader and members.
+//!
+//! A [`ClusterStatus`] is the view of the one node that was asked. That node queries the others, so
+//! the report can lack the details of a node that did not respond.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -119,6 +122,7 @@ pub(crate) struct ClusterNode {
 }
 
 impl ClusterNode {
+    /// Returns `can_lead` as "yes" or "no", if it is known.
     pub fn can_lead_text(&self) -> Option<&'static str> {
         self.can_lead.map(|can| if can { "yes" } else { "no" })
     }
@@ -189,8 +193,9 @@ impl ClusterStatus {
     /// Returns the names of the nodes that could replace the leader.
     pub fn successors(&self) -> Vec<&str> {
         let others = self.nodes.iter().filter(|node| Some(&node.id) != self.leader.as_ref());
-        let able = others.filter(|node| node.can_lead.unwrap_or(node.role != ClusterRole::Leecher));
-        able.map(|node| node.id.as_str()).collect()
+        let candidates =
+            others.filter(|node| node.can_lead.unwrap_or(node.role != ClusterRole::Leecher));
+        candidates.map(|node| node.id.as_str()).collect()
     }
 
     /// Returns a sentence about the voting stores, if there are any.
@@ -209,7 +214,8 @@ impl ClusterStatus {
 
     /// Returns a sentence that says whether a failover would work, if there is a leader.
     pub fn failover_sentence(&self) -> Option<String> {
-        self.leader.is_some().then(|| match self.successors().as_slice() {
+        self.leader.as_ref()?;
+        Some(match self.successors().as_slice() {
             [] => "If the leader fails now, no node can take over.".to_owned(),
             names => {
                 format!("If the leader fails now, \"{}\" can take over.", names.join("\" or \""))

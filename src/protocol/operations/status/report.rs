@@ -1,5 +1,8 @@
 //! The requests of `cairn status` and `cairn backend list`, and the released types that describe
 //! their responses.
+//!
+//! The daemon encodes a [`VolumeStatus`], and clients can decode the same JSON as a [`Status`]. The
+//! sections that both have, such as [`PinCounts`] and [`Capacity`], are defined here.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
 //! The part of `cairn status` that says whether the volume could be recovered without this machine.
+//!
+//! [`Safety`] lists each [`Condition`] that prevents a full recovery, and the part of the volume that
+//! each backend could restore by itself. [`ConditionKind::state`] says how a condition limits the
+//! volume's state. The `Display` implementations give the phrases in which these facts are shown.
 
 use std::time::Duration;
 
@@ -360,8 +364,8 @@ impl std::fmt::Display for BackendCoverage {
         } else {
             counted(self.total_files, "file", "files")
         };
-        let names = if self.checkpoint { "" } else { ", old checkpoint" };
-        write!(f, "{} of {total}{names}", crate::types::grouped(self.files))
+        let suffix = if self.checkpoint { "" } else { ", old checkpoint" };
+        write!(f, "{} of {total}{suffix}", crate::types::grouped(self.files))
     }
 }
 

@@ -172,6 +172,7 @@ impl Location {
         self.backend().is_some_and(condition)
     }
 
+    /// Returns false for a backend whose replicas do not count toward policies.
     pub fn is_counted(&self) -> bool {
         self.backend().is_none_or(|details| details.copies_count)
     }
