@@ -1,4 +1,10 @@
 //! The [`Backend`] trait and the types in its signatures.
+//!
+//! A backend is a storage location that holds replicas: a directory, a bucket, an IPFS node and so
+//! on. It stores immutable *blocks* under their CIDs, and a few mutable *names* that point to CIDs.
+//!
+//! Each kind of storage implements the required methods. The provided methods are optimisations
+//! and optional features, and their defaults suit a store that keeps one object per block.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -14,7 +20,7 @@ use super::leaves::Leaves;
 use super::notice::Notice;
 use crate::types::{Block, Cid};
 
-/// How a backend arranges blocks in its storage.
+/// The arrangement of blocks in a backend's storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Layout {
@@ -30,7 +36,7 @@ pub enum Layout {
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate ability")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
-    /// How blocks are arranged in storage.
+    /// The arrangement of blocks in storage.
     pub layout: Layout,
     /// `get` serves a range without transferring the whole block.
     pub range_reads: bool,
@@ -221,7 +227,7 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Returns what the backend has observed that its operator should know. Makes no request.
+    /// Returns the warnings that the backend has collected for its operator. Makes no request.
     #[doc(hidden)]
     fn notices(&self) -> Vec<Notice> {
         Vec::new()

@@ -1,5 +1,8 @@
 //! The conformance suite that every backend must pass.
 //!
+//! Each check exercises one part of the [`Backend`] contract on an empty backend, and labels every
+//! step with the rule that it tests. The suite stops at the first rule that is broken.
+//!
 //! Violations are returned instead of causing a panic, so that backends outside this crate, and
 //! commands that test a backend, can run the suite too.
 
@@ -28,6 +31,7 @@ pub struct Violation {
 
 type Check = Result<(), Violation>;
 
+/// Checks a condition. `found` describes the violation if the condition is false.
 fn require(rule: &'static str, holds: bool, found: impl std::fmt::Debug) -> Check {
     if holds { Ok(()) } else { Err(Violation { rule, found: format!("{found:?}") }) }
 }
@@ -39,11 +43,13 @@ fn equal<T: PartialEq + std::fmt::Debug>(rule: &'static str, found: &T, wanted: 
     Err(Violation { rule, found: format!("found {found:.200?}, wanted {wanted:.200?}") })
 }
 
+/// Checks that a call succeeded, and returns its value.
 fn succeeds<T>(rule: &'static str, result: Result<T>) -> Result<T, Violation> {
     result.map_err(|error| Violation { rule, found: format!("{error} ({:?})", error.kind) })
 }
 
-fn refused<T>(rule: &'static str, result: Result<T>, kind: ErrorKind) -> Check {
+/// Checks that a call failed with an error of this kind.
+fn fails_with<T>(rule: &'static str, result: Result<T>, kind: ErrorKind) -> Check {
     match result {
         Err(error) if error.kind == kind => Ok(()),
         Err(error) => Err(Violation { rule, found: format!("{error} ({:?})", error.kind) }),
@@ -127,20 +133,20 @@ async fn refuses_invalid_requests(backend: &dyn Backend) -> Check {
     let stored = random_block(1, 100);
     succeeds("a block can be put", backend.put(&stored).await)?;
     let rule = "a range beyond the block is Invalid";
-    refused(rule, backend.get(&stored.cid, Some(0..101)).await, ErrorKind::Invalid)?;
-    refused(rule, backend.get(&stored.cid, Some(101..102)).await, ErrorKind::Invalid)?;
+    fails_with(rule, backend.get(&stored.cid, Some(0..101)).await, ErrorKind::Invalid)?;
+    fails_with(rule, backend.get(&stored.cid, Some(101..102)).await, ErrorKind::Invalid)?;
     let rule = "a range that ends before it starts is Invalid";
     let reversed = std::ops::Range { start: 50, end: 40 };
-    refused(rule, backend.get(&stored.cid, Some(reversed)).await, ErrorKind::Invalid)?;
+    fails_with(rule, backend.get(&stored.cid, Some(reversed)).await, ErrorKind::Invalid)?;
 
     let absent = random_block(2, 100);
     let rule = "a missing block is NotFound";
-    refused(rule, backend.get(&absent.cid, None).await, ErrorKind::NotFound)?;
-    refused(rule, backend.get(&absent.cid, Some(0..1)).await, ErrorKind::NotFound)?;
+    fails_with(rule, backend.get(&absent.cid, None).await, ErrorKind::NotFound)?;
+    fails_with(rule, backend.get(&absent.cid, Some(0..1)).await, ErrorKind::NotFound)?;
 
     let large = random_block(3, Block::MAX_LEN + 1);
     let rule = "a block above the limit is Invalid";
-    refused(rule, backend.put(&large).await, ErrorKind::Invalid)?;
+    fails_with(rule, backend.put(&large).await, ErrorKind::Invalid)?;
     let presence = succeeds("presence answers", backend.presence(&[large.cid]).await)?;
     equal("a rejected block is absent", &presence, &vec![Presence::Absent])
 }
@@ -181,7 +187,7 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
         random_block(13, 10),
     ];
     let rule = "blocks put together with a bad one are Invalid";
-    refused(rule, backend.put_many(&batch).await, ErrorKind::Invalid)?;
+    fails_with(rule, backend.put_many(&batch).await, ErrorKind::Invalid)?;
 
     let cids: Vec<Cid> = batch.iter().map(|block| block.cid).collect();
     let found = succeeds("presence answers", backend.presence(&cids).await)?;
@@ -196,20 +202,28 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
 }
 
 /// A source that serves these blocks and fails for any other.
-struct BlockSource(Vec<Block>);
+struct BlockSource {
+    blocks: Vec<Block>,
+}
 
 impl Source for BlockSource {
     fn read(&self, id: &Cid) -> Result<Bytes> {
-        let found = self.0.iter().find(|block| block.cid == *id).map(|block| block.data.clone());
-        found.ok_or_else(|| BackendError::new(ErrorKind::Invalid, "not in the source"))
+        match self.blocks.iter().find(|block| block.cid == *id) {
+            Some(block) => Ok(block.data.clone()),
+            None => Err(BackendError::new(ErrorKind::Invalid, "not in the source")),
+        }
     }
+}
+
+/// Describes `blocks` as leaves, of which only those in `readable` can be read.
+fn leaves_of(blocks: &[Block], readable: &[Block]) -> Leaves {
+    let rows = blocks.iter().map(|leaf| (leaf.cid, leaf.data.len() as u64)).collect();
+    Leaves::new(rows, Arc::new(BlockSource { blocks: readable.to_vec() }))
 }
 
 async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     let blocks: Vec<Block> = (0..12).map(|seed| random_block(200 + seed, 100_000)).collect();
-    let cids_and_lengths =
-        |blocks: &[Block]| blocks.iter().map(|leaf| (leaf.cid, leaf.data.len() as u64)).collect();
-    let leaves = Leaves::new(cids_and_lengths(&blocks[..9]), Arc::new(BlockSource(blocks.clone())));
+    let leaves = leaves_of(&blocks[..9], &blocks);
     succeeds("leaves can be put while they are read", backend.put_leaves(&leaves).await)?;
     succeeds("they can be put again", backend.put_leaves(&leaves).await)?;
     for block in &blocks[..9] {
@@ -217,10 +231,9 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
         require("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
 
-    let partly_unreadable =
-        Leaves::new(cids_and_lengths(&blocks[9..]), Arc::new(BlockSource(blocks[9..11].to_vec())));
+    let partly_unreadable = leaves_of(&blocks[9..], &blocks[9..11]);
     let rule = "a leaf that cannot be read ends the put with the reason";
-    refused(rule, backend.put_leaves(&partly_unreadable).await, ErrorKind::Invalid)?;
+    fails_with(rule, backend.put_leaves(&partly_unreadable).await, ErrorKind::Invalid)?;
     let presence = succeeds("presence answers", backend.presence(&[blocks[11].cid]).await)?;
     equal("an unreadable leaf is absent", &presence, &vec![Presence::Absent])?;
 
@@ -271,7 +284,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
     succeeds("blocks can be put", backend.put_many(&[deleted.clone(), kept.clone()]).await)?;
     if !backend.capabilities().delete {
         let rule = "a backend without delete says Unsupported";
-        return refused(rule, backend.delete(&deleted.cid).await, ErrorKind::Unsupported);
+        return fails_with(rule, backend.delete(&deleted.cid).await, ErrorKind::Unsupported);
     }
 
     succeeds("a block can be deleted", backend.delete(&deleted.cid).await)?;
@@ -299,6 +312,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
     succeeds("an empty batch can be deleted", backend.delete_many(&[]).await)
 }
 
+/// Lists every block with its length, in pages of at most `limit` blocks.
 async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>, Violation> {
     let mut listed = Vec::new();
     let mut cursor = None::<String>;
@@ -326,7 +340,7 @@ async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>
 async fn lists_in_pages(backend: &dyn Backend) -> Check {
     if !backend.capabilities().list {
         let rule = "a backend without list says Unsupported";
-        return refused(rule, backend.list(None, 10).await, ErrorKind::Unsupported);
+        return fails_with(rule, backend.list(None, 10).await, ErrorKind::Unsupported);
     }
 
     let empty = list_all(backend, 10).await?;
@@ -408,12 +422,16 @@ async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
     let found = succeeds("names can be listed", backend.names("volumes/v/").await)?;
     equal("a deleted name is gone", &found, &vec![("volumes/v/b".to_owned(), first_target)])?;
 
+    refuses_invalid_names(backend, &first_target).await
+}
+
+async fn refuses_invalid_names(backend: &dyn Backend, target: &Cid) -> Check {
     let too_long = "x".repeat(NAME_MAX + 1);
     let invalid_names =
         ["", "/", "/a", "a/", "a//b", "..", "../a", "a/../b", ".", "A", "a b", "ä", "a\n", "a\0"];
     for name in invalid_names.into_iter().chain([too_long.as_str()]) {
         let rule = "an invalid name is Invalid";
-        refused(rule, backend.put_name(name, &first_target).await, ErrorKind::Invalid)?;
+        fails_with(rule, backend.put_name(name, target).await, ErrorKind::Invalid)?;
     }
     Ok(())
 }
@@ -433,12 +451,11 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
     succeeds("a block can be put", backend.put(&random_block(1, 100_000)).await)?;
     succeeds("a block can be put again", backend.put(&random_block(1, 100_000)).await)?;
     let after = succeeds("it reports its usage", backend.usage().await)?;
-    if let (Some(before), Some(after)) = (before.used_bytes, after.used_bytes) {
-        require(
-            "a block counts once",
-            (100_000..120_000).contains(&(after - before)),
-            (before, after),
-        )?;
+    if let Some(before) = before.used_bytes
+        && let Some(after) = after.used_bytes
+    {
+        let counts_once = (100_000..120_000).contains(&(after - before));
+        require("a block counts once", counts_once, (before, after))?;
     }
 
     let listed = succeeds("names can be listed", backend.names("").await)?;

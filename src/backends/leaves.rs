@@ -11,7 +11,7 @@ use super::error::{BackendError, ErrorKind, Result};
 use crate::types::{Block, Cid};
 
 /// Number of leaves buffered per batch for backends that cannot stream an upload.
-const CONCURRENCY: usize = 8;
+const BATCH_LEAVES: usize = 8;
 
 /// Supplies block data for [`Leaves`].
 pub trait Source: Send + Sync + 'static {
@@ -100,10 +100,11 @@ impl Leaves {
 
     /// Uploads the leaves in small batches with `put_many`.
     pub(super) async fn put_by_parts<B: Backend + ?Sized>(&self, backend: &B) -> Result<()> {
-        for rows in self.rows.chunks(CONCURRENCY) {
+        for rows in self.rows.chunks(BATCH_LEAVES) {
             let mut blocks = Vec::with_capacity(rows.len());
-            for row in rows {
-                blocks.push(Block { cid: row.0, data: join_read(self.begin(*row).await)? });
+            for &(cid, len) in rows {
+                let data = join_read(self.begin((cid, len)).await)?;
+                blocks.push(Block { cid, data });
             }
             backend.put_many(&blocks).await?;
         }

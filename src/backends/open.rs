@@ -1,5 +1,9 @@
 //! Parses backend URLs and opens the backends that they name. The registry supplies everything
 //! that depends on the kind.
+//!
+//! [`parse`] selects the kind by the URL's scheme, and validates every setting without a request.
+//! Opening then builds the backend in two layers: the kind's plain backend, and the encryption or
+//! compression that the URL asks for on top of it.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -57,7 +61,10 @@ impl InvalidBackendUrl {
 /// with a secret-like key unless the value only names a secret source.
 fn without_secrets(text: &str) -> Cow<'_, str> {
     let Some((scheme, rest)) = text.split_once("://") else { return text.into() };
-    let (rest, query) = rest.split_once('?').map_or((rest, None), |(a, b)| (a, Some(b)));
+    let (rest, query) = match rest.split_once('?') {
+        Some((address, query)) => (address, Some(query)),
+        None => (rest, None),
+    };
     let authority = rest.split(['/', '#']).next().unwrap_or(rest);
     let rest = match authority.rsplit_once('@') {
         Some((secret, _)) => format!("***{}", &rest[secret.len()..]).into(),
@@ -106,6 +113,7 @@ impl Parsed {
     }
 }
 
+/// Reduces `name` to a valid backend ID, or to `dir` if the result is empty or reserved.
 fn as_id(name: &str) -> String {
     let plain = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
     let clean: String = name.chars().map(plain).collect();
@@ -131,6 +139,7 @@ fn as_sftp_url(text: &str) -> Option<String> {
     Some(format!("sftp://{login}{home}{}", if path.is_empty() { "FOLDER" } else { &path }))
 }
 
+/// Parses and validates a backend URL or an absolute path.
 pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     let invalid = |reason: String| InvalidBackendUrl::new(text, reason);
     if text.bytes().any(|b| b.is_ascii_control()) {
@@ -163,7 +172,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
         return Err(invalid(client::secret_in_url_error(kind.auth_help)));
     }
 
-    let (id, options) =
+    let CommonSettings { id, options } =
         apply_settings(&url, kind, config.as_mut()).map_err(|error| invalid(error.into()))?;
     config.check().map_err(invalid)?;
     check_encoding(&UrlOptions::of(url.as_str()), kind)
@@ -187,12 +196,19 @@ fn check_encoding(options: &UrlOptions, kind: &BackendKind) -> Result<(), &'stat
     }
 }
 
+/// The URL parameters that all backend kinds share.
+struct CommonSettings {
+    /// The explicit `id=`, if any.
+    id: Option<BackendId>,
+    options: PlaceOptions,
+}
+
 /// Applies the query parameters of `url` to `config`, and returns those common to all kinds.
 fn apply_settings(
     url: &Url,
     kind: &BackendKind,
     config: &mut dyn BackendConfig,
-) -> Result<(Option<BackendId>, PlaceOptions)> {
+) -> Result<CommonSettings> {
     let mut options = PlaceOptions::default();
     let mut id = None;
     let mut seen_keys: Vec<Cow<'_, str>> = Vec::new();
@@ -204,7 +220,7 @@ fn apply_settings(
             ("domain", _) => {
                 return Err(usage("domain= must consist of letters, digits and -_.:/"));
             }
-            ("capacity", _) => options.capacity = Some(size()?.0),
+            ("capacity", _) => options.capacity = Some(u64::from(size()?)),
             ("read_only", "true" | "") => options.read_only = true,
             ("read_only", "false") => options.read_only = false,
             ("read_only", _) => options.read_only = flag(&key, &value)?,
@@ -227,21 +243,26 @@ fn apply_settings(
     }
 
     if options.as_is {
-        if kind.setting(Setting::AS_IS.key).is_none() {
-            return Err(usage(format!(
-                "as_is=1 reads the files of a directory or a bucket, so it needs one of {}",
-                table::schemes_with_setting(Setting::AS_IS.key)
-            )));
-        }
-
-        if Removable::of(url.as_str()).is_some() {
-            let reason = "as_is=1 stores no marker to recognise a disk by; remove removable=1";
-            return Err(usage(reason));
-        }
+        check_as_is(url, kind)?;
         options.read_only = true;
     }
 
-    Ok((id, options))
+    Ok(CommonSettings { id, options })
+}
+
+/// Rejects `as_is=1` for a kind that stores no files, and for a removable backend.
+fn check_as_is(url: &Url, kind: &BackendKind) -> Result<()> {
+    if kind.setting(Setting::AS_IS.key).is_none() {
+        return Err(usage(format!(
+            "as_is=1 reads the files of a directory or a bucket, so it needs one of {}",
+            table::schemes_with_setting(Setting::AS_IS.key)
+        )));
+    }
+    if Removable::of(url.as_str()).is_some() {
+        let reason = "as_is=1 stores no marker to recognise a disk by; remove removable=1";
+        return Err(usage(reason));
+    }
+    Ok(())
 }
 
 /// Checks a placement setting, or applies one that the kind declares. Returns `None` for any other.
@@ -251,13 +272,14 @@ fn apply_setting(
     kind: &BackendKind,
     config: &mut dyn BackendConfig,
 ) -> Option<Result<()>> {
-    PlaceSettings::default().set(key, value).or_else(|| {
-        Some(match kind.setting(key)?.key {
-            "public" | "encrypt" | "versioned" => flag(key, value).map(drop),
-            "compress" if matches!(value, "zstd" | "none") => Ok(()),
-            "compress" => Err(usage(format!("compress={value}: write zstd or none"))),
-            _ => config.set(key, value)?.map_err(usage),
-        })
+    if let Some(result) = PlaceSettings::default().set(key, value) {
+        return Some(result);
+    }
+    Some(match kind.setting(key)?.key {
+        "public" | "encrypt" | "versioned" => flag(key, value).map(drop),
+        "compress" if matches!(value, "zstd" | "none") => Ok(()),
+        "compress" => Err(usage(format!("compress={value}: write zstd or none"))),
+        _ => config.set(key, value)?.map_err(usage),
     })
 }
 
@@ -351,7 +373,7 @@ pub(crate) fn open_with_keys(
     dir: Option<&Path>,
     keys: Option<KeyStore>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
-    open_encoded(spec, create, dir, keys, None)
+    open_encoded(spec, OpenRequest { create, dir, keys, plain_folder: None })
 }
 
 /// Opens an existing backend. Also returns the files at its address, if its kind stores files,
@@ -360,7 +382,9 @@ pub(crate) fn open_with_folder(
     spec: &BackendSpec,
 ) -> (Result<Arc<dyn Backend>, BackendError>, Option<Arc<dyn PlainFolder>>) {
     let slot = PlainFolderSlot::default();
-    (open_encoded(spec, false, None, None, Some(&slot)), slot.into_inner())
+    let opened =
+        open_encoded(spec, OpenRequest { plain_folder: Some(&slot), ..OpenRequest::default() });
+    (opened, slot.into_inner())
 }
 
 /// Returns the files of an existing backend as they are stored, if its kind stores files.
@@ -368,17 +392,38 @@ pub(super) fn open_folder(
     spec: &BackendSpec,
 ) -> Result<Option<Arc<dyn PlainFolder>>, BackendError> {
     let slot = PlainFolderSlot::default();
-    open_parsed(spec, parse_spec(spec)?, false, None, None, Some(&slot))?;
+    let request = PlainRequest { plain_folder: Some(&slot), ..PlainRequest::default() };
+    open_parsed(spec, parse_spec(spec)?, request)?;
     Ok(slot.into_inner())
 }
 
+/// The inputs for opening a backend with its encryption and compression.
+#[derive(Default)]
+struct OpenRequest<'a> {
+    /// Whether a missing backend is initialised.
+    create: bool,
+    /// The directory for the cached state of all backends of the volume.
+    dir: Option<&'a Path>,
+    keys: Option<KeyStore>,
+    /// Receives the files at the backend's address, if its kind stores files.
+    plain_folder: Option<&'a PlainFolderSlot>,
+}
+
+/// The inputs for opening the plain layer of a backend. They become part of the [`OpenContext`].
+#[derive(Clone, Copy, Default)]
+struct PlainRequest<'a> {
+    create: bool,
+    cache_dir: Option<&'a Path>,
+    listing_cache: Option<&'a Path>,
+    plain_folder: Option<&'a PlainFolderSlot>,
+}
+
+/// Opens the plain backend, and adds the encryption or compression that its URL asks for.
 fn open_encoded(
     spec: &BackendSpec,
-    create: bool,
-    dir: Option<&Path>,
-    keys: Option<KeyStore>,
-    plain_folder: Option<&PlainFolderSlot>,
+    request: OpenRequest<'_>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
+    let OpenRequest { create, dir, keys, plain_folder } = request;
     let parsed = parse_spec(spec)?;
     let options = spec.options();
     let encrypt = options.is_encrypted();
@@ -399,14 +444,13 @@ fn open_encoded(
     }
 
     let listing_cache = dir.map(|dir| dir.join(format!("{}.listing", spec.id)));
-    let plain = open_parsed(
-        spec,
-        parsed,
+    let plain_request = PlainRequest {
         create,
-        plain_dir.as_deref(),
-        listing_cache.as_deref(),
+        cache_dir: plain_dir.as_deref(),
+        listing_cache: listing_cache.as_deref(),
         plain_folder,
-    )?;
+    };
+    let plain = open_parsed(spec, parsed, plain_request)?;
 
     match state {
         Some(state) if encrypt => return plain.encrypted(state, compress, index.as_deref()),
@@ -418,7 +462,7 @@ fn open_encoded(
 
 /// Opens a backend without its compression or encryption, to reach its key files.
 pub(crate) fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, BackendError> {
-    open_parsed(spec, parse_spec(spec)?, create, None, None, None)
+    open_parsed(spec, parse_spec(spec)?, PlainRequest { create, ..PlainRequest::default() })
 }
 
 fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
@@ -428,11 +472,9 @@ fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
 fn open_parsed(
     spec: &BackendSpec,
     parsed: Parsed,
-    create: bool,
-    cache_dir: Option<&Path>,
-    listing_cache: Option<&Path>,
-    plain_folder: Option<&PlainFolderSlot>,
+    request: PlainRequest<'_>,
 ) -> Result<Plain, BackendError> {
+    let PlainRequest { create, cache_dir, listing_cache, plain_folder } = request;
     if let Some(path) = parsed.config.local_path() {
         require_plugged_in(&spec.url, path, create)?;
     }

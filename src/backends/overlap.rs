@@ -17,8 +17,8 @@ use crate::runtime::Mount;
 /// # Errors
 /// Fails if an existing path component cannot be read.
 pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
-    let a = Resolved::of(a)?;
-    let b = Resolved::of(b)?;
+    let a = Resolved::new(a)?;
+    let b = Resolved::new(b)?;
     if a.path.starts_with(&b.path) || b.path.starts_with(&a.path) {
         return Ok(true);
     }
@@ -32,12 +32,9 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
         Err(error) if error.kind() == IoKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
-    let (Some((device_a, path_a)), Some((device_b, path_b))) =
-        (inside(&a.path, &mounts), inside(&b.path, &mounts))
-    else {
-        return Ok(false);
-    };
-    Ok(device_a == device_b && (path_a.starts_with(&path_b) || path_b.starts_with(&path_a)))
+    let Some(a) = DevicePath::locate(&a.path, &mounts) else { return Ok(false) };
+    let Some(b) = DevicePath::locate(&b.path, &mounts) else { return Ok(false) };
+    Ok(a.device == b.device && (a.path.starts_with(&b.path) || b.path.starts_with(&a.path)))
 }
 
 /// Returns the mountpoint of the filesystem that holds a path, or would hold it.
@@ -56,7 +53,7 @@ struct Resolved {
 }
 
 impl Resolved {
-    fn of(path: &Path) -> std::io::Result<Self> {
+    fn new(path: &Path) -> std::io::Result<Self> {
         let mut existing = std::path::absolute(path)?;
         let mut missing = PathBuf::new();
         loop {
@@ -107,11 +104,20 @@ impl Resolved {
     }
 }
 
-/// Returns the device that holds `path`, and the path relative to that filesystem's root.
-fn inside<'m>(path: &Path, mounts: &'m [Mount]) -> Option<(&'m str, PathBuf)> {
-    let mount = Mount::containing(path, mounts)?;
-    let rest = path.strip_prefix(&mount.point).ok()?;
-    Some((&mount.device, mount.root.join(rest)))
+/// A path as its filesystem sees it, wherever that is mounted.
+#[derive(Debug, PartialEq, Eq)]
+struct DevicePath<'m> {
+    device: &'m str,
+    /// The path from the root of the filesystem.
+    path: PathBuf,
+}
+
+impl<'m> DevicePath<'m> {
+    fn locate(path: &Path, mounts: &'m [Mount]) -> Option<Self> {
+        let mount = Mount::containing(path, mounts)?;
+        let rest = path.strip_prefix(&mount.point).ok()?;
+        Some(Self { device: &mount.device, path: mount.root.join(rest) })
+    }
 }
 
 /// Rejects a backend directory that overlaps the volume directory or the mountpoint.
@@ -124,9 +130,8 @@ pub fn refuse_overlap(
     mountpoint: Option<&Path>,
 ) -> Result<(), BackendError> {
     let directories = [("volume folder", Some(volume)), ("mountpoint", mountpoint)];
-    for (role, directory) in
-        directories.into_iter().filter_map(|(role, directory)| Some((role, directory?)))
-    {
+    for (role, directory) in directories {
+        let Some(directory) = directory else { continue };
         let is_nested = overlaps(backend, directory).map_err(|error| {
             let backend_path = backend.display();
             let other_path = directory.display();
@@ -173,10 +178,11 @@ mod tests {
                     30 22 8:1 /real/vol/sub /mnt/a\\040b rw - ext4 /dev/sda1 rw\n\
                     31 22 8:2 / /mnt/disk rw - ext4 /dev/sdb1 rw\n";
         let mounts = Mount::parse_table(text);
-        let place = |path: &str| inside(Path::new(path), &mounts).unwrap();
-        assert_eq!(place("/mnt/a b/x"), ("8:1", "/real/vol/sub/x".into()));
-        assert_eq!(place("/real/vol"), ("8:1", "/real/vol".into()));
-        assert_eq!(place("/mnt/disk/real/vol"), ("8:2", "/real/vol".into()));
+        let locate = |path: &str| DevicePath::locate(Path::new(path), &mounts).unwrap();
+        let on = |device, path: &str| DevicePath { device, path: path.into() };
+        assert_eq!(locate("/mnt/a b/x"), on("8:1", "/real/vol/sub/x"));
+        assert_eq!(locate("/real/vol"), on("8:1", "/real/vol"));
+        assert_eq!(locate("/mnt/disk/real/vol"), on("8:2", "/real/vol"));
     }
 
     #[test]

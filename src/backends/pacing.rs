@@ -22,7 +22,7 @@ tokio::task_local! {
     static EXPRESS: ();
 }
 
-/// The order in which calls get a share of the line.
+/// The order in which calls get a share of the network bandwidth.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Priority {
     /// Journal records and names, for which programs wait.
@@ -42,16 +42,18 @@ impl Priority {
         }
     }
 
+    /// Returns the priority of the current call.
     pub fn current() -> Self {
         PRIORITY.try_with(|priority| *priority).unwrap_or(Self::Normal)
     }
 
+    /// Runs `call` with this priority.
     pub fn apply<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
         PRIORITY.scope(self, call)
     }
 }
 
-/// Lets the uploads of `call` pass those that wait for the line or for a permit.
+/// Lets the uploads of `call` pass those that wait for bandwidth or for a permit.
 pub(super) fn as_express<F: Future>(call: F) -> impl Future<Output = F::Output> {
     EXPRESS.scope((), call)
 }
@@ -163,46 +165,52 @@ pub(super) async fn admit_request() {
 /// A rate limiter. A request larger than one second's allowance proceeds immediately, and later
 /// requests wait correspondingly longer.
 pub(crate) struct Rate {
-    /// A token bucket with zero capacity, so idle time earns no burst, and the time of its last
-    /// refill.
-    state: Mutex<(TokenBucket, Instant)>,
+    state: Mutex<RateState>,
+}
+
+struct RateState {
+    /// The bucket has zero capacity, so idle time earns no burst.
+    bucket: TokenBucket,
+    last_refill: Instant,
 }
 
 /// A reservation that is refunded if it is dropped before its start time.
-struct Reserved<'r> {
+struct Reservation<'r> {
     rate: &'r Rate,
     amount: u64,
     is_consumed: bool,
 }
 
-impl Drop for Reserved<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         if !self.is_consumed {
-            self.rate.state.lock().0.refund(self.amount);
+            self.rate.state.lock().bucket.refund(self.amount);
         }
     }
 }
 
 impl Rate {
     pub(crate) fn new(per_second: u64) -> Self {
-        Self { state: Mutex::new((TokenBucket::new(per_second, 0), Instant::now())) }
+        let burst = 0;
+        let bucket = TokenBucket::new(per_second, burst);
+        Self { state: Mutex::new(RateState { bucket, last_refill: Instant::now() }) }
     }
 
     /// Waits until `amount` may be consumed. Cancelling the wait consumes nothing.
     pub(crate) async fn acquire(&self, amount: u64) {
-        let mut reserved = Reserved { rate: self, amount, is_consumed: false };
+        let mut reservation = Reservation { rate: self, amount, is_consumed: false };
         let start = self.reserve(amount);
         restart_deadline(start);
         tokio::time::sleep_until(start).await;
-        reserved.is_consumed = true;
+        reservation.is_consumed = true;
     }
 
     /// Reserves `amount` and returns the time at which it may be consumed.
     pub(crate) fn reserve(&self, amount: u64) -> Instant {
-        let (bucket, refilled) = &mut *self.state.lock();
+        let RateState { bucket, last_refill } = &mut *self.state.lock();
         let now = Instant::now();
-        bucket.refill(now.saturating_duration_since(*refilled));
-        *refilled = now;
+        bucket.refill(now.saturating_duration_since(*last_refill));
+        *last_refill = now;
         let start = now.checked_add(bucket.time_until(0)).unwrap_or(now);
         bucket.take(amount);
         start
@@ -212,17 +220,27 @@ impl Rate {
 /// A rate limiter whose limit follows a timetable. When the limit changes, a new limiter starts
 /// without the old one's backlog.
 #[derive(Default)]
-pub(crate) struct VariableRate(Mutex<Option<(u64, Arc<Rate>)>>);
+pub(crate) struct VariableRate {
+    current: Mutex<Option<ActiveRate>>,
+}
+
+/// A limiter, and the limit that it was created for.
+struct ActiveRate {
+    per_second: u64,
+    rate: Arc<Rate>,
+}
 
 impl VariableRate {
     /// Returns the limiter for the limit that is in effect, if there is one.
     pub(crate) fn at(&self, per_second: Option<u64>) -> Option<Arc<Rate>> {
         let per_second = per_second?;
-        let mut current = self.0.lock();
-        current.take_if(|(limit, _)| *limit != per_second);
-        let (_, rate) =
-            current.get_or_insert_with(|| (per_second, Arc::new(Rate::new(per_second))));
-        Some(Arc::clone(rate))
+        let mut current = self.current.lock();
+        current.take_if(|active| active.per_second != per_second);
+        let active = current.get_or_insert_with(|| ActiveRate {
+            per_second,
+            rate: Arc::new(Rate::new(per_second)),
+        });
+        Some(Arc::clone(&active.rate))
     }
 }
 

@@ -1,4 +1,7 @@
 //! URL parameters common to all backend kinds: placement labels, prices and limits.
+//!
+//! They fall into two groups. [`PlaceSettings`] tell the volume how to use a backend.
+//! [`PlaceOptions`] change the backend's own behaviour, and are passed to it when it is opened.
 
 use std::time::Duration;
 
@@ -17,9 +20,9 @@ use crate::types::input::timetable::Timetable;
 pub(super) const CONTROL_CHARACTER: &str =
     "a backend URL or path cannot contain a newline or another control character";
 /// Default for `alarm=`, in bytes.
-const ALARM: u64 = 100_000_000_000;
+const DEFAULT_ALARM_BYTES: u64 = 100_000_000_000;
 /// Default for `priority=`, which orders backends under `strategy=priority`.
-const PRIORITY: u32 = 100;
+const DEFAULT_PRIORITY: u32 = 100;
 /// Upper limit for `gather=`. A file has one replica fewer while its upload is delayed.
 const GATHER_MAX: Duration = Duration::from_hours(1);
 
@@ -123,7 +126,7 @@ impl PlaceOptions {
     }
 }
 
-/// How periodic scrubbing verifies replicas.
+/// The method by which periodic scrubbing verifies replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scrub {
@@ -142,9 +145,9 @@ impl Default for PlaceSettings {
             host: None,
             site: None,
             provider: None,
-            priority: PRIORITY,
+            priority: DEFAULT_PRIORITY,
             price: Price::default(),
-            alarm_bytes: ALARM,
+            alarm_bytes: DEFAULT_ALARM_BYTES,
             stop_bytes: None,
             bandwidth: None,
             requests: None,
@@ -211,79 +214,87 @@ pub(crate) fn flag(key: &str, value: &str) -> Result<bool> {
     }
 }
 
-fn number<T: std::str::FromStr + PartialEq + Default>(key: &str, value: &str) -> Result<T> {
+fn parse_positive<T: std::str::FromStr + PartialEq + Default>(key: &str, value: &str) -> Result<T> {
     match value.parse() {
         Ok(number) if number != T::default() => Ok(number),
         _ => Err(usage(format!("{key}={value}: write a number above 0"))),
     }
 }
 
+/// Parses a placement label. A tier cannot contain `/` or `:`.
+fn parse_label(key: &str, value: &str) -> Result<String> {
+    if !is_name(value) || (key == "tier" && value.contains(['/', ':'])) {
+        return Err(usage(format!("{key}= must consist of letters, digits and -_.")));
+    }
+    Ok(value.to_owned())
+}
+
+fn parse_price(key: &str, value: &str) -> Result<Micros> {
+    parse_amount(value).map(Micros).map_err(|error| usage(format!("{key}: {error}")))
+}
+
+/// Parses a usage threshold in bytes, which must not be 0.
+fn parse_threshold(key: &str, value: &str) -> Result<u64> {
+    match value.parse::<ByteSize>() {
+        Ok(ByteSize(0)) => Err(usage(format!("{key}=0 would block all requests"))),
+        Ok(ByteSize(bytes)) => Ok(bytes),
+        Err(error) => Err(usage(format!("{key}: {error}"))),
+    }
+}
+
+fn parse_scrub(value: &str) -> Result<Scrub> {
+    match value {
+        "full" => Ok(Scrub::Full),
+        "audit" => Ok(Scrub::Audit),
+        _ => Err(usage(format!("scrub={value}: write full or audit"))),
+    }
+}
+
+/// Parses a timetable, and returns the upload limit that it sets now.
+fn parse_bandwidth(value: &str) -> Result<Option<u64>> {
+    match value.parse::<Timetable>() {
+        Ok(timetable) => Ok(timetable.now().upload),
+        Err(error) => Err(usage(format!("bandwidth: {error}"))),
+    }
+}
+
+fn parse_gather(value: &str) -> Result<Duration> {
+    let delay = parse_duration(value).map_err(|error| usage(format!("gather: {error}")))?;
+    if delay > GATHER_MAX {
+        return Err(usage(format!("gather={value}: write a time such as 500ms, at most 1h")));
+    }
+    Ok(delay)
+}
+
+/// Parses the number of concurrent uploads. The value 1 is raised to 2.
+fn parse_parallel(value: &str) -> Result<usize> {
+    let uploads: usize = parse_positive("parallel", value)?;
+    if uploads > 64 {
+        return Err(usage(format!("parallel={value}: write a number from 2 to 64")));
+    }
+    Ok(uploads.max(2))
+}
+
 impl PlaceSettings {
     /// Applies a URL parameter. Returns `None` if `key` is not one of these settings.
     pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
-        let name = |field: &mut Option<String>| {
-            if !is_name(value) || value.contains(['/', ':']) && key == "tier" {
-                return Err(usage(format!("{key}= must consist of letters, digits and -_.")));
-            }
-            *field = Some(value.to_owned());
-            Ok(())
-        };
-
-        let money = |field: &mut Micros| {
-            *field = Micros(parse_amount(value).map_err(|error| usage(format!("{key}: {error}")))?);
-            Ok(())
-        };
-        let bytes = || {
-            let size =
-                value.parse::<ByteSize>().map_err(|error| usage(format!("{key}: {error}")))?.0;
-            if size == 0 {
-                Err(usage(format!("{key}=0 would block all requests")))
-            } else {
-                Ok(size)
-            }
-        };
-
         Some(match key {
             "collect" => flag(key, value).map(|collect| self.collect = collect),
-            "scrub" => match value {
-                "full" | "audit" => {
-                    self.scrub = if value == "full" { Scrub::Full } else { Scrub::Audit };
-                    Ok(())
-                }
-                _ => Err(usage(format!("scrub={value}: write full or audit"))),
-            },
-            "tier" => name(&mut self.tier),
-            "host" => name(&mut self.host),
-            "site" => name(&mut self.site),
-            "provider" => name(&mut self.provider),
-            "price_gb_month" => money(&mut self.price.gb_month),
-            "price_gb_out" => money(&mut self.price.gb_out),
-            "price_request" => money(&mut self.price.request),
-            "alarm" => bytes().map(|size| self.alarm_bytes = size),
-            "stop" => bytes().map(|size| self.stop_bytes = Some(size)),
-            "bandwidth" => (value.parse::<Timetable>())
-                .map(|timetable| self.bandwidth = timetable.now().upload)
-                .map_err(|error| usage(format!("{key}: {error}"))),
-            "priority" => number(key, value).map(|n| self.priority = n),
-            "gather" => match parse_duration(value) {
-                Ok(time) if time <= GATHER_MAX => {
-                    self.gather = Some(time);
-                    Ok(())
-                }
-                Ok(_) => {
-                    Err(usage(format!("gather={value}: write a time such as 500ms, at most 1h")))
-                }
-                Err(error) => Err(usage(format!("gather: {error}"))),
-            },
-            "requests" => number(key, value).map(|n| self.requests = Some(n)),
-            "parallel" => match number::<usize>(key, value) {
-                Ok(n) if n <= 64 => {
-                    self.parallel = Some(n.max(2));
-                    Ok(())
-                }
-                Ok(_) => Err(usage(format!("parallel={value}: write a number from 2 to 64"))),
-                Err(error) => Err(error),
-            },
+            "scrub" => parse_scrub(value).map(|scrub| self.scrub = scrub),
+            "tier" => parse_label(key, value).map(|label| self.tier = Some(label)),
+            "host" => parse_label(key, value).map(|label| self.host = Some(label)),
+            "site" => parse_label(key, value).map(|label| self.site = Some(label)),
+            "provider" => parse_label(key, value).map(|label| self.provider = Some(label)),
+            "price_gb_month" => parse_price(key, value).map(|price| self.price.gb_month = price),
+            "price_gb_out" => parse_price(key, value).map(|price| self.price.gb_out = price),
+            "price_request" => parse_price(key, value).map(|price| self.price.request = price),
+            "alarm" => parse_threshold(key, value).map(|bytes| self.alarm_bytes = bytes),
+            "stop" => parse_threshold(key, value).map(|bytes| self.stop_bytes = Some(bytes)),
+            "bandwidth" => parse_bandwidth(value).map(|limit| self.bandwidth = limit),
+            "priority" => parse_positive(key, value).map(|priority| self.priority = priority),
+            "gather" => parse_gather(value).map(|delay| self.gather = Some(delay)),
+            "requests" => parse_positive(key, value).map(|limit| self.requests = Some(limit)),
+            "parallel" => parse_parallel(value).map(|uploads| self.parallel = Some(uploads)),
             _ => return None,
         })
     }
@@ -291,7 +302,7 @@ impl PlaceSettings {
     /// Defaults host, site and provider to the remote `host`, so that a remote backend does not
     /// share them with this machine. Explicit settings are kept.
     #[must_use]
-    pub(super) fn at(mut self, host: Option<String>) -> Self {
+    pub(super) fn with_default_host(mut self, host: Option<String>) -> Self {
         let Some(host) = host else { return self };
         for name in [&mut self.host, &mut self.site, &mut self.provider] {
             name.get_or_insert_with(|| host.clone());
@@ -301,7 +312,7 @@ impl PlaceSettings {
 
     /// Reads the settings from a URL that was validated when it was added. Invalid values are
     /// logged and ignored.
-    pub(super) fn of(url: &Url) -> Self {
+    pub(super) fn from_url(url: &Url) -> Self {
         let mut settings = Self::default();
         for (key, value) in url.query_pairs() {
             if let Some(Err(reason)) = settings.set(&key, &value) {
@@ -332,13 +343,13 @@ mod tests {
     fn settings_are_taken_from_a_url_and_wrong_ones_say_what_to_write() {
         let url =
             "file:///x?tier=cloud&site=zurich&price_gb_month=0.023&bandwidth=10MiB&parallel=1";
-        let settings = PlaceSettings::of(&url.parse().unwrap());
+        let settings = PlaceSettings::from_url(&url.parse().unwrap());
         assert_eq!(settings.tier.as_deref(), Some("cloud"));
         assert_eq!(settings.price.gb_month, Micros(23_000));
         assert_eq!((settings.bandwidth, settings.parallel), (Some(10 << 20), Some(2)));
         assert_eq!((settings.alarm_bytes, settings.stop_bytes), (100_000_000_000, None));
 
-        let stops = PlaceSettings::of(&"file:///x?stop=2GB&alarm=1GB".parse().unwrap());
+        let stops = PlaceSettings::from_url(&"file:///x?stop=2GB&alarm=1GB".parse().unwrap());
         assert_eq!((stops.alarm_bytes, stops.stop_bytes), (1_000_000_000, Some(2_000_000_000)));
 
         for (key, value) in [

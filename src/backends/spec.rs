@@ -1,5 +1,10 @@
 //! [`BackendSpec`]: a backend's ID and URL as stored in the volume configuration, and edits to that
 //! URL.
+//!
+//! The URL is the only record of a backend's address and settings. A query therefore parses it
+//! again, and an edit returns a new spec with a rewritten query string. URLs also travel in
+//! manifests, which are untrusted, so several edits remove or replace the settings that carry
+//! credentials.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -42,6 +47,9 @@ const CREATE_DEADLINE: Duration = Duration::from_mins(1);
 const SCRUB_BUDGET: &str = "scrub_budget";
 const DEFAULT_SCRUB_BUDGET: u64 = 10 << 30;
 
+/// The backend kinds that have a scrub budget by default.
+const CLOUD_KINDS: [&str; 6] = ["s3", "azblob", "gcs", "rclone", "gdrive", "filecoin"];
+
 /// A backend's entry in the volume configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -54,6 +62,16 @@ pub struct BackendSpec {
     /// Query parameters hold the settings: `domain=`, `capacity=`, `read_only=1`, the
     /// [`PlaceSettings`], and those specific to the backend kind.
     pub url: String,
+}
+
+/// The parts of a URL that determine which servers receive its credentials.
+#[derive(PartialEq, Eq)]
+struct Servers {
+    scheme: String,
+    /// The host and port, if the kind's URLs name a host.
+    authority: Option<String>,
+    /// The settings that name a server.
+    settings: BTreeMap<String, String>,
 }
 
 impl BackendSpec {
@@ -229,9 +247,11 @@ impl BackendSpec {
     /// Returns the backend's settings, with defaults applied.
     #[must_use]
     pub fn settings(&self) -> PlaceSettings {
-        let mut settings = Url::parse(&self.url)
-            .map_or_else(|_| PlaceSettings::default(), |url| PlaceSettings::of(&url))
-            .at(self.remote_host());
+        let explicit = match Url::parse(&self.url) {
+            Ok(url) => PlaceSettings::from_url(&url),
+            Err(_) => PlaceSettings::default(),
+        };
+        let mut settings = explicit.with_default_host(self.remote_host());
         if let Ok(parsed) = parse(&self.url)
             && parsed.config.delays_small_uploads()
         {
@@ -262,17 +282,15 @@ impl BackendSpec {
     /// stores have one by default.
     pub(crate) fn scrub_budget(&self) -> Option<u64> {
         let UrlOptions { scrub_budget: configured, scrub_is_full, .. } = self.options();
-        let is_cloud = || {
-            parse(&self.url).is_ok_and(|parsed| {
-                matches!(
-                    parsed.kind.name,
-                    "s3" | "azblob" | "gcs" | "rclone" | "gdrive" | "filecoin"
-                )
-            })
+        let budget = match configured {
+            Some(size) => Some(u64::from(size)),
+            None => self.is_cloud().then_some(DEFAULT_SCRUB_BUDGET),
         };
-        let budget =
-            configured.map(u64::from).or_else(|| is_cloud().then_some(DEFAULT_SCRUB_BUDGET));
         if scrub_is_full.is_none() { budget } else { None }
+    }
+
+    fn is_cloud(&self) -> bool {
+        parse(&self.url).is_ok_and(|parsed| CLOUD_KINDS.contains(&parsed.kind.name))
     }
 
     /// Returns how long opening this backend may take, where most kinds get `usual`.
@@ -318,7 +336,8 @@ impl BackendSpec {
     /// and folder.
     #[must_use]
     pub fn is_same_place(&self, other: &Self) -> bool {
-        let (Ok(ours), Ok(theirs)) = (parse(&self.url), parse(&other.url)) else { return false };
+        let Ok(ours) = parse(&self.url) else { return false };
+        let Ok(theirs) = parse(&other.url) else { return false };
         let disks = pinned_disk(&self.url).zip(pinned_disk(&other.url));
         ours.config.is_same_storage(theirs.config.as_ref()) && disks.is_none_or(|(a, b)| a == b)
     }
@@ -347,14 +366,21 @@ impl BackendSpec {
 
     /// Returns whether both would send their credentials to the same servers.
     pub(crate) fn has_servers_of(&self, other: &Self) -> bool {
-        let servers = |spec: &Self| {
-            let url = Url::parse(&spec.url).ok()?;
-            let host = kind_for_scheme(url.scheme())?.has_host.then(|| url.authority().to_owned());
-            Some((url.scheme().to_owned(), host, spec.settings_where(|key| spec.names_server(key))))
-        };
-        servers(self).is_some_and(|own| Some(own) == servers(other))
+        let Some(own) = self.servers() else { return false };
+        other.servers() == Some(own)
     }
 
+    fn servers(&self) -> Option<Servers> {
+        let url = Url::parse(&self.url).ok()?;
+        let kind = kind_for_scheme(url.scheme())?;
+        Some(Servers {
+            scheme: url.scheme().to_owned(),
+            authority: kind.has_host.then(|| url.authority().to_owned()),
+            settings: self.settings_where(|key| self.names_server(key)),
+        })
+    }
+
+    /// Returns the URL parameters whose key `is_wanted` accepts.
     fn settings_where(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
         let url = Url::parse(&self.url);
         let wanted = url.iter().flat_map(Url::query_pairs).filter(|(key, _)| is_wanted(key));
@@ -407,14 +433,14 @@ impl BackendSpec {
     /// such as tier, prices and limits, keep their current values.
     #[must_use]
     pub fn moved_to(&self, other: &Self) -> Self {
-        let (Ok(from), Ok(to)) = (Url::parse(&self.url), Url::parse(&other.url)) else {
-            return Self { id: self.id.clone(), url: other.url.clone() };
-        };
+        let with_url = |url: String| Self { id: self.id.clone(), url };
+        let Ok(from) = Url::parse(&self.url) else { return with_url(other.url.clone()) };
+        let Ok(to) = Url::parse(&other.url) else { return with_url(other.url.clone()) };
 
         let is_same_kind = kind_of(&self.url) == kind_of(&other.url);
         // `endpoint` and the access settings belong to the old address. The others describe the
         // backend's role in the volume.
-        let stays = |key: &str, value: &str| {
+        let is_carried_over = |key: &str, value: &str| {
             matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete" | SCRUB_BUDGET)
                 || matches!(key, "encrypt" | "compress")
                 || PlaceSettings::default().set(key, value).is_some()
@@ -424,12 +450,11 @@ impl BackendSpec {
         let is_given = |key: &str| to.query_pairs().any(|(given, _)| given == key);
         let kept: Vec<(String, String)> = from
             .query_pairs()
-            .filter(|(key, value)| stays(key, value) && !is_given(key))
+            .filter(|(key, value)| is_carried_over(key, value) && !is_given(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        let url = other.with_filtered_query(|_| true, &kept).url;
-        let url = if parse(&url).is_ok() { url } else { other.url.clone() };
-        Self { id: self.id.clone(), url }
+        let merged = other.with_filtered_query(|_| true, &kept).url;
+        if parse(&merged).is_ok() { with_url(merged) } else { with_url(other.url.clone()) }
     }
 
     /// Returns a copy with `settings` applied. An empty value removes a setting.
@@ -446,6 +471,7 @@ impl BackendSpec {
         })
     }
 
+    /// Like [`Self::with`], but does not normalise the spelling of keys and values.
     fn with_exactly(&self, settings: &BTreeMap<String, String>) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(&self.url, reason);
         if settings.contains_key("id") {

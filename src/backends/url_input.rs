@@ -52,6 +52,7 @@ pub(super) fn parse_input(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     })
 }
 
+/// Converts a path to an absolute URL. Any other text is only trimmed.
 fn as_url(typed: &str) -> Result<String> {
     let text = typed.trim();
     if text.is_empty() {
@@ -126,7 +127,8 @@ pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<()>
     let is_missing =
         |dir: &&Path| dir.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
-    let (Some(parent), Some(topmost)) = (missing.first(), missing.last()) else { return Ok(()) };
+    let Some(parent) = missing.first() else { return Ok(()) };
+    let Some(topmost) = missing.last() else { return Ok(()) };
     let may_be_disk = topmost.parent() == Some(Path::new("/"))
         || MOUNT_ROOTS.iter().any(|root| topmost.starts_with(root));
     if has_domain && missing.len() == 1 && !may_be_disk {

@@ -1,4 +1,8 @@
 //! Routes each request to the operation that implements it.
+//!
+//! Most operations need only the open volume, and are in [`crate::admin`]. This module runs those
+//! that need the daemon's own state, such as its cluster node, its tokens or its mount, and adds the
+//! cluster's part to the responses of the others.
 
 use std::sync::Arc;
 
@@ -30,9 +34,10 @@ use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::protocol::request::{Message, Request, decode, encode};
 use crate::types::error::{Error, Result, failed, usage};
+use crate::volume::Volume;
 
 /// The requests whose effect a recovery restores from the owner's record.
-const CHANGE_SETTINGS: [&str; 7] = [
+const SETTINGS_REQUESTS: [&str; 7] = [
     SetSettings::NAME,
     ConfirmSettings::NAME,
     SetSchedule::NAME,
@@ -84,69 +89,83 @@ impl DaemonState {
             node.update_gauges(&volume);
         }
 
-        let mountpoint = self.mountpoint.as_deref();
-        let name_editor = &self.name_editor;
-        let requests = &self.requests;
-        let response = match message.name() {
-            ListPinRequests::NAME => message.serve(|request| requests.list(&volume, &request)),
-            GetPinRequest::NAME => message.serve(|request| requests.get(&volume, &request)),
-            AddPinRequest::NAME => {
-                message.serve(|request| requests.add_one(&volume, name_editor, request))
-            }
-            AddPinRequests::NAME => message.serve(|request| requests.add_all(&volume, request)),
-            RemovePinRequest::NAME => {
-                message.serve(|RemovePinRequest { id }| requests.remove(&volume, name_editor, &id))
-            }
-            EditFiles::NAME => {
-                message.serve(|request| edit(&volume, name_editor, request, progress))
-            }
-            ServeGateway::NAME | ServeHttp::NAME => {
-                Err(failed("this request must be sent as a stream"))
-            }
-            CreateToken::NAME => message.serve(|request| self.create_token(&volume, request, None)),
-            DelegateToken::NAME => message.serve(|request| self.delegate_token(&volume, request)),
-            ListTokens::NAME => message.serve(|ListTokens {}| self.list_tokens()),
-            RevokeToken::NAME => message.serve(|request| self.revoke_token(&volume, request)),
-            OpenDashboard::NAME => message.serve(|OpenDashboard {}| self.sign_in_url()),
-            Remount::NAME => {
-                message.serve(|request| remount(&volume, mountpoint.is_some(), &request))
-            }
-            Unmount::NAME => message.serve(|request| {
-                let unmounted = umount(&volume, mountpoint, &request, progress);
-                if unmounted.is_ok() {
-                    self.stop_signal.begin();
-                }
-                unmounted
-            }),
-            _ => {
-                let context =
-                    Context { volume: &volume, mountpoint, sql: &self.sql, client, progress };
-                dispatch(message, context)
-            }
-        };
+        let response = self.execute_on_volume(&volume, message, client, progress);
 
-        if response.is_ok() && CHANGE_SETTINGS.contains(&message.name()) {
+        if response.is_ok() && SETTINGS_REQUESTS.contains(&message.name()) {
             volume.checkpointer.publish_settings();
             if let Some(node) = self.node() {
                 super::cluster::settings::announce(node);
             }
         }
 
-        if message.name() == GetStatus::NAME
-            && let Some(node) = self.node()
-        {
-            let mut status: VolumeStatus = decode(response?)?;
+        match self.node() {
+            Some(node) => complete_for_cluster(node, message, response?),
+            None => response,
+        }
+    }
+
+    /// Runs an operation on the open volume.
+    fn execute_on_volume(
+        &self,
+        volume: &Arc<Volume>,
+        message: &Message,
+        client: i32,
+        progress: Progress<'_>,
+    ) -> Result<Value> {
+        let mountpoint = self.mountpoint.as_deref();
+        let name_editor = &self.name_editor;
+        let requests = &self.requests;
+        match message.name() {
+            ListPinRequests::NAME => message.serve(|request| requests.list(volume, &request)),
+            GetPinRequest::NAME => message.serve(|request| requests.get(volume, &request)),
+            AddPinRequest::NAME => {
+                message.serve(|request| requests.add_one(volume, name_editor, request))
+            }
+            AddPinRequests::NAME => message.serve(|request| requests.add_all(volume, request)),
+            RemovePinRequest::NAME => {
+                message.serve(|RemovePinRequest { id }| requests.remove(volume, name_editor, &id))
+            }
+            EditFiles::NAME => {
+                message.serve(|request| edit(volume, name_editor, request, progress))
+            }
+            ServeGateway::NAME | ServeHttp::NAME => {
+                Err(failed("this request must be sent as a stream"))
+            }
+            CreateToken::NAME => message.serve(|request| self.create_token(volume, request, None)),
+            DelegateToken::NAME => message.serve(|request| self.delegate_token(volume, request)),
+            ListTokens::NAME => message.serve(|ListTokens {}| self.list_tokens()),
+            RevokeToken::NAME => message.serve(|request| self.revoke_token(volume, request)),
+            OpenDashboard::NAME => message.serve(|OpenDashboard {}| self.sign_in_url()),
+            Remount::NAME => {
+                message.serve(|request| remount(volume, mountpoint.is_some(), &request))
+            }
+            Unmount::NAME => message.serve(|request| {
+                let unmounted = umount(volume, mountpoint, &request, progress);
+                if unmounted.is_ok() {
+                    self.stop_signal.begin();
+                }
+                unmounted
+            }),
+            _ => {
+                let context = Context { volume, mountpoint, sql: &self.sql, client, progress };
+                dispatch(message, context)
+            }
+        }
+    }
+}
+
+/// Adds the node's warnings to a status, and announces changed keys to the other nodes. Any other
+/// response is returned unchanged.
+fn complete_for_cluster(node: &Node, message: &Message, response: Value) -> Result<Value> {
+    match message.name() {
+        GetStatus::NAME => {
+            let mut status: VolumeStatus = decode(response)?;
             if let Some(safety) = &mut status.safety {
                 safety.warnings.extend(node.warnings());
             }
-            return encode(&status);
+            encode(&status)
         }
-        if message.name() == EditKeys::NAME
-            && let Some(node) = self.node()
-        {
-            response?;
-            return encode(&EditedKeys { outdated_nodes: node.announce_keys() });
-        }
-        response
+        EditKeys::NAME => encode(&EditedKeys { outdated_nodes: node.announce_keys() }),
+        _ => Ok(response),
     }
 }

@@ -1,4 +1,9 @@
 //! `cairn gateway`: serves a volume's files and blocks over HTTP while the command stays connected.
+//!
+//! The HTTP server itself is in [`crate::node`]. This module supplies its two data sources:
+//! [`BlockSource`] serves blocks by CID, and [`FileTree`] serves paths of the live tree with the
+//! permissions of the gateway's identity. Both hold the volume weakly, so that a gateway does not
+//! keep it open.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -36,7 +41,7 @@ use crate::volume::{Volume, blocks};
 const MAX_GATEWAYS: usize = 4;
 /// Maximum number of concurrent block fetches per gateway.
 const MAX_CONCURRENT_FETCHES: usize = 16;
-/// How long a block that no location has is remembered as missing.
+/// The time for which a block that no location has is remembered as missing.
 const NEGATIVE_CACHE_TTL: Duration = Duration::from_mins(1);
 /// Capacity of the cache of missing blocks.
 const NEGATIVE_CACHE_ENTRIES: usize = 10_000;
@@ -57,7 +62,7 @@ struct BlockSource {
     fetch_permits: Arc<Semaphore>,
     /// Negative cache of missing blocks and their lookup times. It limits the cost of requests for
     /// invented CIDs.
-    unknown: Arc<Cache<Cid, Instant>>,
+    missing: Arc<Cache<Cid, Instant>>,
 }
 
 fn block_not_found(id: &Cid) -> BackendError {
@@ -82,20 +87,20 @@ fn fetch_block(volume: &Volume, id: &Cid) -> Result<Bytes, BackendError> {
 #[async_trait]
 impl Source for BlockSource {
     async fn whole(&self, id: &Cid) -> Result<Bytes, BackendError> {
-        if self.unknown.get(id).is_some_and(|since| since.elapsed() < NEGATIVE_CACHE_TTL) {
+        if self.missing.get(id).is_some_and(|since| since.elapsed() < NEGATIVE_CACHE_TTL) {
             return Err(block_not_found(id));
         }
 
         let weak = self.volume.clone();
         let id = *id;
-        let unknown = Arc::clone(&self.unknown);
+        let missing = Arc::clone(&self.missing);
         let permits = Arc::clone(&self.fetch_permits);
         let permit = permits.acquire_owned().await.map_err(|_| unmounting_error())?;
         let read = move || {
             let _permit = permit;
             let result = fetch_block(&*upgrade(&weak)?, &id);
             if result.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
-                unknown.insert(id, Instant::now());
+                missing.insert(id, Instant::now());
             }
             result
         };
@@ -116,8 +121,21 @@ struct FileTree {
     access: Access,
 }
 
+/// A path's inode, after symbolic links have been followed.
+struct Resolved {
+    ino: Ino,
+    record: InodeRecord,
+}
+
+/// Returns the components of a path as a stack, with the first on top.
+fn component_stack(path: &[u8]) -> Vec<Vec<u8>> {
+    path.split(|byte| *byte == b'/').rev().map(<[u8]>::to_vec).collect()
+}
+
+/// Converts a filesystem error to the kind that selects the HTTP status.
 pub(super) fn backend_error(error: VfsError) -> BackendError {
-    let kind = match Errno::from_raw_os_error(error.errno().0) {
+    let errno = Errno::from_raw_os_error(error.errno().0);
+    let kind = match errno {
         Errno::NOENT | Errno::NOTDIR | Errno::STALE => ErrorKind::NotFound,
         Errno::ACCESS | Errno::PERM => ErrorKind::Denied,
         _ => ErrorKind::Other,
@@ -135,7 +153,7 @@ impl FileTree {
             .map_err(|error| BackendError::new(ErrorKind::Denied, error.to_string()))
     }
 
-    fn denied(&self) -> BackendError {
+    fn access_denied(&self) -> BackendError {
         let message = match &self.access {
             Access::User(name) => format!("{name} may not read it"),
             _ => "the path is not world-readable; run chmod go+rX, or use `cairn gateway --all`"
@@ -152,8 +170,12 @@ impl FileTree {
         record: &InodeRecord,
         permissions: u32,
     ) -> Result<(), BackendError> {
-        let may = self.principal()?.may(&volume.namespace.tree, ino, record, permissions);
-        if may.map_err(|error| backend_error(error.into()))? { Ok(()) } else { Err(self.denied()) }
+        let allowed = self.principal()?.may(&volume.namespace.tree, ino, record, permissions);
+        if allowed.map_err(|error| backend_error(error.into()))? {
+            Ok(())
+        } else {
+            Err(self.access_denied())
+        }
     }
 
     /// Implements [`Tree::quick`]. The caller discards errors, so every refusal maps to `EAGAIN`.
@@ -164,7 +186,7 @@ impl FileTree {
         max_bytes: usize,
     ) -> Result<(Found, Option<Bytes>), VfsError> {
         let refused = |_| VfsError::from(Errno::AGAIN);
-        let (ino, record) = self.walk(volume, path).map_err(refused)?;
+        let Resolved { ino, record } = self.resolve(volume, path).map_err(refused)?;
         self.require_permission(volume, ino, &record, Principal::READ).map_err(refused)?;
         let found = found(ino, &record).ok_or(Errno::AGAIN)?;
         if found.is_directory || found.size > max_bytes as u64 {
@@ -180,15 +202,12 @@ impl FileTree {
     }
 
     /// Resolves a path, following symbolic links that stay inside the volume.
-    fn walk(&self, volume: &Volume, path: &[u8]) -> Result<(Ino, InodeRecord), BackendError> {
+    fn resolve(&self, volume: &Volume, path: &[u8]) -> Result<Resolved, BackendError> {
         let not_found = || BackendError::new(ErrorKind::NotFound, "no such file");
-        let parts = |path: &[u8]| -> Vec<Vec<u8>> {
-            path.split(|byte| *byte == b'/').rev().map(<[u8]>::to_vec).collect()
-        };
 
         let mut ino = Ino::ROOT;
         let mut record = volume.vfs.attributes(Ino::ROOT).map_err(backend_error)?;
-        let mut remaining = parts(path);
+        let mut remaining = component_stack(path);
         let mut ancestors = Vec::new();
         let mut links = 0;
         while let Some(part) = remaining.pop() {
@@ -211,32 +230,39 @@ impl FileTree {
             }
 
             let name = Name::new(part).map_err(|_| not_found())?;
-            let found = volume.vfs.namespace().lookup(ino, &name);
-            let found = found.map_err(|error| backend_error(error.into()))?.ino;
-            let next = volume.vfs.attributes(found).map_err(backend_error)?;
+            let entry = volume.vfs.namespace().lookup(ino, &name);
+            let child = entry.map_err(|error| backend_error(error.into()))?.ino;
+            let next = volume.vfs.attributes(child).map_err(backend_error)?;
             if next.kind == FileKind::Symlink {
                 links += 1;
                 if links > MAX_SYMLINKS || next.target.starts_with(b"/") {
                     let message = "the symlink points outside the volume or forms a loop";
                     return Err(BackendError::new(ErrorKind::NotFound, message));
                 }
-                remaining.extend(parts(&next.target));
+                remaining.extend(component_stack(&next.target));
                 continue;
             }
 
             ancestors.push(ino);
-            ino = found;
+            ino = child;
             record = next;
         }
 
-        Ok((ino, record))
+        Ok(Resolved { ino, record })
+    }
+
+    /// Describes the target of the symbolic link `name` in `directory`, if the link can be followed.
+    fn link_target(&self, volume: &Volume, directory: &[u8], name: &[u8]) -> Option<Found> {
+        let link = [directory, b"/", name].concat();
+        let Resolved { ino, record } = self.resolve(volume, &link).ok()?;
+        found(ino, &record)
     }
 }
 
 impl Tree for FileTree {
     fn find(&self, path: &[u8]) -> Result<Found, BackendError> {
         let volume = upgrade(&self.volume)?;
-        let (ino, record) = self.walk(&volume, path)?;
+        let Resolved { ino, record } = self.resolve(&volume, path)?;
         self.require_permission(&volume, ino, &record, Principal::READ)?;
         found(ino, &record).ok_or_else(|| {
             BackendError::new(ErrorKind::NotFound, "the path is neither a file nor a directory")
@@ -245,16 +271,15 @@ impl Tree for FileTree {
 
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<Listed>, BackendError> {
         let volume = upgrade(&self.volume)?;
-        let (ino, record) = self.walk(&volume, path)?;
+        let Resolved { ino, record } = self.resolve(&volume, path)?;
         self.require_permission(&volume, ino, &record, Principal::READ | Principal::SEARCH)?;
         let entries = volume.vfs.read_directory(ino, cookie, limit).map_err(backend_error)?;
         let listed = entries.into_iter().map(|entry| {
-            let is_link = entry.name == b"." || entry.name == b"..";
-            let found = if is_link || entry.name.starts_with(HIDDEN.as_bytes()) {
+            let is_dot_entry = entry.name == b"." || entry.name == b"..";
+            let found = if is_dot_entry || entry.name.starts_with(HIDDEN.as_bytes()) {
                 None
             } else if entry.kind == FileKind::Symlink {
-                let link = [path, b"/", &entry.name[..]].concat();
-                self.walk(&volume, &link).ok().and_then(|(ino, record)| found(ino, &record))
+                self.link_target(&volume, path, &entry.name)
             } else {
                 match volume.vfs.attributes(entry.ino).map_err(backend_error) {
                     // The entry was removed concurrently.
@@ -277,8 +302,8 @@ impl Tree for FileTree {
     fn cid(&self, found: &Found) -> Result<Cid, BackendError> {
         let volume = upgrade(&self.volume)?;
         let cid = volume.vfs.link_of(Ino(found.inode)).map_err(backend_error)?.cid;
-        let may = self.principal()?.may_read_all(&volume.namespace.tree, Ino(found.inode));
-        if may.map_err(|error| backend_error(error.into()))? {
+        let allowed = self.principal()?.may_read_all(&volume.namespace.tree, Ino(found.inode));
+        if allowed.map_err(|error| backend_error(error.into()))? {
             return Ok(cid);
         }
         // Directory nodes reveal the CIDs of private files, and a CID is enough to fetch the data.
@@ -338,7 +363,7 @@ pub(super) fn gateway_of(volume: VolumeRef, access: Access) -> Gateway {
     let source = Arc::new(BlockSource {
         volume: volume.clone(),
         fetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_FETCHES)),
-        unknown: Arc::new(Cache::new(NEGATIVE_CACHE_ENTRIES)),
+        missing: Arc::new(Cache::new(NEGATIVE_CACHE_ENTRIES)),
     });
     Gateway { source, tree: Some(Arc::new(FileTree { volume, access })) }
 }
@@ -347,6 +372,15 @@ pub(super) fn gateway_of(volume: VolumeRef, access: Access) -> Gateway {
 fn public_cids(volume: VolumeRef, blocks: Arc<dyn Source>) -> Arc<dyn CidPolicy> {
     let tree = Arc::new(FileTree { volume: volume.clone(), access: Access::Others });
     Arc::new(PublicCids::new(volume, tree, blocks))
+}
+
+/// Converts a failure of the HTTP server. Invalid options are a usage error.
+fn server_error(error: BackendError) -> Error {
+    let code = match error.kind {
+        ErrorKind::Invalid | ErrorKind::Unsupported => ErrorCode::Usage,
+        _ => ErrorCode::Failed,
+    };
+    Error::new(code, error.message)
 }
 
 impl DaemonState {
@@ -399,13 +433,7 @@ impl DaemonState {
             || self.volume.lock().is_some() && sink.borrow_mut()(None),
         );
 
-        served.map_err(|error| {
-            let code = match error.kind {
-                ErrorKind::Invalid | ErrorKind::Unsupported => ErrorCode::Usage,
-                _ => ErrorCode::Failed,
-            };
-            Error::new(code, error.message)
-        })?;
+        served.map_err(server_error)?;
         let ended = self.volume.lock().is_none().then(|| "the volume was unmounted".into());
         Ok(ServerStopped { ended })
     }

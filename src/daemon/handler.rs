@@ -1,4 +1,9 @@
 //! The daemon's [`Handler`], which runs each request on this mount or forwards it to the leader.
+//!
+//! A request's [`Placement`] says where it may run. Outside a cluster, a follower refuses changes.
+//! In a cluster, it forwards them and then catches up, so that the client can read its own change.
+//! The leader responds to a change only after it has waited for the replication that a failover
+//! needs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,25 +36,27 @@ use crate::types::{Ino, printable_path};
 use crate::volume::lookup::vfs_failure;
 use crate::volume::{Volume, record_event};
 
-/// How long a request for the latest state waits for a follower to catch up.
+/// The time that a request for the latest state waits for a follower to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_RETRY: Duration = Duration::from_millis(100);
-/// How long a cluster's leader waits for the checkpoint that tells the other nodes of a new setting.
+/// The time that a leader waits for the checkpoint that tells the other nodes of a new setting.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
 
 impl DaemonState {
     /// Returns the node that forwards changes, or `None` if this mount makes them itself.
     ///
     /// # Errors
-    /// Fails on a follower that has nobody to forward `what` to.
-    fn forwarder(&self, what: &str) -> Result<Option<&Arc<Node>>> {
+    /// Fails on a follower that has nobody to forward `operation` to.
+    fn forwarder(&self, operation: &str) -> Result<Option<&Arc<Node>>> {
         let volume = self.volume()?;
         let is_passive = volume.follower.is_some() || volume.vfs.is_frozen();
         match self.node() {
             Some(node) if is_passive || node.leading_epoch().is_none() => Ok(Some(node)),
             None if is_passive => {
-                let what = format!("{} on a follower", what.replace('_', " "));
-                Err(PathError::ReadOnly.at(&what).with_hint("run this on the machine that writes"))
+                let operation = format!("{} on a follower", operation.replace('_', " "));
+                Err(PathError::ReadOnly
+                    .at(&operation)
+                    .with_hint("run this on the machine that writes"))
             }
             _ => Ok(None),
         }
@@ -59,8 +66,8 @@ impl DaemonState {
     fn route(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         let is_local_run = runs_local_schedule(&*self.volume()?, message)?;
         let placement = if is_local_run { Placement::Here } else { placement(message) };
-        let shows_leader = self.node().is_some_and(|node| node.forwards_writes());
-        if shows_leader
+        let forwards_writes = self.node().is_some_and(|node| node.forwards_writes());
+        if forwards_writes
             && (exports_files(message) || is_local_run)
             && let Some(node) = self.forwarder(message.name())?
         {
@@ -69,7 +76,7 @@ impl DaemonState {
         }
 
         let forwarder = match placement {
-            Placement::Here if shows_leader && describes_file(message) => {
+            Placement::Here if forwards_writes && describes_file(message) => {
                 self.forwarder(message.name())?
             }
             Placement::Here => None,
@@ -88,13 +95,13 @@ impl DaemonState {
 
         let response = node.forward(message)?;
         if placement == Placement::Leader {
-            self.show_own_change();
+            self.await_forwarded_change();
         }
         Ok(response)
     }
 
     /// Catches up with a change that this node has forwarded, so that its client can read it here.
-    fn show_own_change(&self) {
+    fn await_forwarded_change(&self) {
         if let Err(error) = self.await_latest() {
             tracing::warn!(%error, "a forwarded change is not visible on this node yet");
         }
@@ -180,11 +187,13 @@ impl DaemonState {
             let policy = Policy { level: Level::Progressive, ..Policy::default() };
             volume.checkpointer.acknowledge(&policy).map_err(failed)?;
         } else {
-            volume.checkpointer.checkpoint_within(false, CHECKPOINT_WAIT).map_err(failed)?;
+            let as_base = false;
+            volume.checkpointer.checkpoint_within(as_base, CHECKPOINT_WAIT).map_err(failed)?;
         }
         Ok(())
     }
 
+    /// Starts an upload on this mount, and never forwards it.
     pub(super) fn upload_here(&self, target: &UploadTarget) -> Result<Box<dyn Upload>> {
         let volume = self.volume()?;
         let UploadTarget { path, expected, access, is_archive } = target;
@@ -195,6 +204,7 @@ impl DaemonState {
         FileUpload::begin(volume, Arc::clone(&self.name_editor), path, access, expected.clone())
     }
 
+    /// Removes a path on this mount, and never forwards the request.
     pub(super) fn remove_here(&self, target: &UploadTarget) -> Result<()> {
         let volume = self.volume()?;
         may_reach(&volume, &target.access, &target.path)?;
@@ -202,6 +212,7 @@ impl DaemonState {
         self.replicate_tree(&volume)
     }
 
+    /// Starts an upload here, or on the leader of the cluster.
     fn route_upload(&self, target: UploadTarget) -> Result<Box<dyn Upload>> {
         let Some(node) = self.forwarder(&printable_path(&target.path))? else {
             return self.upload_here(&target);
@@ -209,7 +220,7 @@ impl DaemonState {
         let state = self.weak_self.clone();
         let finished = move || {
             if let Some(state) = state.upgrade() {
-                state.show_own_change();
+                state.await_forwarded_change();
             }
         };
         node.forward_upload(target, Box::new(finished))
@@ -296,14 +307,13 @@ impl Handler for DaemonState {
     }
 
     fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
-        let expected = Expected::Nothing;
-        let access = Access::All;
-        Ok(self.route_upload(UploadTarget {
+        let target = UploadTarget {
             path: path.to_vec(),
-            expected,
-            access,
+            expected: Expected::Nothing,
+            access: Access::All,
             is_archive: true,
-        })?)
+        };
+        Ok(self.route_upload(target)?)
     }
 
     fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
@@ -313,7 +323,7 @@ impl Handler for DaemonState {
         match self.forwarder(&printable_path(path))? {
             Some(node) => {
                 node.forward_removal(target)?;
-                self.show_own_change();
+                self.await_forwarded_change();
                 Ok(())
             }
             None => Ok(self.remove_here(&target)?),

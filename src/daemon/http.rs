@@ -1,4 +1,8 @@
 //! Runs the HTTP API and the dashboard of a daemon, and implements `cairn token` and `cairn open`.
+//!
+//! The server starts in one of three ways: with the mount if an address is configured, for the
+//! duration of `cairn serve --http`, or on a free loopback port when `cairn open` finds none
+//! running. Each runs on its own thread, and ends at the latest when the volume closes.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -25,15 +29,15 @@ use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::{Timestamp, named_path};
 use crate::volume::{Volume, record_event};
 
-/// How long to wait for a listen address that is in use.
+/// The time to wait for a listen address that is in use.
 const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often to check whether the client has disconnected.
+/// The interval at which to check whether the client has disconnected.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum lifetime of a token. It keeps the expiry within the years that RFC 3339 can express.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_hours(24 * 365 * 5000);
 
 /// Rejects a non-loopback address unless a token exists and either TLS or `http.insecure` is set.
-fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<()> {
+fn check_listen_address(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<()> {
     if listen.ip().is_loopback() {
         return Ok(());
     }
@@ -51,7 +55,7 @@ fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<()> {
 }
 
 /// Returns the dashboard URL for a browser on this machine.
-fn url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
+fn dashboard_url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
     let scheme = if serve.tls.is_some() { "https" } else { "http" };
     let port = address.port();
     // Certificates are issued for host names, not addresses.
@@ -96,45 +100,30 @@ pub(super) fn start(
     };
     let Some(listen) = listen else { return Ok(None) };
 
-    let (thread, url) = listen_at(daemon_state, volume, listen, &Shutdown::default())?;
+    let HttpServer { thread, url } = listen_at(daemon_state, volume, listen, &Shutdown::default())?;
     *daemon_state.url.lock() = Some(url);
     Ok(Some(thread))
 }
 
-/// Serves on `listen` until `ended` is triggered or the volume closes. Returns the server thread
-/// and the dashboard URL.
+/// A running HTTP server.
+struct HttpServer {
+    thread: JoinHandle<()>,
+    /// The dashboard URL for a browser on this machine.
+    url: String,
+}
+
+/// Serves on `listen` until `ended` is triggered or the volume closes.
 fn listen_at(
     daemon_state: &Arc<DaemonState>,
     volume: &Arc<Volume>,
     listen: SocketAddr,
     ended: &Shutdown,
-) -> Result<(JoinHandle<()>, String)> {
+) -> Result<HttpServer> {
     let config = &volume.config.http;
     let serve = Serve { listen, tls: config.tls(), tokens: None, insecure: config.insecure };
-    check(listen, &serve, &daemon_state.auth)?;
+    check_listen_address(listen, &serve, &daemon_state.auth)?;
     wait_for_address(listen);
-    let id = volume.identity.id.to_string();
-    let site = Site {
-        hosts: config.hosts.clone(),
-        is_secure: serve.tls.is_some(),
-        cookie: format!("cairn_{}", id.split('-').next_back().unwrap_or_default()),
-        rate: config.rate,
-        gateway: config.gateway.trim_end_matches('/').to_owned(),
-    };
-
-    let handler = Arc::clone(daemon_state) as Arc<dyn Handler>;
-    let volume_ref = daemon_state.volume_ref();
-    let files = Files::new(move |access| node::files(gateway_of(volume_ref.clone(), access)));
-    let provider = Provider::new(
-        handler,
-        Arc::clone(&daemon_state.auth),
-        site,
-        files,
-        volume.dir.join("uploads"),
-    );
-
-    let folder = daemon_state.mountpoint.as_ref().unwrap_or(&volume.dir);
-    let app = api::router(Arc::new(provider.for_folder(named_path(folder))));
+    let app = api::router(Arc::new(provider(daemon_state, volume, &serve)));
     let (sender, receiver) = sync_channel(1);
     let state = Arc::clone(daemon_state);
     let ended = ended.clone();
@@ -155,13 +144,34 @@ fn listen_at(
     let hint = "choose another address: --http ADDRESS:PORT, or http.listen in cairn.toml";
     let address = receiver.recv().map_err(failed)?;
     let address = address.map_err(|error| failed(format!("{error}; {hint}")))?;
-    let url = url(address, &serve, &config.hosts);
+    let url = dashboard_url(address, &serve, &config.hosts);
     pin_requests::start(daemon_state).map_err(failed)?;
     tracing::info!(%url, "serving the API and the dashboard");
-    Ok((thread, url))
+    Ok(HttpServer { thread, url })
 }
 
-fn time(timestamp: Timestamp) -> String {
+/// Builds the state that the routes of the API and the dashboard share.
+fn provider(daemon_state: &Arc<DaemonState>, volume: &Volume, serve: &Serve) -> Provider {
+    let config = &volume.config.http;
+    let id = volume.identity.id.to_string();
+    let site = Site {
+        hosts: config.hosts.clone(),
+        is_secure: serve.tls.is_some(),
+        cookie: format!("cairn_{}", id.split('-').next_back().unwrap_or_default()),
+        rate: config.rate,
+        gateway: config.gateway.trim_end_matches('/').to_owned(),
+    };
+
+    let handler = Arc::clone(daemon_state) as Arc<dyn Handler>;
+    let volume_ref = daemon_state.volume_ref();
+    let files = Files::new(move |access| node::files(gateway_of(volume_ref.clone(), access)));
+    let auth = Arc::clone(&daemon_state.auth);
+    let folder = daemon_state.mountpoint.as_ref().unwrap_or(&volume.dir);
+    Provider::new(handler, auth, site, files, volume.dir.join("uploads"))
+        .for_folder(named_path(folder))
+}
+
+fn format_time(timestamp: Timestamp) -> String {
     humantime::format_rfc3339_seconds(timestamp.to_system()).to_string()
 }
 
@@ -169,8 +179,8 @@ fn summarize(token: &Token) -> TokenSummary {
     TokenSummary {
         name: token.name.clone(),
         role: token.role,
-        created: time(token.created),
-        expires: token.expires.map(time),
+        created: format_time(token.created),
+        expires: token.expires.map(format_time),
         user: token.user.clone(),
     }
 }
@@ -197,7 +207,7 @@ impl DaemonState {
             let text = format!(
                 "the new token would outlive the caller's own, which expires at {}; shorten or \
                  omit `lasts`",
-                time(limit)
+                format_time(limit)
             );
             return Err(Error::new(ErrorCode::Denied, text));
         }
@@ -207,6 +217,7 @@ impl DaemonState {
         Ok(CreatedToken { summary: summarize(&token), token: secret.expose().into() })
     }
 
+    /// Creates a token on behalf of another one, if any, which it must not outlive.
     pub(super) fn delegate_token(
         &self,
         volume: &Volume,
@@ -245,16 +256,16 @@ impl DaemonState {
         let ended = Shutdown::default();
         let thread = {
             let volume = self.volume()?;
-            let mut known = self.url.lock();
-            if let Some(url) = &*known {
+            let mut current_url = self.url.lock();
+            if let Some(url) = &*current_url {
                 return Err(busy(format!(
                     "the dashboard is already served at {url}; run `cairn open`"
                 )));
             }
 
-            let (thread, url) = listen_at(&daemon_state, &volume, listen, &ended)?;
+            let HttpServer { thread, url } = listen_at(&daemon_state, &volume, listen, &ended)?;
             sink(Some(DashboardUrl { url: url.clone() }));
-            *known = Some(url);
+            *current_url = Some(url);
             thread
         };
 
@@ -282,16 +293,17 @@ impl DaemonState {
             return Err(usage("the volume is not mounted")
                 .with_hint("mount it, or run `cairn serve --http 127.0.0.1:7182`"));
         }
-        let mut known = self.url_on_demand.lock();
-        if let Some(url) = &*known {
+        let mut current_url = self.url_on_demand.lock();
+        if let Some(url) = &*current_url {
             return Ok(url.clone());
         }
 
         let daemon_state =
             self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let (_, url) = listen_at(&daemon_state, &self.volume()?, listen, &Shutdown::default())?;
-        Ok(known.insert(url).clone())
+        let HttpServer { url, .. } =
+            listen_at(&daemon_state, &self.volume()?, listen, &Shutdown::default())?;
+        Ok(current_url.insert(url).clone())
     }
 
     /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
@@ -320,7 +332,7 @@ mod tests {
             insecure: false,
         };
         let of = |serve: &Serve, address: &str, hosts: &[String]| {
-            url(address.parse().unwrap(), serve, hosts)
+            dashboard_url(address.parse().unwrap(), serve, hosts)
         };
         let hosts = ["nas.lan".to_owned()];
         assert_eq!(of(&serve, "0.0.0.0:7182", &hosts), "http://127.0.0.1:7182");

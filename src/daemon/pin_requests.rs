@@ -50,7 +50,7 @@ const MAX_REQUESTS: usize = 10_000;
 const FOLDER: &str = "pinned";
 /// Maximum length of a request name in bytes, as specified by the API.
 const MAX_NAME_BYTES: usize = 255;
-/// How long the Kubo node's addresses are cached.
+/// The time for which the Kubo node's addresses are cached.
 const ADDRESS_CACHE_TTL: Duration = Duration::from_mins(5);
 /// Timeout for querying the Kubo node's addresses.
 const ADDRESS_DEADLINE: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ const ADDRESS_DEADLINE: Duration = Duration::from_secs(5);
 const FETCH_DEADLINE: Duration = Duration::from_hours(24 * 7);
 /// Delay after a local failure, as opposed to a failed fetch.
 const RETRY_DELAY: Duration = Duration::from_mins(1);
-/// How often to check for new or cancelled requests.
+/// The interval at which to check for new or cancelled requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request as stored in `pin-requests.json`.
@@ -92,13 +92,33 @@ pub(crate) struct PinRequestQueue {
     added_signal: Condvar,
     /// Whether the worker thread has been started.
     worker_started: AtomicBool,
-    addresses: Mutex<Option<(Instant, Vec<String>)>>,
+    addresses: Mutex<Option<CachedAddresses>>,
+}
+
+/// The Kubo node's addresses, as last fetched.
+struct CachedAddresses {
+    addresses: Vec<String>,
+    fetched_at: Instant,
+}
+
+/// A file or directory in the volume.
+struct FoundEntry {
+    path: EntryPath,
+    kind: FileKind,
+}
+
+impl FoundEntry {
+    /// Removes the entry and everything below it.
+    fn remove(&self, volume: &Volume, name_editor: &NameEditor) -> Result<()> {
+        name_editor.remove_all(volume, &self.path, self.kind)
+    }
 }
 
 fn not_found(id: &str) -> Error {
     Error::new(ErrorCode::NotFound, format!("pin request {} not found", id.escape_debug()))
 }
 
+/// Reads the stored requests. Those that were in progress are queued again.
 fn read(path: &Path) -> Result<Vec<StoredRequest>> {
     #[derive(Deserialize)]
     struct Head {
@@ -142,10 +162,9 @@ fn name_matches(name: &str, wanted: &str, matching: NameMatch) -> bool {
 }
 
 fn is_same_cid(first: &str, second: &str) -> bool {
-    match (parse_cid(first), parse_cid(second)) {
-        (Ok(first), Ok(second)) => first.narrow().hash() == second.narrow().hash(),
-        _ => false,
-    }
+    let Ok(first) = parse_cid(first) else { return false };
+    let Ok(second) = parse_cid(second) else { return false };
+    first.narrow().hash() == second.narrow().hash()
 }
 
 impl StoredRequest {
@@ -252,11 +271,11 @@ impl PinRequestQueue {
 
     /// Returns the Kubo node's addresses, which clients should connect to.
     fn delegates(&self, volume: &Volume) -> Vec<String> {
-        let mut known = self.addresses.lock();
-        if let Some((since, addresses)) = &*known
-            && since.elapsed() < ADDRESS_CACHE_TTL
+        let mut cache = self.addresses.lock();
+        if let Some(cached) = &*cache
+            && cached.fetched_at.elapsed() < ADDRESS_CACHE_TTL
         {
-            return addresses.clone();
+            return cached.addresses.clone();
         }
 
         let addresses = Self::retriever(volume).and_then(|kubo| {
@@ -264,7 +283,10 @@ impl PinRequestQueue {
         });
         match addresses {
             Ok(addresses) => {
-                *known = Some((Instant::now(), addresses.clone()));
+                *cache = Some(CachedAddresses {
+                    fetched_at: Instant::now(),
+                    addresses: addresses.clone(),
+                });
                 addresses
             }
             Err(error) => {
@@ -274,6 +296,7 @@ impl PinRequestQueue {
         }
     }
 
+    /// Describes a request for the API. A pinned request whose files have changed is reported as failed.
     fn to_response(volume: &Volume, request: &StoredRequest, delegates: &[String]) -> PinRequest {
         let mut state = request.state;
         let mut details = request.details.clone();
@@ -365,6 +388,7 @@ impl PinRequestQueue {
         Ok(added)
     }
 
+    /// Removes a request, and the entry that it imported unless that has changed since.
     pub fn remove(&self, volume: &Volume, name_editor: &NameEditor, id: &str) -> Result<()> {
         let request = self.change(|requests| {
             let position = requests
@@ -377,8 +401,8 @@ impl PinRequestQueue {
         let _guard = name_editor.lock();
 
         // Keep the entry if a user has modified it since the import.
-        let Some((entry, kind)) = find_if_unchanged(volume, &request, path)? else { return Ok(()) };
-        name_editor.remove_all(volume, &entry, kind)
+        let Some(entry) = find_if_unchanged(volume, &request, path)? else { return Ok(()) };
+        entry.remove(volume, name_editor)
     }
 
     /// Lists the matching requests, newest first.
@@ -454,7 +478,7 @@ impl PinRequestQueue {
     }
 
     /// Marks the oldest queued request as in progress and returns it.
-    fn next(&self) -> Result<Option<StoredRequest>> {
+    fn start_next(&self) -> Result<Option<StoredRequest>> {
         let is_queued = |request: &&StoredRequest| request.state == RequestState::Queued;
         let next = self.with_requests(|requests| {
             requests.iter().filter(is_queued).min_by_key(|request| request.created).cloned()
@@ -463,6 +487,12 @@ impl PinRequestQueue {
             self.change_one(&next.id, |request| request.state = RequestState::Pinning)?;
         }
         Ok(next)
+    }
+
+    /// Waits until a request is added, or for `timeout`.
+    fn await_added(&self, timeout: Duration) {
+        let mut requests = self.stored.lock();
+        self.added_signal.wait_for(&mut requests, timeout);
     }
 
     fn contains(&self, id: &str) -> bool {
@@ -480,14 +510,14 @@ fn existing_path(volume: &Volume, cid: &str) -> Result<Option<String>> {
 }
 
 /// Returns the entry at `path`, if there is one.
-fn find_entry(volume: &Volume, path: &str) -> Result<Option<(EntryPath, FileKind)>> {
+fn find_entry(volume: &Volume, path: &str) -> Result<Option<FoundEntry>> {
     let entry = match resolve_entry(volume, path.as_bytes()) {
         // The parent directory is missing too.
         Err(failure) if failure.code == ErrorCode::NotFound => return Ok(None),
         entry => entry?,
     };
     match volume.vfs.lookup(entry.parent, &entry.name) {
-        Ok((_, row)) => Ok(Some((entry, row.kind))),
+        Ok((_, record)) => Ok(Some(FoundEntry { path: entry, kind: record.kind })),
         Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(None),
         Err(error) => Err(vfs_failure(error, &entry.what)),
     }
@@ -498,7 +528,7 @@ fn find_if_unchanged(
     volume: &Volume,
     request: &StoredRequest,
     path: &str,
-) -> Result<Option<(EntryPath, FileKind)>> {
+) -> Result<Option<FoundEntry>> {
     let Some(found) = find_entry(volume, path)? else { return Ok(None) };
     Ok(is_same_cid(&cid_at(volume, path)?, &request.pin.cid).then_some(found))
 }
@@ -508,22 +538,28 @@ fn cid_at(volume: &Volume, path: &str) -> Result<String> {
     Ok(describe_path(volume, path.as_bytes())?.cid)
 }
 
-/// Returns an unused path for the request, creating `pinned/` if necessary.
-fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String> {
+/// Creates `pinned/`, owned by the daemon's user, unless it exists.
+fn ensure_folder(volume: &Volume) -> Result<()> {
     let folder = Name::new(FOLDER).map_err(failed)?;
     match volume.vfs.lookup(Ino::ROOT, &folder) {
-        Err(VfsError::Metadata(MetadataError::NotFound)) => {
-            let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-            let _making = volume.vfs.begin_making(Ino::ROOT, &folder);
-            let created =
-                volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), owner, b"");
-            // The directory may have been created concurrently.
-            if !matches!(created, Err(VfsError::Metadata(MetadataError::Exists))) {
-                created.map_err(|e| vfs_failure(e, FOLDER))?;
-            }
-        }
-        found => found.map(drop).map_err(|e| vfs_failure(e, FOLDER))?,
+        Ok(_) => return Ok(()),
+        Err(VfsError::Metadata(MetadataError::NotFound)) => {}
+        Err(error) => return Err(vfs_failure(error, FOLDER)),
     }
+
+    let uid = rustix::process::geteuid().as_raw();
+    let gid = rustix::process::getegid().as_raw();
+    let _making = volume.vfs.begin_making(Ino::ROOT, &folder);
+    match volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), (uid, gid), b"") {
+        // The directory may have been created concurrently.
+        Ok(_) | Err(VfsError::Metadata(MetadataError::Exists)) => Ok(()),
+        Err(error) => Err(vfs_failure(error, FOLDER)),
+    }
+}
+
+/// Returns an unused path for the request, creating `pinned/` if necessary.
+fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String> {
+    ensure_folder(volume)?;
 
     let name = request.file_name();
     let path = format!("{FOLDER}/{name}");
@@ -580,8 +616,8 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
 
     let cid = cid_at(&volume, &path)?;
     if !is_same_cid(&cid, &request.pin.cid) {
-        if let Some((entry, kind)) = find_entry(&volume, &path)? {
-            daemon_state.name_editor.remove_all(&volume, &entry, kind)?;
+        if let Some(entry) = find_entry(&volume, &path)? {
+            entry.remove(&volume, &daemon_state.name_editor)?;
         }
         return Err(failed(format!("Kubo returned another DAG, whose CID is {cid}")));
     }
@@ -603,9 +639,9 @@ fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<()> {
     if !requests.contains(&request.id) {
         // The request was removed in the meantime, so remove its import too.
         if let Ok(Some(path)) = imported
-            && let Some((entry, kind)) = find_if_unchanged(&volume, request, &path)?
+            && let Some(entry) = find_if_unchanged(&volume, request, &path)?
         {
-            return daemon_state.name_editor.remove_all(&volume, &entry, kind);
+            return entry.remove(&volume, &daemon_state.name_editor);
         }
         return Ok(());
     }
@@ -631,31 +667,32 @@ pub(crate) fn start(daemon_state: &Arc<DaemonState>) -> std::io::Result<()> {
     }
 
     let daemon_state = Arc::downgrade(daemon_state);
-    let work = move || {
-        while let Some(daemon_state) = Weak::upgrade(&daemon_state) {
-            if daemon_state.volume.lock().is_none() {
-                return;
-            }
+    Worker::new("cairn-requests").run(move || process_queue(&daemon_state))
+}
 
-            let result = match daemon_state.requests.next() {
-                Ok(Some(request)) => process(&daemon_state, &request),
-                Ok(None) => {
-                    let mut requests = daemon_state.requests.stored.lock();
-                    daemon_state.requests.added_signal.wait_for(&mut requests, POLL_INTERVAL);
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            };
-
-            if let Err(error) = result {
-                tracing::error!(%error, "cannot process pin requests; retrying later");
-                // The failure may be temporary, such as a full disk.
-                let mut requests = daemon_state.requests.stored.lock();
-                daemon_state.requests.added_signal.wait_for(&mut requests, RETRY_DELAY);
-            }
+/// The worker's loop.
+fn process_queue(daemon_state: &Weak<DaemonState>) {
+    while let Some(daemon_state) = daemon_state.upgrade() {
+        if daemon_state.volume.lock().is_none() {
+            return;
         }
-    };
-    Worker::new("cairn-requests").run(work)
+
+        let queue = &daemon_state.requests;
+        let result = match queue.start_next() {
+            Ok(Some(request)) => process(&daemon_state, &request),
+            Ok(None) => {
+                queue.await_added(POLL_INTERVAL);
+                Ok(())
+            }
+            Err(error) => Err(error),
+        };
+
+        if let Err(error) = result {
+            tracing::error!(%error, "cannot process pin requests; retrying later");
+            // The failure may be temporary, such as a full disk.
+            queue.await_added(RETRY_DELAY);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ const ORIGIN_CACHE_ENTRIES: usize = 32_768;
 const HINT_CACHE_ENTRIES: usize = 65_536;
 /// Timeout for one search, and separately for the wait before it starts.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(30);
-const PAGE: usize = 1024;
+const PAGE_ENTRIES: usize = 1024;
 
 /// The path that makes a DAG public.
 struct Origin {
@@ -48,6 +48,12 @@ enum Wanted {
     Imported,
     /// A directory, with the name of one of its entries if the node lists any.
     Directory(Option<Name>),
+}
+
+/// A directory that a search has yet to visit.
+struct PendingDirectory {
+    ino: Ino,
+    path: Vec<u8>,
 }
 
 /// The gateway's policy for CIDs, with the caches of its searches.
@@ -73,7 +79,7 @@ fn refusal(id: &Cid) -> BackendError {
     BackendError::new(ErrorKind::NotFound, message)
 }
 
-fn too_slow() -> BackendError {
+fn search_timeout() -> BackendError {
     BackendError::new(ErrorKind::Timeout, "the search for this CID timed out; use /files/PATH")
 }
 
@@ -87,6 +93,11 @@ fn if_visible<T>(result: Result<T, BackendError>) -> Result<Option<T>, BackendEr
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied) => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Returns an inode's record, or `None` if it has been removed.
+fn visible_inode(volume: &Volume, ino: Ino) -> Result<Option<InodeRecord>, BackendError> {
+    if_visible(volume.namespace.inode(ino).map_err(metadata_error))
 }
 
 fn hint_key(id: &Cid) -> u64 {
@@ -105,6 +116,7 @@ impl PublicCids {
         }
     }
 
+    /// Runs `work` on a thread that may block.
     async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &Volume) -> Result<T, BackendError> + Send + 'static,
@@ -116,21 +128,22 @@ impl PublicCids {
     }
 
     /// Returns whether the path is still public and still has the origin's CID.
-    fn holds(&self, volume: &Volume, origin: &Origin) -> Result<bool, BackendError> {
+    fn is_valid(&self, volume: &Volume, origin: &Origin) -> Result<bool, BackendError> {
         let commits = volume.namespace.commits();
         let Some(found) = if_visible(self.tree.find(&origin.path))? else { return Ok(false) };
         if origin.verified_at.load(Ordering::Acquire) == commits {
             return Ok(true);
         }
 
-        let holds = if_visible(self.tree.cid(&found))?
+        let is_valid = if_visible(self.tree.cid(&found))?
             .is_some_and(|id| cid::is_equivalent(&id, &origin.root));
-        if holds {
+        if is_valid {
             origin.verified_at.store(commits, Ordering::Release);
         }
-        Ok(holds)
+        Ok(is_valid)
     }
 
+    /// Returns `path` as the origin of `root`, if it is public and has that CID.
     fn try_path(
         &self,
         volume: &Volume,
@@ -138,12 +151,13 @@ impl PublicCids {
         root: Cid,
     ) -> Result<Option<Arc<Origin>>, BackendError> {
         let origin = Origin { path, root, verified_at: AtomicU64::new(u64::MAX) };
-        Ok(self.holds(volume, &origin)?.then(|| Arc::new(origin)))
+        Ok(self.is_valid(volume, &origin)?.then(|| Arc::new(origin)))
     }
 
-    fn cached(&self, volume: &Volume, id: Cid) -> Result<Option<Arc<Origin>>, BackendError> {
+    /// Looks for an origin among the results and hints of earlier searches.
+    fn find_cached(&self, volume: &Volume, id: Cid) -> Result<Option<Arc<Origin>>, BackendError> {
         if let Some(origin) = self.origins.get(&id)
-            && self.holds(volume, &origin)?
+            && self.is_valid(volume, &origin)?
         {
             return Ok(Some(origin));
         }
@@ -190,13 +204,13 @@ impl PublicCids {
     ) -> Result<Option<Arc<Origin>>, BackendError> {
         let namespace = &volume.namespace;
         let start = Instant::now();
-        let inode = |ino| -> Result<Option<InodeRecord>, BackendError> {
-            if_visible(namespace.inode(ino).map_err(metadata_error))
-        };
 
-        let mut pending = vec![(Ino::SNAPSHOTS, SNAPSHOTS_FOLDER.to_vec()), (Ino::ROOT, vec![])];
-        while let Some((directory, path)) = pending.pop() {
-            let Some(record) = inode(directory)? else { continue };
+        let mut pending = vec![
+            PendingDirectory { ino: Ino::SNAPSHOTS, path: SNAPSHOTS_FOLDER.to_vec() },
+            PendingDirectory { ino: Ino::ROOT, path: Vec::new() },
+        ];
+        while let Some(PendingDirectory { ino: directory, path }) = pending.pop() {
+            let Some(record) = visible_inode(volume, directory)? else { continue };
             let is_searchable =
                 Principal::Anyone.may(&namespace.tree, directory, &record, Principal::SEARCH);
             if !is_searchable.map_err(metadata_error)? {
@@ -212,32 +226,24 @@ impl PublicCids {
             let mut after = Some(0);
             while let Some(cookie) = after {
                 if start.elapsed() > SEARCH_DEADLINE || volume.shutdown.is_triggered() {
-                    return Err(too_slow());
+                    return Err(search_timeout());
                 }
 
-                let page =
-                    namespace.read_directory(directory, cookie, PAGE).map_err(metadata_error)?;
+                let page = namespace
+                    .read_directory(directory, cookie, PAGE_ENTRIES)
+                    .map_err(metadata_error)?;
                 after =
                     if page.last { None } else { page.entries.last().map(|(_, last)| last.cookie) };
                 for (name, entry) in page.entries {
-                    let below = [&path, &b"/"[..], name.as_bytes()].concat();
+                    let child_path = [&path, &b"/"[..], name.as_bytes()].concat();
                     if entry.kind == FileKind::Directory {
-                        pending.push((entry.ino, below));
+                        pending.push(PendingDirectory { ino: entry.ino, path: child_path });
                         continue;
                     }
 
-                    let Some(file) = inode(entry.ino)? else { continue };
-                    let is_candidate = match (wanted, file.content) {
-                        (Wanted::File(root), Some(content)) if content != *root => {
-                            self.hints.insert(hint_key(&content), below.clone());
-                            false
-                        }
-                        (Wanted::File(_), content) => content.is_some(),
-                        _ => (namespace.tree.origin(entry.ino, &file).map_err(metadata_error)?)
-                            .and_then(|imported| imported.wide_cid())
-                            .is_some_and(|imported| cid::is_equivalent(&imported.narrow(), &id)),
-                    };
-                    if is_candidate && let Some(origin) = self.try_path(volume, below, id)? {
+                    if self.is_candidate(volume, entry.ino, &child_path, id, wanted)?
+                        && let Some(origin) = self.try_path(volume, child_path, id)?
+                    {
                         return Ok(Some(origin));
                     }
                 }
@@ -247,15 +253,42 @@ impl PublicCids {
         Ok(None)
     }
 
+    /// Returns whether the file `ino` may have the CID `id`. The path of a file with other content is
+    /// kept as a hint for later requests.
+    fn is_candidate(
+        &self,
+        volume: &Volume,
+        ino: Ino,
+        path: &[u8],
+        id: Cid,
+        wanted: &Wanted,
+    ) -> Result<bool, BackendError> {
+        let Some(file) = visible_inode(volume, ino)? else { return Ok(false) };
+        if let Wanted::File(root) = wanted {
+            let Some(content) = file.content else { return Ok(false) };
+            if content != *root {
+                self.hints.insert(hint_key(&content), path.to_vec());
+            }
+            return Ok(content == *root);
+        }
+
+        let origin = volume.namespace.tree.origin(ino, &file).map_err(metadata_error)?;
+        let imported = origin.and_then(|origin| origin.wide_cid());
+        Ok(imported.is_some_and(|imported| cid::is_equivalent(&imported.narrow(), &id)))
+    }
+
+    /// Finds a public path with this CID: in the caches, or else by a search.
     async fn origin_of(self: &Arc<Self>, id: Cid) -> Result<Option<Arc<Origin>>, BackendError> {
-        if let Some(origin) = self.blocking(move |this, volume| this.cached(volume, id)).await? {
+        if let Some(origin) =
+            self.blocking(move |this, volume| this.find_cached(volume, id)).await?
+        {
             return Ok(Some(origin));
         }
 
         let Some(wanted) = self.classify(id).await? else { return Ok(None) };
         let permit = Arc::clone(&self.searches).acquire_owned();
         let Ok(Ok(permit)) = tokio::time::timeout(SEARCH_DEADLINE, permit).await else {
-            return Err(too_slow());
+            return Err(search_timeout());
         };
         self.blocking(move |this, volume| {
             let _permit = permit;

@@ -1,4 +1,9 @@
 //! The life cycle of a daemon: open the volume, mount or serve it, wait for the stop signal, close.
+//!
+//! The steps that can fail on a bad configuration come first, so that their errors reach the user
+//! before anything is mounted. A start that fails later closes the volume again, which spares its
+//! next owner a wait. At the end, the daemon refuses new commands, waits for the running ones,
+//! drains the replication queue for a short time, and closes the volume.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -31,11 +36,12 @@ use crate::volume::identity::Identity;
 use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::mountpoint::present_path;
+use crate::volume::safety::Assessor;
 use crate::volume::startup::{Intent, NodeOptions, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
-/// How long a stopping daemon waits for the replication queue to drain. The next mount resumes the
-/// remaining work.
+/// The time that a stopping daemon waits for the replication queue to drain. The next mount resumes
+/// the remaining work.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters of a mount.
@@ -55,7 +61,7 @@ pub struct MountRequest {
     pub http: Option<SocketAddr>,
 }
 
-/// How a mount shares its volume with other machines.
+/// The way in which a mount shares its volume with other machines.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Sharing {
     #[default]
@@ -99,18 +105,7 @@ impl Daemon {
         }
 
         let volume = Arc::new(Volume::start(dir, mode, start)?);
-        let safety = crate::volume::safety::Assessor::new(&volume).assess();
-        for warning in &safety.warnings {
-            (start.notify)(&format!("warning: {warning}"));
-        }
-
-        for conflict in &safety.conflicts {
-            (start.notify)(&format!(
-                "CONFLICT {}: another copy of this volume has diverged (last written {}); both \
-                 sides are kept, see `cairn conflict show`",
-                conflict.id, conflict.written
-            ));
-        }
+        report_problems(&volume, start);
 
         let stop_signal = StopSignal::default();
         let state = DaemonState::new(&volume, mode.mountpoint.clone(), stop_signal.clone());
@@ -145,6 +140,16 @@ impl Daemon {
         if volume.follower.is_some() || self.cluster.is_some() {
             let interval = if let Sharing::Follow(interval) = sharing { *interval } else { None };
             tail::start(&self.state, interval).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// In a cluster, starts to take part in elections, and notifies the user of the result.
+    fn start_elections(&self, start: &StartOptions) -> Result<()> {
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        (start.notify)(&cluster.start_elections()?);
+        for warning in cluster.warnings() {
+            (start.notify)(&format!("warning: {warning}"));
         }
         Ok(())
     }
@@ -215,6 +220,22 @@ impl Daemon {
     }
 }
 
+/// Notifies the user of the volume's safety warnings and conflicts.
+fn report_problems(volume: &Volume, start: &StartOptions) {
+    let safety = Assessor::new(volume).assess();
+    for warning in &safety.warnings {
+        (start.notify)(&format!("warning: {warning}"));
+    }
+
+    for conflict in &safety.conflicts {
+        (start.notify)(&format!(
+            "CONFLICT {}: another copy of this volume has diverged (last written {}); both sides \
+             are kept, see `cairn conflict show`",
+            conflict.id, conflict.written
+        ));
+    }
+}
+
 /// Mounts a volume and serves it until it is unmounted.
 ///
 /// # Errors
@@ -245,14 +266,7 @@ fn mount(
     let forwards = matches!(sharing, Sharing::Cluster(cluster) if cluster.forwards);
     // A mount that forwards looks after the kernel's caches itself.
     let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared && !forwards);
-    let mut options = request.options.clone();
-    options.source = named_path(&request.volume).display().to_string();
-    options.read_only = mode.read_only;
-    if options.threads == 0 {
-        options.threads = volume.config.mount.threads as usize;
-    }
-
-    options.poll = Duration::from_micros(volume.config.mount.poll_us.into());
+    let mut options = mount_options(request, mode, &volume);
     match sharing {
         Sharing::Follow(_) if !is_shared => {
             let problem = format!(
@@ -278,11 +292,11 @@ fn mount(
         volume.namespace.facts.note_adoption().map_err(failed)?;
     }
 
-    let mut kept = super::mount_flags::of_volume(&volume, &request.mountpoint)?;
+    let mut restrictions = super::mount_flags::of_volume(&volume, &request.mountpoint)?;
     if daemon.cluster.as_ref().is_some_and(ClusterService::admits_strangers) {
-        kept.extend(["nosuid", "nodev"]);
+        restrictions.extend(["nosuid", "nodev"]);
     }
-    options.kernel_options = fuse::with_restrictions(&options.kernel_options, &kept);
+    options.kernel_options = fuse::with_restrictions(&options.kernel_options, &restrictions);
     let forwarding = daemon.cluster.as_ref().and_then(ClusterService::forwarding);
 
     if !options.read_only && volume.namespace.facts.is_adopted().map_err(failed)? {
@@ -294,6 +308,18 @@ fn mount(
     }
     let owners = Settings::load(&volume.dir).map_err(usage)?.access.owner_map();
     fuse::mount_active(&active, forwarding, &request.mountpoint, &options, owners).map_err(failed)
+}
+
+/// Completes the requested FUSE options from the volume's settings.
+fn mount_options(request: &MountRequest, mode: &VolumeMode, volume: &Volume) -> MountOptions {
+    let mut options = request.options.clone();
+    options.source = named_path(&request.volume).display().to_string();
+    options.read_only = mode.read_only;
+    if options.threads == 0 {
+        options.threads = volume.config.mount.threads as usize;
+    }
+    options.poll = Duration::from_micros(volume.config.mount.poll_us.into());
+    options
 }
 
 /// Lets later mounts and commands find the cluster. The mount works without that, as on a full disk.
@@ -325,6 +351,12 @@ fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal
     AdoptedFolder::of_volume(&volume.dir).is_some_and(|folder| folder.is_at(mountpoint))
 }
 
+/// Removes a mount from the directory tree even if it is busy.
+fn detach(mountpoint: &Path) -> Result<(), fuse::MountError> {
+    let lazy = true;
+    fuse::unmount(mountpoint, lazy)
+}
+
 /// Makes SIGTERM and SIGINT start the daemon's shutdown and unmount the volume.
 fn unmount_on_signals(volume: &Volume, mountpoint: PathBuf, stop_signal: StopSignal) {
     let dir = volume.dir.clone();
@@ -332,8 +364,8 @@ fn unmount_on_signals(volume: &Volume, mountpoint: PathBuf, stop_signal: StopSig
         stop_signal.begin();
         let mountpoint = present_path(&dir, &mountpoint);
         // Detach a busy mount. Its open files remain until their processes close them.
-        let unmounted =
-            fuse::unmount(&mountpoint, false).or_else(|_| fuse::unmount(&mountpoint, true));
+        let lazy = false;
+        let unmounted = fuse::unmount(&mountpoint, lazy).or_else(|_| detach(&mountpoint));
         if let Err(error) = unmounted {
             tracing::error!(%error, "cannot unmount");
         }
@@ -372,37 +404,17 @@ fn serve_mount(
     unmount_on_signals(&volume, request.mountpoint.clone(), daemon.stop_signal.clone());
     drop(volume);
 
-    let started = daemon.start(sharing).and_then(|()| {
-        let Some(cluster) = &daemon.cluster else { return Ok(()) };
-        (start.notify)(&cluster.start_elections()?);
-        for warning in cluster.warnings() {
-            (start.notify)(&format!("warning: {warning}"));
-        }
-        Ok(())
-    });
-
+    let started = daemon.start(sharing).and_then(|()| daemon.start_elections(&start));
     if let Err(failure) = started {
         daemon.stop_signal.begin();
-        let detached = fuse::unmount(&request.mountpoint, true).map_err(failed);
+        let detached = detach(&request.mountpoint).map_err(failed);
         if let Err(error) = detached.and_then(|()| wait_for_end(session, &daemon.stop_signal)) {
             tracing::error!(%error, "cannot unmount after the failed start");
         }
         return Err(daemon.abandon(failure));
     }
 
-    if let Some(ready) = &request.ready {
-        // The pipe is closed if the parent was killed. The mount continues.
-        if let Err(error) = tell(ready, "ok\n") {
-            tracing::warn!(%error, "cannot notify the process that started the mount");
-        }
-    }
-
-    manager.ready(&daemon.state, &request.mountpoint);
-    if host == Host::Program
-        && let Err(error) = desktop::start(&daemon.state, &request.volume, &request.mountpoint)
-    {
-        tracing::warn!(%error, "cannot show alarms on the desktop");
-    }
+    report_ready(&daemon, request, manager, host);
 
     let is_unmounted = wait_for_end(session, &daemon.stop_signal)?;
     manager.stopping();
@@ -416,6 +428,24 @@ fn serve_mount(
     }
 
     daemon.end()
+}
+
+/// Tells the parent process and the service manager that the mount is ready, and starts the desktop
+/// notifications.
+fn report_ready(daemon: &Daemon, request: &MountRequest, manager: ServiceManager, host: Host) {
+    // The pipe is closed if the parent was killed. The mount continues.
+    if let Some(ready) = &request.ready
+        && let Err(error) = tell(ready, "ok\n")
+    {
+        tracing::warn!(%error, "cannot notify the process that started the mount");
+    }
+
+    manager.ready(&daemon.state, &request.mountpoint);
+    if host == Host::Program
+        && let Err(error) = desktop::start(&daemon.state, &request.volume, &request.mountpoint)
+    {
+        tracing::warn!(%error, "cannot show alarms on the desktop");
+    }
 }
 
 /// Serves a volume over HTTP without mounting it, until it is stopped. Calls `ready` with the URL.
@@ -443,17 +473,18 @@ pub fn run_serve(
 /// Waits for the FUSE session to end. Returns `false` if open files keep it busy for too long after
 /// the stop signal.
 fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool> {
-    let gone = Shutdown::default();
-    let signal = gone.clone();
-    let woken = stop_signal.triggered.clone();
+    let session_ended = Shutdown::default();
+    let ended = session_ended.clone();
+    let stop = stop_signal.triggered.clone();
     let wait = move || {
         session.wait();
-        signal.trigger();
-        woken.trigger();
+        ended.trigger();
+        stop.trigger();
     };
     Worker::new("cairn-session").run(wait).map_err(failed)?;
+
     stop_signal.wait();
-    Ok(gone.wait(stop_signal.time_left()))
+    Ok(session_ended.wait(stop_signal.time_left()))
 }
 
 /// Waits for running commands to release the volume. After a timeout it stops the replicator, which

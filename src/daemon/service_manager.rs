@@ -14,7 +14,7 @@ use crate::runtime::{Shutdown, Worker};
 use crate::types::printable;
 use crate::volume::Volume;
 
-/// How often the line that `systemctl status` shows is brought up to date.
+/// The interval between updates of the line that `systemctl status` shows.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of reports within the watchdog's time limit.
 const WATCHDOG_REPORTS: u32 = 4;

@@ -19,7 +19,7 @@ use crate::types::printable;
 use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
-/// How long the mount may take to answer a request that needs no backend.
+/// The time that the mount may take to answer a request that needs no backend.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// Refers to a daemon's current volume without keeping it open.

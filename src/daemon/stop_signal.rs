@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use crate::runtime::Shutdown;
 
-/// How long a stopping mount waits for programs to close their files, after which those files fail
-/// with `ENOTCONN`. Well below systemd's stop timeout of 90 s.
+/// The time that a stopping mount waits for programs to close their files, after which those files
+/// fail with `ENOTCONN`. Well below systemd's stop timeout of 90 s.
 pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Records whether and when the daemon was asked to stop.

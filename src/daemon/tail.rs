@@ -18,7 +18,7 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// An idle follower's interval is the time for which it has been idle, divided by this number.
 const IDLE_DIVISOR: u32 = 4;
-/// How soon an idle follower notices that it is used.
+/// The interval at which an idle follower checks whether it is being used.
 const USE_CHECK: Duration = Duration::from_millis(500);
 
 /// Slows the polling of a follower while nothing changes and nobody reads.

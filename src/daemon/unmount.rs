@@ -1,5 +1,9 @@
 //! `cairn umount` and remounts. An unmount drains the replication queue first, and reports the
 //! files that are still waiting for replicas.
+//!
+//! If replication cannot complete, the unmount is refused unless it is forced or waiting is known
+//! to be useless. The queue is durable, so the next mount resumes whatever remains. A final
+//! checkpoint is written before the filesystem is unmounted.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -9,7 +13,7 @@ use crate::fuse;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
 use crate::protocol::progress_label::{pace_suffix, waiting_label};
-use crate::replication::{BackendState, cause_and_hint};
+use crate::replication::{BackendState, BackendStatus, cause_and_hint};
 use crate::runtime::{UseKind, uses_below};
 use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
 use crate::types::{AccessTimes, Cid, FileKind, Ino, Suggestion, counted, printable};
@@ -18,8 +22,8 @@ use crate::volume::mountpoint::present_path;
 
 /// After this long without progress, the progress report includes the cause.
 const STALL_REPORT_DELAY: Duration = Duration::from_secs(3);
-/// How long `--force` waits for the last checkpoint to reach the backends.
-const FORCED_CHECKPOINT: Duration = Duration::from_secs(5);
+/// The time that `--force` waits for the last checkpoint to reach the backends.
+const FORCED_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of paths in a report. The remaining pins are only counted.
 const MAX_LISTED_FILES: usize = 20;
 /// Maximum number of processes that are named as keeping the mount busy.
@@ -29,6 +33,22 @@ const MAX_SEARCHED_ROOTS: usize = 4096;
 /// The path search stops after this many entries or after `SEARCH_DEADLINE`.
 const MAX_SEARCHED_ENTRIES: usize = 200_000;
 const SEARCH_DEADLINE: Duration = Duration::from_secs(2);
+
+const MAX_LISTED_ERRORS: usize = 3;
+const PAGE_ENTRIES: usize = 1024;
+
+/// A directory that the path search has yet to visit.
+struct Unvisited {
+    ino: Ino,
+    path: String,
+}
+
+/// A queue length, and the time at which it was first reported.
+#[derive(Clone, Copy)]
+struct QueueSample {
+    pending: u64,
+    since: Instant,
+}
 
 /// A summary of the pins that still need replicas.
 #[derive(Default)]
@@ -43,7 +63,7 @@ struct Pending {
 }
 
 impl Pending {
-    fn of(volume: &Volume) -> Result<Self> {
+    fn collect(volume: &Volume) -> Result<Self> {
         let contents = volume.replicator.progress().pending;
         let files = if contents == 0 { Vec::new() } else { pending_paths(volume)? };
         Ok(Self {
@@ -52,6 +72,32 @@ impl Pending {
             errors: queue_errors(volume)?,
             files,
         })
+    }
+
+    /// Returns the error for an unmount that is refused because of these pins.
+    fn refusal(&self) -> Error {
+        let text = format!(
+            "{} still waiting for copies: {}.{}",
+            counted(self.contents, "file is", "files are"),
+            reasons(&self.backends, &self.errors),
+            self.files_suffix(),
+        );
+        Error::new(ErrorCode::Degraded, text).with_hint(
+            "--force unmounts anyway; it discards nothing, and the next mount resumes replication",
+        )
+    }
+
+    /// Returns the note for an unmount that leaves these pins in the queue, if there are any.
+    fn note(&self) -> Option<String> {
+        if self.contents == 0 {
+            return None;
+        }
+        Some(format!(
+            "{} queued, waiting for copies: {}.{} The next mount resumes replication",
+            counted(self.contents, "file stays", "files stay"),
+            reasons(&self.backends, &self.errors),
+            self.files_suffix(),
+        ))
     }
 
     fn files_suffix(&self) -> String {
@@ -63,14 +109,14 @@ impl Pending {
     }
 }
 
-/// Returns up to three distinct errors from the head of the queue.
+/// Returns a few distinct errors from the head of the queue.
 fn queue_errors(volume: &Volume) -> Result<Vec<String>> {
     let rows = volume.namespace.queue_page(None, MAX_LISTED_FILES).map_err(failed)?;
     let mut errors: Vec<String> = rows.into_iter().map(|(_, row)| row.last_error).collect();
     errors.retain(|reason| !reason.is_empty());
     errors.sort();
     errors.dedup();
-    errors.truncate(3);
+    errors.truncate(MAX_LISTED_ERRORS);
     Ok(errors)
 }
 
@@ -92,23 +138,25 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
     }
 
     let statuses = volume.registry.statuses().into_iter();
-    let unhealthy =
-        statuses.filter(|status| status.state != BackendState::Up || !status.last_error.is_empty());
-    unhealthy
-        .map(|status| {
-            if volume.registry.is_unplugged(&status.id) {
-                return format!("{} ({})", status.id, status.last_error);
-            }
-
-            let state = serde_json::to_value(status.state).unwrap_or_default();
-            let state = state.as_str().unwrap_or("down").to_owned();
-            let reason = match status.last_error.as_str() {
-                "" => String::new(),
-                error => format!(": {}", cause_and_hint(error)),
-            };
-            format!("{} ({state}{reason})", status.id)
-        })
+    statuses
+        .filter(|status| status.state != BackendState::Up || !status.last_error.is_empty())
+        .map(|status| describe_backend(volume, &status))
         .collect()
+}
+
+/// Returns a backend's ID with its state and last error.
+fn describe_backend(volume: &Volume, status: &BackendStatus) -> String {
+    if volume.registry.is_unplugged(&status.id) {
+        return format!("{} ({})", status.id, status.last_error);
+    }
+
+    let state = serde_json::to_value(status.state).unwrap_or_default();
+    let state = state.as_str().unwrap_or("down");
+    let reason = match status.last_error.as_str() {
+        "" => String::new(),
+        error => format!(": {}", cause_and_hint(error)),
+    };
+    format!("{} ({state}{reason})", status.id)
 }
 
 /// Returns the paths of some queued files. Pins have no back references to files, so this searches
@@ -119,11 +167,12 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
     let start = Instant::now();
     let mut visited = 0;
     let mut found = Vec::new();
-    let mut stack = vec![(Ino::ROOT, String::new())];
-    while let Some((directory, path)) = stack.pop() {
+    let mut stack = vec![Unvisited { ino: Ino::ROOT, path: String::new() }];
+    while let Some(Unvisited { ino: directory, path }) = stack.pop() {
         let mut after = 0;
         loop {
-            let page = volume.namespace.read_directory(directory, after, 1024).map_err(failed)?;
+            let page =
+                volume.namespace.read_directory(directory, after, PAGE_ENTRIES).map_err(failed)?;
             after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
             for (name, dentry) in page.entries {
                 visited += 1;
@@ -137,14 +186,9 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
                 let text = String::from_utf8_lossy(name.as_bytes());
                 let path = format!("{path}/{}", printable(&text));
                 match dentry.kind {
-                    FileKind::Directory => stack.push((dentry.ino, path)),
-                    FileKind::File => {
-                        // Ignore a file that was removed concurrently.
-                        let content =
-                            volume.namespace.inode(dentry.ino).ok().and_then(|inode| inode.content);
-                        if content.is_some_and(|root| roots.contains(&root)) {
-                            found.push(path);
-                        }
+                    FileKind::Directory => stack.push(Unvisited { ino: dentry.ino, path }),
+                    FileKind::File if has_content_in(volume, dentry.ino, &roots) => {
+                        found.push(path);
                     }
                     _ => {}
                 }
@@ -159,8 +203,14 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
     Ok(found)
 }
 
+/// Returns whether a file's content is one of `roots`. A file that was just removed has none.
+fn has_content_in(volume: &Volume, file: Ino, roots: &HashSet<Cid>) -> bool {
+    let content = volume.namespace.inode(file).ok().and_then(|inode| inode.content);
+    content.is_some_and(|root| roots.contains(&root))
+}
+
 /// Explains a refused unmount by the processes that use the mount, as far as they are visible.
-fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Error {
+fn busy_error(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Error {
     // Each process is named once.
     let mut pids = HashSet::new();
     let mut uses = Vec::new();
@@ -197,13 +247,13 @@ fn drain_with_progress(
     let mut waiting = None;
     volume.drain(deadline, &mut |replication| {
         let since = match last {
-            Some((pending, since)) if pending == replication.pending => since,
+            Some(QueueSample { pending, since }) if pending == replication.pending => since,
             _ => {
                 waiting = None;
                 Instant::now()
             }
         };
-        last = Some((replication.pending, since));
+        last = Some(QueueSample { pending: replication.pending, since });
 
         if waiting.is_none() && replication.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
             waiting = Some(waiting_label(&format!(
@@ -234,27 +284,17 @@ pub(super) fn umount(
     let started = Instant::now();
     let drained = drain_with_progress(volume, start, deadline, progress);
 
-    let is_late = deadline.is_some_and(|limit| started.elapsed() >= limit);
-    let pending = if volume.follower.is_some() { Pending::default() } else { Pending::of(volume)? };
+    let has_timed_out = deadline.is_some_and(|limit| started.elapsed() >= limit);
+    let pending =
+        if volume.follower.is_some() { Pending::default() } else { Pending::collect(volume)? };
     let mut commit_warning = None;
     match drained {
         Ok(true) => {}
         // A session without ownership cannot upload, however long it waits.
         Ok(false) if force || volume.registry.write_refusal().is_some() => {}
         // The absence of a removable disk is routine, and the note says what waits for it.
-        Ok(false) if volume.replicator.awaits_only_disks() && !is_late => {}
-        Ok(false) => {
-            let text = format!(
-                "{} still waiting for copies: {}.{}",
-                counted(pending.contents, "file is", "files are"),
-                reasons(&pending.backends, &pending.errors),
-                pending.files_suffix(),
-            );
-            return Err(Error::new(ErrorCode::Degraded, text).with_hint(
-                "--force unmounts anyway; it discards nothing, and the next mount resumes \
-                 replication",
-            ));
-        }
+        Ok(false) if volume.replicator.awaits_only_disks() && !has_timed_out => {}
+        Ok(false) => return Err(pending.refusal()),
         Err(failure) => {
             let files = counted(volume.vfs.dirty_files(), "modified file", "modified files");
             if !force {
@@ -269,33 +309,16 @@ pub(super) fn umount(
         }
     }
 
-    // A failure is tolerable: the metadata is durable, and the next mount writes a checkpoint.
-    let written = if force {
-        volume.checkpointer.checkpoint_within(false, FORCED_CHECKPOINT)
-    } else {
-        volume.checkpointer.checkpoint(false)
-    };
-    if let Err(error) = &written {
-        tracing::warn!(%error, "cannot write the final checkpoint; the next mount writes one");
-    }
+    let checkpoint = write_final_checkpoint(volume, force);
 
     let mountpoint = mountpoint.map(|path| present_path(&volume.dir, path));
     if let Some(mountpoint) = &mountpoint {
-        fuse::unmount(mountpoint, force).map_err(|error| busy(volume, mountpoint, &error))?;
+        fuse::unmount(mountpoint, force).map_err(|error| busy_error(volume, mountpoint, &error))?;
     }
 
-    let note = (pending.contents > 0).then(|| {
-        format!(
-            "{} queued, waiting for copies: {}.{} The next mount resumes replication",
-            counted(pending.contents, "file stays", "files stay"),
-            reasons(&pending.backends, &pending.errors),
-            pending.files_suffix(),
-        )
-    });
-
-    let note = match (commit_warning, note) {
-        (None, note) => note,
-        (Some(text), note) => Some(text + &note.unwrap_or_default()),
+    let note = match commit_warning {
+        Some(warning) => Some(warning + &pending.note().unwrap_or_default()),
+        None => pending.note(),
     };
 
     Ok(Unmounted {
@@ -304,8 +327,26 @@ pub(super) fn umount(
         waiting_for: pending.backends,
         files: pending.files,
         note,
-        checkpoint: written.ok().map(|status| status.sequence),
+        checkpoint,
     })
+}
+
+/// Writes a checkpoint, and returns its sequence number. A failure is only logged: the metadata is
+/// durable, and the next mount writes a checkpoint.
+fn write_final_checkpoint(volume: &Volume, force: bool) -> Option<u64> {
+    let as_base = false;
+    let written = if force {
+        volume.checkpointer.checkpoint_within(as_base, FORCED_CHECKPOINT_TIMEOUT)
+    } else {
+        volume.checkpointer.checkpoint(as_base)
+    };
+    match written {
+        Ok(status) => Some(status.sequence),
+        Err(error) => {
+            tracing::warn!(%error, "cannot write the final checkpoint; the next mount writes one");
+            None
+        }
+    }
 }
 
 /// Applies the remount options that the kernel does not enforce itself.

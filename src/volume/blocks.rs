@@ -51,6 +51,8 @@ pub(crate) fn prefetch(volume: &Volume, id: &Cid, len: Option<u64>) {
     let Ok(form) = likeliest_form(volume, &forms).map(|position| forms[position]) else { return };
     if !volume.replicator.is_here(&form).unwrap_or(true) {
         let wanted = Wanted::new(form);
-        volume.replicator.ahead(&Wanted { bytes: len.unwrap_or(wanted.bytes), ..wanted }, true);
+        let bytes = len.unwrap_or(wanted.bytes);
+        let is_whole_file = true;
+        volume.replicator.ahead(&Wanted { bytes, ..wanted }, is_whole_file);
     }
 }

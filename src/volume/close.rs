@@ -10,9 +10,13 @@ use crate::replication::Progress;
 use crate::runtime::{Shutdown, failpoint};
 use crate::types::error::{Failure, Result, failed};
 
-/// How long `close` waits for the final checkpoint to reach the backends. The next open resumes an
-/// unfinished upload.
+/// The time that `close` waits for the final checkpoint to reach the backends. The next open resumes
+/// an unfinished upload.
 const FINAL_CHECKPOINT_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The number of times that `stop` checks whether the background threads have exited.
+const EXIT_POLLS: u32 = 200;
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Volume {
     /// Commits all changes and waits for the replication queue to drain. Returns `false` if work
@@ -38,19 +42,20 @@ impl Volume {
     /// Makes the present state the whole point of each backend that has all of it. The next
     /// checkpoint records that. After a failure, those backends keep their earlier whole points.
     pub(crate) fn advance_whole_points(&self) {
-        let advance = || -> Result<()> {
-            if self.restore_points.interval().is_none()
-                || self.vfs.is_read_only()
-                || !self.whole_points.has_caught_up_backend().map_err(failed)?
-            {
-                return Ok(());
-            }
-            self.vfs.ensure_current_restore_point().map_err(failed)?;
-            self.whole_points.advance_now().map_err(failed)
-        };
-        if let Err(error) = advance() {
+        if let Err(error) = self.try_advance_whole_points() {
             tracing::warn!(%error, "cannot advance the last whole state of the backends");
         }
+    }
+
+    fn try_advance_whole_points(&self) -> Result<()> {
+        if self.restore_points.interval().is_none()
+            || self.vfs.is_read_only()
+            || !self.whole_points.has_caught_up_backend().map_err(failed)?
+        {
+            return Ok(());
+        }
+        self.vfs.ensure_current_restore_point().map_err(failed)?;
+        self.whole_points.advance_now().map_err(failed)
     }
 
     /// Commits all changes, writes a final checkpoint and shuts down. Pending replication stays in
@@ -63,7 +68,8 @@ impl Volume {
         failpoint::reach("daemon.end.committed");
 
         self.events.flush();
-        let written = self.checkpointer.checkpoint_within(false, FINAL_CHECKPOINT_DEADLINE);
+        let as_base = false;
+        let written = self.checkpointer.checkpoint_within(as_base, FINAL_CHECKPOINT_DEADLINE);
         failpoint::reach("daemon.end.checkpointed");
 
         spending::save_if_changed(&self.namespace, &self.registry, &mut Spending::new());
@@ -119,8 +125,8 @@ impl Volume {
 
         // Wait for the background threads to exit, so that the engine's files are released.
         let pause = Shutdown::default();
-        for _ in 0..200 {
-            if Arc::strong_count(&namespace) == 1 || pause.wait(Duration::from_millis(25)) {
+        for _ in 0..EXIT_POLLS {
+            if Arc::strong_count(&namespace) == 1 || pause.wait(EXIT_POLL_INTERVAL) {
                 break;
             }
         }

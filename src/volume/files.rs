@@ -78,8 +78,10 @@ impl Volume {
     fn create_node(&self, names: &[Name], kind: FileKind, mode: u32) -> Result<Ino, VfsError> {
         let (name, parents) = names.split_last().ok_or(Errno::EXIST)?;
         let parent = self.vfs.resolve(parents)?;
-        let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        Ok(self.vfs.make(parent, name, kind, (mode, 0), owner, b"")?.ino)
+        let uid = rustix::process::geteuid().as_raw();
+        let gid = rustix::process::getegid().as_raw();
+        let rdev = 0;
+        Ok(self.vfs.make(parent, name, kind, (mode, rdev), (uid, gid), b"")?.ino)
     }
 
     /// Calls `work` with an open handle, which is released even if `work` fails.

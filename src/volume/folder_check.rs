@@ -46,15 +46,23 @@ pub(crate) fn check_folder(volume: &Path) -> Result<()> {
         matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
     };
     match try_calls(&scratch.itself()) {
-        Err((feature, error)) if !is_full(&error) => Err(unsupported(volume, feature, error)),
+        Err(FailedFeature { feature, error }) if !is_full(&error) => {
+            Err(unsupported(volume, feature, error))
+        }
         _ => Ok(()),
     }
 }
 
+/// A required feature whose system call has failed.
+struct FailedFeature {
+    feature: &'static str,
+    error: io::Error,
+}
+
 /// Exercises each required feature in `scratch`, whose path must fit a socket address. The error
 /// names the first one that failed.
-fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
-    let lacks = |feature| move |error| (feature, error);
+fn try_calls(scratch: &Path) -> Result<(), FailedFeature> {
+    let lacks = |feature| move |error| FailedFeature { feature, error };
     let first = scratch.join("first");
     let second = scratch.join("second");
     let dir = File::open(scratch).map_err(lacks("opening directories"))?;
@@ -62,7 +70,8 @@ fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
 
     let file = File::create_new(&first).map_err(lacks("creating files"))?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)
-        .map_err(|errno| ("file locks", errno.into()))?;
+        .map_err(io::Error::from)
+        .map_err(lacks("file locks"))?;
     file.set_len(2).and_then(|()| file.write_all_at(b"x", 1)).map_err(lacks("random writes"))?;
     file.sync_all().map_err(lacks("fsync"))?;
     File::create_new(&second).map_err(lacks("creating files"))?;

@@ -1,4 +1,10 @@
 //! The identity of a volume (`volume.json`), and the lock that gives one process the folder.
+//!
+//! A folder is a volume exactly if it has an [`Identity`]. The file also records the folder's
+//! format, so that an older release refuses a folder that it would misread.
+//!
+//! The [`Lock`] is an `flock` on the file `lock`, so it ends with its process. The file's content
+//! only informs other processes: it names the holder, and says whether waiting is worthwhile.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek};
@@ -11,7 +17,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::folder_check::unsupported;
-use crate::runtime::{Shutdown, base_directory, is_replaceable};
+use crate::runtime::{Shutdown, base_directory, is_replaceable, replace_file};
 use crate::types::error::{Error, ErrorCode, Failure, busy, not_found};
 use crate::types::{Suggestion, Timestamp, VolumeId, WriterId};
 
@@ -24,7 +30,7 @@ const DEFAULT_VOLUME: &str = "cairn/default";
 /// Number of retries when the lock is held, `LOCK_PAUSE` apart.
 const LOCK_TRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// How long to wait for a lock holder that is shutting down.
+/// The time to wait for a lock holder that is shutting down.
 const CLOSING_TIMEOUT: Duration = Duration::from_mins(1);
 /// Written after the pid in the lock file when the holder is shutting down.
 const CLOSING_MARKER: &str = "ending";
@@ -72,7 +78,7 @@ impl Identity {
     /// for a newer format or an I/O error.
     pub fn load(volume: &Path) -> Result<Self, Failure> {
         #[derive(Deserialize)]
-        struct Head {
+        struct FormatHeader {
             format: u32,
         }
 
@@ -81,23 +87,23 @@ impl Identity {
             std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => {
                 not_a_volume(volume)
             }
-            _ => Error::new(ErrorCode::Failed, format!("{}: {error}", path.display())),
+            _ => io_failure(&path, &error),
         })?;
 
-        let damaged = |e: serde_json::Error| {
+        let damaged = |error: serde_json::Error| {
             let text = format!(
-                "{} is damaged: {e}; run `cairn recover` to restore the volume from a backend",
+                "{} is damaged: {error}; run `cairn recover` to restore the volume from a backend",
                 path.display()
             );
             Error::new(ErrorCode::Damaged, text)
         };
 
-        let head: Head = serde_json::from_slice(&bytes).map_err(damaged)?;
-        if head.format > FORMAT {
+        let header: FormatHeader = serde_json::from_slice(&bytes).map_err(damaged)?;
+        if header.format > FORMAT {
             let text = format!(
                 "{} has format {}, but this cairn supports only up to {FORMAT}; use a newer cairn",
                 volume.display(),
-                head.format
+                header.format
             );
             return Err(Error::new(ErrorCode::Failed, text).into());
         }
@@ -124,14 +130,18 @@ impl Identity {
     /// `Failed` if the file cannot be written.
     pub fn store(&self, volume: &Path) -> Result<(), Failure> {
         let path = Self::path(volume);
-        let failed =
-            |e: std::io::Error| Error::new(ErrorCode::Failed, format!("{}: {e}", path.display()));
         let text = serde_json::to_vec_pretty(self)
-            .map_err(|e| Error::new(ErrorCode::Failed, e.to_string()))?;
-        Ok(crate::runtime::replace_file(&path, &text, 0o666).map_err(failed)?)
+            .map_err(|error| Error::new(ErrorCode::Failed, error.to_string()))?;
+        replace_file(&path, &text, 0o666).map_err(|error| io_failure(&path, &error))?;
+        Ok(())
     }
 }
 
+fn io_failure(path: &Path, error: &std::io::Error) -> Error {
+    Error::new(ErrorCode::Failed, format!("{}: {error}", path.display()))
+}
+
+/// Returns the error for a folder that has no identity, with the next step.
 pub(crate) fn not_a_volume(dir: &Path) -> Error {
     let next = if dir.join(RECOVERY_MARKER).exists() {
         "its recovery has not finished, so run the same `cairn recover` again"
@@ -179,8 +189,7 @@ impl Lock {
     /// `Busy`, with the holder's pid, if another process holds the lock.
     pub fn take(volume: &Path) -> Result<Self, Failure> {
         let path = volume.join("lock");
-        let failed =
-            |e: std::io::Error| Error::new(ErrorCode::Failed, format!("{}: {e}", path.display()));
+        let failed = |error| io_failure(&path, &error);
         let mut file = File::options()
             .read(true)
             .write(true)
@@ -194,7 +203,7 @@ impl Lock {
         let pause = Shutdown::default();
         let start = Instant::now();
         let mut retries = 0;
-        let mut logged = false;
+        let mut has_logged = false;
         loop {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
@@ -204,18 +213,19 @@ impl Lock {
 
             let mut holder = String::new();
             file.rewind().and_then(|()| file.read_to_string(&mut holder)).map_err(failed)?;
-            let mut words = holder.split_whitespace();
-            let pid = words.next().unwrap_or("?");
-            let is_closing = words.next() == Some(CLOSING_MARKER);
-            if is_closing && !logged {
-                tracing::info!(volume = %volume.display(), pid, "waiting for the previous mount to shut down");
-                logged = true;
+            let mut fields = holder.split_whitespace();
+            let pid = fields.next().unwrap_or("?");
+            let is_closing = fields.next() == Some(CLOSING_MARKER);
+            if is_closing && !has_logged {
+                let volume = volume.display();
+                tracing::info!(%volume, pid, "waiting for the previous mount to shut down");
+                has_logged = true;
             }
 
             let keep_waiting =
                 retries < LOCK_TRIES || (is_closing && start.elapsed() < CLOSING_TIMEOUT);
             if !keep_waiting || pause.wait(LOCK_PAUSE) {
-                return Err(Self::refusal(volume, pid, is_closing).into());
+                return Err(Self::busy_error(volume, pid, is_closing).into());
             }
             retries += 1;
         }
@@ -225,7 +235,7 @@ impl Lock {
         Ok(lock)
     }
 
-    fn refusal(volume: &Path, pid: &str, is_closing: bool) -> Error {
+    fn busy_error(volume: &Path, pid: &str, is_closing: bool) -> Error {
         let shown = volume.display();
         let text = if is_closing {
             format!("{shown} is still being closed by process {pid}; try again after it exits")

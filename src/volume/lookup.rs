@@ -3,7 +3,9 @@
 use rustix::io::Errno;
 
 use super::handle::Volume;
+use crate::backends::ErrorKind;
 use crate::metadata::{InodeFlags, MetadataError};
+use crate::replication::ReplicationError;
 use crate::types::error::{Error, ErrorCode, PathError, Result, usage};
 use crate::types::{BackendId, Ino, Name, printable, printable_path};
 use crate::vfs::VfsError;
@@ -35,11 +37,9 @@ pub(crate) fn vfs_failure(error: VfsError, context: &str) -> Error {
     let code = match &error {
         VfsError::Metadata(MetadataError::NotFound) => ErrorCode::NotFound,
         VfsError::Metadata(MetadataError::NotPermitted(InodeFlags::REASON)) => ErrorCode::Denied,
-        VfsError::Replication(crate::replication::ReplicationError::BelowLevel { .. }) => {
-            ErrorCode::Degraded
-        }
-        VfsError::Replication(crate::replication::ReplicationError::Backend(cause))
-            if cause.kind == crate::backends::ErrorKind::Full =>
+        VfsError::Replication(ReplicationError::BelowLevel { .. }) => ErrorCode::Degraded,
+        VfsError::Replication(ReplicationError::Backend(cause))
+            if cause.kind == ErrorKind::Full =>
         {
             ErrorCode::Degraded
         }
@@ -53,14 +53,14 @@ pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String)> {
     let shown = printable_path(path);
     let parts = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
     let names: Result<Vec<Name>, _> = parts.map(Name::new).collect();
-    let names = names.map_err(|e| usage(format!("{shown}: {e}")))?;
+    let names = names.map_err(|error| usage(format!("{shown}: {error}")))?;
     Ok((names, if shown.is_empty() { "/".into() } else { shown }))
 }
 
 /// Returns the inode at `path` in the volume, and a printable form of the path for messages.
 pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
     let (names, shown) = split_path(path)?;
-    let ino = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &shown))?;
+    let ino = volume.vfs.resolve(&names).map_err(|error| vfs_failure(error, &shown))?;
     Ok((ino, shown))
 }
 

@@ -1,5 +1,9 @@
 //! Opens a volume: builds its components from the bottom layer up, and starts replication,
 //! checkpoints and the event log.
+//!
+//! Opening locks the folder, runs the [`Startup`] sequence to obtain the metadata and the backends,
+//! and then starts the [`Stages`] above them. It ends by assuming the session's [`Role`]. If any step
+//! fails, the shutdown signal stops the threads that have already started.
 
 mod role;
 mod stages;
@@ -12,7 +16,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use self::role::Role;
-use self::stages::Stages;
+use self::stages::{Components, Stages};
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::mountpoint::transition::Transition;
@@ -27,13 +31,13 @@ use crate::backends::journal::vote::Term;
 use crate::config::{Config, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{EmbeddedEngine, EventLog, History, PathFinder};
-use crate::replication::{BackendCollector, Events, Evictor, Registry, WholePoints};
+use crate::replication::{Events, Registry};
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::space_reserve;
 use crate::types::error::{Error, ErrorCode, Failure, Result, busy, failed, usage};
 use crate::types::{VolumeId, WriterId};
 
-/// How long opening a volume waits for its backends to be claimed and compared.
+/// The time that opening a volume waits for its backends to be claimed and compared.
 pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Gives a failure the code for damage, if the metadata of the volume in `dir` is known to have any.
@@ -76,6 +80,7 @@ impl Volume {
         })
     }
 
+    /// Builds all components. Their threads run until `shutdown` is triggered.
     fn build(
         dir: &Path,
         mode: &VolumeMode,
@@ -118,7 +123,7 @@ impl Volume {
             Arc::new(EventLog::open(&dir.join("events"), Arc::clone(&namespace)).map_err(failed)?);
         let activity = registry.activity().clone();
         let events = Events::with_activity(Arc::clone(&namespace), Arc::clone(&clock), activity)
-            .map_err(|e| metadata_failure(dir, &e))?;
+            .map_err(|error| metadata_failure(dir, &error))?;
 
         let stages = Stages {
             dir,
@@ -135,22 +140,10 @@ impl Volume {
             shutdown: &shutdown,
         };
 
-        let store = stages.open_store(start.handover())?;
-        let replicator = stages.start_replicator(&store, backends, &reads_shutdown)?;
-        let checkpointer = stages.start_checkpointer(session)?;
-        let vfs = stages.open_filesystem(profile, &store, &replicator, &checkpointer)?;
-        stages.start_event_log(&log)?;
+        let Components { store, replicator, checkpointer, vfs, collector, evictor, whole_points } =
+            stages.start(start.handover(), backends, session, profile, &reads_shutdown, &log)?;
 
         let Settings { config, restore_points, .. } = settings;
-        let collector = Arc::new(BackendCollector::new(
-            &replicator,
-            Arc::clone(&checkpointer),
-            dir.join("collect"),
-            identity.id,
-        ));
-        let evictor = Arc::new(Evictor::new(&replicator, Arc::clone(&store)));
-        let whole_points =
-            Arc::new(WholePoints::new(&replicator, Arc::clone(&checkpointer), Arc::clone(&store)));
         let schedule_log = match start.handover() {
             Some(handover) => Arc::clone(&handover.schedule_log),
             None => Arc::new(ScheduleLog::open(dir)),
@@ -262,6 +255,7 @@ impl LockedDirectory {
     }
 }
 
+/// Creates the backend registry, with the write access and the term that the session has.
 fn new_registry(
     dir: &Path,
     volume: VolumeId,

@@ -37,14 +37,14 @@ pub(crate) fn user_name(uid: u32) -> String {
     }
 }
 
-fn shown(dir: &Path) -> String {
+fn display_path(dir: &Path) -> String {
     printable(&dir.to_string_lossy())
 }
 
 fn cannot_open(dir: &Path, error: io::Error) -> Error {
     match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotADirectory => not_a_volume(dir),
-        _ => failed(format!("{}: {error}", shown(dir))),
+        _ => failed(format!("{}: {error}", display_path(dir))),
     }
 }
 
@@ -55,10 +55,18 @@ fn fuse_user(device: u64) -> Option<u32> {
     mount.path_option("user_id")?.to_str()?.parse().ok().filter(|user| *user != 0)
 }
 
-/// Returns the owners of the [`OWNER_ENTRIES`], with their names. Unreadable ones are left out.
-fn entry_owners(directory: &Directory) -> impl Iterator<Item = (&'static str, u32)> {
-    let owner = |name| Some((name, directory.entry(name).symlink_metadata().ok()?.uid()));
-    OWNER_ENTRIES.into_iter().filter_map(owner)
+/// An entry of the volume's directory, and its owner.
+struct OwnedEntry {
+    name: &'static str,
+    user: u32,
+}
+
+/// Returns the owners of the [`OWNER_ENTRIES`]. Unreadable entries are left out.
+fn entry_owners(directory: &Directory) -> impl Iterator<Item = OwnedEntry> {
+    OWNER_ENTRIES.into_iter().filter_map(|name| {
+        let metadata = directory.entry(name).symlink_metadata().ok()?;
+        Some(OwnedEntry { name, user: metadata.uid() })
+    })
 }
 
 fn hand_to_root(dir: &Path) -> Suggestion {
@@ -79,12 +87,12 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
     if !is_trusted(owner) {
         if caller == 0
             && owner == stat.st_uid
-            && entry_owners(&directory).any(|(_, user)| user == 0)
+            && entry_owners(&directory).any(|entry| entry.user == 0)
         {
             return Err(usage(format!(
                 "root has been running the volume {}, but its directory belongs to {}, who could \
                  make root run any command",
-                shown(dir),
+                display_path(dir),
                 user_name(owner),
             ))
             .with_hint(format!(
@@ -97,10 +105,12 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
         return Ok(Ownership::Other(owner));
     }
 
-    if let Some((name, user)) = entry_owners(&directory).find(|(_, user)| !is_trusted(*user)) {
+    if let Some(OwnedEntry { name, user }) =
+        entry_owners(&directory).find(|entry| !is_trusted(entry.user))
+    {
         return Err(usage(format!(
             "`{name}` in the volume {} belongs to {}, who could make it run any command",
-            shown(dir),
+            display_path(dir),
             user_name(user),
         ))
         .with_hint(format!(
@@ -113,7 +123,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
     if caller == 0 && others_can_write && Identity::exists(&directory.itself()) {
         return Err(usage(format!(
             "other users can write to the volume {}, and could make root run any command",
-            shown(dir),
+            display_path(dir),
         ))
         .with_hint(format!(
             "check its cairn.toml, and run {}; if its filesystem has no permissions, mount that \
@@ -132,7 +142,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
 
 /// Returns the error for a volume of another user.
 pub(crate) fn foreign_volume(dir: &Path, owner: u32) -> Error {
-    let problem = format!("{} belongs to {}", shown(dir), user_name(owner));
+    let problem = format!("{} belongs to {}", display_path(dir), user_name(owner));
     if !geteuid().is_root() {
         return failed(problem).with_hint("run this command as that user");
     }
@@ -155,7 +165,7 @@ pub(crate) fn own_volume(dir: &Path) -> Result<PathBuf> {
 pub(crate) fn own_new_volume(dir: &Path) -> Result<PathBuf> {
     if geteuid().is_root() && is_replaceable(dir) {
         Directory::create_all(dir, 0o700)
-            .map_err(|error| failed(format!("{}: {error}", shown(dir))))?;
+            .map_err(|error| failed(format!("{}: {error}", display_path(dir))))?;
     } else if !dir.is_dir() {
         return Ok(dir.to_owned());
     }
@@ -169,7 +179,7 @@ pub(crate) fn replaceable_warning(dir: &Path) -> Option<String> {
         format!(
             "another user can rename or hide the volume folder {}, which would stop its next \
              mount; move it to a directory that only root can change, such as /var/lib/cairn",
-            shown(&named)
+            display_path(&named)
         )
     })
 }

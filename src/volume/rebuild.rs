@@ -41,6 +41,11 @@ const READY: &str = "ready";
 /// A marker file that exists if the new metadata has the same tree as the old.
 const SAME_TREE: &str = "same-tree";
 
+/// The content of [`READY`] that discards the old metadata.
+const DISCARD_OLD: &str = "";
+/// The cache size of the metadata engine while new metadata is built, in bytes.
+const ENGINE_CACHE: u64 = 64 << 20;
+
 /// The result of an attempt to fast-forward.
 pub(crate) enum Outcome {
     /// The new metadata is staged; [`finish`] moves it into place.
@@ -154,7 +159,8 @@ impl Stage {
             new.set_backend_record(&id, Some(&record))?;
         }
 
-        let loaded = load_head(head, new, &checkpoints, false)?;
+        let is_own_head = false;
+        let loaded = load_head(head, new, &checkpoints, is_own_head)?;
         copy_index(&index_of(old), &index_of(new))?;
         copy_local_replicas(old, new)?;
 
@@ -170,12 +176,18 @@ impl Stage {
             BlockCheck::begin(new)?;
         }
 
+        let events = self.dir.join("events");
         match survey.backends.first() {
             Some(surveyed) => {
-                let dirs = (checkpoints.as_path(), &*self.dir.join("events"));
-                recover_events(&surveyed.backend, &head.manifest, dirs, new, &survey.bridge)?;
+                recover_events(
+                    &surveyed.backend,
+                    &head.manifest,
+                    (&checkpoints, &events),
+                    new,
+                    &survey.bridge,
+                )?;
             }
-            None => fs::create_dir(self.dir.join("events"))?,
+            None => fs::create_dir(events)?,
         }
 
         for (subject, detail) in recovered.unsent.events() {
@@ -222,7 +234,7 @@ impl Stage {
         });
 
         for spec in &recovered.backends {
-            if specs.iter().all(|known| known.id != spec.id) {
+            if specs.iter().all(|existing| existing.id != spec.id) {
                 specs.push(spec.clone());
             }
         }
@@ -237,7 +249,7 @@ impl Stage {
     }
 
     /// Counts the pins that exist only on this disk and that the new tree does not reference.
-    fn stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
+    fn count_stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
         let mut stranded = 0;
         let mut failure = None;
 
@@ -331,7 +343,7 @@ pub(crate) fn fast_forward(
         }
     };
 
-    let stranded = stage.stranded(old.namespace).map_err(failed)?;
+    let stranded = stage.count_stranded(old.namespace).map_err(failed)?;
     if stranded > 0 {
         let files = crate::types::counted(stranded, "file", "files");
         let reason = format!("it would drop {files} that only this disk has");
@@ -339,7 +351,7 @@ pub(crate) fn fast_forward(
     }
 
     stage.adopt_settings(dir, old.namespace, &recovered, survey)?;
-    stage.commit(&format!("fast-forwarded to {recovered}"), "")?;
+    stage.commit(&format!("fast-forwarded to {recovered}"), DISCARD_OLD)?;
     Ok(Outcome::Staged(recovered.unsent))
 }
 
@@ -354,11 +366,12 @@ pub(crate) fn switch(
     super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
     let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
     stage.adopt_settings(dir, old.namespace, &recovered, survey)?;
-    stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")?;
+    stage.commit(
+        &format!("conflict {} resolved; switched to {recovered}", conflict.id),
+        DISCARD_OLD,
+    )?;
     Ok(recovered.unsent)
 }
-
-const ENGINE_CACHE: u64 = 64 << 20;
 
 /// Opens an empty namespace in `dir/meta`.
 pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace> {
@@ -402,11 +415,12 @@ pub(crate) fn note_backends(
     Ok(())
 }
 
+/// Marks a backend's record as draining if the tree says that it is being drained.
 fn resume_draining(namespace: &Namespace, id: &BackendId) -> Result<(), MetadataError> {
     if !namespace.facts.is_draining(id)? {
         return Ok(());
     }
-    let found = namespace.backend_records()?.into_iter().find(|(known, _)| known == id);
+    let found = namespace.backend_records()?.into_iter().find(|(recorded, _)| recorded == id);
     let mut record = found.map(|(_, record)| record).unwrap_or_default();
     record.draining = true;
     namespace.set_backend_record(id, Some(&record))

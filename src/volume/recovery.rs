@@ -7,6 +7,7 @@
 
 mod fit;
 pub(crate) mod held_folders;
+mod known_backends;
 pub(super) mod unfinished;
 pub(crate) mod whole;
 pub(crate) mod wrong_source;
@@ -18,6 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::known_backends::{KnownBackends, MarkerMatch};
 use self::whole::{Gaps, Wanted, Wholeness};
 use super::backend::connect::{PACK_INDEX_DIR, open_reader};
 use super::backend::keys::{self, CredentialPrompt};
@@ -34,7 +36,7 @@ use crate::backends::encryption::state::StateFile;
 use crate::backends::{Backend, BackendSpec, Topic, archived_error, has_met_archived, pinned_disk};
 use crate::config::{Config, FileOwner, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
+use crate::metadata::{EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
     BlockCheck, Loss, LossList, NamedFiles, RecoverSource, Recovered, ReplicationError,
     SavedPatches, Survey, Surveyed, Unreadable, Unsent, Version, VolumeSummary, choose_volume,
@@ -42,14 +44,14 @@ use crate::replication::{
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
 use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
-use crate::types::{BackendId, FileKind, Ino, Timestamp};
+use crate::types::{BackendId, FileKind, Ino};
 
 /// Timeout for listing the checkpoints of each backend other than the one the user named.
 pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
 /// Limit on discovery rounds: a newer head may list more backends, which may have a still newer
 /// head.
 const DISCOVERY_ROUNDS: usize = 8;
-/// How long a recovery looks for the blocks of large files, before it leaves the rest to the mount.
+/// The time limit for checking the blocks of large files. The mount checks the rest.
 const BLOCK_CHECK_TIME: Duration = Duration::from_secs(10);
 /// If a volume has more large files than this, the recovery leaves all their blocks to the mount.
 const BLOCK_CHECK_FILES: u64 = 10_000;
@@ -84,7 +86,7 @@ pub(crate) struct Recovery {
     pub wholeness: Wholeness,
     /// The owner of the top directory.
     pub owner: FileOwner,
-    /// Where the volume was mounted, if it has adopted a folder. See [`SavedSettings::folder`].
+    /// The folder that the volume has adopted, if any. See [`SavedSettings::folder`].
     pub folder: Option<String>,
 }
 
@@ -254,7 +256,8 @@ pub(super) struct Discovered {
 }
 
 impl Discovered {
-    pub fn from(
+    /// Opens the backend that the user named, and surveys every backend that it leads to.
+    pub fn starting_at(
         dir: &Path,
         options: &RecoverOptions,
         prompt: CredentialPrompt<'_>,
@@ -305,18 +308,24 @@ impl Discovered {
         Ok(Self { named, source: source.backend, addresses, survey, saved })
     }
 
+    /// Makes each backend rely on its first listing, which saves requests in a short-lived reader.
+    fn trust_listings(&self) {
+        for surveyed in &self.survey.backends {
+            surveyed.backend.trust_listing();
+        }
+    }
+
     /// Returns the error for a backend that has archived objects. Missing data may be in them, so it
     /// must be neither rolled back nor reported as lost.
-    fn archived(&self) -> Option<Error> {
+    fn archive_error(&self) -> Option<Error> {
         let mut backends = self.addresses.iter().zip(&self.survey.backends);
         let (spec, surveyed) =
             backends.find(|(_, surveyed)| has_met_archived(&*surveyed.backend))?;
         Some(archived_error(ErrorCode::Failed, spec, &*surveyed.backend))
     }
 
-    /// Matches a checkpoint's backends with those that were found. Returns them, and the survey with
-    /// their ids.
-    pub fn identify(&self, url: &str, specs: Vec<BackendSpec>) -> Result<(KnownBackends, Survey)> {
+    /// Matches a checkpoint's backends with those that were found.
+    pub fn identify(&self, url: &str, specs: Vec<BackendSpec>) -> Result<Identified> {
         let surveyed_at = |spec: &BackendSpec| {
             let index = self.addresses.iter().position(|address| address.is_same_place(spec))?;
             self.survey.backends.get(index)
@@ -325,7 +334,13 @@ impl Discovered {
             let saved = self.saved.as_ref().and_then(|saved| saved.markers.get(&spec.id).copied());
             let marker = surveyed_at(spec).map_or(saved, |surveyed| surveyed.backend.id());
             let is_source = marker.is_some() && marker == self.source.id();
-            is_source.then(|| surveyed_at(spec).is_some())
+            if !is_source {
+                MarkerMatch::OtherBackend
+            } else if surveyed_at(spec).is_some() {
+                MarkerMatch::Alias
+            } else {
+                MarkerMatch::Relocated
+            }
         };
 
         let backends = KnownBackends::with_source(url, &self.named, specs, &by_marker)?;
@@ -333,8 +348,15 @@ impl Discovered {
             surveyed_at(spec).map(|surveyed| Surveyed { id: spec.id.clone(), ..surveyed.clone() })
         });
         let survey = Survey { backends: renamed.collect(), ..self.survey.clone() };
-        Ok((backends, survey))
+        Ok(Identified { backends, survey })
     }
+}
+
+/// The result of [`Discovered::identify`].
+pub(super) struct Identified {
+    pub backends: KnownBackends,
+    /// The surveyed backends, under the ids that the checkpoint gives them.
+    survey: Survey,
 }
 
 /// Returns the part of `survey` that only a holder of the volume's keys can have written.
@@ -377,27 +399,22 @@ fn load(
     wanted: Wanted,
     prompt: CredentialPrompt<'_>,
 ) -> Result<LoadedVolume> {
-    let mut discovered = Discovered::from(dir, options, prompt)?;
-    for surveyed in &discovered.survey.backends {
-        surveyed.backend.trust_listing();
-    }
+    let mut discovered = Discovered::starting_at(dir, options, prompt)?;
+    discovered.trust_listings();
 
     let namespace = new_namespace(dir)?;
     let checkpoints = dir.join("checkpoints");
-    let loaded = load_newest(
-        &mut discovered.survey,
-        &namespace,
-        &checkpoints,
-        &discovered.source.location(),
-    );
-    let loaded = loaded.map_err(|error| discovered.archived().unwrap_or(cannot_load(error)))?;
+    let location = discovered.source.location();
+    let loaded = load_newest(&mut discovered.survey, &namespace, &checkpoints, &location)
+        .map_err(|error| discovered.archive_error().unwrap_or(cannot_load(error)))?;
 
-    let (backends, survey) =
+    let Identified { backends, survey } =
         discovered.identify(&options.from, loaded.recovered.backends.clone())?;
     let markers = discovered.saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
 
-    let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
+    let Totals { files, bytes } =
+        linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
     let lost_creations = loaded.lost_creations.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
@@ -406,13 +423,13 @@ fn load(
         loaded.check_into(&namespace, &survey, &mut losses).map_err(failed)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
 
-    let lost_changes = lost_changes
-        .map(|inodes| lost_in_journal(&namespace, &inodes, &lost_creations, &mut losses));
-    let lost_changes = lost_changes.transpose().map_err(failed)?;
-    let removed_files = match recovered.unsent.missing.count {
-        0 => 0,
-        _ => remove_unsent(&namespace, |_| Ok(false), SystemClock.now()).map_err(failed)?.count,
+    let lost_changes = match lost_changes {
+        Some(inodes) => Some(
+            lost_in_journal(&namespace, &inodes, &lost_creations, &mut losses).map_err(failed)?,
+        ),
+        None => None,
     };
+    let removed_files = remove_missing_files(&namespace, &recovered.unsent)?;
     let unchecked_files = check_blocks(&namespace, &survey).map_err(failed)?;
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
     note_backends(&namespace, &backends.specs, &survey, &recovered.manifest, &markers)?;
@@ -432,20 +449,17 @@ fn load(
         || gaps.has_unreadable_files
         || has_lost_checkpoint
         || lost_changes.is_some();
-    if has_gaps && let Some(error) = discovered.archived() {
+    if has_gaps && let Some(error) = discovered.archive_error() {
         return Err(error);
     }
 
     let wholeness = whole::examine(&namespace, &reachable, gaps, wanted).map_err(failed)?;
-    namespace
-        .holdings
-        .save_coverage()
-        .and_then(|()| namespace.engine().persist())
-        .map_err(failed)?;
+    namespace.holdings.save_coverage().map_err(failed)?;
+    namespace.engine().persist().map_err(failed)?;
 
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
-    let settings = RestoredSettings::default();
+
     let root = namespace.inode(Ino::ROOT).map_err(failed)?;
     let recovery = Recovery {
         files,
@@ -461,13 +475,23 @@ fn load(
         has_unreadable_names: survey.backends.iter().all(has_unreadable_names)
             && !survey.backends.is_empty(),
         unreachable,
-        settings,
+        settings: RestoredSettings::default(),
         conflicts: 0,
         wholeness,
         owner: FileOwner { uid: root.uid, gid: root.gid },
         folder: discovered.saved.as_ref().and_then(|saved| saved.folder.clone()),
     };
     Ok(LoadedVolume { recovery, specs: backends.specs, saved: discovered.saved })
+}
+
+/// Removes the files that never reached a backend, and returns their number.
+fn remove_missing_files(namespace: &Namespace, unsent: &Unsent) -> Result<u64> {
+    if unsent.missing.count == 0 {
+        return Ok(0);
+    }
+    // A new folder has no cached blocks.
+    let removed = remove_unsent(namespace, |_| Ok(false), SystemClock.now()).map_err(failed)?;
+    Ok(removed.count)
 }
 
 /// Downloads the volume's event log from the backend that the user named, and adds the event of
@@ -481,9 +505,14 @@ fn restore_event_log(
 ) -> Result<()> {
     let checkpoints = dir.join("checkpoints");
     let events = dir.join("events");
-    let dirs = (checkpoints.as_path(), events.as_path());
-    recover_events(&discovered.source, &recovered.manifest, dirs, namespace, bridge)
-        .map_err(failed)?;
+    recover_events(
+        &discovered.source,
+        &recovered.manifest,
+        (&checkpoints, &events),
+        namespace,
+        bridge,
+    )
+    .map_err(failed)?;
 
     let backend = discovered.named.id.as_str();
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, backend);
@@ -509,8 +538,14 @@ fn has_unreadable_names(surveyed: &Surveyed) -> bool {
     surveyed.backend.notices().iter().any(|notice| notice.topic == Topic::UnreadableNames)
 }
 
+/// The number of files in a tree, and their total size.
+struct Totals {
+    files: u64,
+    bytes: u64,
+}
+
 /// Returns the manifest's file count and size without the orphans, which the next session deletes.
-fn linked_totals(namespace: &Namespace, manifest: &Manifest) -> Result<(u64, u64), MetadataError> {
+fn linked_totals(namespace: &Namespace, manifest: &Manifest) -> Result<Totals, MetadataError> {
     let mut files = manifest.files;
     let mut bytes = manifest.bytes;
     for ino in namespace.orphans()? {
@@ -520,9 +555,10 @@ fn linked_totals(namespace: &Namespace, manifest: &Manifest) -> Result<(u64, u64
             bytes = bytes.saturating_sub(inode.size);
         }
     }
-    Ok((files, bytes))
+    Ok(Totals { files, bytes })
 }
 
+/// Adjusts the total size `bytes` for the changes that only the journal has.
 fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, MetadataError> {
     for (ino, chain) in namespace.chains.all() {
         match namespace.inode(ino) {
@@ -642,12 +678,8 @@ fn discover(
         let Some(best) = survey.heads().into_iter().next() else { break };
         let mut new = Vec::new();
         let tombstones = survey.backends.iter().flat_map(|surveyed| &surveyed.heads.tombstone);
-        for (id, url) in best
-            .manifest
-            .backends
-            .iter()
-            .chain(tombstones.flat_map(|surveyed| &surveyed.remaining.backends))
-        {
+        let successors = tombstones.flat_map(|tombstone| &tombstone.remaining.backends);
+        for (id, url) in best.manifest.backends.iter().chain(successors) {
             let Ok(id) = id.parse() else { continue };
             let spec = BackendSpec { id, url: url.clone() }.without_auth();
             if !tried.iter().any(|known| known.is_same_place(&spec)) {
@@ -673,81 +705,6 @@ fn discover(
     }
 
     Ok(addresses)
-}
-
-/// The backends of a recovered volume.
-pub(super) struct KnownBackends {
-    pub(super) specs: Vec<BackendSpec>,
-    /// The backend whose address differs from the one in the checkpoint.
-    moved: Option<BackendId>,
-    /// Backends that the checkpoint lists at that new address, which are therefore aliases.
-    dropped: Vec<BackendId>,
-}
-
-impl KnownBackends {
-    /// Finds the backend that the user named among the checkpoint's `specs`: by the id in the URL,
-    /// by its address, or by its marker. Otherwise it is added.
-    ///
-    /// `by_marker` is `Some` for a backend with the named one's marker id, and says whether it
-    /// still answers at its old address.
-    fn with_source(
-        url: &str,
-        named: &BackendSpec,
-        mut specs: Vec<BackendSpec>,
-        by_marker: &dyn Fn(&BackendSpec) -> Option<bool>,
-    ) -> Result<Self> {
-        let mut moved = None;
-        let mut dropped = Vec::new();
-        let given = BackendSpec::given_id(url).map_err(usage)?;
-        let by_id = specs.iter().position(|known| Some(&known.id) == given.as_ref());
-        let by_address = || specs.iter().position(|known| known.is_same_place(named));
-        let relocated = || specs.iter().position(|known| by_marker(known) == Some(false));
-        if let Some(index) = by_id.or_else(by_address).or_else(relocated) {
-            let known = &mut specs[index];
-            if known.is_same_place(named) {
-                *known = known.with_auth_of(named);
-            } else {
-                let id = known.id.clone();
-                *known = known.moved_to(named);
-                let aliases =
-                    specs.iter().filter(|alias| alias.is_same_place(named) && alias.id != id);
-                dropped.extend(aliases.map(|alias| alias.id.clone()));
-                specs.retain(|spec| !dropped.contains(&spec.id));
-                moved = Some(id);
-            }
-        } else if specs.iter().all(|known| by_marker(known).is_none()) {
-            let taken: Vec<_> = specs.iter().map(|known| known.id.clone()).collect();
-            let added = BackendSpec::parse(url, &taken).map_err(usage)?;
-            let known = taken.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            tracing::warn!(
-                backend = %added.id, %known,
-                "the volume does not know this backend, so it is added; if it is a known one at a \
-                 new address, recover into a new folder with id=ID in the URL"
-            );
-            specs.push(added);
-        }
-
-        // The checkpoint may predate the backend's conversion.
-        for spec in
-            specs.iter_mut().filter(|spec| named.is_encrypted() && spec.is_same_place(named))
-        {
-            *spec = spec.encrypted();
-        }
-        Ok(Self { specs, moved, dropped })
-    }
-
-    fn forget_dropped(&self, namespace: &Namespace) -> Result<(), MetadataError> {
-        self.dropped.iter().try_for_each(|id| namespace.forget_backend(id).map(drop))
-    }
-
-    /// A backend at a new address may be an incomplete copy, so its copies are verified.
-    fn distrust_moved(&self, namespace: &Namespace, now: Timestamp) -> Result<(), MetadataError> {
-        let record = BackendRecord { trusted_since: now, ..BackendRecord::default() };
-        match &self.moved {
-            Some(id) => namespace.set_backend_record(id, Some(&record)),
-            None => Ok(()),
-        }
-    }
 }
 
 impl Volume {

@@ -1,4 +1,8 @@
 //! The history of scheduled runs, kept in `schedules.json`, and the runs in progress.
+//!
+//! A schedule has no timer of its own. Its next run is computed from its [`ScheduleRecord`]: one
+//! interval after the last success, or after a growing delay if the last run failed. The nodes of a
+//! cluster exchange their records, and the most recent one wins.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -59,13 +63,13 @@ pub(crate) struct ScheduleRecord {
     pub runs: Vec<ScheduleRun>,
 }
 
-fn later(time: Timestamp, by: Duration) -> Timestamp {
+fn add_seconds(time: Timestamp, by: Duration) -> Timestamp {
     let seconds = time.seconds.saturating_add(by.as_secs().try_into().unwrap_or(i64::MAX));
     Timestamp { seconds, nanoseconds: 0 }
 }
 
 fn overdue_after(due: Timestamp, timing: Timing) -> Timestamp {
-    later(due, timing.every.max(MIN_LATENESS))
+    add_seconds(due, timing.every.max(MIN_LATENESS))
 }
 
 impl ScheduleRecord {
@@ -86,17 +90,17 @@ impl ScheduleRecord {
         let next = match self.failed {
             // Damage does not pass by itself, and finding it again reads the whole target.
             Some((failed_at, _)) if self.last_result() == Some(RunResult::Damaged) => {
-                later(failed_at, timing.every)
+                add_seconds(failed_at, timing.every)
             }
             Some((failed_at, count)) => {
                 let delay = RETRY_DELAY.saturating_mul(1 << count.saturating_sub(1).min(16));
-                later(failed_at, delay.min(timing.every))
+                add_seconds(failed_at, delay.min(timing.every))
             }
             None => self.due(task, timing, &TimeZone::system()),
         };
 
         // Further ahead than one interval means that the clock was set back.
-        let limit = later(now, timing.every + Duration::from_hours(2));
+        let limit = add_seconds(now, timing.every + Duration::from_hours(2));
         if next.seconds > limit.seconds { now } else { next }
     }
 
@@ -118,6 +122,17 @@ impl ScheduleRecord {
             Some(_) => self.runs.iter().rfind(|run| run.result != RunResult::Interrupted),
             None => None,
         }
+    }
+
+    /// Returns when the last run that counts was recorded: the start of a success, or the end of a
+    /// failure.
+    fn last_activity(&self) -> Option<Timestamp> {
+        self.succeeded.max(self.failed.map(|(failed_at, _)| failed_at))
+    }
+
+    /// Returns whether this record has a later run than `other` or, in a tie, is the older record.
+    fn supersedes(&self, other: &Self) -> bool {
+        self.last_activity().cmp(&other.last_activity()).then(other.since.cmp(&self.since)).is_gt()
     }
 
     fn last_result(&self) -> Option<RunResult> {
@@ -210,6 +225,7 @@ impl ScheduleLog {
         value
     }
 
+    /// Reads the record of a schedule, which is created as in [`Self::update`].
     pub fn read<T>(
         &self,
         spec: &ScheduleSpec,
@@ -225,18 +241,12 @@ impl ScheduleLog {
 
     /// Takes the records of another node that has run the same schedules more recently.
     pub fn merge(&self, theirs: BTreeMap<String, ScheduleRecord>) {
-        let rank = |record: &ScheduleRecord| {
-            (
-                record.succeeded.max(record.failed.map(|(failed_at, _)| failed_at)),
-                std::cmp::Reverse(record.since),
-            )
-        };
         let mut records = self.records.lock();
         let mut is_changed = false;
         for (name, new) in theirs {
             if let Some(own) = records.get_mut(&name)
                 && own.subject == new.subject
-                && rank(own) < rank(&new)
+                && new.supersedes(own)
             {
                 // The fingerprint of a backup is valid only for the folder that has made it.
                 *own = ScheduleRecord { backup: None, ..new };

@@ -22,6 +22,8 @@ use crate::vfs::VfsError;
 /// The newest format of `place.json`.
 const FORMAT: u32 = 1;
 
+const PAGE_ENTRIES: usize = 1024;
+
 /// The location of an import's temporary tree, stored in `place.json`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,6 +31,13 @@ struct ImportTarget {
     format: u32,
     parent: u64,
     name: String,
+}
+
+/// A directory that is removed once it has been emptied.
+struct PendingRemoval {
+    parent: Ino,
+    name: Name,
+    ino: Ino,
 }
 
 /// A spool directory, removed on drop.
@@ -72,7 +81,10 @@ impl Spool {
 
     /// Keeps the directory, so that the next open cleans up the import.
     pub fn leave(self) {
-        tracing::warn!(path = %self.0.keep().display(), "a partial import remains; the next mount removes it");
+        tracing::warn!(
+            path = %self.0.keep().display(),
+            "a partial import remains; the next mount removes it"
+        );
     }
 }
 
@@ -108,7 +120,7 @@ impl Volume {
 
     /// Recursively removes a file or directory that the kernel has never looked up.
     pub(crate) fn remove_tree(&self, parent: Ino, name: &Name) -> Result<()> {
-        let fs_error = |e| vfs_failure(e, "clean-up of an import");
+        let fs_error = |error| vfs_failure(error, "clean-up of an import");
         let (top, row) = match self.vfs.lookup(parent, name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(()),
             found => found.map_err(fs_error)?,
@@ -117,18 +129,18 @@ impl Volume {
             return self.vfs.remove_unannounced(parent, name).map_err(fs_error);
         }
 
-        let mut stack = vec![(parent, name.clone(), top)];
-        while let Some((parent, name, ino)) = stack.pop() {
-            let page = self.namespace.read_directory(ino, 0, 1024).map_err(failed)?;
+        let mut stack = vec![PendingRemoval { parent, name: name.clone(), ino: top }];
+        while let Some(PendingRemoval { parent, name, ino }) = stack.pop() {
+            let page = self.namespace.read_directory(ino, 0, PAGE_ENTRIES).map_err(failed)?;
             if page.entries.is_empty() {
                 self.vfs.remove_unannounced(parent, &name).map_err(fs_error)?;
                 continue;
             }
 
-            stack.push((parent, name, ino));
+            stack.push(PendingRemoval { parent, name, ino });
             for (child, dentry) in page.entries {
                 if dentry.kind == FileKind::Directory {
-                    stack.push((ino, child, dentry.ino));
+                    stack.push(PendingRemoval { parent: ino, name: child, ino: dentry.ino });
                 } else {
                     self.vfs.remove_unannounced(ino, &child).map_err(fs_error)?;
                 }
@@ -158,7 +170,11 @@ fn read_target(folder: &Path) -> Result<Option<ImportTarget>> {
             target.format
         ))),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "an import was interrupted before it created any file");
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "an import was interrupted before it created any file"
+            );
             Ok(None)
         }
     }

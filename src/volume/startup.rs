@@ -1,11 +1,20 @@
 //! The steps that precede a volume's background work: opening its backends, acquiring ownership,
 //! and fast-forwarding stale metadata.
+//!
+//! The backends may have changed while this folder was closed. A session therefore *surveys* them
+//! first, reading their ownership records and newest checkpoints. A writer then takes ownership, so
+//! that no other machine can go on writing. If the backends are ahead of this folder, its metadata is
+//! rebuilt from their checkpoint. A follower's folder takes a separate path, on which a writing
+//! session *promotes* it.
+
+mod alias_search;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use self::alias_search::{MarkerCheck, PossibleAlias, Unmerged, find_alias};
 use super::backend::aliases;
 use super::backend::connect::{OPEN_DEADLINE, PACK_INDEX_DIR, open_backend_within};
 use super::conflicts;
@@ -72,8 +81,15 @@ pub(crate) struct Handover {
     pub bridge: Bridge,
     /// Whether the old session uses the spare pack indexes. The next one uses the others.
     pub uses_spare_indexes: bool,
-    /// The follower, and the filesystem that serves its tree until the next session does.
-    pub following: Option<(Arc<Follower>, Arc<Vfs>)>,
+    pub following: Option<RunningFollower>,
+}
+
+/// The follower of a session that is being replaced.
+#[derive(Clone)]
+pub(crate) struct RunningFollower {
+    pub follower: Arc<Follower>,
+    /// The filesystem that serves the follower's tree until the next session does.
+    pub vfs: Arc<Vfs>,
 }
 
 /// Options for a session of a cluster's node. One that does not write either follows, or is a
@@ -143,6 +159,7 @@ pub(crate) struct Started {
     pub follower: Option<Arc<Follower>>,
 }
 
+/// Returns the backends that were opened, by id.
 fn reachable(backends: &[Attached]) -> Vec<(BackendId, Arc<dyn Backend>)> {
     let opened = |attached: &Attached| {
         Some((attached.spec.id.clone(), attached.opened.as_ref().ok()?.clone()))
@@ -168,7 +185,7 @@ impl Startup<'_> {
             Some(handover) => Arc::clone(&handover.namespace),
             None => self.open_namespace()?,
         };
-        if Follower::is_following(&namespace).map_err(|e| metadata_failure(self.dir, &e))? {
+        if Follower::is_following(&namespace).map_err(|error| metadata_failure(self.dir, &error))? {
             return self.run_follower(config, namespace);
         }
 
@@ -197,24 +214,7 @@ impl Startup<'_> {
         let slow = survey.backends.len() < reachable.len();
         let conflicts =
             Conflicts::open(&Conflicts::folder(&checkpoints), &history).map_err(failed)?;
-        let rebuilt = match &self.options.switch_to {
-            Some(id) => {
-                let conflict = conflicts::find(&conflicts.list(), Some(id))?;
-                let old = OldTree { namespace: &namespace, history: &history };
-                self.report_unsent(&rebuild::switch(self.dir, old, &conflict, &survey)?);
-                true
-            }
-            // The tree of a cluster's node is in use, so only a follower's updates may replace it.
-            None if self.options.node.is_some() => {
-                if standing(&namespace, &history, &mut survey).map_err(failed)? != Relation::Known {
-                    let text = "the backends have newer changes, which this node must load first";
-                    return Err(busy(text));
-                }
-                false
-            }
-            None => self.fast_forward(&namespace, &history, &conflicts, &mut survey)?,
-        };
-
+        let rebuilt = self.stage_rebuild(&namespace, &history, &conflicts, &mut survey)?;
         if rebuilt {
             drop((namespace, backends, reachable, survey));
             rebuild::finish(self.dir)?;
@@ -228,6 +228,35 @@ impl Startup<'_> {
         }
 
         Ok(Started { namespace, backends, session, slow, follower: None })
+    }
+
+    /// Stages new metadata if the session switches sides in a conflict, or the backends are ahead.
+    /// Returns whether it did.
+    fn stage_rebuild(
+        &self,
+        namespace: &Namespace,
+        history: &LocalHistory,
+        conflicts: &Conflicts,
+        survey: &mut Survey,
+    ) -> Result<bool> {
+        if let Some(id) = &self.options.switch_to {
+            let conflict = conflicts::find(&conflicts.list(), Some(id))?;
+            let old = OldTree { namespace, history };
+            self.report_unsent(&rebuild::switch(self.dir, old, &conflict, survey)?);
+            return Ok(true);
+        }
+
+        // The tree of a cluster's node is in use, so only a follower's updates may replace it.
+        if self.options.node.is_some() {
+            if standing(namespace, history, survey).map_err(failed)? != Relation::Known {
+                return Err(busy(
+                    "the backends have newer changes, which this node must load first",
+                ));
+            }
+            return Ok(false);
+        }
+
+        self.fast_forward(namespace, history, conflicts, survey)
     }
 
     /// Loads this folder's history. Metadata that is older than its own checkpoints is damaged.
@@ -273,9 +302,9 @@ impl Startup<'_> {
         }
 
         let running = self.options.handover().and_then(|handover| handover.following.as_ref());
-        let running = running.filter(|(follower, _)| !follower.is_finished());
-        let follower = if let Some((follower, _)) = running {
-            Arc::clone(follower)
+        let running = running.filter(|running| !running.follower.is_finished());
+        let follower = if let Some(running) = running {
+            Arc::clone(&running.follower)
         } else {
             let checkpoints = self.dir.join("checkpoints");
             let opened = Follower::open(Arc::clone(&namespace), self.identity.id, &checkpoints);
@@ -286,7 +315,7 @@ impl Startup<'_> {
         let mut backends = self.attach_backends(&namespace)?;
         let start = Instant::now();
         if writes {
-            let reader = running.map(|(_, vfs)| vfs.tree_reader());
+            let reader = running.map(|running| running.vfs.tree_reader());
             // A backend that the last checkpoint adds may hold still newer changes.
             while !self.promote(&follower, reader, &mut session, &namespace, &backends)? {
                 backends = self.attach_backends(&namespace)?;
@@ -350,10 +379,21 @@ impl Startup<'_> {
             .map_err(failed)?;
         let unsent = rolled_back.unsent;
         if rolled_back.has_undone_acknowledged {
-            super::recovery::whole::hold_if_mixed(namespace, &survey, &unsent, true)
-                .map_err(failed)?;
+            super::recovery::whole::hold_if_mixed(
+                namespace,
+                &survey,
+                &unsent,
+                rolled_back.has_undone_acknowledged,
+            )
+            .map_err(failed)?;
         }
 
+        self.report_lost_changes(&unsent);
+        Ok(true)
+    }
+
+    /// Tells the user how many files a promotion has rolled back or removed, if any.
+    fn report_lost_changes(&self, unsent: &Unsent) {
         let lost = unsent.earlier.count + unsent.missing.count;
         if lost > 0 {
             let files = counted(lost, "file", "files");
@@ -361,16 +401,16 @@ impl Startup<'_> {
                 "the previous writer had not uploaded the latest changes to {files}"
             ));
         }
-        Ok(true)
     }
 
     fn open_namespace(&self) -> Result<Arc<Namespace>> {
         let meta = self.dir.join("meta");
         let memory = self.memory;
         let engine = EmbeddedEngine::open_sized(&meta, memory.engine_cache, memory.memtable());
-        let engine: Arc<dyn Engine> = Arc::new(engine.map_err(|e| metadata_failure(self.dir, &e))?);
+        let engine: Arc<dyn Engine> =
+            Arc::new(engine.map_err(|error| metadata_failure(self.dir, &error))?);
         let namespace = Namespace::open(engine, SystemClock.now());
-        Ok(Arc::new(namespace.map_err(|e| metadata_failure(self.dir, &e))?))
+        Ok(Arc::new(namespace.map_err(|error| metadata_failure(self.dir, &error))?))
     }
 
     fn session(&self, config: &Config, namespace: &Namespace) -> Result<Session> {
@@ -418,7 +458,7 @@ impl Startup<'_> {
         let records = || -> Result<BTreeMap<BackendId, BackendRecord>> {
             Ok(namespace.backend_records().map_err(failed)?.into_iter().collect())
         };
-        let known = records()?;
+        let stored_records = records()?;
         let deadline = Duration::from_secs(config.replication.call_deadline_s);
         let indexes = self.index_folder();
         let keys = KeyStore::of_volume(self.dir);
@@ -427,28 +467,35 @@ impl Startup<'_> {
         let needs_all = self.is_elected() && !self.registry.voting.has_voters();
         let silence = if needs_all { SURVEY_DEADLINE } else { OPEN_DEADLINE };
         let attach = |spec: &BackendSpec| {
-            let record = known.get(&spec.id).cloned().unwrap_or_default();
+            let record = stored_records.get(&spec.id).cloned().unwrap_or_default();
             if self.is_deferred(spec) {
                 let opened = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
-                return Ok((Attached { spec: spec.clone(), record, opened }, None));
+                let attached = Attached { spec: spec.clone(), record, opened };
+                return Ok(Unmerged { attached, marker: MarkerCheck::NotCompared });
             }
 
             let writes = self.options.intent.writes() && !record.read_only;
             let as_opened = if writes { spec.clone() } else { spec.read_only() };
+            let mountpoint = self.mode.mountpoint.as_deref();
+            let create = false;
             let opened = open_backend_within(
                 &as_opened,
                 &indexes,
                 keys.clone(),
-                self.mode.mountpoint.as_deref(),
-                false,
+                mountpoint,
+                create,
                 silence,
             )?;
 
             let opened = opened.map(|backend| wrap::for_spec(backend, deadline, spec));
             let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
-            let marker = opened.as_ref().ok().and_then(|backend| backend.id());
-            let has_expected_marker = expected.map(|expected| Some(expected) == marker);
-            Ok((Attached { spec: spec.clone(), record, opened }, has_expected_marker))
+            let actual = opened.as_ref().ok().and_then(|backend| backend.id());
+            let marker = match expected {
+                None => MarkerCheck::NotCompared,
+                Some(_) if expected == actual => MarkerCheck::Matches,
+                Some(_) => MarkerCheck::Differs,
+            };
+            Ok(Unmerged { attached: Attached { spec: spec.clone(), record, opened }, marker })
         };
 
         let attached = in_parallel(&config.backends, attach).into_iter().collect::<Result<_>>()?;
@@ -470,30 +517,30 @@ impl Startup<'_> {
             || (node.handover.is_none() && node_of(&spec.url).is_some())
     }
 
-    /// Merges the backends that are the same storage, and returns those that remain. The flag
-    /// beside each of `backends` says whether it has the marker that was recorded for it, and is
-    /// `None` if none was recorded.
+    /// Merges the backends that are the same storage, and returns those that remain.
     fn merge_aliases(
         &self,
         namespace: &Namespace,
-        mut backends: Vec<(Attached, Option<bool>)>,
+        mut backends: Vec<Unmerged>,
     ) -> Result<Vec<Attached>> {
         // When two backends are aliases, the first in this order is kept.
-        backends.sort_by_key(|(attached, has_expected_marker)| {
-            (*has_expected_marker == Some(false), attached.record.draining)
+        backends.sort_by_key(|backend| {
+            (backend.marker == MarkerCheck::Differs, backend.attached.record.draining)
         });
 
         let mut kept: Vec<Attached> = Vec::new();
-        for (mut attached, has_expected_marker) in backends {
-            match self.find_alias(&attached, has_expected_marker, &kept) {
-                Some((primary, Some(true))) if has_expected_marker != Some(false) => {
+        for Unmerged { mut attached, marker } in backends {
+            match find_alias(&attached, marker, &kept, self.bridge) {
+                Some(PossibleAlias { primary, is_confirmed: true })
+                    if marker != MarkerCheck::Differs =>
+                {
                     let now = SystemClock.now();
                     let notice =
                         aliases::merge(self.dir, namespace, &attached.spec.id, &primary, now)?;
                     (self.options.notify)(&notice);
                     continue;
                 }
-                Some((primary, _)) => attached.opened = Err(alias_error(&primary)),
+                Some(alias) => attached.opened = Err(alias_error(&alias.primary)),
                 None => {}
             }
 
@@ -501,33 +548,6 @@ impl Startup<'_> {
             kept.push(attached);
         }
         Ok(kept)
-    }
-
-    /// Returns the first of `others` that may be the same storage as `attached`, and the result of
-    /// [`aliases::is_alias`] for it.
-    fn find_alias(
-        &self,
-        attached: &Attached,
-        has_expected_marker: Option<bool>,
-        others: &[Attached],
-    ) -> Option<(BackendId, Option<bool>)> {
-        let backend = attached.opened.as_ref().ok()?;
-        for other in others {
-            let Ok(other_backend) = &other.opened else { continue };
-            let is_alias = aliases::is_alias(
-                (&other.spec, other_backend),
-                (&attached.spec, backend),
-                self.bridge,
-            );
-
-            // If the probe is inconclusive, backends that were distinct before are treated as copies.
-            let is_distinct = is_alias == Some(false)
-                || (is_alias.is_none() && has_expected_marker == Some(true));
-            if !is_distinct {
-                return Some((other.spec.id.clone(), is_alias));
-            }
-        }
-        None
     }
 
     /// Logs why a backend could not be opened, unless that was to be expected.
@@ -544,7 +564,8 @@ impl Startup<'_> {
         }
     }
 
-    /// Returns the election, if the volume has voters.
+    /// Claims the backends for this session, and fences their previous owner. Returns the election, if
+    /// the volume has voters.
     fn take_ownership(
         &self,
         survey: &mut Survey,
@@ -593,16 +614,7 @@ impl Startup<'_> {
                 session.floor = floor_after(survey);
                 Ok(None)
             }
-            Ok(Takeover::Refused(owner)) => {
-                let written = survey.heads().first().map(|head| head.manifest.created);
-                let active = written.unwrap_or_default().max(owner.updated).to_system();
-                let active = humantime::format_rfc3339_seconds(active);
-                Err(busy(format!("the volume is in use on {owner}, last active {active}"))
-                    .with_hint(
-                        "unmount it there, mount it here with --read-only, or use --take-over to \
-                         stop that mount's writes",
-                    ))
-            }
+            Ok(Takeover::Refused(owner)) => Err(in_use_error(survey, &owner)),
             Err(error) => Err(busy(error.to_string())),
         }
     }
@@ -646,7 +658,7 @@ impl Startup<'_> {
     ) -> Result<bool> {
         let checkpoints = self.dir.join("checkpoints");
         let staged =
-            namespace.chains.staged_chains().map_err(|e| metadata_failure(self.dir, &e))?;
+            namespace.chains.staged_chains().map_err(|error| metadata_failure(self.dir, &error))?;
         if self.options.handover().is_some()
             || staged.iter().all(|(_, _, record)| Staging::has_bytes(&record.pages))
         {
@@ -712,6 +724,17 @@ impl Startup<'_> {
 
         Ok(false)
     }
+}
+
+/// Returns the error for a volume whose `owner` is still running.
+fn in_use_error(survey: &Survey, owner: &OwnerRecord) -> Error {
+    let written = survey.heads().first().map(|head| head.manifest.created);
+    let active = written.unwrap_or_default().max(owner.updated).to_system();
+    let active = humantime::format_rfc3339_seconds(active);
+    busy(format!("the volume is in use on {owner}, last active {active}")).with_hint(
+        "unmount it there, mount it here with --read-only, or use --take-over to stop that \
+         mount's writes",
+    )
 }
 
 /// Returns the sequence number above which a session continues after it has fenced another.

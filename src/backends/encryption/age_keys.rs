@@ -47,14 +47,14 @@ impl KeyPair {
     }
 }
 
-/// Returns a new private key as text.
-pub(super) fn generate(post_quantum: bool) -> String {
-    let text = if post_quantum {
-        age::pq::Identity::generate().to_string()
-    } else {
-        age::x25519::Identity::generate().to_string()
-    };
-    text.expose_secret().to_owned()
+/// Returns a new X25519 private key as text.
+pub(super) fn generate_classic() -> String {
+    age::x25519::Identity::generate().to_string().expose_secret().to_owned()
+}
+
+/// Returns a new post-quantum private key as text.
+pub(super) fn generate_post_quantum() -> String {
+    age::pq::Identity::generate().to_string().expose_secret().to_owned()
 }
 
 pub(super) fn parse_recipient(text: &str) -> Option<Recipient> {

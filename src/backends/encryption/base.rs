@@ -27,6 +27,9 @@ use crate::types::{Block, Cid, cid};
 
 /// Names that one step of a conversion rewrites.
 const NAMES_PER_STEP: usize = 16;
+
+/// Publishing never lowers the oldest accepted epoch, so this value leaves it unchanged.
+const KEEP_OLDEST_EPOCH: u32 = 0;
 /// The lengths of the journal objects that can hold records. Shorter objects are fences, and longer
 /// ones are never read.
 const SEGMENT_BYTES: Range<u64> = 8..128 << 20;
@@ -57,7 +60,7 @@ impl EncryptedBase {
     }
 
     /// Returns the storage of unencrypted blocks, if a conversion is unfinished.
-    async fn converting(&self) -> Result<Option<&dyn Backend>> {
+    async fn plaintext_store(&self) -> Result<Option<&dyn Backend>> {
         self.session.ready().await?;
         Ok(if self.session.accepts_plaintext() { self.unencrypted_blocks() } else { None })
     }
@@ -70,7 +73,7 @@ impl EncryptedBase {
     }
 
     /// Returns the journal of the underlying backend, after loading the keys.
-    async fn segments(&self) -> Result<&dyn JournalStore> {
+    async fn journal_store(&self) -> Result<&dyn JournalStore> {
         self.session.ready().await?;
         let unsupported =
             || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
@@ -90,9 +93,10 @@ impl EncryptedBase {
         let _exclusive = self.names.write().await;
         let mut outdated = Vec::new();
         for (name, value) in session.storage.names("").await? {
-            match names::decrypt(&keys, oldest_epoch, &name, &value) {
-                Some((target, id)) if id != key.id => outdated.push((name, target)),
-                _ => {}
+            if let Some(decrypted) = names::decrypt(&keys, oldest_epoch, &name, &value)
+                && decrypted.key_id != key.id
+            {
+                outdated.push((name, decrypted.target));
             }
         }
 
@@ -102,6 +106,7 @@ impl EncryptedBase {
         Ok(!outdated.is_empty())
     }
 
+    /// Returns whether the journal holds records that are not encrypted with the key of this ID.
     async fn has_outdated_segment(&self, key: &str) -> Result<bool> {
         let Some(store) = self.base().journal() else { return Ok(false) };
         for (name, len) in store.list_segments().await? {
@@ -146,7 +151,7 @@ impl Backend for EncryptedBase {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        let Some(plain) = self.converting().await? else {
+        let Some(plain) = self.plaintext_store().await? else {
             let text = format!("{} has no block {cid}", self.location());
             return Err(BackendError::new(ErrorKind::NotFound, text));
         };
@@ -154,7 +159,7 @@ impl Backend for EncryptedBase {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        match self.converting().await? {
+        match self.plaintext_store().await? {
             Some(plain) => plain.presence(cids).await,
             None => Ok(vec![Presence::Absent; cids.len()]),
         }
@@ -171,14 +176,14 @@ impl Backend for EncryptedBase {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
-        match self.converting().await? {
+        match self.plaintext_store().await? {
             Some(plain) => plain.delete_many(cids).await,
             None => Ok(()),
         }
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
-        match self.converting().await? {
+        match self.plaintext_store().await? {
             Some(plain) => plain.list(from, limit).await,
             None => Ok(ListPage::default()),
         }
@@ -197,11 +202,12 @@ impl Backend for EncryptedBase {
         let mut found = self.session.storage.names(prefix).await?;
         let keys = self.session.keys();
         for (name, value) in &mut found {
-            let target = names::decrypt(&keys, oldest_epoch, name, value);
-            if target.is_none() {
+            if let Some(decrypted) = names::decrypt(&keys, oldest_epoch, name, value) {
+                *value = decrypted.target;
+            } else {
                 self.session.note_unknown_key();
+                *value = cid::of_nothing();
             }
-            *value = target.map_or_else(cid::of_nothing, |(target, _)| target);
         }
 
         self.session.refuse_if_rotated().await?;
@@ -230,8 +236,8 @@ impl Backend for EncryptedBase {
     /// Brings the key files, the head and the names up to date, in that order.
     async fn compact(&self) -> Result<bool> {
         self.session.ready().await?;
-        self.session.publish(0).await?;
-        AuthenticatedStore(Arc::clone(&self.session)).sign().await?;
+        self.session.publish(KEEP_OLDEST_EPOCH).await?;
+        AuthenticatedStore { session: Arc::clone(&self.session) }.sign().await?;
         self.session.update_state(|state| state.needs_repair = false)?;
         Ok(self.reencrypt_names().await? || self.base().compact().await?)
     }
@@ -317,7 +323,7 @@ impl JournalStore for EncryptedBase {
     }
 
     async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
-        self.segments().await?.create_segment(name, data).await
+        self.journal_store().await?.create_segment(name, data).await
     }
 
     async fn append_to_segment(
@@ -327,19 +333,19 @@ impl JournalStore for EncryptedBase {
         data: Bytes,
         successor: &str,
     ) -> Result<bool> {
-        self.segments().await?.append_to_segment(name, offset, data, successor).await
+        self.journal_store().await?.append_to_segment(name, offset, data, successor).await
     }
 
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
-        self.segments().await?.read_segment(name, len).await
+        self.journal_store().await?.read_segment(name, len).await
     }
 
     async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
         self.session.refuse_if_rotated().await?;
-        self.segments().await?.list_segments().await
+        self.journal_store().await?.list_segments().await
     }
 
     async fn delete_segments(&self, names: &[String]) -> Result<()> {
-        self.segments().await?.delete_segments(names).await
+        self.journal_store().await?.delete_segments(names).await
     }
 }

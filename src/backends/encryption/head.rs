@@ -16,6 +16,9 @@ use super::signed::Signed;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, empty_head};
 
+/// The number of attempts to replace a head that other writers keep changing.
+const SIGN_ATTEMPTS: usize = 8;
+
 /// The signed content: the plain head, and a generation that reveals a replayed older head.
 #[derive(Serialize, Deserialize)]
 struct Body {
@@ -23,23 +26,38 @@ struct Body {
     head: String,
 }
 
+/// A head that has been checked.
+struct CheckedHead {
+    state: HeadState,
+    /// Whether the head is authentic and signed with the current key.
+    is_current: bool,
+}
+
+impl CheckedHead {
+    fn outdated(state: HeadState) -> Self {
+        Self { state, is_current: false }
+    }
+}
+
 /// The pack store of an encrypted backend. Only the head is changed on its way through.
-pub(super) struct AuthenticatedStore(pub Arc<Session>);
+pub(super) struct AuthenticatedStore {
+    pub session: Arc<Session>,
+}
 
 impl AuthenticatedStore {
     fn inner(&self) -> &dyn PackStore {
-        &*self.0.storage.packs
+        &*self.session.storage.packs
     }
 
     /// Returns the purpose that the head is signed for. It has the backend's ID, so the head of
     /// another backend is not authentic here.
     fn purpose(&self) -> String {
-        format!("head {}", self.0.storage.id)
+        format!("head {}", self.session.storage.id)
     }
 
-    /// Returns the head, and whether it is signed with the current key.
-    async fn read_head(&self, known: Option<&Tag>) -> Result<(HeadState, bool)> {
-        let session = &self.0;
+    /// Reads and authenticates the head. One that fails is reported, and read as empty.
+    async fn read_head(&self, known: Option<&Tag>) -> Result<CheckedHead> {
+        let session = &self.session;
         session.ready().await?;
 
         // Taken first, so that a concurrent update does not make this read look like a replay.
@@ -49,9 +67,9 @@ impl AuthenticatedStore {
             HeadState::Is(bytes, tag) => (bytes, tag),
             HeadState::None if known_generation > 0 => {
                 session.report_damage("the pack head is missing")?;
-                return Ok((HeadState::None, false));
+                return Ok(CheckedHead::outdated(HeadState::None));
             }
-            other => return Ok((other, false)),
+            other => return Ok(CheckedHead::outdated(other)),
         };
 
         let keys = session.keys();
@@ -62,32 +80,39 @@ impl AuthenticatedStore {
                 if body.generation >= known_generation {
                     self.record_generation(body.generation)?;
                     let is_current = signed.key == session.key().id;
-                    return Ok((HeadState::Is(body.head.into(), tag), is_current));
+                    return Ok(CheckedHead {
+                        state: HeadState::Is(body.head.into(), tag),
+                        is_current,
+                    });
                 }
             }
             None if oldest_epoch == 0 && known_generation == 0 => {
-                return Ok((HeadState::Is(bytes, tag), false));
+                return Ok(CheckedHead::outdated(HeadState::Is(bytes, tag)));
             }
             _ => {}
         }
 
         session.report_damage("the pack head is damaged, forged or replayed")?;
-        Ok((HeadState::Is(empty_head().map_err(failure)?.into(), tag), false))
+        Ok(CheckedHead::outdated(HeadState::Is(empty_head().map_err(failure)?.into(), tag)))
     }
 
     fn record_generation(&self, generation: u64) -> Result<()> {
-        if generation <= self.0.generation() {
+        if generation <= self.session.generation() {
             return Ok(());
         }
-        self.0.update_state(|state| state.generation = state.generation.max(generation))
+        self.session.update_state(|state| state.generation = state.generation.max(generation))
     }
 
     /// Rewrites the head unless it is authentic and signed with the current key.
     pub async fn sign(&self) -> Result<()> {
-        for _ in 0..8 {
-            let (head, tag) = match self.read_head(None).await? {
-                (_, true) => return Ok(()),
-                (HeadState::Is(head, tag), _) => (head, Some(tag)),
+        for _ in 0..SIGN_ATTEMPTS {
+            let checked = self.read_head(None).await?;
+            if checked.is_current {
+                return Ok(());
+            }
+
+            let (head, tag) = match checked.state {
+                HeadState::Is(head, tag) => (head, Some(tag)),
                 _ => (empty_head().map_err(failure)?.into(), None),
             };
             if self.swap(tag.as_ref(), head).await? {
@@ -131,13 +156,13 @@ impl PackStore for AuthenticatedStore {
     }
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
-        self.read_head(known).await.map(|(head, _)| head)
+        self.read_head(known).await.map(|checked| checked.state)
     }
 
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
         let head = String::from_utf8(head.into()).map_err(failure)?;
-        let body = Body { generation: self.0.generation() + 1, head };
-        let signed = Signed::encode(&self.0.key(), &self.purpose(), &body)?;
+        let body = Body { generation: self.session.generation() + 1, head };
+        let signed = Signed::encode(&self.session.key(), &self.purpose(), &body)?;
         let swapped = self.inner().swap(before, signed.into()).await?;
         if swapped {
             self.record_generation(body.generation)?;

@@ -47,8 +47,13 @@ impl<'b> Envelope<'b> {
 /// Encrypts journal records into envelopes.
 pub(super) struct EnvelopeWriter {
     compress: bool,
-    /// The header of the next envelope, and the ID of its key.
-    next: Mutex<Option<(String, NewFile)>>,
+    next: Mutex<Option<PreparedHeader>>,
+}
+
+/// The header of the next envelope, computed in advance.
+struct PreparedHeader {
+    key_id: String,
+    header: NewFile,
 }
 
 impl EnvelopeWriter {
@@ -61,13 +66,13 @@ impl EnvelopeWriter {
     pub fn prepare(&self, session: &Session) {
         let key = session.key();
         let file = NewFile::new(&key.recipient(session.uses_post_quantum()));
-        *self.next.lock() = file.ok().map(|file| (key.id.clone(), file));
+        *self.next.lock() =
+            file.ok().map(|header| PreparedHeader { key_id: key.id.clone(), header });
     }
 
     pub fn encrypt(&self, session: &Session, records: &[u8]) -> Result<Vec<u8>, BackendError> {
         let key = session.key();
-        let prepared = self.next.lock().take().filter(|(id, _)| *id == key.id);
-        let new_header = || NewFile::new(&key.recipient(session.uses_post_quantum()));
+        let prepared = self.next.lock().take().filter(|prepared| prepared.key_id == key.id);
         let mut file = Vec::with_capacity(records.len() + records.len() / 16 + 4 * PADDING_STEP);
         let fill = |out: &mut Vec<u8>| {
             let start = out.len();
@@ -77,8 +82,8 @@ impl EnvelopeWriter {
         };
 
         let header = match prepared {
-            Some((_, header)) => Ok(header),
-            None => new_header(),
+            Some(prepared) => Ok(prepared.header),
+            None => NewFile::new(&key.recipient(session.uses_post_quantum())),
         };
         header.and_then(|header| header.write(&mut file, fill)).map_err(failure)?;
         let len = u32::try_from(file.len()).map_err(failure)?.to_le_bytes();

@@ -2,6 +2,8 @@
 //!
 //! They let a machine that has only the backend and one credential recover all keys.
 
+use std::collections::HashSet;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -9,6 +11,7 @@ use super::age_keys::{self, KeyPair, failure};
 use super::credential::Credential;
 use super::epoch::Keys;
 use super::keyring::{Keyring, SlotSecret};
+use super::passphrase::Passphrase;
 use super::signed::Signed;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::PackStore;
@@ -45,6 +48,12 @@ pub(super) struct Body {
     current: String,
 }
 
+/// A decrypted keyring, and the secret of the slot that opened it.
+struct Unlocked {
+    keyring: Keyring,
+    secret: SlotSecret,
+}
+
 /// A key file with a valid checksum. It has not been authenticated.
 pub(super) struct KeyFile {
     signed: Signed,
@@ -71,6 +80,12 @@ impl KeyFile {
         let mut encrypted_keyrings = slots.chain([&self.body.current]);
         encrypted_keyrings
             .find_map(|keyring| Keyring::decode(&age_keys::decrypt(keyring, identities)?).ok())
+    }
+
+    /// Opens the keyring with a slot's private key, given as text.
+    fn unlock(&self, identity: &str) -> Option<Unlocked> {
+        let keyring = self.open(&[KeyPair::parse(identity)?.identity])?;
+        Some(Unlocked { keyring, secret: SlotSecret::derive(identity)? })
     }
 }
 
@@ -153,34 +168,44 @@ impl KeyFiles {
 
     /// Returns the newest keyring that the credential opens, and the secret of the key that did.
     pub fn unlock(&self, credential: &Credential) -> Result<(Keyring, SlotSecret)> {
-        let open = |file: &KeyFile, identity: &str| {
-            Some((file.open(&[KeyPair::parse(identity)?.identity])?, SlotSecret::of(identity)?))
-        };
         let (opened, problem) = match credential {
             Credential::Identities(texts) => {
-                let with_any = |file| texts.iter().find_map(|text| open(file, text.expose()));
+                let with_any =
+                    |file: &KeyFile| texts.iter().find_map(|text| file.unlock(text.expose()));
                 (self.0.iter().find_map(with_any), "the key opens no slot")
             }
             Credential::Passphrase(passphrase) => {
-                let mut distinct = std::collections::HashSet::new();
-                let slots = self.0.iter().flat_map(|file| &file.body.slots);
-                let wrapped = slots.filter_map(|slot| slot.identity.as_deref());
-                let wrapped: Vec<&str> = wrapped
-                    .filter(|encrypted| distinct.insert(*encrypted))
-                    .take(MAX_PASSPHRASE_ATTEMPTS)
-                    .collect();
-                let opened = passphrase.forms().iter().find_map(|form| {
-                    wrapped.iter().find_map(|encrypted| {
-                        let identity = age_keys::decrypt_with_passphrase(encrypted, form.expose())?;
-                        self.0.iter().find_map(|file| open(file, &identity))
-                    })
-                });
-                (opened, "the passphrase is wrong")
+                (self.unlock_with_passphrase(passphrase), "the passphrase is wrong")
             }
         };
 
-        opened.ok_or_else(|| {
-            BackendError::new(ErrorKind::Denied, format!("{problem}; nothing was changed"))
-        })
+        match opened {
+            Some(Unlocked { keyring, secret }) => Ok((keyring, secret)),
+            None => {
+                Err(BackendError::new(ErrorKind::Denied, format!("{problem}; nothing was changed")))
+            }
+        }
+    }
+
+    /// Tries each form of the passphrase on each distinct passphrase slot.
+    fn unlock_with_passphrase(&self, passphrase: &Passphrase) -> Option<Unlocked> {
+        let mut distinct = HashSet::new();
+        let slots = self.0.iter().flat_map(|file| &file.body.slots);
+        let encrypted_keys: Vec<&str> = slots
+            .filter_map(|slot| slot.identity.as_deref())
+            .filter(|encrypted| distinct.insert(*encrypted))
+            .take(MAX_PASSPHRASE_ATTEMPTS)
+            .collect();
+
+        for form in passphrase.forms() {
+            for encrypted in &encrypted_keys {
+                if let Some(identity) = age_keys::decrypt_with_passphrase(encrypted, form.expose())
+                    && let Some(unlocked) = self.0.iter().find_map(|file| file.unlock(&identity))
+                {
+                    return Some(unlocked);
+                }
+            }
+        }
+        None
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! The volume folder holds every file in plaintext, so locking the keyring there would protect
 //! nothing, and mounts could not start unattended.
+//!
+//! The daemon and `cairn key` may both change the files. Each change therefore reads the file and
+//! replaces it atomically while it holds an exclusive lock on the folder.
 
 use std::fs::{self, File};
 use std::io;
@@ -39,6 +42,7 @@ pub(crate) enum KeyEdit {
 }
 
 impl KeyEdit {
+    /// Returns the slots that this change adds.
     pub fn added(&self) -> &[NewSlot] {
         match self {
             Self::Create { slots, .. } => slots,
@@ -81,13 +85,13 @@ impl KeyStore {
         self.path(KEYRING).exists()
     }
 
-    fn fail(&self, error: impl std::fmt::Display) -> BackendError {
+    fn storage_error(&self, error: impl std::fmt::Display) -> BackendError {
         BackendError::new(ErrorKind::Other, format!("{}: {error}", self.dir.display()))
     }
 
     /// Returns the content of a file, or `None` if it does not exist.
     pub(super) fn read(&self, name: &str) -> Result<Option<String>> {
-        if_exists(fs::read_to_string(self.path(name))).map_err(|error| self.fail(error))
+        if_exists(fs::read_to_string(self.path(name))).map_err(|error| self.storage_error(error))
     }
 
     /// Replaces a file under the folder's lock. `edit` receives its current content.
@@ -96,7 +100,7 @@ impl KeyStore {
         name: &str,
         edit: impl FnOnce(Option<&str>) -> Result<(String, T)>,
     ) -> Result<T> {
-        let _lock = self.lock().map_err(|error| self.fail(error))?;
+        let _lock = self.lock().map_err(|error| self.storage_error(error))?;
         let before = self.read(name)?;
         let (after, result) = edit(before.as_deref())?;
         if before.as_ref() != Some(&after) {
@@ -108,9 +112,10 @@ impl KeyStore {
     fn write(&self, name: &str, text: &str) -> Result<()> {
         let path = self.path(name);
         let written = replace_file(&path, text.as_bytes(), 0o600);
-        written.and_then(|()| adopt_owner(&path)).map_err(|error| self.fail(error))
+        written.and_then(|()| adopt_owner(&path)).map_err(|error| self.storage_error(error))
     }
 
+    /// Creates the folder if necessary, and locks it until the returned file is closed.
     fn lock(&self) -> io::Result<File> {
         if !self.dir.exists() {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
@@ -124,11 +129,14 @@ impl KeyStore {
 
     fn decode(&self, text: &str) -> Result<Keyring> {
         Keyring::decode(text).map_err(|error| {
-            self.fail(format_args!("{error}; move {KEYRING} away and run `cairn key unlock`"))
-                .caused_by(Condition::MissingKey)
+            self.storage_error(format_args!(
+                "{error}; move {KEYRING} away and run `cairn key unlock`"
+            ))
+            .caused_by(Condition::MissingKey)
         })
     }
 
+    /// Returns the keyring, or `None` if the volume has no keys.
     pub fn load(&self) -> Result<Option<Keyring>> {
         self.read(KEYRING)?.map(|text| self.decode(&text)).transpose()
     }
@@ -183,7 +191,10 @@ impl KeyStore {
     /// dropped because the copies had diverged.
     pub fn import(&self, other: &Keyring, evidence: Evidence<'_>) -> Result<Vec<Slot>> {
         self.edit(KEYRING, |text| {
-            let mut keyring = text.map_or_else(|| Ok(other.clone()), |text| self.decode(text))?;
+            let mut keyring = match text {
+                Some(text) => self.decode(text)?,
+                None => other.clone(),
+            };
             let merged = merge(&mut keyring, other, evidence)?;
             let secrets = self.slot_secrets(&keyring, evidence.opened.as_slice())?;
             let Merged::Joined { dropped } = merged else {

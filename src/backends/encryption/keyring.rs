@@ -40,7 +40,7 @@ fn check_recipient(text: &str) -> Result<()> {
     age_keys::parse_recipient(text).map(drop).ok_or_else(|| invalid(problem))
 }
 
-fn now_s() -> i64 {
+fn now_unix_seconds() -> i64 {
     Timestamp::from_system(SystemTime::now()).seconds
 }
 
@@ -50,8 +50,11 @@ pub(crate) struct Epoch {
     /// Counts from 1. Two copies of a volume can create the same number, but not the same ID.
     pub number: u32,
     pub id: String,
+    /// The creation time, in seconds since the Unix epoch.
     pub created: i64,
+    /// The X25519 private key, as an age identity.
     pub(super) classic: String,
+    /// The post-quantum private key, as an age identity.
     pub(super) post_quantum: String,
     /// The key for HMAC-SHA-256, used as text.
     pub(super) secret: String,
@@ -89,7 +92,8 @@ pub(crate) struct SlotSecret {
 }
 
 impl SlotSecret {
-    pub(super) fn of(identity: &str) -> Option<Self> {
+    /// Derives the secret from a slot's private key. Returns `None` if `identity` is not a key.
+    pub(super) fn derive(identity: &str) -> Option<Self> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, identity.trim().to_uppercase().as_bytes());
         let key = hex(hmac::sign(&key, b"cairn slot secret").as_ref());
         Some(Self { recipient: KeyPair::parse(identity.trim())?.recipient_text, key })
@@ -100,6 +104,7 @@ impl SlotSecret {
         hex(hmac::sign(&key, keyring.epochs_text().as_bytes()).as_ref())
     }
 
+    /// Returns whether `keyring` carries this secret's endorsement of its current epochs.
     pub(super) fn has_endorsed(&self, keyring: &Keyring) -> bool {
         let expected = self.endorsement(keyring);
         let matches = |endorsement: &String| {
@@ -119,19 +124,31 @@ pub(crate) struct NewSlot {
 impl NewSlot {
     fn new(kind: SlotKind, label: &str, recipient: String) -> Result<Self> {
         let id = random_hex::<4>()?;
-        let slot =
-            Slot { id, kind, label: label.into(), created: now_s(), recipient, identity: None };
+        let slot = Slot {
+            id,
+            kind,
+            label: label.into(),
+            created: now_unix_seconds(),
+            recipient,
+            identity: None,
+        };
         Ok(Self { slot, secret: None })
     }
 
     /// Returns a slot with a new key, and that private key.
     fn generate(kind: SlotKind, label: &str, post_quantum: bool) -> Result<(Self, Secret)> {
-        let identity = age_keys::generate(post_quantum);
-        let secret = SlotSecret::of(&identity).ok_or_else(|| failure("a new key is invalid"))?;
+        let identity = if post_quantum {
+            age_keys::generate_post_quantum()
+        } else {
+            age_keys::generate_classic()
+        };
+        let secret =
+            SlotSecret::derive(&identity).ok_or_else(|| failure("a new key is invalid"))?;
         let Self { slot, .. } = Self::new(kind, label, secret.recipient.clone())?;
         Ok((Self { slot, secret: Some(secret) }, Secret::new(identity)))
     }
 
+    /// Creates a slot with a new key, which is stored encrypted with `passphrase`.
     pub fn passphrase(passphrase: &Secret, label: &str, post_quantum: bool) -> Result<Self> {
         let (mut new, identity) = Self::generate(SlotKind::Passphrase, label, post_quantum)?;
         let wrapped = age_keys::encrypt_with_passphrase(passphrase.expose(), identity.expose())?;
@@ -139,13 +156,14 @@ impl NewSlot {
         Ok(new)
     }
 
+    /// Creates a slot for the user's own age public key.
     pub fn recipient(recipient: &str, label: &str) -> Result<Self> {
         let recipient = recipient.trim().to_lowercase();
         check_recipient(&recipient)?;
         Self::new(SlotKind::Identity, label, recipient)
     }
 
-    /// Also returns the recovery key, which is not stored anywhere.
+    /// Creates a recovery slot. Also returns the recovery key, which is not stored anywhere.
     pub fn recovery(label: &str, post_quantum: bool) -> Result<(Self, Secret)> {
         Self::generate(SlotKind::Recovery, label, post_quantum)
     }
@@ -180,7 +198,8 @@ impl Keyring {
             slots: Vec::new(),
             endorsements: Vec::new(),
         };
-        keyring.rotate().map(|()| keyring)
+        keyring.rotate()?;
+        Ok(keyring)
     }
 
     pub(super) fn decode(text: &str) -> Result<Self> {
@@ -189,14 +208,14 @@ impl Keyring {
             Ok(keyring) if keyring.format > FORMAT => {
                 Err(invalid("the keyring has a newer format: use a newer cairn"))
             }
-            Ok(keyring) if keyring.is_plausible() => Ok(keyring),
+            Ok(keyring) if keyring.is_well_formed() => Ok(keyring),
             _ => Err(invalid("the keyring is damaged")),
         }
     }
 
     /// Returns whether a decoded keyring is well formed. The IDs of epochs matter most: they become
     /// part of object names, and journal envelopes have eight bytes for one.
-    fn is_plausible(&self) -> bool {
+    fn is_well_formed(&self) -> bool {
         let is_valid = |epoch: &Epoch| {
             (1..=MAX_EPOCHS).contains(&(epoch.number as usize))
                 && epoch.id.len() == 8
@@ -248,9 +267,9 @@ impl Keyring {
         self.epochs.push(Epoch {
             number: self.epoch() + 1,
             id: random_hex::<4>()?,
-            created: now_s(),
-            classic: age_keys::generate(false),
-            post_quantum: age_keys::generate(true),
+            created: now_unix_seconds(),
+            classic: age_keys::generate_classic(),
+            post_quantum: age_keys::generate_post_quantum(),
             secret: random_hex::<32>()?,
         });
 
@@ -259,10 +278,13 @@ impl Keyring {
         Ok(())
     }
 
+    /// Adds a slot. Fails if its key is invalid or already has a slot, or if a limit is exceeded.
     pub(super) fn add(&mut self, slot: Slot) -> Result<()> {
         check_recipient(&slot.recipient)?;
-        if let Some(known) = self.slots.iter().find(|known| known.recipient == slot.recipient) {
-            return Err(invalid(format!("slot {} already has that key", known.id)));
+        if let Some(existing) =
+            self.slots.iter().find(|existing| existing.recipient == slot.recipient)
+        {
+            return Err(invalid(format!("slot {} already has that key", existing.id)));
         }
         if self.slots.len() >= MAX_SLOTS {
             return Err(invalid(format!("a keyring holds at most {MAX_SLOTS} slots; remove one")));

@@ -5,7 +5,7 @@
 //! author already had all of ours. A copy that has diverged may come from the holder of a removed
 //! slot, so it needs other evidence.
 
-use super::keyring::{Keyring, Slot, SlotSecret, invalid};
+use super::keyring::{Epoch, Keyring, Slot, SlotSecret, invalid};
 use crate::backends::error::{BackendError, ErrorKind};
 
 /// The evidence that a keyring is authentic, apart from the epochs that it contains.
@@ -62,15 +62,7 @@ pub(super) fn merge(
         return Err(BackendError::new(ErrorKind::Denied, text));
     }
 
-    let mut epochs = own.epochs.clone();
-    for epoch in other.epochs.iter().filter(|epoch| !own.epochs.contains(epoch)) {
-        if epochs.iter().any(|known| known.id == epoch.id) {
-            return Err(invalid(format!("the keyring has two keys with the ID {}", epoch.id)));
-        }
-        epochs.push(epoch.clone());
-    }
-
-    epochs.sort_by(|a, b| (a.number, &a.id).cmp(&(b.number, &b.id)));
+    let epochs = all_epochs(own, other)?;
     if contains_epochs(other, own) {
         let is_later = !contains_epochs(own, other)
             || other.revision > own.revision
@@ -99,17 +91,7 @@ pub(super) fn merge(
         return Err(unauthenticated());
     }
 
-    // A slot that only one copy has may have been removed from the other.
-    // The user vouches for the one that has opened a trusted keyring.
-    let is_opened =
-        |slot: &Slot| evidence.opened.is_some_and(|opened| opened.recipient == slot.recipient);
-    let is_kept =
-        |slot: &&Slot| evidence.is_from_leader || own.has_slot(&slot.recipient) || is_opened(slot);
-    let mut slots: Vec<Slot> = other.slots.iter().filter(is_kept).cloned().collect();
-    if slots.is_empty() {
-        slots.clone_from(&own.slots);
-    }
-
+    let slots = slots_to_keep(own, other, evidence);
     let dropped = own.slots.iter().chain(&other.slots).filter(|slot| !slots.contains(slot));
     let dropped = dropped.cloned().collect();
     own.slots = slots;
@@ -117,6 +99,32 @@ pub(super) fn merge(
     own.post_quantum |= other.post_quantum;
     own.revision = own.revision.max(other.revision);
     own.rotate().map(|()| Merged::Joined { dropped })
+}
+
+/// Returns the epochs of both keyrings, oldest first. Fails if two of them share an ID.
+fn all_epochs(own: &Keyring, other: &Keyring) -> Result<Vec<Epoch>, BackendError> {
+    let mut epochs = own.epochs.clone();
+    for epoch in other.epochs.iter().filter(|epoch| !own.epochs.contains(epoch)) {
+        if epochs.iter().any(|existing| existing.id == epoch.id) {
+            return Err(invalid(format!("the keyring has two keys with the ID {}", epoch.id)));
+        }
+        epochs.push(epoch.clone());
+    }
+
+    epochs.sort_by(|a, b| (a.number, &a.id).cmp(&(b.number, &b.id)));
+    Ok(epochs)
+}
+
+/// Selects the slots that remain when two diverged keyrings are joined.
+fn slots_to_keep(own: &Keyring, other: &Keyring, evidence: Evidence<'_>) -> Vec<Slot> {
+    // A slot that only one copy has may have been removed from the other.
+    // The user vouches for the one that has opened a trusted keyring.
+    let is_opened =
+        |slot: &Slot| evidence.opened.is_some_and(|opened| opened.recipient == slot.recipient);
+    let is_kept =
+        |slot: &&Slot| evidence.is_from_leader || own.has_slot(&slot.recipient) || is_opened(slot);
+    let slots: Vec<Slot> = other.slots.iter().filter(is_kept).cloned().collect();
+    if slots.is_empty() { own.slots.clone() } else { slots }
 }
 
 #[cfg(test)]

@@ -26,16 +26,24 @@ pub(super) fn encrypt(key: &EpochKeys, name: &str, target: &Cid) -> Result<Cid, 
     Ok(Cid::new_v1(cid::RAW, inline.map_err(|_| too_long())?))
 }
 
-/// Returns the target of a name and the ID of its key, which is empty for plaintext. Returns `None`
-/// unless the value is authentic, and from `oldest_epoch` or later.
+/// The decrypted value of a name.
+pub(super) struct DecryptedName<'k> {
+    /// The CID that the name points to.
+    pub target: Cid,
+    /// The ID of the key that encrypted the value. Empty for plaintext.
+    pub key_id: &'k str,
+}
+
+/// Decrypts the value of a name. Returns `None` unless the value is authentic, and from
+/// `oldest_epoch` or later.
 pub(super) fn decrypt<'k>(
     keys: &'k Keys,
     oldest_epoch: u32,
     name: &str,
     value: &Cid,
-) -> Option<(Cid, &'k str)> {
+) -> Option<DecryptedName<'k>> {
     if value.hash().code() != cid::IDENTITY {
-        return (oldest_epoch == 0).then_some((*value, ""));
+        return (oldest_epoch == 0).then_some(DecryptedName { target: *value, key_id: "" });
     }
 
     let (nonce, ciphertext) = value.hash().digest().split_first_chunk::<NONCE_LEN>()?;
@@ -43,6 +51,6 @@ pub(super) fn decrypt<'k>(
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let mut data = ciphertext.to_vec();
         let target = key.names.open_in_place(nonce, Aad::from(name), &mut data).ok()?;
-        Some((Cid::try_from(&*target).ok()?, key.id.as_str()))
+        Some(DecryptedName { target: Cid::try_from(&*target).ok()?, key_id: &key.id })
     })
 }

@@ -57,7 +57,7 @@ impl Plain {
         let limits = Limits::none(session.storage.pack_size);
         let base = Arc::new(EncryptedBase::new(Arc::clone(&session), compress));
         let encoding = Encoding { compress, encryption: Some(Arc::clone(&base) as _) };
-        let pack_store = Arc::new(AuthenticatedStore(session));
+        let pack_store = Arc::new(AuthenticatedStore { session });
         let backend = PackBackend::new(self.backend.kind(), base, pack_store, id, limits, index)?;
         Ok(Arc::new(backend.with_encoding(encoding)))
     }
@@ -82,7 +82,7 @@ impl Plain {
         let session = self.session(state)?;
         session.set_up(convert).await?;
         // During a conversion, the unencrypted backend must work until it is replaced.
-        if convert { Ok(()) } else { AuthenticatedStore(session).sign().await }
+        if convert { Ok(()) } else { AuthenticatedStore { session }.sign().await }
     }
 
     pub async fn key_files(&self) -> Result<KeyFiles> {

@@ -46,7 +46,8 @@ impl Passphrase {
 
     /// Takes the first line of `text`.
     pub fn first_line(text: &str) -> Result<Self> {
-        Self::new(text.lines().next().unwrap_or_default(), false)
+        let is_comment = false;
+        Self::new(text.lines().next().unwrap_or_default(), is_comment)
     }
 
     fn of_file_text(text: &str) -> Result<Self> {
@@ -119,7 +120,7 @@ impl Passphrase {
         let canonical = self.canonical();
         let mut forms: Vec<Secret> = Vec::new();
         for form in [&canonical, self.given().trim_end(), self.given(), &decomposed] {
-            if !form.is_empty() && forms.iter().all(|known| known.expose() != form) {
+            if !form.is_empty() && forms.iter().all(|earlier| earlier.expose() != form) {
                 forms.push(Secret::new(form.to_owned()));
             }
         }

@@ -17,14 +17,17 @@ use super::state::{State, StateFile};
 use super::storage::Storage;
 use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
 
+/// The epoch number that stands for unencrypted data. Real epochs count from 1.
+const PLAINTEXT_EPOCH: u32 = 0;
+
 /// The keys, and the version of the file that they came from.
 struct LoadedKeys {
     version: Option<FileVersion>,
     keys: Arc<Keys>,
 }
 
-/// What the pack store, the names and the journal of an encrypted backend share: the keyring, and
-/// the state that detects a rollback.
+/// The keyring of an encrypted backend, and the state that detects a rollback. The backend's pack
+/// store, names and journal share one session.
 pub(super) struct Session {
     pub storage: Storage,
     /// The backend is on IPFS, where anyone may read the ciphertext, so post-quantum keys are
@@ -33,10 +36,12 @@ pub(super) struct Session {
     file: StateFile,
     keys: Mutex<LoadedKeys>,
     state: Mutex<State>,
+    /// Set once the key files have been read.
     loaded: OnceCell<()>,
+    /// Serialises the calls of [`Self::publish`].
     publishing: AsyncMutex<()>,
     /// A name or a journal record could not be decrypted since the key files were last read.
-    has_met_unknown_key: AtomicBool,
+    saw_unknown_key: AtomicBool,
 }
 
 fn unavailable(text: String) -> BackendError {
@@ -65,7 +70,7 @@ impl Session {
             state,
             loaded: OnceCell::new(),
             publishing: AsyncMutex::default(),
-            has_met_unknown_key: AtomicBool::new(false),
+            saw_unknown_key: AtomicBool::new(false),
         })
     }
 
@@ -106,7 +111,7 @@ impl Session {
     }
 
     pub fn accepts_plaintext(&self) -> bool {
-        self.oldest_epoch() == 0
+        self.oldest_epoch() == PLAINTEXT_EPOCH
     }
 
     /// Returns the highest generation of the pack head that this machine has seen.
@@ -138,37 +143,40 @@ impl Session {
 
     /// Reads the key files on first use.
     pub async fn ready(&self) -> Result<()> {
-        let load = || async {
-            let files = self.authentic_key_files().await?;
-            if files.is_empty() && self.saved_state()?.is_none() {
-                return Err(unavailable(format!(
-                    "{} has no key file; to encrypt it, run `cairn backend set ID encrypt=1`",
-                    self.location()
-                )));
-            }
-
-            self.apply_key_files(&files)?;
-            let revision = self.state.lock().revision;
-            if files.iter().filter(|file| file.body.revision >= revision).count() < KeyFiles::COPIES
-            {
-                self.report_damage("a key file is missing, damaged or replayed")?;
-            }
-            Ok(())
-        };
-        self.loaded.get_or_try_init(load).await.map(drop)
+        self.loaded.get_or_try_init(|| self.load_key_files()).await.map(drop)
     }
 
+    /// Adopts the backend's key files, and schedules a repair if too few of them are current.
+    async fn load_key_files(&self) -> Result<()> {
+        let files = self.authentic_key_files().await?;
+        if files.is_empty() && self.saved_state()?.is_none() {
+            return Err(unavailable(format!(
+                "{} has no key file; to encrypt it, run `cairn backend set ID encrypt=1`",
+                self.location()
+            )));
+        }
+
+        self.apply_key_files(&files)?;
+        let revision = self.state.lock().revision;
+        let current_files = files.iter().filter(|file| file.body.revision >= revision).count();
+        if current_files < KeyFiles::COPIES {
+            self.report_damage("a key file is missing, damaged or replayed")?;
+        }
+        Ok(())
+    }
+
+    /// Records that a value could not be decrypted, for [`Self::refuse_if_rotated`].
     pub fn note_unknown_key(&self) {
-        self.has_met_unknown_key.store(true, Ordering::Release);
+        self.saw_unknown_key.store(true, Ordering::Release);
     }
 
     /// On a read-only backend, fails if something could not be decrypted because the writer has
     /// rotated the keys. The reader would otherwise take the writer's changes for damage, and show
     /// an old state as the current one.
     pub async fn refuse_if_rotated(&self) -> Result<()> {
-        if self.is_reader() && self.has_met_unknown_key.load(Ordering::Acquire) {
+        if self.is_reader() && self.saw_unknown_key.load(Ordering::Acquire) {
             self.apply_key_files(&self.authentic_key_files().await?)?;
-            self.has_met_unknown_key.store(false, Ordering::Release);
+            self.saw_unknown_key.store(false, Ordering::Release);
         }
         Ok(())
     }
@@ -224,15 +232,15 @@ impl Session {
             self.file.keys.import(&later, Evidence::default())?;
         }
 
-        let number = |id: &str| keys.find(id).map(|key| key.number);
+        let epoch_of = |id: &str| keys.find(id).map(|key| key.number);
         self.update_state(|state| {
             for file in files {
-                let oldest_epoch = file.body.oldest_epoch.min(number(file.key()).unwrap_or(0));
+                let oldest_epoch = file.body.oldest_epoch.min(epoch_of(file.key()).unwrap_or(0));
                 state.oldest_epoch = state.oldest_epoch.max(oldest_epoch);
                 if is_trusted(file) || file.body.revision < keys.keyring.revision {
                     state.revision = state.revision.max(file.body.revision);
                 }
-                if number(file.key()) > number(&state.key) {
+                if epoch_of(file.key()) > epoch_of(&state.key) {
                     file.key().clone_into(&mut state.key);
                 }
             }
@@ -248,9 +256,11 @@ impl Session {
 
         let keys = self.keys();
         let oldest_epoch = oldest_epoch.max(self.oldest_epoch());
-        let wanted = (keys.newest.id.as_str(), keys.keyring.revision, oldest_epoch);
-        let is_current =
-            |file: &&KeyFile| (file.key(), file.body.revision, file.body.oldest_epoch) == wanted;
+        let is_current = |file: &&KeyFile| {
+            file.key() == keys.newest.id
+                && file.body.revision == keys.keyring.revision
+                && file.body.oldest_epoch == oldest_epoch
+        };
         if files.iter().filter(is_current).count() < KeyFiles::COPIES {
             KeyFiles::write(&*self.storage.packs, &keys, oldest_epoch, self.uses_post_quantum())
                 .await?;
@@ -276,21 +286,20 @@ impl Session {
         };
 
         let keys = self.keys();
-        let oldest_epoch = match (self.storage.is_empty().await?, convert) {
-            (true, _) => keys.newest.number,
-            (false, _) if self.storage.ipfs.is_some() => {
-                return refuse(
-                    "what IPFS has published cannot be withdrawn, so use `cairn backend replace` \
-                     with a new folder and encrypt=1",
-                );
-            }
-            (false, true) => 0,
-            (false, false) => {
-                return refuse(
-                    "if it is this volume's, add it without encrypt=1, then run `cairn backend \
-                     set ID encrypt=1`",
-                );
-            }
+        let oldest_epoch = if self.storage.is_empty().await? {
+            keys.newest.number
+        } else if self.storage.ipfs.is_some() {
+            return refuse(
+                "what IPFS has published cannot be withdrawn, so use `cairn backend replace` \
+                 with a new folder and encrypt=1",
+            );
+        } else if convert {
+            PLAINTEXT_EPOCH
+        } else {
+            return refuse(
+                "if it is this volume's, add it without encrypt=1, then run `cairn backend \
+                 set ID encrypt=1`",
+            );
         };
 
         KeyFiles::write(&*self.storage.packs, &keys, oldest_epoch, self.uses_post_quantum())

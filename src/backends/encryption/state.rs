@@ -12,7 +12,7 @@ use crate::types::macros::named_enum;
 use crate::types::{cid, hex};
 
 named_enum! {
-    /// How far a backend is encrypted.
+    /// The progress of a backend's encryption.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub(crate) enum EncryptionState {

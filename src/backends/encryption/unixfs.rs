@@ -1,4 +1,8 @@
 //! A pack store on IPFS: each object is an ordinary `UnixFS` file that a name points to.
+//!
+//! IPFS backends store only blocks and names, but encryption works on packs. Each object of the
+//! pack layout is therefore imported as a file, and its root is recorded under a name that starts
+//! with [`PREFIX`]. A read looks up the root, and fetches only the leaves that overlap its range.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,11 +23,34 @@ use crate::types::{Block, Cid, cid};
 /// The prefix of the objects' names. A pack's name ends in `.<length>`, so a listing needs no reads.
 const PREFIX: &str = "cairn-packs/";
 const HEAD: &str = "head";
-const CACHED: usize = 4096;
+const CACHE_ENTRIES: usize = 4096;
 const CONCURRENCY: usize = 8;
+/// The number of times that a read may look up the root of an object.
+const READ_ATTEMPTS: usize = 3;
 
-/// The leaves of a file, with their lengths.
-type Leaves = Arc<[(Cid, u64)]>;
+/// A data block of a file.
+#[derive(Clone, Copy)]
+struct Leaf {
+    cid: Cid,
+    len: u64,
+}
+
+/// The leaves of a file, in order.
+type Leaves = Arc<[Leaf]>;
+
+/// An object's entry among the backend's names.
+struct StoredObject {
+    /// The full name, with [`PREFIX`] and a pack's length.
+    stored_name: String,
+    root: Cid,
+}
+
+/// The result of reading a range.
+struct RangeData {
+    data: Bytes,
+    /// Whether every block of the range was found.
+    is_complete: bool,
+}
 
 /// A [`PackStore`] over a backend that stores only blocks and names.
 pub(super) struct UnixfsStore {
@@ -31,6 +58,7 @@ pub(super) struct UnixfsStore {
     /// The roots of packs, which never change.
     roots: Cache<String, Cid>,
     leaves: Cache<Cid, Leaves>,
+    /// The values of names, by the root of the file that holds each.
     values: Cache<Cid, Cid>,
 }
 
@@ -43,7 +71,7 @@ fn unless_lost<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 /// Splits a stored name into a pack's name and its length.
-fn pack_of(stored: &str) -> Option<(&str, u64)> {
+fn split_pack_name(stored: &str) -> Option<(&str, u64)> {
     let (name, len) = stored.strip_prefix(PREFIX)?.rsplit_once('.')?;
     let len = len.parse().ok()?;
     is_pack(name).then_some((name, len))
@@ -51,9 +79,9 @@ fn pack_of(stored: &str) -> Option<(&str, u64)> {
 
 impl UnixfsStore {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
-        let roots = Cache::new(CACHED);
-        let leaves = Cache::new(CACHED);
-        let values = Cache::new(CACHED);
+        let roots = Cache::new(CACHE_ENTRIES);
+        let leaves = Cache::new(CACHE_ENTRIES);
+        let values = Cache::new(CACHE_ENTRIES);
         Self { backend, roots, leaves, values }
     }
 
@@ -63,14 +91,18 @@ impl UnixfsStore {
         Ok(names.into_iter().find(|(name, _)| name == stored).map(|(_, root)| root))
     }
 
-    /// Returns the stored name and the root of an object.
-    async fn find(&self, name: &str) -> Result<Option<(String, Cid)>> {
+    /// Looks up an object among the backend's names.
+    async fn find(&self, name: &str) -> Result<Option<StoredObject>> {
         let exact = format!("{PREFIX}{name}");
-        let is_match =
-            |stored: &str| stored == exact || pack_of(stored).is_some_and(|(pack, _)| pack == name);
-        Ok(self.backend.names(&exact).await?.into_iter().find(|(stored, _)| is_match(stored)))
+        let is_match = |stored: &str| {
+            stored == exact || split_pack_name(stored).is_some_and(|(pack, _)| pack == name)
+        };
+        let names = self.backend.names(&exact).await?;
+        let entry = names.into_iter().find(|(stored, _)| is_match(stored));
+        Ok(entry.map(|(stored_name, root)| StoredObject { stored_name, root }))
     }
 
+    /// Returns a block's data, or `None` if it is missing or damaged.
     async fn block(&self, cid: Cid) -> Result<Option<Bytes>> {
         let block =
             unless_lost(self.backend.get(&cid, None).await)?.map(|data| Block { cid, data });
@@ -85,7 +117,7 @@ impl UnixfsStore {
 
         let leaves: Leaves = if root.codec() == cid::RAW {
             match self.backend.presence(&[root]).await?.first() {
-                Some(Presence::Present(len)) => [(root, *len)].into(),
+                Some(Presence::Present(len)) => [Leaf { cid: root, len: *len }].into(),
                 Some(Presence::Absent) => return Ok(None),
                 _ => {
                     let text = format!("{} cannot tell whether it has {root}", self.location());
@@ -95,7 +127,7 @@ impl UnixfsStore {
         } else {
             match self.block(root).await?.map(|data| parse_node(&root, &data)) {
                 Some(Ok(Node::File { links, .. })) => {
-                    links.iter().map(|link| (link.cid, link.size)).collect()
+                    links.iter().map(|link| Leaf { cid: link.cid, len: link.size }).collect()
                 }
                 _ => return Ok(None),
             }
@@ -104,30 +136,36 @@ impl UnixfsStore {
         Ok(Some(leaves))
     }
 
-    /// Reads a range of a file, and says whether all its leaves were there. A lost leaf reads as
-    /// zeros, which fail authentication like any other damage.
-    async fn read_file(&self, root: Cid, range: &Range<u64>) -> Result<(Bytes, bool)> {
-        let Some(leaves) = self.leaves(root).await? else { return Ok((Bytes::new(), false)) };
+    /// Reads a range of a file. A lost leaf reads as zeros, which fail authentication like any other
+    /// damage.
+    async fn read_file(&self, root: Cid, range: &Range<u64>) -> Result<RangeData> {
+        let Some(leaves) = self.leaves(root).await? else {
+            return Ok(RangeData { data: Bytes::new(), is_complete: false });
+        };
         let mut reads = Vec::new();
         let mut start = 0;
-        for (cid, len) in leaves.iter().copied() {
-            let within = |offset: u64| offset.saturating_sub(start).min(len);
+        for leaf in leaves.iter().copied() {
+            let within = |offset: u64| offset.saturating_sub(start).min(leaf.len);
             let part = within(range.start)..within(range.end);
-            if !part.is_empty() && len <= Block::MAX_LEN as u64 {
-                reads.push(self.read_leaf(cid, len, part));
+            if !part.is_empty() && leaf.len <= Block::MAX_LEN as u64 {
+                reads.push(self.read_leaf(leaf, part));
             }
-            start = start.saturating_add(len);
+            start = start.saturating_add(leaf.len);
         }
 
         let parts: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
-        let (parts, found): (Vec<Bytes>, Vec<bool>) = parts.into_iter().unzip();
-        Ok((parts.concat().into(), !found.contains(&false)))
+        let is_complete = parts.iter().all(|part| part.is_complete);
+        let chunks: Vec<Bytes> = parts.into_iter().map(|part| part.data).collect();
+        Ok(RangeData { data: chunks.concat().into(), is_complete })
     }
 
-    async fn read_leaf(&self, cid: Cid, len: u64, part: Range<u64>) -> Result<(Bytes, bool)> {
+    async fn read_leaf(&self, leaf: Leaf, part: Range<u64>) -> Result<RangeData> {
         let size = part.end - part.start;
-        let read = unless_lost(self.backend.get(&cid, (size < len).then_some(part)).await)?;
-        Ok(read.map_or_else(|| (vec![0; size as usize].into(), false), |data| (data, true)))
+        let range = (size < leaf.len).then_some(part);
+        Ok(match unless_lost(self.backend.get(&leaf.cid, range).await)? {
+            Some(data) => RangeData { data, is_complete: true },
+            None => RangeData { data: vec![0; size as usize].into(), is_complete: false },
+        })
     }
 
     /// Stores a file and points a name at it. Then deletes the file that it replaces.
@@ -160,7 +198,7 @@ impl UnixfsStore {
         self.leaves.remove(&root);
         self.backend.delete(&root).await?;
         let Some(leaves) = leaves else { return Ok(()) };
-        self.backend.delete_many(&leaves.iter().map(|(cid, _)| *cid).collect::<Vec<_>>()).await
+        self.backend.delete_many(&leaves.iter().map(|leaf| leaf.cid).collect::<Vec<_>>()).await
     }
 
     /// Deletes a name and its file.
@@ -180,6 +218,7 @@ impl UnixfsStore {
         Ok(())
     }
 
+    /// Returns `name` with the value in the file at `root`, or `None` if the name has been deleted.
     async fn value(&self, name: String, root: Cid) -> Result<Option<(String, Cid)>> {
         if let Some(value) = self.values.get(&root) {
             return Ok(Some((name, value)));
@@ -227,17 +266,17 @@ impl PackStore for UnixfsStore {
         let mut root = self.roots.get(name);
         let mut data = Bytes::new();
         // If blocks are missing, the object may have been replaced or deleted meanwhile.
-        for _ in 0..3 {
+        for _ in 0..READ_ATTEMPTS {
             if let Some(root) = root {
-                let is_whole;
-                (data, is_whole) = self.read_file(root, &range).await?;
-                if is_whole {
+                let read = self.read_file(root, &range).await?;
+                data = read.data;
+                if read.is_complete {
                     break;
                 }
             }
 
-            let Some((_, current)) = self.find(name).await? else { return Ok(None) };
-            if root.replace(current) == Some(current) {
+            let Some(current) = self.find(name).await? else { return Ok(None) };
+            if root.replace(current.root) == Some(current.root) {
                 break;
             }
         }
@@ -251,11 +290,13 @@ impl PackStore for UnixfsStore {
     }
 
     async fn length(&self, name: &str) -> Result<Option<u64>> {
-        let Some((stored, root)) = self.find(name).await? else { return Ok(None) };
-        if let Some((_, len)) = pack_of(&stored) {
+        let Some(StoredObject { stored_name, root }) = self.find(name).await? else {
+            return Ok(None);
+        };
+        if let Some((_, len)) = split_pack_name(&stored_name) {
             return Ok(Some(len));
         }
-        Ok(self.leaves(root).await?.map(|leaves| leaves.iter().map(|(_, len)| len).sum()))
+        Ok(self.leaves(root).await?.map(|leaves| leaves.iter().map(|leaf| leaf.len).sum()))
     }
 
     /// Every page lists all names.
@@ -265,7 +306,7 @@ impl PackStore for UnixfsStore {
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         let names = self.backend.names(PREFIX).await?;
-        let packs = names.iter().filter_map(|(stored, _)| pack_of(stored));
+        let packs = names.iter().filter_map(|(stored, _)| split_pack_name(stored));
         let later = packs.filter(|(name, _)| *name > after).take(limit);
         Ok(later.map(|(name, len)| (name.to_owned(), len)).collect())
     }
@@ -273,16 +314,16 @@ impl PackStore for UnixfsStore {
     async fn delete(&self, names: &[String]) -> Result<()> {
         for name in names {
             self.roots.remove(name);
-            if let Some((stored, _)) = self.find(name).await? {
-                self.remove(&stored).await?;
+            if let Some(object) = self.find(name).await? {
+                self.remove(&object.stored_name).await?;
             }
         }
         Ok(())
     }
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
-        let Some((_, root)) = self.find(HEAD).await? else { return Ok(HeadState::None) };
-        let tag = Tag(root.to_string());
+        let Some(object) = self.find(HEAD).await? else { return Ok(HeadState::None) };
+        let tag = Tag(object.root.to_string());
         if known == Some(&tag) {
             return Ok(HeadState::Same);
         }
@@ -291,7 +332,8 @@ impl PackStore for UnixfsStore {
 
     /// IPFS has no conditional write, so this relies on fencing through names, as SFTP does.
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
-        if self.find(HEAD).await?.map(|(_, root)| Tag(root.to_string())).as_ref() != before {
+        let current = self.find(HEAD).await?.map(|object| Tag(object.root.to_string()));
+        if current.as_ref() != before {
             return Ok(false);
         }
         self.put(HEAD, head).await.map(|()| true)

@@ -1,5 +1,8 @@
 //! Parses server addresses of the form `ipfs://HOST:PORT/FOLDER` or `ipfs+https://...`, for Kubo
 //! and other HTTP services with similar URLs.
+//!
+//! Each kind of server describes its URL conventions in a [`Scheme`]. An [`Address`] is parsed from
+//! the scheme, host, port and path of a URL, and then receives the URL's settings one at a time.
 
 use std::path::PathBuf;
 
@@ -153,10 +156,11 @@ impl Address {
 
     /// Returns whether both address the same folder on the same server.
     pub fn is_same_place(&self, other: &Self) -> bool {
-        let is_same_host = self.host_for_domain() == other.host_for_domain();
-        let endpoint_of =
-            |address: &Self| (address.port, address.root.clone(), address.folder.clone());
-        is_same_host && endpoint_of(self) == endpoint_of(other)
+        let is_same_host = self.canonical_host() == other.canonical_host();
+        is_same_host
+            && self.port == other.port
+            && self.root == other.root
+            && self.folder == other.folder
     }
 
     /// Returns the URL for display, without settings.
@@ -187,7 +191,7 @@ impl Address {
     }
 
     /// Returns the error mapping and hints for this kind of server.
-    pub(crate) fn words(&self) -> &'static ErrorHints {
+    pub(super) fn error_hints(&self) -> &'static ErrorHints {
         self.scheme.words
     }
 
@@ -210,13 +214,14 @@ impl Address {
         !self.tls && !self.is_loopback()
     }
 
-    fn host_for_domain(&self) -> &str {
+    /// Returns the host, with `localhost` for every loopback address.
+    fn canonical_host(&self) -> &str {
         if self.is_loopback() { "localhost" } else { &self.host }
     }
 
     /// Returns the failure domain, which all folders and servers on one host share.
     pub(crate) fn failure_domain(&self) -> String {
-        format!("host:{}", self.host_for_domain())
+        format!("host:{}", self.canonical_host())
     }
 }
 
@@ -225,8 +230,9 @@ impl Address {
 /// # Errors
 /// Returns a message that states the allowed length and characters.
 pub(crate) fn folder(text: &str) -> Result<String> {
-    let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
-    if text.len() > FOLDER_MAX || !text.bytes().all(plain) {
+    let is_allowed =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
+    if text.len() > FOLDER_MAX || !text.bytes().all(is_allowed) {
         return Err(usage(format!(
             "must have at most {FOLDER_MAX} characters of a-z, 0-9, `-`, `_`, `.`"
         )));

@@ -35,7 +35,7 @@ const EXCERPT_MAX: usize = 300;
 /// Fails if the certificates cannot be read or parsed.
 pub(crate) fn client(ca: Option<&Path>, is_loopback: bool, queues: &SendQueues) -> Result<Client> {
     queues.attach(builder(ca, is_loopback)?).build().map_err(|error| {
-        usage(format!("cannot create the HTTP client: {}", TransportFailure::of(error).1))
+        usage(format!("cannot create the HTTP client: {}", TransportFailure::describe(error)))
     })
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn unix_client(socket: &Path) -> Result<Client> {
     drop(rustls::crypto::ring::default_provider().install_default());
     let builder = Client::builder().unix_socket(socket).tls_certs_only([]);
     let builder = builder.redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(0);
-    builder.no_proxy().build().map_err(|error| TransportFailure::of(error).1).map_err(usage)
+    builder.no_proxy().build().map_err(|error| usage(TransportFailure::describe(error)))
 }
 
 /// The reason a request produced no complete response.
@@ -110,25 +110,25 @@ impl TransportFailure {
     /// because callers already name the backend.
     pub fn of(error: reqwest::Error) -> (Self, String) {
         let error = error.without_url();
-        let mut io = None;
-        let mut tls = false;
+        let mut io_kind = None;
+        let mut is_tls = false;
         let mut texts = Vec::new();
         for cause in causes(&error) {
-            io = io.or(cause.downcast_ref::<io::Error>().map(io::Error::kind));
-            tls |= cause.is::<rustls::Error>();
+            io_kind = io_kind.or(cause.downcast_ref::<io::Error>().map(io::Error::kind));
+            is_tls |= cause.is::<rustls::Error>();
             texts.push(cause.to_string());
         }
 
         texts.dedup();
         let text = texts.join(": ");
         // rustls reports `InvalidContentType` when the first bytes are not a TLS record.
-        let failure = if tls && text.contains("InvalidContentType") {
+        let failure = if is_tls && text.contains("InvalidContentType") {
             Self::Plain
-        } else if tls {
+        } else if is_tls {
             Self::Tls
         } else if text.contains("dns error") || text.contains("failed to lookup address") {
             Self::Name
-        } else if error.is_timeout() || io == Some(io::ErrorKind::TimedOut) {
+        } else if error.is_timeout() || io_kind == Some(io::ErrorKind::TimedOut) {
             Self::Late
         } else if error.is_connect() {
             Self::Refused
@@ -138,6 +138,12 @@ impl TransportFailure {
             Self::Broken
         };
         (failure, printable_excerpt(&text))
+    }
+
+    /// Returns the text of the source chain of `error`, without the URL.
+    pub fn describe(error: reqwest::Error) -> String {
+        let (_, text) = Self::of(error);
+        text
     }
 
     /// Returns the corresponding backend error kind.
@@ -214,11 +220,12 @@ pub(crate) fn retry_after_ms(headers: &HeaderMap) -> Option<u64> {
 /// `1994-11-06T08:49:37Z`.
 fn rfc3339(date: &str) -> Option<String> {
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
-    let mut words = date.split_once(", ")?.1.strip_suffix(" GMT")?.split(' ');
-    let day = words.next()?;
-    let month = words.next()?;
-    let year = words.next()?;
-    let time = words.next()?;
+    let (_weekday, rest) = date.split_once(", ")?;
+    let mut fields = rest.strip_suffix(" GMT")?.split(' ');
+    let day = fields.next()?;
+    let month = fields.next()?;
+    let year = fields.next()?;
+    let time = fields.next()?;
     let month = MONTHS.find(month).filter(|index| index % 3 == 0 && month.len() == 3)? / 3 + 1;
     Some(format!("{year}-{month:02}-{day}T{time}Z"))
 }
@@ -267,15 +274,14 @@ pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource> {
 /// Fails if the secret is malformed. The message never includes the secret.
 pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue> {
     let text = secret.expose().trim();
-    let scheme = text.split_once(':').map(|(scheme, rest)| (scheme.to_ascii_lowercase(), rest));
-    secret_header(&match scheme.as_ref().map(|(scheme, rest)| (scheme.as_str(), *rest)) {
-        Some(("basic", pair)) if pair.contains(':') => {
-            format!("Basic {}", Base::Base64Pad.encode(pair))
-        }
-        Some(("basic", _)) => return Err(usage("`basic:` needs USER:PASSWORD after it")),
-        Some(("bearer", token)) => format!("Bearer {token}"),
+    let (scheme, rest) = text.split_once(':').unwrap_or_default();
+    let value = match scheme.to_ascii_lowercase().as_str() {
+        "basic" if rest.contains(':') => format!("Basic {}", Base::Base64Pad.encode(rest)),
+        "basic" => return Err(usage("`basic:` needs USER:PASSWORD after it")),
+        "bearer" => format!("Bearer {rest}"),
         _ => format!("Bearer {text}"),
-    })
+    };
+    secret_header(&value)
 }
 
 /// Builds a header value marked as sensitive, so that it is never logged.
@@ -328,9 +334,13 @@ where
 
     let work = move || Ok(Bridge::start(1)?.wait_unless_stalled(deadline, probe()));
     // Allow an extra second so that the bridge's own timeout fires first.
-    let response =
-        unless_stalled_blocking(deadline + Duration::from_secs(1), work).map_err(no_thread)?;
-    response.ok_or_else(timed_out)?.map_err(no_thread)?.map_err(|_| timed_out())?
+    let thread_deadline = deadline + Duration::from_secs(1);
+    let Some(bridge_result) = unless_stalled_blocking(thread_deadline, work).map_err(no_thread)?
+    else {
+        return Err(timed_out());
+    };
+    let probe_result = bridge_result.map_err(no_thread)?;
+    probe_result.map_err(|_| timed_out())?
 }
 
 /// Fails if `url` has a user or a password.

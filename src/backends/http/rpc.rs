@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use http_body::Body as _;
 use parking_lot::RwLock;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
-use reqwest::{Body, Client, Method, StatusCode, Url};
+use reqwest::{Body, Client, Method, Response, StatusCode, Url};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -47,7 +47,7 @@ pub(crate) struct Rpc {
     key_header: Option<HeaderName>,
     secret: RwLock<Option<HeaderValue>>,
     /// Set when the server rejects the secret, so that `renew` reloads it.
-    refused: AtomicBool,
+    is_secret_rejected: AtomicBool,
     /// The limit for each request, including its response body.
     timeout: Option<Duration>,
 }
@@ -66,7 +66,8 @@ fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue> {
     }
 }
 
-fn read(
+/// Reads the secret from `source`, if there is one, and builds its header value. May block.
+fn load_secret(
     source: Option<&SecretSource>,
     is_key: bool,
     location: &str,
@@ -89,11 +90,11 @@ impl Rpc {
     /// `Denied` if the secret cannot be read; `Invalid` for bad certificates.
     pub fn new(address: &Address) -> Result<Self, BackendError> {
         let location = address.shown();
-        let secret = read(address.auth.as_ref(), address.key_header().is_some(), &location)?;
+        let secret = load_secret(address.auth.as_ref(), address.key_header().is_some(), &location)?;
         if secret.is_some() && address.is_unencrypted() {
             tracing::warn!(backend = %location, "the auth= credentials are sent unencrypted; use TLS (+https)");
         }
-        Self::with(address, secret)
+        Self::with_secret(address, secret)
     }
 
     /// Returns a client with the same secret and a separate connection pool.
@@ -101,10 +102,10 @@ impl Rpc {
     /// # Errors
     /// `Invalid` for bad certificates.
     pub fn with_new_client(&self, address: &Address) -> Result<Self, BackendError> {
-        Self::with(address, self.secret.read().clone())
+        Self::with_secret(address, self.secret.read().clone())
     }
 
-    fn with(address: &Address, secret: Option<HeaderValue>) -> Result<Self, BackendError> {
+    fn with_secret(address: &Address, secret: Option<HeaderValue>) -> Result<Self, BackendError> {
         let location = address.shown();
         let base = Url::parse(&address.base())
             .map_err(|error| invalid(format!("{location} is not a valid address: {error}")))?;
@@ -115,8 +116,8 @@ impl Rpc {
         let secret = RwLock::new(secret);
 
         let key_header = address.key_header().map(HeaderName::from_static);
-        let hints = address.words();
-        let refused = AtomicBool::new(false);
+        let hints = address.error_hints();
+        let is_secret_rejected = AtomicBool::new(false);
         Ok(Self {
             hints,
             client,
@@ -126,7 +127,7 @@ impl Rpc {
             source,
             key_header,
             secret,
-            refused,
+            is_secret_rejected,
             timeout: None,
         })
     }
@@ -151,7 +152,7 @@ impl Rpc {
     /// without reopening the backend.
     pub async fn renew(&self) -> Result<(), BackendError> {
         let Some(source) = &self.source else { return Ok(()) };
-        if !self.refused.load(Ordering::Acquire) {
+        if !self.is_secret_rejected.load(Ordering::Acquire) {
             return Ok(());
         }
 
@@ -159,11 +160,12 @@ impl Rpc {
         let location = self.location.clone();
         let is_key = self.key_header.is_some();
         let reloaded =
-            tokio::task::spawn_blocking(move || read(Some(&source), is_key, &location)).await;
+            tokio::task::spawn_blocking(move || load_secret(Some(&source), is_key, &location))
+                .await;
         let reloaded =
             reloaded.map_err(|cause| BackendError::new(ErrorKind::Other, cause.to_string()))?;
         *self.secret.write() = reloaded?;
-        self.refused.store(false, Ordering::Release);
+        self.is_secret_rejected.store(false, Ordering::Release);
         Ok(())
     }
 
@@ -210,7 +212,8 @@ impl Rpc {
         headers: &[(HeaderName, &str)],
         body: Option<(&'static str, Body)>,
     ) -> Result<RpcResponse, BackendError> {
-        self.transfer(0, method, path, arguments, headers, body).await
+        let data_bytes = 0;
+        self.transfer(data_bytes, method, path, arguments, headers, body).await
     }
 
     /// Like [`Self::exchange`], and extends the timeout for `bytes` of data in either direction.
@@ -233,11 +236,8 @@ impl Rpc {
         let secret = self.secret.read().clone();
         let login = secret.as_ref().and_then(|secret| self.login(secret));
         if login.is_some_and(Login::is_paused) {
-            self.refused.store(true, Ordering::Release);
-            let mut error =
-                (self.hints.response)(&self.location, StatusCode::UNAUTHORIZED, None, b"");
-            error.message = format!("{} {PAUSE_NOTE}", error.message);
-            return Err(error);
+            self.is_secret_rejected.store(true, Ordering::Release);
+            return Err(self.paused_login_error());
         }
 
         let mut request = self.client.request(method, url);
@@ -249,8 +249,8 @@ impl Rpc {
             request = request.header(name, *value);
         }
 
-        if let Some((kind, body)) = body {
-            request = request.header(CONTENT_TYPE, kind).body(body);
+        if let Some((content_type, body)) = body {
+            request = request.header(CONTENT_TYPE, content_type).body(body);
         }
 
         if let Some(timeout) = self.timeout {
@@ -271,19 +271,34 @@ impl Rpc {
             _ => {}
         }
 
+        self.check_status(response).await
+    }
+
+    /// Returns the error for a request that is withheld because its password was rejected.
+    fn paused_login_error(&self) -> BackendError {
+        let mut error = (self.hints.response)(&self.location, StatusCode::UNAUTHORIZED, None, b"");
+        error.message = format!("{} {PAUSE_NOTE}", error.message);
+        error
+    }
+
+    /// Passes on a successful response, and converts any other to an error.
+    async fn check_status(&self, response: Response) -> Result<RpcResponse, BackendError> {
+        let status = response.status();
         let retry_after_ms = client::retry_after_ms(response.headers());
-        let hints = self.hints;
-        let location = self.location.clone();
-        let headers = response.headers().clone();
-        let body = response.into();
-        let buffer = BytesMut::new();
-        let reply = RpcResponse { hints, status, headers, body, location, buffer };
+        let reply = RpcResponse {
+            hints: self.hints,
+            status,
+            headers: response.headers().clone(),
+            body: response.into(),
+            location: self.location.clone(),
+            buffer: BytesMut::new(),
+        };
         if status.is_success() {
             return Ok(reply);
         }
 
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
-            self.refused.store(true, Ordering::Release);
+            self.is_secret_rejected.store(true, Ordering::Release);
         }
 
         // Report the status even if the error body cannot be read.
@@ -327,6 +342,7 @@ pub(crate) struct RpcResponse {
     headers: HeaderMap,
     body: Body,
     location: String,
+    /// Bytes that were received but not yet parsed as lines.
     buffer: BytesMut,
 }
 
@@ -353,16 +369,19 @@ impl RpcResponse {
                     return Ok(Some(data));
                 }
                 Err(frame) => {
-                    let trailers = frame.into_trailers().unwrap_or_default();
-                    // IPFS Cluster sends an empty trailer value before the actual error.
-                    let mut error_text = trailers.get_all("x-stream-error").iter();
-                    if let Some(error_text) = error_text.find(|error_text| !error_text.is_empty()) {
-                        let text = String::from_utf8_lossy(error_text.as_bytes());
-                        return Err((self.hints.message)(&self.location, &text));
-                    }
+                    self.check_trailers(&frame.into_trailers().unwrap_or_default())?;
                 }
             }
         }
+    }
+
+    /// Fails if the trailers of the body report an error.
+    fn check_trailers(&self, trailers: &HeaderMap) -> Result<(), BackendError> {
+        // IPFS Cluster sends an empty trailer value before the actual error.
+        let mut values = trailers.get_all("x-stream-error").iter();
+        let Some(value) = values.find(|value| !value.is_empty()) else { return Ok(()) };
+        let text = String::from_utf8_lossy(value.as_bytes());
+        Err((self.hints.message)(&self.location, &text))
     }
 
     /// Reads the whole body.

@@ -2,6 +2,10 @@
 //!
 //! The HTTP client cannot tell how far an upload is. It hands megabytes to the kernel at once, and a
 //! slow line then takes minutes to carry them.
+//!
+//! Each connection therefore registers its ports when it opens. While an upload waits for its
+//! response, the kernel's socket tables are sampled, and a change in the number of unacknowledged
+//! bytes counts as progress.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -30,8 +34,12 @@ const INODE_COLUMN: usize = 9;
 /// without a body.
 const MIN_QUEUED_BYTES: u64 = 4 << 10;
 
-/// The local and the remote port of a connection.
-type Ports = (u16, u16);
+/// The ports that identify a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Ports {
+    local: u16,
+    remote: u16,
+}
 
 /// The most recent sample of the send queues.
 #[derive(Default)]
@@ -46,7 +54,9 @@ struct Samples {
 
 /// Watches the send queues of the connections that one backend's clients have opened.
 #[derive(Clone, Default)]
-pub(crate) struct SendQueues(Arc<Mutex<Samples>>);
+pub(crate) struct SendQueues {
+    samples: Arc<Mutex<Samples>>,
+}
 
 impl SendQueues {
     /// Makes a client register its connections here.
@@ -60,7 +70,9 @@ impl SendQueues {
         let mut extensions = http::Extensions::new();
         connection.connected().get_extras(&mut extensions);
         if let Some(info) = extensions.get::<HttpInfo>() {
-            self.0.lock().queued.insert((info.local_addr().port(), info.remote_addr().port()), 0);
+            let ports =
+                Ports { local: info.local_addr().port(), remote: info.remote_addr().port() };
+            self.samples.lock().queued.insert(ports, 0);
         }
         connection
     }
@@ -86,7 +98,7 @@ impl SendQueues {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.sample_if_due().await;
-            let moved = self.0.lock().moved;
+            let moved = self.samples.lock().moved;
             if moved > last_reported {
                 last_reported = moved;
                 progress::report();
@@ -95,8 +107,8 @@ impl SendQueues {
     }
 
     async fn sample_if_due(&self) {
-        let known: Vec<Ports> = {
-            let mut samples = self.0.lock();
+        let watched: Vec<Ports> = {
+            let mut samples = self.samples.lock();
             if samples.sampled.is_some_and(|sampled| sampled.elapsed() < SAMPLE_INTERVAL / 2) {
                 return;
             }
@@ -112,13 +124,14 @@ impl SendQueues {
                 Err(error) => tracing::debug!(path, %error, "cannot read the send queues"),
             }
         }
-        self.0.lock().update(&known, &found);
+        self.samples.lock().update(&watched, &found);
     }
 }
 
 impl Samples {
-    fn update(&mut self, known: &[Ports], found: &HashMap<Ports, u64>) {
-        for ports in known {
+    /// Stores the queue sizes that were `found` for the `watched` connections, and notes any movement.
+    fn update(&mut self, watched: &[Ports], found: &HashMap<Ports, u64>) {
+        for ports in watched {
             let Some(&bytes) = found.get(ports) else {
                 // The table is not read atomically, and can skip a connection that is still busy.
                 if self.queued.remove(ports).is_some_and(|before| before > 0) {
@@ -172,10 +185,16 @@ fn busy_queues_of(pid: u32) -> std::io::Result<HashMap<Ports, u64>> {
 /// Parses a row such as `0: 0100007F:A1B2 0100007F:2328 01 00001000:00000000 …` (`proc_net(5)`).
 fn parse_row(row: &str) -> Option<(Ports, u64)> {
     let mut fields = row.split_whitespace().skip(1);
-    let mut port = || u16::from_str_radix(fields.next()?.rsplit_once(':')?.1, 16).ok();
-    let ports = (port()?, port()?);
+    let local = parse_port(fields.next()?)?;
+    let remote = parse_port(fields.next()?)?;
     let (queued, _received) = fields.nth(1)?.split_once(':')?;
-    Some((ports, u64::from_str_radix(queued, 16).ok()?))
+    Some((Ports { local, remote }, u64::from_str_radix(queued, 16).ok()?))
+}
+
+/// Parses the port of an address such as `0100007F:A1B2`.
+fn parse_port(address: &str) -> Option<u16> {
+    let (_, port) = address.rsplit_once(':')?;
+    u16::from_str_radix(port, 16).ok()
 }
 
 #[cfg(test)]
@@ -202,6 +221,6 @@ mod tests {
         let watched = progress::unless_stalled(3 * SAMPLE_INTERVAL, None, upload);
         let (response, _stream) = tokio::join!(watched, server);
         assert!(response.is_none());
-        assert!(queues.0.lock().queued.values().any(|bytes| *bytes > 0));
+        assert!(queues.samples.lock().queued.values().any(|bytes| *bytes > 0));
     }
 }

@@ -27,7 +27,8 @@ pub(crate) struct Trust {
 
 fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>, Error> {
     let parsed = x509_parser::parse_x509_certificate(certificate);
-    Ok(parsed.map_err(|_| CertificateError::BadEncoding)?.1)
+    let (_rest, certificate) = parsed.map_err(|_| CertificateError::BadEncoding)?;
+    Ok(certificate)
 }
 
 /// Returns whether the certificate's common name is `name`. It counts only in a certificate without

@@ -41,6 +41,7 @@ const NAME_MARK: &str = "cairn";
 /// Builds and recognises the holders that belong to one folder.
 #[derive(Debug, Clone)]
 pub(crate) struct Holders {
+    /// Identifies the folder in each holder.
     tag: [u8; 8],
     /// Prefix of this folder's pin names.
     prefix: String,
@@ -61,6 +62,17 @@ pub(crate) struct NamePin {
     pub holder: Cid,
 }
 
+/// The variable parts of a holder node.
+struct HolderFields {
+    /// The CID that the holder links to.
+    link: Cid,
+    /// The length of a block, or the block count of an inventory.
+    len: u64,
+    /// The codec of the original CID, as [`codec_of`] encodes it.
+    codec: u8,
+}
+
+/// Returns the first 8 bytes of the sha2-256 of `text`.
 fn tag(text: &str) -> [u8; 8] {
     let hash = cid::sha256(text.as_bytes());
     let mut tag = [0; 8];
@@ -68,6 +80,7 @@ fn tag(text: &str) -> [u8; 8] {
     tag
 }
 
+/// Returns a CID that contains `bytes`, or `None` if they are too long.
 fn inline(codec: u64, bytes: &[u8]) -> Option<Cid> {
     Some(Cid::new_v1(codec, Multihash::wrap(cid::IDENTITY, bytes).ok()?))
 }
@@ -147,7 +160,7 @@ impl Holders {
             BackendError::new(ErrorKind::Invalid, message)
         };
         let codec = codec_of(id).ok_or_else(refuse)?;
-        self.node(&raw(id), len, codec).ok_or_else(refuse)
+        self.encode_node(&raw(id), len, codec).ok_or_else(refuse)
     }
 
     /// Returns the holder for an inventory of `count` blocks, or `None` if `id` cannot be an
@@ -156,7 +169,7 @@ impl Holders {
         if id.codec() != cid::DAG_CBOR || id.hash().code() != cid::SHA2_256 {
             return None;
         }
-        self.node(id, count, cid::DAG_CBOR as u8)
+        self.encode_node(id, count, cid::DAG_CBOR as u8)
     }
 
     /// Returns the holder that pins the whole DAG under `root`.
@@ -164,16 +177,18 @@ impl Holders {
         if ![cid::RAW, cid::DAG_PB].contains(&root.codec()) {
             return None;
         }
-        self.node(&alias(root, root.codec()), 0, codec_of(root)?)
+        self.encode_node(&alias(root, root.codec()), 0, codec_of(root)?)
     }
 
     /// Returns the root of the DAG that `holder` pins.
     pub fn tree_of(&self, holder: &Cid) -> Option<Cid> {
-        let found = self.linked(cid::DAG_PB, holder).or_else(|| self.linked(cid::RAW, holder));
-        found.and_then(|(link, _, codec)| cid_of(codec, &link))
+        let fields =
+            self.decode_node(cid::DAG_PB, holder).or_else(|| self.decode_node(cid::RAW, holder))?;
+        cid_of(fields.codec, &fields.link)
     }
 
-    fn node(&self, link: &Cid, len: u64, codec: u8) -> Option<Cid> {
+    /// Encodes a holder as the module documentation shows. Returns `None` for an unsupported hash.
+    fn encode_node(&self, link: &Cid, len: u64, codec: u8) -> Option<Cid> {
         if !has_supported_hash(link) {
             return None;
         }
@@ -192,26 +207,29 @@ impl Holders {
         inline(cid::DAG_PB, &node)
     }
 
-    /// Returns the link, length and codec in `holder`, if it belongs to this folder and its link
-    /// has `link_codec`.
-    fn linked(&self, link_codec: u64, holder: &Cid) -> Option<(Cid, u64, u8)> {
+    /// Decodes `holder`, if it belongs to this folder and its link has `link_codec`.
+    fn decode_node(&self, link_codec: u64, holder: &Cid) -> Option<HolderFields> {
         let mut rest = holder.hash().digest().get(4..)?;
         let link = Cid::read_bytes(&mut rest).ok().filter(|link| link.codec() == link_codec)?;
         let (len, rest) = decode::u64(rest.strip_prefix(&[0x12, 0, 0x18])?).ok()?;
         let codec = *rest.strip_prefix(&[0x0a, 14])?.strip_prefix(MARK)?.first()?;
-        // Accept only the exact encoding that `node` produces.
-        (self.node(&link, len, codec)? == *holder).then_some((link, len, codec))
+        // Accept only the exact encoding that `encode_node` produces.
+        (self.encode_node(&link, len, codec)? == *holder).then_some(HolderFields {
+            link,
+            len,
+            codec,
+        })
     }
 
     /// Returns the CID and length of the block that `holder` pins, or `None` for a foreign pin.
     pub fn block_of(&self, holder: &Cid) -> Option<(Cid, u64)> {
-        let (link, len, codec) = self.linked(cid::RAW, holder)?;
+        let HolderFields { link, len, codec } = self.decode_node(cid::RAW, holder)?;
         Some((cid_of(codec, &link)?, len))
     }
 
     /// Returns the CID of the inventory that `holder` pins, if it belongs to this folder.
     pub fn inventory_of(&self, holder: &Cid) -> Option<Cid> {
-        let (link, _, codec) = self.linked(cid::DAG_CBOR, holder)?;
+        let HolderFields { link, codec, .. } = self.decode_node(cid::DAG_CBOR, holder)?;
         (u64::from(codec) == cid::DAG_CBOR).then_some(link)
     }
 

@@ -124,23 +124,35 @@ impl Pins {
     }
 }
 
+/// Returns the error for a server whose pins do not arrive in index order.
+fn unordered_pins(store: &dyn Pinned) -> BackendError {
+    let message = format!(
+        "the listing of {} was interrupted and cannot resume because its pins are unordered; \
+         restart the listing",
+        store.at()
+    );
+    BackendError::new(ErrorKind::Other, message)
+}
+
 /// An open pin stream, paused between pages.
 struct Listing {
     pins: Pins,
     /// Holder of the last block returned.
     last: Cid,
-    since: Instant,
+    paused_at: Instant,
 }
 
 /// Keeps at most one paused listing per backend.
 #[derive(Default)]
-pub(crate) struct Listings(Mutex<Option<Listing>>);
+pub(crate) struct Listings {
+    paused: Mutex<Option<Listing>>,
+}
 
 impl Listings {
     /// Drops the paused listing if it has been idle for [`LISTING_TTL`].
     pub fn forget_old(&self) {
-        let mut paused = self.0.lock();
-        if paused.as_ref().is_some_and(|listing| listing.since.elapsed() >= LISTING_TTL) {
+        let mut paused = self.paused.lock();
+        if paused.as_ref().is_some_and(|listing| listing.paused_at.elapsed() >= LISTING_TTL) {
             *paused = None;
         }
     }
@@ -160,7 +172,7 @@ impl Listings {
         let last = text.parse::<Cid>().map_err(|_| invalid_cursor())?;
         store.holders().block_of(&last).ok_or_else(invalid_cursor)?;
 
-        let paused = self.0.lock().take().filter(|listing| listing.last == last);
+        let paused = self.paused.lock().take().filter(|listing| listing.last == last);
         if let Some(listing) = paused {
             // The stream may have been closed, for example by a Kubo restart.
             match self.read_page(store, listing.pins, None, limit).await {
@@ -186,12 +198,7 @@ impl Listings {
             if let Some(cursor_key) = &cursor_key {
                 let key = store.order(&holder);
                 if previous_key >= key {
-                    let message = format!(
-                        "the listing of {} was interrupted and cannot resume because its pins \
-                         are unordered; restart the listing",
-                        store.at()
-                    );
-                    return Err(BackendError::new(ErrorKind::Other, message));
+                    return Err(unordered_pins(store));
                 }
 
                 previous_key = key;
@@ -203,8 +210,8 @@ impl Listings {
             page.blocks.push((id, len));
             if page.blocks.len() == limit {
                 page.next = Some(holder.to_string());
-                let listing = Listing { pins, last: holder, since: Instant::now() };
-                *self.0.lock() = Some(listing);
+                let listing = Listing { pins, last: holder, paused_at: Instant::now() };
+                *self.paused.lock() = Some(listing);
                 return Ok(page);
             }
         }

@@ -13,7 +13,7 @@ pub(crate) async fn all(store: &dyn NameStore, prefix: &str) -> Result<Vec<(Stri
     let mut newest: BTreeMap<String, NamePin> = BTreeMap::new();
     for pin in store.name_pins(prefix).await? {
         match newest.get(&pin.name) {
-            Some(known) if order(known) >= order(&pin) => {}
+            Some(previous) if sort_key(previous) >= sort_key(&pin) => {}
             _ => {
                 newest.insert(pin.name.clone(), pin);
             }
@@ -28,7 +28,7 @@ pub(crate) async fn all(store: &dyn NameStore, prefix: &str) -> Result<Vec<(Stri
 pub(crate) async fn point(store: &dyn NameStore, name: &str, target: &Cid) -> Result<()> {
     check::name(name)?;
     let mut outdated = pins_of(store, name).await?;
-    outdated.sort_by_key(order);
+    outdated.sort_by_key(sort_key);
     let newest = outdated.pop();
     let number = match &newest {
         Some(newest) if newest.target == *target => newest.number,
@@ -65,6 +65,6 @@ async fn pins_of(store: &dyn NameStore, name: &str) -> Result<Vec<NamePin>> {
 }
 
 /// Sort key for the pins of one name. The greatest is current.
-fn order(pin: &NamePin) -> (u64, Vec<u8>) {
+fn sort_key(pin: &NamePin) -> (u64, Vec<u8>) {
     (pin.number, pin.target.to_bytes())
 }

@@ -88,7 +88,7 @@ pub struct OpenContext<'a> {
     pub cache_dir: Option<&'a Path>,
     /// A file in which the storage below the pack layout may cache its listing.
     pub(crate) listing_cache: Option<&'a Path>,
-    /// How long the requests of opening may take.
+    /// The time limit for the requests that open the backend.
     pub(crate) deadline: Duration,
     pub(crate) plain_folder: Option<&'a PlainFolderSlot>,
 }

@@ -1,4 +1,8 @@
 //! [`BackendKind`]: the descriptor of one kind of backend.
+//!
+//! The rest of Cairn learns what it needs about a kind from its descriptor: which URL schemes select
+//! it, which settings it accepts, and how the dashboard presents it. A descriptor is built in a
+//! constant expression, so each kind can declare its own in a `static`.
 
 use std::time::Duration;
 
@@ -38,9 +42,9 @@ pub struct BackendKind {
     pub(crate) has_read_only_probe: bool,
     /// The default `gather=`, if the kind delays small uploads.
     pub(crate) gather: Duration,
-    /// How long a write may wait for a confirmation, in addition to its transfer.
+    /// The time that a write may wait for a confirmation, in addition to its transfer.
     pub(crate) confirmation_time: Duration,
-    /// What `cairn backend add` says about fees.
+    /// The notice about fees that `cairn backend add` shows.
     pub(crate) fees: Option<&'static str>,
     /// The time allowed for opening and for creating a backend, if the usual one is too short.
     open_deadline: Duration,
@@ -142,7 +146,7 @@ impl BackendKind {
     }
 
     pub(crate) fn has_scheme(&self, scheme: &str) -> bool {
-        self.schemes.iter().any(|(known, _)| *known == scheme)
+        self.schemes.iter().any(|(own, _)| *own == scheme)
     }
 
     /// Returns the scheme that forms and messages use by default.

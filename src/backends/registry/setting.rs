@@ -1,6 +1,6 @@
 //! [`Setting`]: the description of a URL parameter, and the parameters that several kinds share.
 
-/// How a setting is treated when a URL is copied between machines or addresses.
+/// The treatment of a setting when a URL is copied between machines or addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SettingRole {
     Ordinary,

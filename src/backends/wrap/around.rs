@@ -1,4 +1,9 @@
 //! The [`Around`] middleware trait, and [`Wrapped`], which applies it to every call of a backend.
+//!
+//! Retries, deadlines, rate limits and fault injection all need to intercept each backend call.
+//! Instead of implementing the whole [`Backend`] trait, each implements [`Around::around`], which
+//! receives the kind of operation and a closure that starts one attempt. [`Wrapped`] routes the
+//! calls that may perform I/O through that method, and forwards the others directly.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,6 +22,9 @@ use crate::backends::leaves::Leaves;
 use crate::backends::notice::Notice;
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
+
+/// The size of a call that transfers no block data.
+const NO_DATA: u64 = 0;
 
 /// Starts one attempt of the wrapped call.
 pub type Attempt<'a, T> = &'a (dyn Fn() -> BoxFuture<'a, Result<T>> + Send + Sync);
@@ -143,53 +151,55 @@ impl<A: Around> Backend for Wrapped<A> {
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.around.before(cids).await?;
-        self.around.around(Operation::Presence, 0, &|| self.inner.presence(cids)).await
+        self.around.around(Operation::Presence, NO_DATA, &|| self.inner.presence(cids)).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
-        self.around.around(Operation::Delete, 0, &|| self.inner.delete(cid)).await
+        self.around.around(Operation::Delete, NO_DATA, &|| self.inner.delete(cid)).await
     }
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
-        self.around.around(Operation::DeleteMany, 0, &|| self.inner.delete_many(cids)).await
+        self.around.around(Operation::DeleteMany, NO_DATA, &|| self.inner.delete_many(cids)).await
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let attempt = || self.inner.list(from, limit);
-        let page = self.around.around(Operation::List, 0, &attempt).await?;
+        let page = self.around.around(Operation::List, NO_DATA, &attempt).await?;
         Ok(self.around.listed(page))
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
-        self.around.around(Operation::PutName, 0, &|| self.inner.put_name(name, cid)).await
+        self.around.around(Operation::PutName, NO_DATA, &|| self.inner.put_name(name, cid)).await
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
-        self.around.around(Operation::Names, 0, &|| self.inner.names(prefix)).await
+        self.around.around(Operation::Names, NO_DATA, &|| self.inner.names(prefix)).await
     }
 
     async fn delete_name(&self, name: &str) -> Result<()> {
-        self.around.around(Operation::DeleteName, 0, &|| self.inner.delete_name(name)).await
+        self.around.around(Operation::DeleteName, NO_DATA, &|| self.inner.delete_name(name)).await
     }
 
     async fn usage(&self) -> Result<Usage> {
-        self.around.around(Operation::Usage, 0, &|| self.inner.usage()).await
+        self.around.around(Operation::Usage, NO_DATA, &|| self.inner.usage()).await
     }
 
     async fn probe(&self) -> Result<()> {
         if self.around.is_closed() {
             return self.usage().await.map(drop);
         }
-        self.around.around(Operation::Probe, 0, &|| self.inner.probe()).await
+        self.around.around(Operation::Probe, NO_DATA, &|| self.inner.probe()).await
     }
 
     async fn compact(&self) -> Result<bool> {
-        self.around.around(Operation::Compact, 0, &|| self.inner.compact()).await
+        self.around.around(Operation::Compact, NO_DATA, &|| self.inner.compact()).await
     }
 
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.around.before(cids).await?;
-        self.around.around(Operation::Presence, 0, &|| self.inner.presence_for_upload(cids)).await
+        self.around
+            .around(Operation::Presence, NO_DATA, &|| self.inner.presence_for_upload(cids))
+            .await
     }
 
     async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
@@ -235,11 +245,11 @@ impl<A: Around> Backend for Wrapped<A> {
     }
 
     async fn maintain(&self) -> Result<()> {
-        self.around.around(Operation::Compact, 0, &|| self.inner.maintain()).await
+        self.around.around(Operation::Compact, NO_DATA, &|| self.inner.maintain()).await
     }
 
     async fn repair_head(&self) -> Result<()> {
-        self.around.around(Operation::Compact, 0, &|| self.inner.repair_head()).await
+        self.around.around(Operation::Compact, NO_DATA, &|| self.inner.repair_head()).await
     }
 
     fn notices(&self) -> Vec<Notice> {

@@ -24,9 +24,16 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Covers a handover, and the wait for the successor.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(3);
-/// How long a successor may take to be elected. Its takeover ends when a backend falls silent.
+/// The time that a successor may take to be elected. Its takeover ends when a backend falls silent.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The node that a command is for.
+struct Subject {
+    id: String,
+    /// A current view that lists the node.
+    view: Arc<View>,
+}
 
 impl Node {
     async fn describe(&self, id: &str, role: ClusterRole) -> ClusterNode {
@@ -106,25 +113,25 @@ impl Node {
         *self.successor_problem.lock() = is_alone.then(|| problem.to_owned());
     }
 
-    /// Returns a current view, and the name of the node that a command is for.
-    fn resolve(&self, node: Option<String>) -> Result<(Arc<View>, String)> {
+    /// Looks up the node that a command names, which is this one by default.
+    fn resolve(&self, node: Option<String>) -> Result<Subject> {
         let view = self.bridge.block_on(self.refresh())?;
         let id = node.unwrap_or(self.id.clone());
         if view.nodes.contains_key(&id) {
-            return Ok((view, id));
+            return Ok(Subject { id, view });
         }
 
-        let known: Vec<&str> = view.nodes.keys().map(String::as_str).collect();
+        let names: Vec<&str> = view.nodes.keys().map(String::as_str).collect();
         Err(not_found(format!(
             "the cluster has no node `{}`; its nodes: {}",
             printable(&id),
-            known.join(", ")
+            names.join(", ")
         )))
     }
 
     /// Makes the requested node the leader, and waits until it accepts writes.
     pub(crate) fn promote(&self, request: PromoteNode) -> Result<Promoted> {
-        let (view, id) = self.resolve(request.node)?;
+        let Subject { id, view } = self.resolve(request.node)?;
         let down = || busy(format!("node \"{id}\" is down; mount it first"));
         let peer = self.peer(&id).ok_or_else(down)?;
         if peer.member.role == ClusterRole::Leecher {
@@ -153,7 +160,9 @@ impl Node {
         let start = Instant::now();
         loop {
             let node = self.bridge.block_on(self.describe(&peer.id, peer.member.role));
-            if let (NodeState::Leader, Some(epoch)) = (node.state, node.epoch) {
+            if node.state == NodeState::Leader
+                && let Some(epoch) = node.epoch
+            {
                 return Ok(Promoted { leader: node.id, epoch });
             }
 
@@ -171,7 +180,7 @@ impl Node {
 
     /// Removes a node, and its store if it has one, from the cluster.
     pub(crate) fn remove(&self, request: LeaveCluster) -> Result<Left> {
-        let (_, id) = self.resolve(request.node)?;
+        let Subject { id, .. } = self.resolve(request.node)?;
         let had_store = stores::remove(self, &id)?;
         let peer = self.peer(&id);
         if let Some(peer) = &peer {

@@ -19,9 +19,9 @@ use std::time::Duration;
 use reqwest::header::HeaderValue;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::etcd::{Change, Entry, Etcd};
+use super::etcd::{Change, Entry, Etcd, NO_LEASE, Precondition, Snapshot};
 use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
 use crate::backends::journal::vote::InSyncSet;
@@ -33,12 +33,12 @@ use crate::types::{VolumeId, WriterId};
 use crate::volume::Volume;
 use crate::volume::backend::membership::public_urls;
 
-/// How long a node that has died while creating the volume keeps others from doing so.
+/// The lifetime of the reservation to create the volume. It bounds the wait for a founder that died.
 pub(super) const FOUNDER_LEASE: Duration = Duration::from_mins(1);
-/// How long only the successor may be elected.
+/// The period after a handover in which only the successor may be elected.
 const SUCCESSOR_LEASE: Duration = Duration::from_secs(10);
 
-/// What a new node needs to find the volume.
+/// The volume's ID and backends, from which a new node loads the volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VolumeRecord {
     pub id: VolumeId,
@@ -138,6 +138,7 @@ struct KeyVersion {
 }
 
 impl View {
+    /// Adds one key to the view. A value that does not parse is logged and ignored.
     fn add(&mut self, entry: &Entry) {
         fn parse<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
             match serde_json::from_slice(&entry.value) {
@@ -193,7 +194,7 @@ impl Directory {
     }
 
     /// Returns the body of a read that needs access to the cluster's keys.
-    pub fn probe_request(&self) -> serde_json::Value {
+    pub fn probe_request(&self) -> Value {
         Etcd::count_request(&self.folder)
     }
 
@@ -202,13 +203,19 @@ impl Directory {
     }
 
     /// Returns the transaction condition that the key `name` is still as it is in `view`.
-    fn unchanged(&self, view: &View, name: &str) -> (String, i64) {
-        (self.key(name), view.versions.get(name).map_or(0, |version| version.revision))
+    fn unchanged(&self, view: &View, name: &str) -> Precondition {
+        let revision = view.versions.get(name).map_or(0, |version| version.revision);
+        Precondition { key: self.key(name), revision }
+    }
+
+    /// Returns the change that sets the key `name`, which then expires with `lease`.
+    fn put(&self, name: &str, value: Value, lease: i64) -> Change {
+        Change::Put { key: self.key(name), value, lease }
     }
 
     /// Reads all keys of the cluster at one revision.
     pub async fn read(&self) -> Result<View, EtcdError> {
-        let (revision, entries) = self.etcd.list(&self.folder).await?;
+        let Snapshot { revision, entries } = self.etcd.list(&self.folder).await?;
         let mut view = View { revision, ..View::default() };
         for entry in &entries {
             view.add(entry);
@@ -223,15 +230,16 @@ impl Directory {
         }
     }
 
+    /// Stores the volume record, unless it has changed since `view`.
     pub async fn set_volume(&self, view: &View, volume: &VolumeRecord) -> Result<bool, EtcdError> {
-        let put = Change::Put(self.key("volume"), json!(volume), 0);
+        let put = self.put("volume", json!(volume), NO_LEASE);
         Ok(self.etcd.transact(&[self.unchanged(view, "volume")], &[put]).await?.is_some())
     }
 
     /// Stores the in-sync set, unless the `leader` key has changed since `view`. That key expires
     /// with the leader's lease, so a former leader cannot overwrite the set.
     pub async fn set_in_sync(&self, view: &View, set: &InSyncSet) -> Result<bool, EtcdError> {
-        let put = Change::Put(self.key("in-sync"), json!(set), 0);
+        let put = self.put("in-sync", json!(set), NO_LEASE);
         Ok(self.etcd.transact(&[self.unchanged(view, "leader")], &[put]).await?.is_some())
     }
 
@@ -243,17 +251,15 @@ impl Directory {
         }
         let lease = self.etcd.grant(FOUNDER_LEASE).await?;
         let expected = ["volume", "founder"].map(|name| self.unchanged(view, name));
-        let put = Change::Put(self.key("founder"), json!(true), lease);
+        let put = self.put("founder", json!(true), lease);
         Ok(self.etcd.transact(&expected, &[put]).await?.map(|_| lease))
     }
 
     /// Admits a token to the nodes' stores for as long as `lease` lasts.
     pub async fn add_guest(&self, digest: &str, lease: i64) -> Result<(), EtcdError> {
-        let key = self.key(&format!("guests/{digest}"));
-        self.etcd
-            .transact(&[(key.clone(), 0)], &[Change::Put(key, json!(true), lease)])
-            .await
-            .map(drop)
+        let name = format!("guests/{digest}");
+        let absent = Precondition::absent(self.key(&name));
+        self.etcd.transact(&[absent], &[self.put(&name, json!(true), lease)]).await.map(drop)
     }
 
     /// Writes the record of the running node `id`, which expires with `lease`, and its permanent
@@ -267,15 +273,15 @@ impl Directory {
     ) -> Result<bool, EtcdError> {
         let name = format!("members/{id}");
         let changes = [
-            Change::Put(self.key(&name), json!(member), lease),
-            Change::Put(self.key(&format!("nodes/{id}")), json!(member.role), 0),
+            self.put(&name, json!(member), lease),
+            self.put(&format!("nodes/{id}"), json!(member.role), NO_LEASE),
         ];
         Ok(self.etcd.transact(&[self.unchanged(view, &name)], &changes).await?.is_some())
     }
 
     /// Removes a node that holds no lease.
     pub async fn forget(&self, id: &str) -> Result<bool, EtcdError> {
-        let absent = (self.key(&format!("members/{id}")), 0);
+        let absent = Precondition::absent(self.key(&format!("members/{id}")));
         let delete = Change::Delete(self.key(&format!("nodes/{id}")));
         Ok(self.etcd.transact(&[absent], &[delete]).await?.is_some())
     }
@@ -290,8 +296,8 @@ impl Directory {
         debug_assert!(leader.epoch > view.epoch, "an election must raise the epoch");
         let expected = ["leader", "epoch", "successor"].map(|name| self.unchanged(view, name));
         let changes = [
-            Change::Put(self.key("leader"), json!(leader), lease),
-            Change::Put(self.key("epoch"), json!(leader.epoch), 0),
+            self.put("leader", json!(leader), lease),
+            self.put("epoch", json!(leader.epoch), NO_LEASE),
             Change::Delete(self.key("successor")),
         ];
         self.etcd.transact(&expected, &changes).await
@@ -306,7 +312,7 @@ impl Directory {
         let mut changes = vec![Change::Delete(self.key("leader"))];
         if let Some(successor) = successor {
             let lease = self.etcd.grant(SUCCESSOR_LEASE).await?;
-            changes.push(Change::Put(self.key("successor"), json!(successor), lease));
+            changes.push(self.put("successor", json!(successor), lease));
         }
         Ok(self.etcd.transact(&[self.unchanged(view, "leader")], &changes).await?.is_some())
     }

@@ -46,20 +46,20 @@ use crate::volume::{Volume, record_event};
 const CHECK_CANDIDATE: PeerRequest = PeerRequest::CheckCandidate { force: false };
 const NO_LEASE: &str = "it holds no lease in etcd";
 const TICK: Duration = Duration::from_millis(50);
-/// How long a worker waits before it campaigns, so that a master is elected if there is one.
+/// The delay before a worker campaigns, so that a master is elected if there is one.
 const WORKER_DELAY: Duration = Duration::from_millis(1500);
-/// How long a node that has won and could not lead leaves the elections to the others.
+/// The period in which a node that has won and could not lead leaves the elections to the others.
 const ABSTENTION: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval at which a standby reads the backends, and a leader checks on its uploads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a leader may be unable to write before it looks for a successor. Eviction may free its
-/// disk meanwhile.
-const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
+/// The time for which a leader may be unable to write before it looks for a successor. Eviction may
+/// free its disk meanwhile.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a leader keeps its role while it reaches no majority of the voters.
-const MINORITY_PATIENCE: Duration = Duration::from_secs(8);
+/// The time for which a leader keeps its role while it reaches no majority of the voters.
+const MINORITY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The state of the elector between its steps. Its lock is held during every change of session.
 #[derive(Default)]
@@ -99,6 +99,16 @@ impl ElectorState {
         }
         is_due
     }
+
+    /// Records since when no node other than `own_id` has led. A new epoch starts a new vacancy.
+    fn track_vacancy(&mut self, view: &View, own_id: &str) {
+        let is_vacant = view.leader.is_none() || view.is_led_by(own_id);
+        if !is_vacant {
+            self.vacancy = None;
+        } else if self.vacancy.is_none_or(|vacancy| vacancy.epoch != view.epoch) {
+            self.vacancy = Some(Vacancy { epoch: view.epoch, since: Instant::now() });
+        }
+    }
 }
 
 /// The state machine that moves one node between following, leading and standing by. It runs on its
@@ -111,7 +121,7 @@ pub(crate) struct Elector {
     sessions: Sessions,
     pub(super) mount: Weak<MountLink>,
     progress: Mutex<ElectorState>,
-    /// Why the last step failed.
+    /// The error of the last step, if it failed.
     problem: Mutex<Option<String>>,
 }
 
@@ -204,12 +214,7 @@ impl Elector {
         }
         volume.registry.voting.note_reported_set(view.in_sync.as_ref());
 
-        let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
-        progress.vacancy = match progress.vacancy {
-            _ if !is_vacant => None,
-            Some(vacancy) if vacancy.epoch == view.epoch => Some(vacancy),
-            _ => Some(Vacancy { epoch: view.epoch, since: Instant::now() }),
-        };
+        progress.track_vacancy(&view, &node.id);
 
         let should_campaign = progress
             .vacancy
@@ -236,7 +241,7 @@ impl Elector {
 
         let result = self.campaign(progress, &view, &volume);
         if result.is_err() {
-            self.resign(None)?;
+            self.resign()?;
         }
         result
     }
@@ -309,22 +314,27 @@ impl Elector {
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
         progress.in_minority_since = None;
-        progress.conflicts =
-            view.members.values().filter_map(|member| member.conflict.clone()).collect();
+        progress.conflicts = announced_conflicts(view);
         tracing::info!(epoch, "this node is the leader");
         let detail = format!("leader of cluster {} in epoch {epoch}", node.options.url.name);
         record_event(&volume, EventKind::Mount, &node.id, &detail);
 
         // The other nodes follow a leader from its first checkpoint.
-        if let Err(error) = volume.checkpointer.checkpoint_within(false, Duration::ZERO) {
+        let as_base = false;
+        if let Err(error) = volume.checkpointer.checkpoint_within(as_base, Duration::ZERO) {
             tracing::warn!(%error, "cannot write the first checkpoint as the leader");
         }
         update_marker(&volume, was_following);
         Ok(())
     }
 
-    /// Removes this node's leader key, if etcd has one.
-    fn resign(&self, successor: Option<&Successor>) -> Result<()> {
+    /// Gives up the leadership without naming a successor.
+    fn resign(&self) -> Result<()> {
+        self.vacate(None)
+    }
+
+    /// Removes this node's leader key, if etcd has one, and reserves the election for `successor`.
+    fn vacate(&self, successor: Option<&Successor>) -> Result<()> {
         let node = &self.node;
         node.bridge.block_on(async {
             let view = node.refresh().await?;
@@ -370,25 +380,25 @@ impl Elector {
 
         let node = &self.node;
         let view = self.node.view();
-        update_marker(volume, false);
-        let announced: BTreeSet<_> =
-            view.members.values().filter_map(|member| member.conflict.clone()).collect();
+        let is_tree_fresh = false;
+        update_marker(volume, is_tree_fresh);
+        let announced = announced_conflicts(&view);
         if !announced.is_subset(&progress.conflicts) {
             volume.checkpointer.reconcile_all(Duration::ZERO);
         }
 
         progress.conflicts = announced;
-        if view.volume.as_ref().is_none_or(|known| !known.describes(volume)) {
+        if view.volume.as_ref().is_none_or(|record| !record.describes(volume)) {
             node.bridge.block_on(node.directory.set_volume(&view, &VolumeRecord::of(volume)?))?;
         }
 
         let minority = volume.possible_election(None).and_then(|election| election.obstacle());
         if let Some(cause) = minority {
             let since = progress.in_minority_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= MINORITY_PATIENCE {
+            if since.elapsed() >= MINORITY_TIMEOUT {
                 progress.in_minority_since = None;
                 volume.checkpointer.fence(cause);
-                return self.resign(None);
+                return self.resign();
             }
             return Ok(());
         }
@@ -397,16 +407,13 @@ impl Elector {
         // With a lease but without its backends, a leader blocks all writes.
         let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
             || volume.registry.reachable().is_empty();
+        let force = true;
         if is_stalled
-            && volume.check_backends(true).is_err()
+            && volume.check_backends(force).is_err()
             && let Some(peer) = self.find_candidate(&CHECK_CANDIDATE)
         {
             tracing::warn!(successor = peer.id, "cut off from the backends; stepping down");
-            return self.step_down(
-                progress,
-                volume,
-                &Successor { node: peer.id.clone(), force: false },
-            );
+            return self.step_down(progress, volume, &unforced_successor(&peer));
         }
 
         self.yield_if_blocked(progress, volume)
@@ -418,7 +425,7 @@ impl Elector {
             progress.blocked_since = None;
             return Ok(());
         };
-        if progress.blocked_since.get_or_insert_with(Instant::now).elapsed() < BLOCKED_PATIENCE {
+        if progress.blocked_since.get_or_insert_with(Instant::now).elapsed() < BLOCKED_TIMEOUT {
             return Ok(());
         }
 
@@ -437,7 +444,7 @@ impl Elector {
         if !is_refused && let Err(error) = volume.flush_for_successor() {
             tracing::warn!(%error, "cannot upload every change before stepping down");
         }
-        self.step_down(progress, volume, &Successor { node: peer.id.clone(), force: false })
+        self.step_down(progress, volume, &unforced_successor(&peer))
     }
 
     /// Returns another node that passes `check`.
@@ -460,7 +467,7 @@ impl Elector {
         progress.frozen_at = Some(Instant::now());
         self.node.term.lock().take();
         volume.registry.fence(format!("node \"{}\" takes over as the leader", successor.node));
-        let resigned = self.resign(Some(successor));
+        let resigned = self.vacate(Some(successor));
         volume.quiesce();
         resigned
     }
@@ -503,7 +510,7 @@ impl Elector {
                 busy("no other node can take over from the leader")
                     .with_hint("mount a worker first, or stop this node with `cairn umount`")
             })?;
-            self.hand_over(&Successor { node: peer.id.clone(), force: false })?;
+            self.hand_over(&unforced_successor(&peer))?;
             node.await_leader(&peer)?;
         }
 
@@ -554,22 +561,7 @@ impl Elector {
         let lag_ms = safety.following.and_then(|following| following.lag_ms);
         let unhealthy = (verdict.state != VolumeState::Ok).then_some(verdict.summary);
         let is_electable = node.options.role != ClusterRole::Leecher;
-        let obstacle = match state {
-            _ if !is_electable => None,
-            NodeState::Leader => {
-                write_obstacle(&volume).or_else(|| volume.registry.voting.obstacle())
-            }
-            _ if node.valid_lease().is_none() => Some(NO_LEASE.to_owned()),
-            _ if node.forwarding_obstacle().is_some() => node.forwarding_obstacle(),
-            _ => {
-                let leader_store =
-                    node.leader_name().and_then(|leader| stores::backend_of(&node.view(), &leader));
-                volume
-                    .failover_obstacle(leader_store.as_ref())
-                    .or_else(|| self.duties.credential_obstacle(&volume))
-                    .or_else(|| self.duties.etcd_obstacle())
-            }
-        };
+        let obstacle = if is_electable { self.leadership_obstacle(&volume, state) } else { None };
 
         // An election fails for the reason that the obstacle gives.
         let mut problem = self.problem();
@@ -597,6 +589,37 @@ impl Elector {
                 .or_else(|| self.settings.problem()),
         })
     }
+
+    /// Returns why an electable node in `state` cannot write as the leader, or could not take over.
+    fn leadership_obstacle(&self, volume: &Volume, state: NodeState) -> Option<String> {
+        let node = &self.node;
+        if state == NodeState::Leader {
+            return write_obstacle(volume).or_else(|| volume.registry.voting.obstacle());
+        }
+        if node.valid_lease().is_none() {
+            return Some(NO_LEASE.to_owned());
+        }
+        if node.forwarding_obstacle().is_some() {
+            return node.forwarding_obstacle();
+        }
+
+        let leader_store =
+            node.leader_name().and_then(|leader| stores::backend_of(&node.view(), &leader));
+        volume
+            .failover_obstacle(leader_store.as_ref())
+            .or_else(|| self.duties.credential_obstacle(volume))
+            .or_else(|| self.duties.etcd_obstacle())
+    }
+}
+
+/// Returns the conflicts that the running nodes have uploaded last.
+fn announced_conflicts(view: &View) -> BTreeSet<String> {
+    view.members.values().filter_map(|member| member.conflict.clone()).collect()
+}
+
+/// Returns `peer` as a successor that must pass all checks before it leads.
+fn unforced_successor(peer: &Peer) -> Successor {
+    Successor { node: peer.id.clone(), force: false }
 }
 
 fn cannot_lead(error: Error) -> Error {

@@ -1,4 +1,8 @@
 //! A client for the JSON gateway of etcd's v3 API: keys, transactions, leases and watches.
+//!
+//! The gateway exposes each gRPC method as a POST request, so no gRPC library is needed. Keys and
+//! values travel in base64, and 64-bit integers as strings. [`Members`] chooses the server that
+//! receives each request.
 
 use std::time::Duration;
 
@@ -10,13 +14,23 @@ use super::etcd_members::{EtcdError, Members, Reply};
 use super::url::ClusterUrl;
 use crate::types::error::Result;
 
+/// The lease ID of a key that never expires.
+pub(super) const NO_LEASE: i64 = 0;
+
 /// A key with its value.
 pub(super) struct Entry {
     pub key: String,
     pub value: Vec<u8>,
     /// The revision of its last change.
     pub revision: i64,
+    /// The lease that the key expires with, or [`NO_LEASE`].
     pub lease: i64,
+}
+
+/// The keys below a folder, at one revision.
+pub(super) struct Snapshot {
+    pub revision: i64,
+    pub entries: Vec<Entry>,
 }
 
 /// The addresses that the members of etcd advertise.
@@ -25,23 +39,59 @@ pub(super) struct Ports {
     pub peers: Vec<Url>,
 }
 
+/// A condition of a transaction: the last change of `key` has this revision.
+pub(super) struct Precondition {
+    pub key: String,
+    /// The expected revision, which is 0 for a missing key.
+    pub revision: i64,
+}
+
+impl Precondition {
+    /// Returns the condition that `key` does not exist.
+    pub fn absent(key: String) -> Self {
+        Self { key, revision: 0 }
+    }
+
+    fn to_json(&self) -> Value {
+        let revision = self.revision.to_string();
+        json!({ "key": encode(&self.key), "target": "MOD", "mod_revision": revision })
+    }
+}
+
 /// A change in a transaction.
 pub(super) enum Change {
-    /// Key, value, and the lease that the key expires with, or 0.
-    Put(String, Value, i64),
+    Put {
+        key: String,
+        value: Value,
+        /// The lease that the key expires with, or [`NO_LEASE`].
+        lease: i64,
+    },
     Delete(String),
 }
 
 impl Change {
     fn key(&self) -> &str {
-        let (Self::Put(key, ..) | Self::Delete(key)) = self;
+        let (Self::Put { key, .. } | Self::Delete(key)) = self;
         key
     }
 
-    /// Returns whether `pair`, which is null for a missing key, is the result of this change.
-    fn has_led_to(&self, pair: &Value) -> bool {
+    fn to_json(&self) -> Value {
         match self {
-            Self::Put(_, value, lease) => {
+            Self::Put { key, value, lease } => json!({
+                "request_put": {
+                    "key": encode(key),
+                    "value": encode(value.to_string()),
+                    "lease": lease.to_string(),
+                }
+            }),
+            Self::Delete(key) => json!({ "request_delete_range": { "key": encode(key) } }),
+        }
+    }
+
+    /// Returns whether `pair`, which is null for a missing key, is the result of this change.
+    fn is_reflected_in(&self, pair: &Value) -> bool {
+        match self {
+            Self::Put { value, lease, .. } => {
                 decode(&pair["value"]) == value.to_string().as_bytes()
                     && integer(&pair["lease"]) == *lease
             }
@@ -87,7 +137,7 @@ impl Etcd {
     }
 
     async fn call(&self, path: &str, body: Value) -> Result<Value, EtcdError> {
-        Ok(self.members.call(path, &body).await?.1)
+        Ok(self.members.call(path, &body).await?.value)
     }
 
     /// Learns the addresses of the members that the cluster's URL does not name.
@@ -119,7 +169,7 @@ impl Etcd {
     }
 
     /// Returns the current revision, and the keys below `folder` relative to it. Linearizable.
-    pub async fn list(&self, folder: &str) -> Result<(i64, Vec<Entry>), EtcdError> {
+    pub async fn list(&self, folder: &str) -> Result<Snapshot, EtcdError> {
         let reply = self.call("kv/range", range(folder)).await?;
         let entry = |pair: &Value| Entry {
             key: String::from_utf8_lossy(&decode(&pair["key"])).replacen(folder, "", 1),
@@ -128,32 +178,20 @@ impl Etcd {
             lease: integer(&pair["lease"]),
         };
         let entries = items(&reply["kvs"]).map(entry).collect();
-        Ok((integer(&reply["header"]["revision"]), entries))
+        Ok(Snapshot { revision: integer(&reply["header"]["revision"]), entries })
     }
 
-    /// Applies `changes` if each key in `expected` has that revision, which is 0 for a missing key.
-    /// Returns the new revision, or `None` if a key differs.
+    /// Applies `changes` if all `preconditions` hold. Returns the new revision, or `None` if one fails.
     pub async fn transact(
         &self,
-        expected: &[(String, i64)],
+        preconditions: &[Precondition],
         changes: &[Change],
     ) -> Result<Option<i64>, EtcdError> {
-        let compare = |(key, revision): &(String, i64)| {
-            let revision = revision.to_string();
-            json!({ "key": encode(key), "target": "MOD", "mod_revision": revision })
-        };
-        let request = |change: &Change| match change {
-            Change::Put(key, value, lease) => json!({ "request_put": {
-                "key": encode(key), "value": encode(value.to_string()), "lease": lease.to_string(),
-            }}),
-            Change::Delete(key) => json!({ "request_delete_range": { "key": encode(key) } }),
-        };
-
         let read = |change: &Change| json!({ "key": encode(change.key()) });
         let read_back = |change| json!({ "request_range": read(change) });
         let body = json!({
-            "compare": expected.iter().map(compare).collect::<Vec<_>>(),
-            "success": changes.iter().map(request).collect::<Vec<_>>(),
+            "compare": preconditions.iter().map(Precondition::to_json).collect::<Vec<_>>(),
+            "success": changes.iter().map(Change::to_json).collect::<Vec<_>>(),
             "failure": changes.iter().map(read_back).collect::<Vec<_>>(),
         });
 
@@ -161,11 +199,11 @@ impl Etcd {
         let Reply { value, is_repeated } = self.members.transact(&body, &probe).await?;
         // An attempt whose response was lost may have applied the changes.
         let is_applied = |(index, change): (usize, &Change)| {
-            change.has_led_to(&value["responses"][index]["response_range"]["kvs"][0])
+            change.is_reflected_in(&value["responses"][index]["response_range"]["kvs"][0])
         };
-        let is_done = value["succeeded"] == true
+        let is_committed = value["succeeded"] == true
             || (is_repeated && changes.iter().enumerate().all(is_applied));
-        Ok(is_done.then(|| integer(&value["header"]["revision"])))
+        Ok(is_committed.then(|| integer(&value["header"]["revision"])))
     }
 
     /// Creates a lease that lasts for `time`, and returns its id.

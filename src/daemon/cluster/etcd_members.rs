@@ -1,4 +1,9 @@
 //! Sends a request to whichever member of an etcd cluster responds, with the current credentials.
+//!
+//! A request that is safe to repeat is hedged: while no member has replied, it is also sent to the
+//! next one, and the first reply wins. A transaction goes to one member at a time. Replies are
+//! checked against the cluster's ID, and certificates and credentials are reloaded when they change
+//! or are rejected.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -13,7 +18,7 @@ use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde_json::{Value, json};
 use url::{Host, Url};
 
-use super::url::ClusterUrl;
+use super::url::{ClientIdentity, ClusterUrl};
 use crate::backends::http_client::{self, TransportFailure};
 use crate::types::Secret;
 use crate::types::error::{Result, usage};
@@ -35,6 +40,13 @@ pub(crate) enum EtcdError {
     Refused(String),
 }
 
+/// A reply, and the member that sent it.
+pub(super) struct MemberReply {
+    member: Url,
+    pub value: Value,
+}
+
+/// The reply to a transaction.
 pub(super) struct Reply {
     pub value: Value,
     /// An earlier attempt has failed, possibly after it took effect.
@@ -55,38 +67,57 @@ enum Login {
 struct Connection {
     client: Client,
     /// The modification times of the certificate files that it was built from.
-    stamps: Vec<Option<SystemTime>>,
+    mtimes: Vec<Option<SystemTime>>,
 }
 
 impl Connection {
-    fn stamps(url: &ClusterUrl) -> Vec<Option<SystemTime>> {
-        let identity = url.identity.iter().flat_map(|(cert, key)| [cert, key]);
+    fn mtimes(url: &ClusterUrl) -> Vec<Option<SystemTime>> {
+        let identity =
+            url.identity.iter().flat_map(|identity| [&identity.certificate, &identity.key]);
         identity.chain(&url.ca).map(|path| path.metadata().ok()?.modified().ok()).collect()
     }
 
     fn new(url: &ClusterUrl) -> Result<Self> {
-        let stamps = Self::stamps(url);
+        let mtimes = Self::mtimes(url);
         let read = |path: &PathBuf| {
             std::fs::read(path).map_err(|error| usage(format!("{}: {error}", path.display())))
         };
         let identity = match &url.identity {
-            Some((cert, key)) => Some([read(cert)?, b"\n".to_vec(), read(key)?].concat()),
+            Some(ClientIdentity { certificate, key }) => {
+                Some([read(certificate)?, b"\n".to_vec(), read(key)?].concat())
+            }
             None => None,
         };
-        let builder =
-            http_client::builder_with_identity(url.ca.as_deref(), true, identity.as_deref())?;
-        let client = builder.build().map_err(|error| usage(TransportFailure::of(error).1))?;
-        Ok(Self { client, stamps })
+        let bypass_proxy = true;
+        let builder = http_client::builder_with_identity(
+            url.ca.as_deref(),
+            bypass_proxy,
+            identity.as_deref(),
+        )?;
+        let client = builder.build().map_err(|error| usage(TransportFailure::describe(error)))?;
+        Ok(Self { client, mtimes })
     }
 }
 
-/// Returns the user and the password. It may run a program.
-fn read_credentials(url: &ClusterUrl) -> Result<Option<(String, Secret)>> {
+struct Credentials {
+    user: String,
+    password: Secret,
+}
+
+impl Credentials {
+    /// Returns the body of an `auth/authenticate` request.
+    fn to_json(&self) -> Value {
+        json!({ "name": self.user, "password": self.password.expose() })
+    }
+}
+
+/// Reads the credentials that `auth=` names, if it is set. This may run a program.
+fn read_credentials(url: &ClusterUrl) -> Result<Option<Credentials>> {
     let Some(source) = &url.auth else { return Ok(None) };
     let secret = source.read_token().map_err(usage)?;
     let pair = secret.expose().trim().split_once(':');
     let (user, password) = pair.ok_or_else(|| usage("auth= must supply USER:PASSWORD"))?;
-    Ok(Some((user.to_owned(), Secret::new(password.to_owned()))))
+    Ok(Some(Credentials { user: user.to_owned(), password: Secret::new(password.to_owned()) }))
 }
 
 /// Returns whether an address is a loopback or wildcard one, and so useless to other machines.
@@ -103,6 +134,7 @@ fn cluster_of(reply: &Value) -> Option<&str> {
     reply.get("result").unwrap_or(reply)["header"]["cluster_id"].as_str()
 }
 
+/// Sends a request, and classifies a failure as a refusal or as an unreachable member.
 async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
     let unreachable = |error| {
         let (failure, cause) = TransportFailure::of(error);
@@ -141,8 +173,9 @@ pub(super) struct Members {
     endpoints: Mutex<Vec<Url>>,
     /// Index of the member to try first.
     preferred: AtomicUsize,
-    credentials: Mutex<Option<(String, Secret)>>,
+    credentials: Mutex<Option<Credentials>>,
     login: Mutex<Login>,
+    /// The ID of the etcd cluster, as learned from its replies.
     cluster_id: Mutex<Option<String>>,
 }
 
@@ -174,11 +207,12 @@ impl Members {
             given.iter().cloned().chain(urls.filter(is_usable).take(MAX_ADVERTISED)).collect();
     }
 
+    /// Builds a request for `member`, after reloading the certificates if their files have changed.
     fn request(&self, member: &Url, path: &str, body: &Value) -> RequestBuilder {
         let mut connection = self.connection.lock();
-        let stamps = Connection::stamps(&self.url);
-        if stamps != connection.stamps {
-            connection.stamps = stamps;
+        let mtimes = Connection::mtimes(&self.url);
+        if mtimes != connection.mtimes {
+            connection.mtimes = mtimes;
             match Connection::new(&self.url) {
                 Ok(renewed) => *connection = renewed,
                 Err(error) => tracing::warn!(%error, "cannot load the new certificates for etcd"),
@@ -197,12 +231,11 @@ impl Members {
         }
     }
 
+    /// Exchanges the credentials, if there are any, for a token.
     async fn sign_in(&self, member: &Url) -> Result<(), EtcdError> {
-        let describe = |(user, password): &(String, Secret)| {
-            let password = password.expose();
-            json!({ "name": user, "password": password })
+        let Some(body) = self.credentials.lock().as_ref().map(Credentials::to_json) else {
+            return Ok(());
         };
-        let Some(body) = self.credentials.lock().as_ref().map(describe) else { return Ok(()) };
         let request = self.request(member, "auth/authenticate", &body);
         let login = match send(request.timeout(TIMEOUT)).await {
             Err(EtcdError::Refused(text)) if text.contains("not enabled") => Login::NotNeeded,
@@ -253,35 +286,37 @@ impl Members {
     }
 
     /// Fails for a reply from another cluster. That cluster replaces the known one once most of the
-    /// URL's addresses have replied for it, as after a restore. `strangers` collects them.
+    /// URL's addresses have replied for it, as after a restore. `foreign_ids` collects them.
     fn check_cluster(
         &self,
         member: &Url,
         reply: &Value,
-        strangers: &mut HashMap<Url, String>,
+        foreign_ids: &mut HashMap<Url, String>,
     ) -> Result<(), EtcdError> {
         let Some(id) = cluster_of(reply) else { return Ok(()) };
-        let mut known = self.cluster_id.lock();
-        if known.get_or_insert_with(|| id.to_owned()) == id {
+        let mut expected_id = self.cluster_id.lock();
+        if expected_id.get_or_insert_with(|| id.to_owned()) == id {
             return Ok(());
         }
 
-        strangers.insert(member.clone(), id.to_owned());
+        foreign_ids.insert(member.clone(), id.to_owned());
         let given = &self.url.endpoints;
-        let votes =
-            given.iter().filter_map(|endpoint| strangers.get(endpoint)).filter(|vote| *vote == id);
+        let votes = given
+            .iter()
+            .filter_map(|endpoint| foreign_ids.get(endpoint))
+            .filter(|vote| *vote == id);
         if votes.count() <= given.len() / 2 {
             return Err(EtcdError::Unreachable("it belongs to another etcd cluster".to_owned()));
         }
 
         tracing::warn!(cluster_id = id, "the etcd cluster has been replaced");
-        *known = Some(id.to_owned());
+        *expected_id = Some(id.to_owned());
         Ok(())
     }
 
     /// Sends a request that may be repeated to one member after another, without waiting for those
     /// that are silent. Returns the first member that accepts it, and its reply.
-    pub async fn call(&self, path: &str, body: &Value) -> Result<(Url, Value), EtcdError> {
+    pub async fn call(&self, path: &str, body: &Value) -> Result<MemberReply, EtcdError> {
         let endpoints = &self.endpoints.lock().clone();
         let count = endpoints.len();
         let first = self.preferred.load(Ordering::Relaxed);
@@ -291,15 +326,15 @@ impl Members {
         let start = Instant::now();
 
         let mut pending = FuturesUnordered::new();
-        let mut strangers = HashMap::new();
+        let mut foreign_ids = HashMap::new();
         let mut cause = String::new();
         let mut refusal = None;
         let mut sent = 0;
         let mut is_overdue = false;
         loop {
-            let repeats =
+            let should_repeat =
                 refusal.is_none() && start.elapsed() < TIMEOUT && (is_overdue || sent < 2 * count);
-            if sent < count || repeats {
+            if sent < count || should_repeat {
                 pending.push(attempt((first + sent) % count));
                 sent += 1;
             }
@@ -312,13 +347,13 @@ impl Members {
             };
             let member = &endpoints[index];
             let checked = reply.and_then(|value| {
-                self.check_cluster(member, &value, &mut strangers)?;
+                self.check_cluster(member, &value, &mut foreign_ids)?;
                 Ok(value)
             });
             match checked {
                 Ok(value) => {
                     self.preferred.store(index, Ordering::Relaxed);
-                    return Ok((member.clone(), value));
+                    return Ok(MemberReply { member: member.clone(), value });
                 }
                 Err(EtcdError::Unreachable(text)) if index == 0 => {
                     cause = format!("{}: {text}", member.authority());
@@ -335,7 +370,7 @@ impl Members {
         let mut retries = self.endpoints.lock().len();
         let mut is_repeated = false;
         loop {
-            let (member, _) = self.call("kv/range", probe).await?;
+            let MemberReply { member, .. } = self.call("kv/range", probe).await?;
             let timeout = if is_repeated { TIMEOUT } else { ROUND };
             match self.call_member(&member, timeout, "kv/txn", body).await {
                 Ok(value) => {

@@ -31,8 +31,8 @@ const EXPIRY_NOTICE_S: i64 = 60 * 86_400;
 /// The result of the last probe.
 #[derive(Clone)]
 struct Finding {
-    at: Instant,
-    /// Why etcd is open, if it is.
+    probed_at: Instant,
+    /// The reason that etcd is open, if it is.
     open_reason: Option<String>,
 }
 
@@ -69,7 +69,8 @@ async fn is_accepted(request: reqwest::RequestBuilder) -> bool {
 impl Exposure {
     pub fn new(url: &ClusterUrl, volume_dir: &Path) -> Self {
         let open_reason = open_reason_in(url);
-        let finding = open_reason.is_some().then(|| Finding { at: Instant::now(), open_reason });
+        let finding =
+            open_reason.is_some().then(|| Finding { probed_at: Instant::now(), open_reason });
         Self { url: url.clone(), volume_dir: volume_dir.to_owned(), finding: Mutex::new(finding) }
     }
 
@@ -101,14 +102,14 @@ impl Exposure {
 
     /// Probes etcd, unless that was done recently or cannot change the result.
     pub async fn refresh(&self, directory: &Directory) -> Result<()> {
-        let is_recent = |finding: &Finding| finding.at.elapsed() < PROBE_INTERVAL;
+        let is_recent = |finding: &Finding| finding.probed_at.elapsed() < PROBE_INTERVAL;
         if open_reason_in(&self.url).is_some()
             || self.finding.lock().as_ref().is_some_and(is_recent)
         {
             return Ok(());
         }
         let open_reason = self.probe(directory).await?;
-        *self.finding.lock() = Some(Finding { at: Instant::now(), open_reason });
+        *self.finding.lock() = Some(Finding { probed_at: Instant::now(), open_reason });
         Ok(())
     }
 
@@ -121,7 +122,10 @@ impl Exposure {
         }
 
         // A stranger would not verify the server either, and the probe sends no secret.
-        let builder = http_client::builder_with_identity(None, true, None)?;
+        let ca = None;
+        let bypass_proxy = true;
+        let identity = None;
+        let builder = http_client::builder_with_identity(ca, bypass_proxy, identity)?;
         let builder = builder.tls_certs_only([]).tls_danger_accept_invalid_certs(true);
         let client = &builder.build().map_err(failed)?;
         let read = &directory.probe_request();
@@ -158,7 +162,8 @@ impl Exposure {
         }
 
         let now = SystemClock.now();
-        for path in self.url.identity.iter().map(|(certificate, _)| certificate).chain(&self.url.ca)
+        for path in
+            self.url.identity.iter().map(|identity| &identity.certificate).chain(&self.url.ca)
         {
             let Some(end) = expiry_of(path) else { continue };
             if end.seconds - now.seconds < EXPIRY_NOTICE_S {

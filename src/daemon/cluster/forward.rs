@@ -25,11 +25,11 @@ use crate::replication::Follower;
 use crate::types::error::{Error, Failure, Result, busy, failed};
 use crate::volume::Volume;
 
-/// How long a change waits for a leader, in addition to the lease.
+/// The time that a change waits for a leader, in addition to the lease.
 const ELECTION_WAIT: Duration = Duration::from_secs(7);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a former leader may take to respond after the election of the next one.
-const LATE_REPLY: Duration = Duration::from_secs(5);
+/// The time in which a former leader may still respond after the election of the next one.
+const LATE_REPLY_GRACE: Duration = Duration::from_secs(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A follower reads the backends this often even if the leader reports no change.
 const MAX_QUIET: Duration = Duration::from_mins(1);
@@ -43,6 +43,13 @@ fn unknown_outcome(cause: impl std::fmt::Display) -> Error {
         .with_hint("the change may or may not have been made; check before you retry")
 }
 
+/// The leader's response to a request.
+pub(super) struct LeaderResponse {
+    /// The node that executed the request.
+    leader: Arc<Peer>,
+    value: Value,
+}
+
 impl Node {
     /// Waits for a reply from the leader, unless another node is elected meanwhile.
     async fn await_reply(
@@ -53,23 +60,26 @@ impl Node {
         let mut views = self.subscribe();
         let replaced = async {
             drop(views.wait_for(|view| !view.is_led_by(&leader.id)).await);
-            tokio::time::sleep(LATE_REPLY).await;
+            tokio::time::sleep(LATE_REPLY_GRACE).await;
         };
         tokio::select! {
             reply = reply => Ok(reply),
-            () = replaced => Err(unknown_outcome(format!("node \"{}\" is no longer the leader", leader.id))),
+            () = replaced => {
+                let cause = format!("node \"{}\" is no longer the leader", leader.id);
+                Err(unknown_outcome(cause))
+            }
         }
     }
 
     /// Sends a request to the leader, and waits for an election if there is none. It is sent again
-    /// only if it was certainly not executed. Returns the leader and its response.
-    pub(super) fn send_to_leader(&self, request: &PeerRequest) -> Result<(Arc<Peer>, Value)> {
+    /// only if it was certainly not executed.
+    pub(super) fn send_to_leader(&self, request: &PeerRequest) -> Result<LeaderResponse> {
         let start = Instant::now();
         loop {
             let cause = if let Some(leader) = self.leader() {
                 let reply = self.await_reply(&leader, leader.request(request, None));
                 match self.bridge.block_on(reply)? {
-                    Ok(Reply::Ok(value)) => return Ok((leader, value)),
+                    Ok(Reply::Ok(value)) => return Ok(LeaderResponse { leader, value }),
                     Ok(Reply::Error(failure)) => return Err(failure),
                     Ok(Reply::NotLeader) => format!("node \"{}\" accepts no changes", leader.id),
                     Err(error) if error.is_unsent => error.to_string(),
@@ -89,7 +99,7 @@ impl Node {
 
     /// Runs an operation on the leader, and returns its response.
     pub(crate) fn forward(&self, message: &Message) -> Result<Value> {
-        Ok(self.send_to_leader(&PeerRequest::Call(message.to_wire()))?.1)
+        Ok(self.send_to_leader(&PeerRequest::Call(message.to_wire()))?.value)
     }
 
     /// Has the leader give every changed file a CID, and tell the followers.
@@ -107,11 +117,11 @@ impl Node {
         target: UploadTarget,
         finished: Box<dyn FnOnce() + Send>,
     ) -> Result<Box<dyn Upload>> {
-        let (leader, _) = self.send_to_leader(&PeerRequest::CheckUpload(target.clone()))?;
+        let leader = self.send_to_leader(&PeerRequest::CheckUpload(target.clone()))?.leader;
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
         let node = Arc::clone(self);
         let reply = self.bridge.spawn(async move {
-            let sent = leader.upload(&target, reqwest::Body::wrap(ChunkBody(receiver)));
+            let sent = leader.upload(&target, reqwest::Body::wrap(ChunkBody { receiver }));
             leader.accept(node.await_reply(&leader, sent).await?.map_err(unknown_outcome)?)
         });
 
@@ -183,8 +193,16 @@ impl Node {
     }
 }
 
-/// A request body that is complete only after a `None`, so that a dropped upload is discarded.
-struct ChunkBody(mpsc::Receiver<Option<Bytes>>);
+/// A message from a forwarded upload to its request body.
+enum Chunk {
+    Data(Bytes),
+    End,
+}
+
+/// A request body that is complete only after [`Chunk::End`], so that a dropped upload is discarded.
+struct ChunkBody {
+    receiver: mpsc::Receiver<Chunk>,
+}
 
 impl Body for ChunkBody {
     type Data = Bytes;
@@ -194,8 +212,9 @@ impl Body for ChunkBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
-        self.0.poll_recv(context).map(|next| match next {
-            Some(chunk) => chunk.map(|data| Ok(Frame::data(data))),
+        self.receiver.poll_recv(context).map(|next| match next {
+            Some(Chunk::Data(data)) => Some(Ok(Frame::data(data))),
+            Some(Chunk::End) => None,
             None => Some(Err(std::io::ErrorKind::ConnectionAborted.into())),
         })
     }
@@ -204,7 +223,7 @@ impl Body for ChunkBody {
 /// An upload whose data is streamed to the leader.
 struct ForwardedUpload {
     node: Arc<Node>,
-    chunks: mpsc::Sender<Option<Bytes>>,
+    chunks: mpsc::Sender<Chunk>,
     reply: Option<JoinHandle<Result<Uploaded>>>,
     finished: Box<dyn FnOnce() + Send>,
 }
@@ -215,7 +234,8 @@ impl ForwardedUpload {
         self.node.bridge.block_on(reply).map_err(failed)?
     }
 
-    fn send(&mut self, chunk: Option<Bytes>) -> Result<()> {
+    /// Queues a chunk. If the request has already ended, returns the leader's error.
+    fn send(&mut self, chunk: Chunk) -> Result<()> {
         let sent = self.node.bridge.wait(CHUNK_TIMEOUT, self.chunks.send(chunk));
         if sent.map_err(|late| failed(format!("cannot send to the leader: {late}")))?.is_ok() {
             return Ok(());
@@ -226,11 +246,11 @@ impl ForwardedUpload {
 
 impl Upload for ForwardedUpload {
     fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
-        Ok(self.send(Some(Bytes::copy_from_slice(data)))?)
+        Ok(self.send(Chunk::Data(Bytes::copy_from_slice(data)))?)
     }
 
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
-        self.send(None)?;
+        self.send(Chunk::End)?;
         let Uploaded { info, tag, is_new } = self.await_reply()?;
         (self.finished)();
         Ok(Written { info, tag, is_new })

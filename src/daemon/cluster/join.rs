@@ -98,13 +98,7 @@ impl Joining<'_> {
             };
 
             if let Some(volume) = &view.volume {
-                if !Identity::exists(dir) {
-                    self.load(volume)?;
-                }
-                check_volume(&view, name, Identity::load(dir)?.id, was_member)?;
-                self.convert_store()?;
-                self.add_missed_backends(volume)?;
-                return set_credentials(dir, self.backends);
+                return self.join_existing(&view, volume, was_member);
             }
 
             if was_member {
@@ -121,24 +115,7 @@ impl Joining<'_> {
                 continue;
             }
 
-            let has_no_storage = self.backends.is_empty() && self.options.store.is_none();
-            if self.options.role == ClusterRole::Leecher
-                || (has_no_storage && !Identity::exists(dir))
-            {
-                return Err(usage(format!("etcd has no cluster \"{name}\"")).with_hint(
-                    "check the name, or start the cluster on a master with its --backend URLs or \
-                     --store",
-                ));
-            }
-
-            if self.options.store.is_some() && !view.nodes.is_empty() && !Identity::exists(dir) {
-                return Err(busy(format!(
-                    "cluster \"{name}\" has nodes, but no leader has registered its volume"
-                ))
-                .with_hint(
-                    "mount again once `cairn cluster status` shows a leader on one of them",
-                ));
-            }
+            self.check_can_found(&view)?;
 
             if let Some(lease) = bridge.block_on(directory.reserve_founding(&view))? {
                 break (view, lease);
@@ -158,6 +135,39 @@ impl Joining<'_> {
         result
     }
 
+    /// Loads the cluster's volume into the folder, or checks that the folder holds it.
+    fn join_existing(&self, view: &View, volume: &VolumeRecord, was_member: bool) -> Result<()> {
+        if !Identity::exists(self.dir) {
+            self.load(volume)?;
+        }
+        check_volume(view, &self.options.url.name, Identity::load(self.dir)?.id, was_member)?;
+        self.convert_store()?;
+        self.add_missed_backends(volume)?;
+        set_credentials(self.dir, self.backends)
+    }
+
+    /// Fails unless this node may create the volume of a cluster that has none.
+    fn check_can_found(&self, view: &View) -> Result<()> {
+        let name = &self.options.url.name;
+        let has_no_storage = self.backends.is_empty() && self.options.store.is_none();
+        if self.options.role == ClusterRole::Leecher
+            || (has_no_storage && !Identity::exists(self.dir))
+        {
+            return Err(usage(format!("etcd has no cluster \"{name}\"")).with_hint(
+                "check the name, or start the cluster on a master with its --backend URLs or \
+                 --store",
+            ));
+        }
+
+        if self.options.store.is_some() && !view.nodes.is_empty() && !Identity::exists(self.dir) {
+            let problem =
+                format!("cluster \"{name}\" has nodes, but no leader has registered its volume");
+            let hint = "mount again once `cairn cluster status` shows a leader on one of them";
+            return Err(busy(problem).with_hint(hint));
+        }
+        Ok(())
+    }
+
     /// Prepares the volume of the cluster's first node, and registers it.
     fn found_cluster(
         &self,
@@ -172,7 +182,8 @@ impl Joining<'_> {
         let mut own_store = None;
         if let Some(store) = &self.options.store {
             let domain = [("domain".to_owned(), format!("cairn:{node}"))].into();
-            let store = open(&store.with(&domain).map_err(usage)?, true).map_err(failed)?;
+            let create = true;
+            let store = open(&store.with(&domain).map_err(usage)?, create).map_err(failed)?;
             set_route(&node, Some(Route::Direct(Arc::clone(&store))));
             backends.push(url_of(&node));
             own_store = Some(store);
@@ -201,7 +212,8 @@ impl Joining<'_> {
             return Ok(());
         }
         let view = bridge.block_on(directory.read())?;
-        check_volume(&view, &self.options.url.name, volume.id, false)
+        let was_member = false;
+        check_volume(&view, &self.options.url.name, volume.id, was_member)
     }
 
     /// Turns the directory backend at `--store`, which a recovery leaves, into this node's store. The
@@ -285,7 +297,8 @@ impl Joining<'_> {
         let start = StartOptions { intent, ..self.start.clone() };
         let volume = Volume::start(self.dir, &VolumeMode::default(), &start)?;
         let record = VolumeRecord::of(&volume);
-        let written = volume.checkpointer.checkpoint(false).map_err(failed);
+        let as_base = false;
+        let written = volume.checkpointer.checkpoint(as_base).map_err(failed);
         volume.close()?;
         written.and(record)
     }

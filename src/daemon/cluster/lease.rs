@@ -71,7 +71,8 @@ impl Node {
         let directory = &self.directory;
         let member = self.member()?;
         let mut view = self.refresh().await?;
-        check_volume(&view, &self.options.url.name, self.volume, true)?;
+        let was_member = true;
+        check_volume(&view, &self.options.url.name, self.volume, was_member)?;
         if let Some(other) = view.members.get(&self.id)
             && let Some(lease) = view.lease_of(&self.id)
         {
@@ -127,7 +128,7 @@ impl Node {
     }
 
     /// Records the result of a renewal, and logs when renewals start or stop failing.
-    pub(super) fn note_lease_result(&self, result: &Result<()>) {
+    pub(super) fn record_lease_result(&self, result: &Result<()>) {
         let error = result.as_ref().err().map(ToString::to_string);
         match (std::mem::replace(&mut *self.lease_error.lock(), error.clone()), error) {
             (None, Some(error)) => tracing::warn!(error, "cannot renew the lease; retrying"),
@@ -142,46 +143,49 @@ impl Node {
 
     /// Starts the tasks. They end when the node stops or leaves.
     pub(super) fn keep_lease(self: &Arc<Self>) {
-        let node = Arc::clone(self);
-        self.bridge.spawn(async move {
-            while node.is_running() {
-                let renewed = node.renew().await;
-                node.note_lease_result(&renewed);
-                let interval = node.options.url.lease / RENEWALS_PER_LEASE;
-                sleep(if renewed.is_ok() { interval } else { RETRY_DELAY }).await;
-            }
-        });
+        self.bridge.spawn(Arc::clone(self).renew_periodically());
+        self.bridge.spawn(Arc::clone(self).follow_view());
+        self.bridge.spawn(Arc::clone(self).watch_term());
+    }
 
-        let node = Arc::clone(self);
-        self.bridge.spawn(async move {
-            let mut discovered: Option<Instant> = None;
-            while node.is_running() {
-                let pause = match node.refresh().await {
-                    Ok(view) => {
-                        if discovered.is_none_or(|at| at.elapsed() >= DISCOVERY_INTERVAL) {
-                            discovered = Some(Instant::now());
-                            if let Err(error) = node.directory.etcd.discover_members().await {
-                                tracing::debug!(%error, "cannot list the members of etcd");
-                            }
-                        }
-                        let started = Instant::now();
-                        drop(timeout(WATCH_TIMEOUT, node.directory.watch(&view)).await);
-                        VIEW_INTERVAL.saturating_sub(started.elapsed())
-                    }
-                    // The renewal reports the cause.
-                    Err(_) => RETRY_DELAY,
-                };
-                sleep(pause).await;
-            }
-        });
+    async fn renew_periodically(self: Arc<Self>) {
+        while self.is_running() {
+            let renewed = self.renew().await;
+            self.record_lease_result(&renewed);
+            let interval = self.options.url.lease / RENEWALS_PER_LEASE;
+            sleep(if renewed.is_ok() { interval } else { RETRY_DELAY }).await;
+        }
+    }
 
-        let node = Arc::clone(self);
-        self.bridge.spawn(async move {
-            while node.is_running() {
-                node.leading_epoch();
-                sleep(EXPIRY_CHECK_INTERVAL).await;
+    /// Reads the view whenever it may have changed, and from time to time the members of etcd.
+    async fn follow_view(self: Arc<Self>) {
+        let mut discovered: Option<Instant> = None;
+        while self.is_running() {
+            // The renewal reports the cause of a failure.
+            let Ok(view) = self.refresh().await else {
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+
+            if discovered.is_none_or(|last| last.elapsed() >= DISCOVERY_INTERVAL) {
+                discovered = Some(Instant::now());
+                if let Err(error) = self.directory.etcd.discover_members().await {
+                    tracing::debug!(%error, "cannot list the members of etcd");
+                }
             }
-        });
+
+            let started = Instant::now();
+            drop(timeout(WATCH_TIMEOUT, self.directory.watch(&view)).await);
+            sleep(VIEW_INTERVAL.saturating_sub(started.elapsed())).await;
+        }
+    }
+
+    /// Fences the session soon after its term has ended, even while a renewal hangs.
+    async fn watch_term(self: Arc<Self>) {
+        while self.is_running() {
+            self.leading_epoch();
+            sleep(EXPIRY_CHECK_INTERVAL).await;
+        }
     }
 
     /// Gives up the lease, so that the others need not wait for it to expire.

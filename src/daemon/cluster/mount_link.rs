@@ -17,7 +17,7 @@ use crate::vfs::ActiveVfs;
 use crate::vfs::forward::{Applicant, ForwardingVfs, Host, Leadership, Link, Session};
 
 const TICK: Duration = Duration::from_millis(50);
-/// How long calls wait for a leader, in addition to the lease. Then the mount is read-only.
+/// The time that calls wait for a leader, in addition to the lease. Then the mount is read-only.
 const FAILOVER_WAIT: Duration = Duration::from_secs(25);
 /// The leader waits two leases for a mount to reconnect, but no longer than this.
 const MAX_RECONNECT_WAIT: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub(crate) struct MountLink {
     bridge: Bridge,
     pub(super) host: Host,
     pub fs: Arc<ForwardingVfs>,
-    /// Why the mount has no link to the leader.
+    /// The reason that the mount has no link to the leader.
     problem: Mutex<Option<String>>,
     stop: Shutdown,
 }
@@ -77,6 +77,7 @@ impl MountLink {
         self.fs.current_link().ended().cancel();
     }
 
+    /// Returns whether the mount has a link on which it can write.
     pub(super) fn is_linked(&self) -> bool {
         let link = self.fs.current_link();
         link.is_writable() && !link.ended().is_cancelled()
@@ -136,9 +137,11 @@ impl MountLink {
         Some(Target { leader: leader.node, epoch: leader.epoch, lease: self.node.valid_lease()? })
     }
 
+    /// Opens a link to the leader, which is local if this node leads.
     fn connect(&self, target: &Target) -> Result<Link> {
         if target.leader == self.node.id {
-            return self.admit(&target.leader, true).map(Link::Local);
+            let resumes = true;
+            return self.admit(&target.leader, resumes).map(Link::Local);
         }
 
         let peer = self.node.peer(&target.leader).filter(|peer| peer.member.forwards);

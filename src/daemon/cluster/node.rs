@@ -1,4 +1,9 @@
-//! [`Node`]: what this process knows about its cluster and its own part in it.
+//! [`Node`]: this process's state as a member of a cluster.
+//!
+//! A node keeps a *view*, its last snapshot of the cluster's keys in etcd, and a connection to each
+//! running node in that view. It counts as running while it holds a *lease*, and leads during a
+//! *term*. A term ends when the lease may have expired or etcd names another leader, and
+//! [`Node::leading_epoch`] then fences the session so that it stops writing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,6 +33,8 @@ use crate::volume::follow::cluster::RememberedCluster;
 
 const LINK_WAIT: Duration = Duration::from_secs(10);
 const LINK_POLL: Duration = Duration::from_millis(20);
+
+const RUNTIME_THREADS: usize = 2;
 
 /// The cluster that a mount joins.
 #[derive(Debug, Clone)]
@@ -84,12 +91,12 @@ pub(crate) struct Node {
     peers: Mutex<BTreeMap<String, Arc<Peer>>>,
     view: watch::Sender<Arc<View>>,
     pub(super) lease: Mutex<Option<Lease>>,
-    /// Why the lease could not be obtained or renewed.
+    /// The error that kept the lease from being obtained or renewed.
     pub(super) lease_error: Mutex<Option<String>>,
     pub(super) term: Mutex<Option<Term>>,
     /// The last conflict that this node has uploaded.
     pub(super) conflict: Mutex<Option<String>>,
-    /// Why no other node could replace this leader, as of the last check.
+    /// The reason that no other node could replace this leader, as of the last check.
     pub(super) successor_problem: Mutex<Option<String>>,
     /// With `writes=forward`, tells whether the mount is linked to a leader.
     pub(super) is_mount_linked: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
@@ -104,7 +111,7 @@ impl Node {
             volume: volume.identity.id,
             dir: volume.dir.clone(),
             exposure: Exposure::new(&options.url, &volume.dir),
-            bridge: Bridge::start(2).map_err(failed)?,
+            bridge: Bridge::start(RUNTIME_THREADS).map_err(failed)?,
             directory: Directory::new(&options.url).map_err(usage)?,
             access: StoreAccess::new()?,
             own: OnceLock::new(),
@@ -141,7 +148,7 @@ impl Node {
 
     /// Reads the current view from etcd.
     pub(super) async fn refresh(&self) -> Result<Arc<View>, EtcdError> {
-        let known = self.view().revision;
+        let revision_before = self.view().revision;
         let term = self.term.lock().clone();
         let view = Arc::new(self.directory.read().await?);
         // This read began after the election, so an earlier revision means that etcd has forgotten it.
@@ -155,29 +162,36 @@ impl Node {
         let mut peers = self.peers.lock();
         // A concurrent read may have been later. Otherwise a lower revision means a restored etcd.
         let current = self.view().revision;
-        if view.revision > current || current == known {
-            let mut connected = BTreeMap::new();
-            for (id, member) in &view.members {
-                let reusable =
-                    peers.get(id).filter(|old| old.member.certificate == member.certificate);
-                let peer = match reusable {
-                    Some(old) => Ok(Arc::clone(old)),
-                    None => Peer::new(id, member, &self.access.authorization).map(Arc::new),
-                };
-                match peer {
-                    Ok(peer) => {
-                        connected.insert(id.clone(), peer);
-                    }
-                    Err(error) => tracing::warn!(%error, node = id, "invalid member"),
-                }
-            }
-
-            *peers = connected;
+        if view.revision > current || current == revision_before {
+            *peers = self.connect_members(&view, &peers);
             self.access.update(&view, &self.id);
             self.view.send_replace(Arc::clone(&view));
         }
 
         Ok(view)
+    }
+
+    /// Returns a connection to each member of `view`. An existing one is reused unless the member has a
+    /// new certificate.
+    fn connect_members(
+        &self,
+        view: &View,
+        existing: &BTreeMap<String, Arc<Peer>>,
+    ) -> BTreeMap<String, Arc<Peer>> {
+        let mut connected = BTreeMap::new();
+        for (id, member) in &view.members {
+            let peer = match existing.get(id) {
+                Some(old) if old.member.certificate == member.certificate => Ok(Arc::clone(old)),
+                _ => Peer::new(id, member, &self.access.authorization).map(Arc::new),
+            };
+            match peer {
+                Ok(peer) => {
+                    connected.insert(id.clone(), peer);
+                }
+                Err(error) => tracing::warn!(%error, node = id, "invalid member"),
+            }
+        }
+        connected
     }
 
     /// Returns the connection to a running node, which may be this one.
@@ -219,11 +233,12 @@ impl Node {
             .map(|(id, _)| id.clone())
     }
 
+    /// Returns whether `token` belongs to this process or to a running node.
     pub(super) fn is_member(&self, token: &str) -> bool {
         let digest = token_digest(token);
         let view = self.view();
-        let known = view.members.values().map(|member| &member.token_digest);
-        known.chain([&self.access.token_digest]).any(|known| digests_match(known, &digest))
+        let member_digests = view.members.values().map(|member| &member.token_digest);
+        member_digests.chain([&self.access.token_digest]).any(|valid| digests_match(valid, &digest))
     }
 
     /// Returns the lease, unless it may have expired.

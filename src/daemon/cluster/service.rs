@@ -1,4 +1,8 @@
 //! Starts and stops the parts of a daemon that make it a node of a cluster.
+//!
+//! Joining starts the peer server, under a new self-signed certificate, and registers the node in
+//! etcd. Elections and the periodic tasks start in a second step. The shutdown has two steps too:
+//! elections stop first, and the lease is released only after the volume has been closed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
@@ -26,9 +30,10 @@ use crate::runtime::{Worker, replace_file};
 use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::vfs::ActiveVfs;
 use crate::vfs::forward::ForwardingVfs;
+use crate::volume::Volume;
 use crate::volume::follow::cluster::NODE_FOLDER;
 
-/// How long a new mount waits to become the leader or a follower of one.
+/// The time that a new mount waits to become the leader or a follower of one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const PEER_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,27 +67,38 @@ fn address_towards(url: &ClusterUrl) -> Result<SocketAddr> {
     })
 }
 
-/// Creates a certificate and starts the peer server. Returns its address and the certificate.
-fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String)> {
+/// A running peer server.
+struct PeerServer {
+    address: SocketAddr,
+    /// The server's self-signed certificate, in PEM form.
+    certificate: String,
+}
+
+/// Creates a certificate and starts the peer server.
+fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<PeerServer> {
     let node = Arc::clone(&elector.node);
     let listen = node.options.url.peer.map_or_else(|| address_towards(&node.options.url), Ok)?;
-    let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(failed)?;
+    let generated = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(failed)?;
     let folder = dir.join(NODE_FOLDER);
-    let certificate = made.cert.pem();
-    let files = (folder.join("certificate.pem"), folder.join("key.pem"));
+    let certificate = generated.cert.pem();
+    let certificate_path = folder.join("certificate.pem");
+    let key_path = folder.join("key.pem");
     std::fs::create_dir_all(&folder)
-        .and_then(|()| replace_file(&files.0, certificate.as_bytes(), 0o600))
-        .and_then(|()| replace_file(&files.1, made.signing_key.serialize_pem().as_bytes(), 0o600))
+        .and_then(|()| replace_file(&certificate_path, certificate.as_bytes(), 0o600))
+        .and_then(|()| {
+            replace_file(&key_path, generated.signing_key.serialize_pem().as_bytes(), 0o600)
+        })
         .map_err(|error| failed(format!("{}: {error}", folder.display())))?;
 
-    let options = Serve { listen, tls: Some(files), tokens: None, insecure: false };
+    let tls = Some((certificate_path, key_path));
+    let options = Serve { listen, tls, tokens: None, insecure: false };
     let store = node.options.store.as_ref().map(stores::serve).transpose()?;
     let app = router(Arc::clone(elector), store);
     let (sender, receiver) = sync_channel(1);
     let serve = move || {
         let report = |result| sender.send(result).unwrap_or_default();
         if let Err(error) =
-            serve_routes(app, &options, |at| report(Ok(at)), || !node.stop.is_triggered())
+            serve_routes(app, &options, |address| report(Ok(address)), || !node.stop.is_triggered())
         {
             tracing::error!(%error, "the peer server failed");
             report(Err(error.message));
@@ -90,9 +106,10 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
     };
 
     Worker::new("cairn-peers").run(serve).map_err(failed)?;
-    let address = receiver.recv().map_err(failed)?;
+    let bound = receiver.recv().map_err(failed)?;
     let hint = "choose another address with peer=IP:PORT in the cluster's URL";
-    Ok((address.map_err(|error| failed(error).with_hint(hint))?, certificate))
+    let address = bound.map_err(|error| failed(error).with_hint(hint))?;
+    Ok(PeerServer { address, certificate })
 }
 
 /// Returns whether the leader has this node's store among the volume's backends now.
@@ -153,39 +170,7 @@ impl ClusterService {
         let weak = mount.as_ref().map(Arc::downgrade).unwrap_or_default();
         let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions, weak));
         let service = Self { elector, mount: Mutex::new(mount) };
-        let register = || {
-            let (address, certificate) = serve_peers(&service.elector, &volume.dir)?;
-            node.set_own(&Member {
-                folder: volume.identity.writer,
-                role: options.role,
-                address,
-                certificate,
-                token_digest: node.access.token_digest.clone(),
-                conflict: None,
-                has_store: options.store.is_some(),
-                forwards: options.forwards,
-                resumes: true,
-            })?;
-
-            let registered = register_after_namesake(&node, address);
-            node.note_lease_result(&registered);
-            if let Some(leader) =
-                node.leader().filter(|leader| options.forwards && !leader.member.forwards)
-            {
-                let problem = format!(
-                    "the leader, node \"{}\", is not mounted with writes=forward, so its programs would ignore locks",
-                    leader.id
-                );
-                return Err(usage(problem).with_hint(
-                    "unmount every master and worker, then mount each with the option",
-                ));
-            }
-
-            registered.or_else(
-                |failure| if failure.code == ErrorCode::Busy { Ok(()) } else { Err(failure) },
-            )
-        };
-        if let Err(failure) = register() {
+        if let Err(failure) = service.register(&volume) {
             service.stop_elections();
             service.end();
             return Err(failure);
@@ -207,6 +192,44 @@ impl ClusterService {
         Ok(service)
     }
 
+    /// Starts the peer server, and registers this node in etcd. An unreachable etcd is not an error.
+    fn register(&self, volume: &Volume) -> Result<()> {
+        let node = &self.elector.node;
+        let options = &node.options;
+        let PeerServer { address, certificate } = serve_peers(&self.elector, &volume.dir)?;
+        node.set_own(&Member {
+            folder: volume.identity.writer,
+            role: options.role,
+            address,
+            certificate,
+            token_digest: node.access.token_digest.clone(),
+            conflict: None,
+            has_store: options.store.is_some(),
+            forwards: options.forwards,
+            resumes: true,
+        })?;
+
+        let registered = register_after_namesake(node, address);
+        node.record_lease_result(&registered);
+        if let Some(leader) = node.leader()
+            && options.forwards
+            && !leader.member.forwards
+        {
+            let problem = format!(
+                "the leader, node \"{}\", is not mounted with writes=forward, so its programs \
+                 would ignore locks",
+                leader.id
+            );
+            let hint = "unmount every master and worker, then mount each with the option";
+            return Err(usage(problem).with_hint(hint));
+        }
+
+        match registered {
+            Err(failure) if failure.code == ErrorCode::Busy => Ok(()),
+            result => result,
+        }
+    }
+
     /// Returns whether strangers can create files here, because etcd is open.
     pub fn admits_strangers(&self) -> bool {
         self.elector.node.exposure.admits_strangers()
@@ -222,7 +245,7 @@ impl ClusterService {
     }
 
     /// Starts a thread that runs `poll` periodically until the node stops.
-    fn repeat(&self, name: &'static str, poll: fn(&Elector) -> Result<()>) -> Result<()> {
+    fn spawn_periodic(&self, name: &'static str, poll: fn(&Elector) -> Result<()>) -> Result<()> {
         let elector = Arc::downgrade(&self.elector);
         let stop = self.elector.node.stop.clone();
         let run = move || {
@@ -265,11 +288,11 @@ impl ClusterService {
             tracing::warn!(%error, "cannot load the settings of the cluster; retrying");
         }
 
-        self.repeat("cairn-settings", Elector::fetch_settings)?;
-        self.repeat("cairn-exposure", probe_etcd)?;
-        self.repeat("cairn-leftovers", Elector::expire_leftovers)?;
-        self.repeat("cairn-keys", Elector::fetch_keys)?;
-        self.repeat("cairn-successors", |elector| {
+        self.spawn_periodic("cairn-settings", Elector::fetch_settings)?;
+        self.spawn_periodic("cairn-exposure", probe_etcd)?;
+        self.spawn_periodic("cairn-leftovers", Elector::expire_leftovers)?;
+        self.spawn_periodic("cairn-keys", Elector::fetch_keys)?;
+        self.spawn_periodic("cairn-successors", |elector| {
             elector.node.check_successors();
             Ok(())
         })?;
@@ -279,45 +302,10 @@ impl ClusterService {
         mount.iter().try_for_each(MountLink::start)?;
         self.enlist_store()?;
 
-        let start = Instant::now();
-        let role = node.options.role;
-        let outcome = loop {
-            let leader = node.leader_name().filter(|leader| *leader != node.id);
-            let obstacle = node.lease_error.lock().clone().or_else(|| self.elector.problem());
-            let is_alone = role == ClusterRole::Leecher && node.candidates().is_empty();
-            let is_linked = mount.as_ref().is_none_or(|mount| mount.is_linked());
-            match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
-                (NodeState::Leader, ..) if is_linked => break "is the leader".to_owned(),
-                (NodeState::Follower, Some(leader), _) if is_linked => {
-                    let access = if mount.is_some() {
-                        "forwards writes to it"
-                    } else {
-                        "is read-only while it does"
-                    };
-
-                    let obstacle =
-                        self.elector.state.volume()?.policy_obstacle().filter(|_| {
-                            role != ClusterRole::Leecher && node.options.store.is_none()
-                        });
-                    let warning = obstacle.map(|cause| format!(". It cannot take over: {cause}"));
-                    break format!(
-                        "follows node \"{leader}\", and {access}{}",
-                        warning.unwrap_or_default()
-                    );
-                }
-                (_, _, Some(cause)) if node.valid_lease().is_none() => {
-                    break format!("is read-only for now: {cause}; {ALONE_HINT}");
-                }
-                (_, _, Some(cause)) => break format!("is read-only for now: {cause}"),
-                _ if is_alone || start.elapsed() >= SETTLE_TIMEOUT => {
-                    break "is read-only for now, and waits for a leader".to_owned();
-                }
-                _ => node.pause(POLL_INTERVAL)?,
-            }
-        };
+        let outcome = self.await_first_election(mount.as_deref())?;
 
         mount.inspect(|mount| mount.fs.end_startup());
-        let role = role.as_str();
+        let role = node.options.role.as_str();
         let cluster = &node.options.url.name;
         let is_unserved =
             node.options.store.is_none() && stores::backend_of(&node.view(), &node.id).is_some();
@@ -327,6 +315,49 @@ impl ClusterService {
             ""
         };
         Ok(format!("{role} \"{}\" of cluster \"{cluster}\" {outcome}{warning}", node.id))
+    }
+
+    /// Waits until this node leads or follows, cannot do either, or [`SETTLE_TIMEOUT`] has passed.
+    /// Returns the result as the predicate of a sentence about the node.
+    fn await_first_election(&self, mount: Option<&MountLink>) -> Result<String> {
+        let node = &self.elector.node;
+        let start = Instant::now();
+        loop {
+            let leader = node.leader_name().filter(|leader| *leader != node.id);
+            let obstacle = node.lease_error.lock().clone().or_else(|| self.elector.problem());
+            let is_alone =
+                node.options.role == ClusterRole::Leecher && node.candidates().is_empty();
+            let is_linked = mount.is_none_or(MountLink::is_linked);
+            match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
+                (NodeState::Leader, ..) if is_linked => return Ok("is the leader".to_owned()),
+                (NodeState::Follower, Some(leader), _) if is_linked => {
+                    return self.describe_following(&leader, mount);
+                }
+                (_, _, Some(cause)) if node.valid_lease().is_none() => {
+                    return Ok(format!("is read-only for now: {cause}; {ALONE_HINT}"));
+                }
+                (_, _, Some(cause)) => return Ok(format!("is read-only for now: {cause}")),
+                _ if is_alone || start.elapsed() >= SETTLE_TIMEOUT => {
+                    return Ok("is read-only for now, and waits for a leader".to_owned());
+                }
+                _ => node.pause(POLL_INTERVAL)?,
+            }
+        }
+    }
+
+    /// Describes a follower of `leader`, with a warning if it could not take over.
+    fn describe_following(&self, leader: &str, mount: Option<&MountLink>) -> Result<String> {
+        let options = &self.elector.node.options;
+        let access =
+            if mount.is_some() { "forwards writes to it" } else { "is read-only while it does" };
+        let obstacle = self.elector.state.volume()?.policy_obstacle();
+        let warning = match obstacle {
+            Some(cause) if options.role != ClusterRole::Leecher && options.store.is_none() => {
+                format!(". It cannot take over: {cause}")
+            }
+            _ => String::new(),
+        };
+        Ok(format!("follows node \"{leader}\", and {access}{warning}"))
     }
 
     /// Keeps the current session. The lease is still renewed, so that a leader can upload its changes.

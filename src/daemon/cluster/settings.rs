@@ -52,6 +52,7 @@ pub(super) struct Offer {
 pub(super) struct SettingsExchange {
     /// The digest of each running node's last offer.
     merged: Mutex<BTreeMap<String, String>>,
+    /// The error of the last attempt to apply the settings, if it failed.
     problem: Mutex<Option<String>>,
 }
 
@@ -76,7 +77,7 @@ impl SettingsExchange {
 
         let applied = shared
             .apply(dir, &|key, text| change(volume, &[(key.to_owned(), text)].into()).map(drop));
-        self.note(applied.as_ref().err());
+        self.set_problem(applied.as_ref().err());
         if shared != before || !offers.is_empty() {
             let settings = Settings::load(dir).map_err(failed)?;
             for spec in &settings.schedules {
@@ -95,17 +96,17 @@ impl SettingsExchange {
         Ok(shared.into_registers())
     }
 
-    fn note(&self, error: Option<&Error>) {
+    fn set_problem(&self, error: Option<&Error>) {
         *self.problem.lock() =
             error.map(|error| format!("cannot apply the cluster's settings: {}", error.one_line()));
     }
 
-    /// Returns this node's state, unless it has the digest `known`.
+    /// Returns this node's state, unless it has the digest `last_digest`.
     pub fn offer(
         &self,
         node: &Node,
         volume: &Volume,
-        known: Option<&str>,
+        last_digest: Option<&str>,
     ) -> Result<Option<Offer>> {
         if !shares_settings(node) {
             return Ok(None);
@@ -115,7 +116,7 @@ impl SettingsExchange {
         let runs = volume.schedule_log.records();
         let state = json!([registers, runs, deadlines]).to_string();
         let digest = cid::of_raw(state.as_bytes()).to_string();
-        Ok((known != Some(&digest)).then_some(Offer { digest, registers, runs, deadlines }))
+        Ok((last_digest != Some(&digest)).then_some(Offer { digest, registers, runs, deadlines }))
     }
 
     /// Merges the state of every node that responds.
@@ -141,7 +142,7 @@ impl SettingsExchange {
             match reply {
                 Ok(Some(offer)) => {
                     merged.insert(peer.id.clone(), offer.digest.clone());
-                    note_deadlines(&volume, &peer.id, &offer.deadlines);
+                    store_deadlines(&volume, &peer.id, &offer.deadlines);
                     offers.push(offer);
                 }
                 Ok(None) => {}
@@ -150,7 +151,7 @@ impl SettingsExchange {
         }
 
         forget_departed_nodes(node, &volume);
-        self.update(node, &volume, &offers).inspect_err(|error| self.note(Some(error)))?;
+        self.update(node, &volume, &offers).inspect_err(|error| self.set_problem(Some(error)))?;
 
         // The session that replaces this one may have read the files already.
         if !volume.shutdown.is_triggered() {
@@ -160,6 +161,7 @@ impl SettingsExchange {
     }
 }
 
+/// Returns the deadlines of the schedules that only this node can run.
 fn own_deadlines(volume: &Volume) -> Result<Vec<Deadline>> {
     let settings = Settings::load(&volume.dir).map_err(failed)?;
     let now = volume.clock.now();
@@ -171,7 +173,8 @@ fn own_deadlines(volume: &Volume) -> Result<Vec<Deadline>> {
     Ok(deadlines)
 }
 
-fn note_deadlines(volume: &Volume, node: &str, offered: &[Deadline]) {
+/// Stores the deadlines that `node` has offered, within the limits on their number and names.
+fn store_deadlines(volume: &Volume, node: &str, offered: &[Deadline]) {
     let valid = offered.iter().filter(|deadline| deadline.name.len() <= MAX_NAME_BYTES);
     let deadlines = valid.take(MAX_SCHEDULES).cloned().collect();
     let has_changed = volume.schedule_log.update_remote(|by_node| {
@@ -189,8 +192,9 @@ fn forget_departed_nodes(node: &Node, volume: &Volume) {
     if !view.nodes.contains_key(&node.id) {
         return;
     }
-    let offers = |id: &String| view.nodes.get(id).is_some_and(|role| *role != ClusterRole::Leecher);
-    if volume.schedule_log.update_remote(|by_node| by_node.retain(|id, _| offers(id))) {
+    let takes_part =
+        |id: &String| view.nodes.get(id).is_some_and(|role| *role != ClusterRole::Leecher);
+    if volume.schedule_log.update_remote(|by_node| by_node.retain(|id, _| takes_part(id))) {
         volume.registry.activity().note();
     }
 }

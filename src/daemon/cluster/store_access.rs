@@ -28,11 +28,14 @@ use crate::volume::follow::cluster::RememberedCluster;
 
 const GUEST_LEASE: Duration = Duration::from_mins(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a reader waits for the stores of the nodes that etcd lists as running.
+/// The time that a reader waits for the stores of the nodes that etcd lists as running.
 const ADMISSION_WAIT: Duration = Duration::from_secs(3);
-/// How long a new node waits for a store, because the machines may all be starting.
-const GUEST_PATIENCE: Duration = Duration::from_secs(30);
+/// The time that a new node waits for a store, because the machines may all be starting.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The node ID of a guest. It matches no member, because names are never empty.
+const GUEST_ID: &str = "";
 
 /// The owner of the routes that [`reach_stores`] has set last.
 static READER: Mutex<Option<Reader>> = Mutex::new(None);
@@ -70,6 +73,7 @@ impl StoreAccess {
         })
     }
 
+    /// Sets the route to a member's store, or removes it if the member serves none.
     pub fn add_route(&self, id: &str, member: &Member) {
         set_route(
             id,
@@ -77,12 +81,12 @@ impl StoreAccess {
         );
     }
 
-    /// Updates the tokens and routes of the other nodes from `view`. The record of the node `own`
+    /// Updates the tokens and routes of the other nodes from `view`. The record of the node `own_id`
     /// is skipped, because it may still be that of an earlier mount.
-    pub fn update(&self, view: &View, own: &str) {
+    pub fn update(&self, view: &View, own_id: &str) {
         let mut digests = self.digests.lock();
         digests.retain(|id, _| view.nodes.contains_key(id));
-        for (id, member) in view.members.iter().filter(|(id, _)| *id != own) {
+        for (id, member) in view.members.iter().filter(|(id, _)| *id != own_id) {
             digests.insert(id.clone(), member.token_digest.clone());
             self.add_route(id, member);
         }
@@ -97,7 +101,7 @@ impl StoreAccess {
                 .lock()
                 .values()
                 .chain([&self.token_digest])
-                .any(|known| digests_match(known, &digest))
+                .any(|valid| digests_match(valid, &digest))
     }
 }
 
@@ -118,8 +122,21 @@ async fn admit(directory: &Directory, access: &StoreAccess) -> Result<i64, EtcdE
 
 /// Renews a guest's admission and its routes. Returns its lease, which is new if the old one has expired.
 async fn renew(directory: &Directory, access: &StoreAccess, lease: i64) -> Result<i64, EtcdError> {
-    access.update(&directory.read().await?, "");
+    access.update(&directory.read().await?, GUEST_ID);
     if directory.etcd.keep_alive(lease).await? { Ok(lease) } else { admit(directory, access).await }
+}
+
+/// Calls [`renew`] periodically until the task is aborted.
+async fn keep_renewing(directory: Arc<Directory>, access: Arc<StoreAccess>, mut lease: i64) {
+    loop {
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        match renew(&directory, &access, lease).await {
+            Ok(renewed) => lease = renewed,
+            Err(error) => {
+                tracing::debug!(%error, "cannot renew the access to the stores; retrying");
+            }
+        }
+    }
 }
 
 impl Guest {
@@ -128,30 +145,17 @@ impl Guest {
         let access = Arc::new(StoreAccess::new()?);
         let directory = Arc::new(Directory::new(url).map_err(usage)?);
         let bridge = Bridge::start(1).map_err(failed)?;
-        let mut lease = bridge.block_on(admit(&directory, &access))?;
+        let lease = bridge.block_on(admit(&directory, &access))?;
 
-        let renewal = bridge.spawn({
-            let access = Arc::clone(&access);
-            let directory = Arc::clone(&directory);
-            async move {
-                loop {
-                    tokio::time::sleep(RENEWAL_INTERVAL).await;
-                    match renew(&directory, &access, lease).await {
-                        Ok(renewed) => lease = renewed,
-                        Err(error) => {
-                            tracing::debug!(%error, "cannot renew the access to the stores; retrying");
-                        }
-                    }
-                }
-            }
-        });
+        let renewal =
+            bridge.spawn(keep_renewing(Arc::clone(&directory), Arc::clone(&access), lease));
         Ok(Self { access, directory, renewal, bridge })
     }
 
     /// Reads the members, and sets the routes to their stores.
     fn refresh(&self) -> Result<View> {
         let view = self.bridge.block_on(self.directory.read())?;
-        self.access.update(&view, "");
+        self.access.update(&view, GUEST_ID);
         Ok(view)
     }
 
@@ -187,7 +191,8 @@ fn is_served(view: &View, node: &str) -> bool {
 
 /// Returns the id of a store that responds.
 fn store_id(spec: &BackendSpec) -> Option<Uuid> {
-    open(&spec.read_only(), false).ok()?.id()
+    let create = false;
+    open(&spec.read_only(), create).ok()?.id()
 }
 
 /// Runs `load` on one of the nodes' `stores` that has the volume, for a node that is no member yet.
@@ -203,6 +208,7 @@ pub(super) fn as_guest(
     loaded
 }
 
+/// Tries the usable stores in turn, until one has the volume or [`GUEST_TIMEOUT`] has passed.
 fn load_from_any(
     guest: &Guest,
     url: &ClusterUrl,
@@ -220,7 +226,7 @@ fn load_from_any(
             }
         }
 
-        if start.elapsed() >= GUEST_PATIENCE || Shutdown::default().wait(RETRY_DELAY) {
+        if start.elapsed() >= GUEST_TIMEOUT || Shutdown::default().wait(RETRY_DELAY) {
             return Err(last_failure.unwrap_or_else(|| no_store_responds(url)));
         }
     }
@@ -252,6 +258,7 @@ pub(crate) fn reach_stores(dir: &Path) {
     }
 }
 
+/// Sets the routes for [`reach_stores`], and stores their owner in `reader`.
 fn add_routes(dir: &Path, reader: &mut Option<Reader>) -> Result<()> {
     let Some(cluster) = RememberedCluster::load(dir)? else { return Ok(()) };
     let mut stores = Settings::load(dir).map_err(usage)?.config.backends;
@@ -269,7 +276,8 @@ fn add_routes(dir: &Path, reader: &mut Option<Reader>) -> Result<()> {
         && !view.as_ref().is_ok_and(|view| is_served(view, &node))
     {
         let store = BackendSpec::parse(store, &[]).map_err(usage)?.read_only();
-        set_route(&node, Some(Route::Direct(open(&store, false).map_err(failed)?)));
+        let create = false;
+        set_route(&node, Some(Route::Direct(open(&store, create).map_err(failed)?)));
     }
     view.map(drop)
 }

@@ -1,4 +1,7 @@
 //! The URL of a cluster: `etcd://HOST:PORT,HOST:PORT/NAME?KEY=VALUE`.
+//!
+//! The URL lists several members of etcd, which a general URL parser rejects, so it is split here.
+//! Its settings hold this node's own options and the paths of its certificates, but never a secret.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -31,14 +34,20 @@ pub(crate) struct ClusterUrl {
     pub endpoints: Vec<Url>,
     pub name: String,
     pub ca: Option<PathBuf>,
-    /// The client certificate and its key.
-    pub identity: Option<(PathBuf, PathBuf)>,
+    pub identity: Option<ClientIdentity>,
     pub auth: Option<SecretSource>,
     /// This node's name, if it is not the host name.
     pub node: Option<String>,
-    /// Where this node listens for the others.
+    /// The address at which this node listens for the others.
     pub peer: Option<SocketAddr>,
     pub lease: Duration,
+}
+
+/// The PEM files with which this node authenticates to etcd.
+#[derive(Debug, Clone)]
+pub(crate) struct ClientIdentity {
+    pub certificate: PathBuf,
+    pub key: PathBuf,
 }
 
 impl ClusterUrl {
@@ -52,13 +61,13 @@ impl ClusterUrl {
 }
 
 /// Checks the name of a cluster or a node, which is part of etcd keys.
-pub(crate) fn check_name(what: &str, name: &str) -> Result<String> {
+pub(crate) fn check_name(kind: &str, name: &str) -> Result<String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(name.to_owned());
     }
     Err(usage(format!(
-        "the {what} name `{}` must be 1 to {MAX_NAME_BYTES} letters, digits, `.`, `_` or `-`",
+        "the {kind} name `{}` must be 1 to {MAX_NAME_BYTES} letters, digits, `.`, `_` or `-`",
         printable(name)
     )))
 }
@@ -70,7 +79,7 @@ fn endpoint(scheme: &str, host: &str) -> Result<Url> {
     parsed.map_err(|error| usage(format!("etcd member `{}`: {error}", printable(host))))
 }
 
-fn absolute(key: &str, value: &str) -> Result<PathBuf> {
+fn absolute_path(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
     if !path.is_absolute() {
         return Err(usage(format!("{key}={}: use an absolute path", printable(value))));
@@ -136,9 +145,9 @@ impl FromStr for ClusterUrl {
         let mut key = None;
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
             match &*name {
-                "ca" => url.ca = Some(absolute("ca", &value)?),
-                "cert" => cert = Some(absolute("cert", &value)?),
-                "key" => key = Some(absolute("key", &value)?),
+                "ca" => url.ca = Some(absolute_path("ca", &value)?),
+                "cert" => cert = Some(absolute_path("cert", &value)?),
+                "key" => key = Some(absolute_path("key", &value)?),
                 "auth" => url.auth = Some(http_client::auth(&value, CREDENTIALS)?),
                 "node" => url.node = Some(check_name("node", &value)?),
                 "peer" => url.peer = Some(peer_address(&value)?),
@@ -155,7 +164,7 @@ impl FromStr for ClusterUrl {
             return Err("cert= and key= must be given together".to_owned());
         }
 
-        url.identity = cert.zip(key);
+        url.identity = cert.zip(key).map(|(certificate, key)| ClientIdentity { certificate, key });
         if scheme == "http" && (url.ca.is_some() || url.identity.is_some()) {
             return Err("ca=, cert= and key= need TLS; use etcd+https://".to_owned());
         }

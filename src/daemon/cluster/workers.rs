@@ -29,7 +29,7 @@ const BLOCK_SOURCES: usize = 4;
 /// Number of recent records whose copies are counted.
 const COUNTED_RECORDS: usize = 4096;
 
-/// How many workers have stored each of the recent journal records.
+/// The number of workers that have stored each of the recent journal records.
 #[derive(Default)]
 struct Copies {
     by_record: Mutex<BTreeMap<u64, WorkerCopies>>,

@@ -1,4 +1,9 @@
 //! The operator's actions, and the checks that follow each of them.
+//!
+//! The model runs several folders of one volume against a shared set of backends. Each step draws a
+//! weighted action, such as a write, a takeover or the rollback of a backend. It then checks two
+//! invariants: no acknowledged file is deleted from its last backend, and whenever a status is `ok`,
+//! a recovery from a reachable backend returns the acknowledged files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -26,7 +31,7 @@ const POLICIES: [&str; 2] = [
     "min=2,target=3,max=3,level=QUORUM,wait_on=fsync,on_degraded=fail",
 ];
 const MAX_FOLDERS: usize = 3;
-const SETTLE_DEADLINE: Duration = Duration::from_millis(500);
+const REPAIR_DEADLINE: Duration = Duration::from_millis(500);
 
 type Action = fn(&mut Model, usize) -> String;
 
@@ -74,6 +79,15 @@ impl Folder {
     }
 }
 
+/// A copy of a backend's directory.
+#[derive(Clone)]
+struct BackendBackup {
+    dir: PathBuf,
+    /// The step at which the copy was made.
+    step: usize,
+}
+
+/// The state of one randomised run.
 pub struct Model {
     /// Dropped before the site.
     folders: Vec<Folder>,
@@ -81,8 +95,9 @@ pub struct Model {
     random: fastrand::Rng,
     ledger: Ledger,
     folder_backups: Vec<PathBuf>,
-    /// The last backup of each backend, and its step.
-    backend_backups: BTreeMap<usize, (PathBuf, usize)>,
+    /// The last backup of each backend.
+    backend_backups: BTreeMap<usize, BackendBackup>,
+    /// The number of attempted writes, which is also the name of the newest file.
     written: u64,
     recoveries_checked: u64,
     trace: Vec<String>,
@@ -126,7 +141,7 @@ impl Model {
 
         for backend in 0..BACKENDS {
             let backup = model.site.back_up(&model.site.location(backend));
-            model.backend_backups.insert(backend, (backup, 0));
+            model.backend_backups.insert(backend, BackendBackup { dir: backup, step: 0 });
         }
         model
     }
@@ -188,7 +203,7 @@ impl Model {
         volume.replicator.ask_those_away();
         volume.checkpointer.reconcile_all(Duration::from_secs(10));
         volume.replicator.rescan_all();
-        settle(volume);
+        await_repairs(volume);
         self.folders[folder].has_probed = true;
     }
 
@@ -264,7 +279,7 @@ impl Model {
         Ok(Volume::recover(&dir, &options).map(|_| dir)?)
     }
 
-    fn note_backend_change(&mut self) {
+    fn invalidate_probes(&mut self) {
         self.folders.iter_mut().for_each(|folder| folder.has_probed = false);
     }
 
@@ -276,7 +291,7 @@ impl Model {
         let options = StartOptions::new(intent);
         match Volume::start(&self.folders[folder].dir, &VolumeMode::default(), &options) {
             Ok(volume) => {
-                self.note_backend_change();
+                self.invalidate_probes();
                 for other in &mut self.folders {
                     other.replaced |= self.site.revoked.is_empty();
                 }
@@ -322,7 +337,7 @@ impl Model {
                 ledger.acknowledge(file);
             }
             if random.bool() {
-                settle(volume);
+                await_repairs(volume);
             }
             format!("write {file}: {result:?}")
         });
@@ -372,7 +387,7 @@ impl Model {
 
             drain::set_draining(volume, &request, 0, &mut |_| {}).unwrap();
             volume.replicator.rescan_all();
-            settle(volume);
+            await_repairs(volume);
             format!("drain {}, stop: {stop}", backend.id)
         })
     }
@@ -421,16 +436,16 @@ impl Model {
 
     fn back_up_backend(&mut self, _: usize) -> String {
         let backend = self.random.usize(..BACKENDS);
-        self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(settle);
+        self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(await_repairs);
         let backup = self.site.back_up(&self.site.location(backend));
-        self.backend_backups.insert(backend, (backup, self.trace.len()));
+        self.backend_backups.insert(backend, BackendBackup { dir: backup, step: self.trace.len() });
         format!("backed up b{backend}")
     }
 
     fn roll_back_backend(&mut self, _: usize) -> String {
         let backend = self.random.usize(..BACKENDS);
-        let (backup, step) = self.backend_backups[&backend].clone();
-        self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(settle);
+        let BackendBackup { dir: backup, step } = self.backend_backups[&backend].clone();
+        self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(await_repairs);
 
         // Only a scrub would detect the loss of data written after a backend's newest checkpoint.
         if site::newest_manifest(&backup) == site::newest_manifest(&self.site.location(backend)) {
@@ -443,7 +458,7 @@ impl Model {
         // The backup contains an old ownership record.
         self.folders.iter_mut().for_each(|folder| folder.replaced = false);
         self.ledger.roll_back(&self.site, backend, step, &uploaded);
-        self.note_backend_change();
+        self.invalidate_probes();
         format!("rolled b{backend} back to step {step}")
     }
 
@@ -454,7 +469,7 @@ impl Model {
         };
 
         self.site.toggle_access(backend);
-        self.note_backend_change();
+        self.invalidate_probes();
         format!("revoked backends: {:?}", self.site.revoked)
     }
 
@@ -485,7 +500,7 @@ impl Model {
                 self.site.toggle_access(backend);
             }
         }
-        self.note_backend_change();
+        self.invalidate_probes();
     }
 
     /// Adds a second URL for a backend, by command or, if unmounted, in the settings file.
@@ -500,8 +515,8 @@ impl Model {
             );
         }
 
-        let known = Config::load(dir).unwrap().0.backends;
-        Config::set_backends(dir, &parse_backends(&[url], &known).unwrap()).unwrap();
+        let (config, _) = Config::load(dir).unwrap();
+        Config::set_backends(dir, &parse_backends(&[url], &config.backends).unwrap()).unwrap();
         format!("alias of b{backend} configured")
     }
 
@@ -523,7 +538,7 @@ impl Model {
             (Difference::OnlyTheirs, conflict::keep_mine(volume, id.as_ref()))
         } else {
             self.unmount(folder);
-            self.note_backend_change();
+            self.invalidate_probes();
             (Difference::OnlyMine, conflict::keep_theirs(&self.folders[folder].dir, id.as_ref()))
         };
 
@@ -544,21 +559,24 @@ impl Drop for Model {
 }
 
 /// Lets the repairs that can be done finish, and writes the checkpoint that records them.
-fn settle(volume: &Volume) {
+fn await_repairs(volume: &Volume) {
     volume.vfs.seal_closed_files();
     let start = Instant::now();
     let pause = Shutdown::default();
-    while !volume.replicator.is_idle() && start.elapsed() < SETTLE_DEADLINE {
+    while !volume.replicator.is_idle() && start.elapsed() < REPAIR_DEADLINE {
         assert!(!pause.wait(Duration::from_millis(2)));
     }
-    if let Err(error) = volume.checkpointer.checkpoint_within(false, SETTLE_DEADLINE) {
+    let as_base = false;
+    if let Err(error) = volume.checkpointer.checkpoint_within(as_base, REPAIR_DEADLINE) {
         tracing::debug!(%error, "the checkpoint is not on the backends");
     }
 }
 
 #[test]
 fn model_finds_patches_in_an_encrypted_journal() {
-    let mut model = Model::new(1, true);
+    let seed = 1;
+    let is_encrypted = true;
+    let mut model = Model::new(seed, is_encrypted);
     // A write is committed instead while the journal is not ready.
     assert!((0..20).any(|_| {
         model.write(0);

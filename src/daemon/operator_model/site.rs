@@ -1,4 +1,8 @@
 //! The backends and folders on disk, and the files that the model writes.
+//!
+//! A [`Site`] keeps every backend, volume folder and backup in one temporary directory. It simulates
+//! an operator's actions with renames and copies, and searches the backends' storage directly to
+//! find out whether a file's bytes still exist. A file's name and content derive from its number.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +25,7 @@ pub const BACKENDS: usize = 3;
 /// One block, and a size that no metadata block has.
 const FILE_BYTES: usize = 97;
 
-/// How a backend stores a file's bytes.
+/// The form in which a backend stores a file's bytes.
 #[derive(Clone, Copy)]
 pub enum Form {
     Block,
@@ -32,6 +36,7 @@ pub struct Site {
     root: tempfile::TempDir,
     /// Backends that refuse every request.
     pub revoked: BTreeSet<usize>,
+    /// The number of paths that [`Site::new_folder`] has returned.
     folders: usize,
     /// Set if the backends are encrypted.
     keyring: Option<Keyring>,
@@ -39,7 +44,8 @@ pub struct Site {
 
 impl Site {
     pub fn new(is_encrypted: bool) -> Self {
-        let keyring = is_encrypted.then(|| Keyring::generate(false).unwrap());
+        let post_quantum = false;
+        let keyring = is_encrypted.then(|| Keyring::generate(post_quantum).unwrap());
         Self { root: tempfile::tempdir().unwrap(), revoked: BTreeSet::new(), folders: 0, keyring }
     }
 
@@ -85,6 +91,7 @@ impl Site {
         format!("file://{}?domain=alias{}&{}", link.display(), self.folders, self.layout())
     }
 
+    /// Revokes or restores access to a backend, by renaming its directory.
     pub fn toggle_access(&mut self, backend: usize) {
         let before = self.location(backend);
         if !self.revoked.remove(&backend) {
@@ -99,6 +106,7 @@ impl Site {
         backup
     }
 
+    /// Replaces a backend's directory with a copy of `backup`.
     pub fn restore(&mut self, backend: usize, backup: &Path) {
         let copy = self.back_up(backup);
         let location = self.location(backend);
@@ -112,6 +120,7 @@ impl Site {
         [Form::Block, Form::Patch, Form::Block].into_iter().any(|form| self.has(file, form))
     }
 
+    /// Returns whether any backend has the file's bytes in this form.
     pub fn has(&self, file: u64, form: Form) -> bool {
         let wanted = content(file);
         if let Some(keyring) = &self.keyring {
@@ -148,7 +157,9 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bo
 
     let spec =
         BackendSpec::parse(&format!("{}?encrypt=1&read_only=1", dir.display()), &[]).unwrap();
-    let backend = open_with_keys(&spec, false, None, Some(keys)).unwrap();
+    let create = false;
+    let cache_dir = None;
+    let backend = open_with_keys(&spec, create, cache_dir, Some(keys)).unwrap();
     let has_block = || {
         bridge.block_on(backend.get(&cid::of_raw(wanted), None)).is_ok_and(|data| data == wanted)
     };
@@ -201,7 +212,11 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
         } else {
             fs::copy(&source, &target).map(drop)
         };
-        copied.or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
+        if let Err(error) = copied
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(error);
+        }
     }
 
     Ok(())
@@ -245,7 +260,8 @@ pub fn remove(volume: &Volume, file: u64) -> Result<(), VfsError> {
 /// Returns whether the file reads back with the expected bytes.
 pub fn reads_back(volume: &Volume, file: u64) -> Result<bool, VfsError> {
     let vfs = volume.vfs();
-    let handle = vfs.open_file(vfs.lookup(Ino::ROOT, &name(file))?.0, OpenOptions::default())?;
+    let (ino, _) = vfs.lookup(Ino::ROOT, &name(file))?;
+    let handle = vfs.open_file(ino, OpenOptions::default())?;
     let mut bytes = vec![0; FILE_BYTES + 1];
     let read = vfs.read(handle, 0, &mut bytes);
     vfs.release(handle)?;

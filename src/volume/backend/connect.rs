@@ -13,7 +13,7 @@ use crate::types::error::{Result, failed, usage};
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a reader's call may make no progress.
+/// The time for which a reader's call may make no progress.
 const READER_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Subdirectory of the volume folder that caches the pack indexes of the backends.
@@ -29,7 +29,7 @@ pub(crate) fn parse_backends(
     for url in urls {
         let taken: Vec<_> = specs.iter().map(|spec| spec.id.clone()).collect();
         let spec = BackendSpec::parse(url, &taken).map_err(usage)?;
-        if !specs.iter().any(|known| known.url == spec.url) {
+        if !specs.iter().any(|other| other.url == spec.url) {
             specs.push(spec);
         }
     }
@@ -58,7 +58,9 @@ pub(crate) fn open_reader(
     volume: &Path,
     keys: KeyStore,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
-    let opened = open_backend_with(&spec.read_only(), volume, keys, None, false)?;
+    let mountpoint = None;
+    let create = false;
+    let opened = open_backend_with(&spec.read_only(), volume, keys, mountpoint, create)?;
     Ok(opened.map(|backend| wrap::for_spec(backend, READER_DEADLINE, spec)))
 }
 

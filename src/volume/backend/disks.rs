@@ -17,9 +17,8 @@ use crate::types::BackendId;
 /// user has named the failure domain, or `path` is unknown, the domain is taken as one disk.
 pub(crate) fn medium_of(id: &BackendId, domain: &str, path: Option<&Path>) -> Medium {
     let as_named = Medium { disks: [domain.to_owned()].into(), opaque: None };
-    let (Some(device), Some(path)) = (domain.strip_prefix("device:"), path) else {
-        return as_named;
-    };
+    let Some(device) = domain.strip_prefix("device:") else { return as_named };
+    let Some(path) = path else { return as_named };
 
     match Medium::of(device, path) {
         Ok(medium) if !medium.disks.is_empty() || !id.is_local() => medium,
@@ -37,6 +36,12 @@ struct Location {
     id: BackendId,
     domain: String,
     path: Option<PathBuf>,
+}
+
+/// A failure domain and the physical disks below it.
+struct DomainDisks<'d> {
+    domain: &'d str,
+    disks: BTreeSet<String>,
 }
 
 /// Tells the planner which locations share a disk.
@@ -69,7 +74,7 @@ impl DiskWatcher {
         let mut disks_by_domain = Vec::new();
         for location in &locations {
             let medium = medium_of(&location.id, &location.domain, location.path.as_deref());
-            disks_by_domain.push((location.domain.as_str(), medium.disks));
+            disks_by_domain.push(DomainDisks { domain: &location.domain, disks: medium.disks });
         }
         self.registry
             .backend_table()
@@ -108,26 +113,27 @@ impl DiskWatcher {
 
 /// Groups the failure domains that share a disk, given the disks of each. Reports no sharing if
 /// fewer than `target` independent groups would remain.
-fn find_shared_disks(locations: &[(&str, BTreeSet<String>)], target: usize) -> SharedDisks {
+fn find_shared_disks(locations: &[DomainDisks<'_>], target: usize) -> SharedDisks {
     let mut shared = SharedDisks::default();
-    let mut groups: Vec<(&str, BTreeSet<String>)> = Vec::new();
-    for (domain, disks) in locations {
+    // Each group is named after its first domain.
+    let mut groups: Vec<DomainDisks<'_>> = Vec::new();
+    for DomainDisks { domain, disks } in locations {
         if disks.is_empty() {
             shared.volatile.insert((*domain).to_owned());
             continue;
         }
 
-        match groups
-            .iter_mut()
-            .find(|(first, group_disks)| first == domain || !group_disks.is_disjoint(disks))
-        {
-            Some((first, group_disks)) => {
-                group_disks.extend(disks.iter().cloned());
-                if first != domain {
-                    shared.merged.insert((*domain).to_owned(), (*first).to_owned());
+        let shares_disk = |group: &&mut DomainDisks<'_>| {
+            group.domain == *domain || !group.disks.is_disjoint(disks)
+        };
+        match groups.iter_mut().find(shares_disk) {
+            Some(group) => {
+                group.disks.extend(disks.iter().cloned());
+                if group.domain != *domain {
+                    shared.merged.insert((*domain).to_owned(), group.domain.to_owned());
                 }
             }
-            None => groups.push((domain, disks.clone())),
+            None => groups.push(DomainDisks { domain, disks: disks.clone() }),
         }
     }
 
@@ -140,7 +146,10 @@ mod tests {
 
     #[test]
     fn domains_merge_only_if_the_target_can_be_met() {
-        let on = |domain, disks: &[&str]| (domain, disks.iter().map(ToString::to_string).collect());
+        let on = |domain, disks: &[&str]| DomainDisks {
+            domain,
+            disks: disks.iter().map(ToString::to_string).collect(),
+        };
         let all = [on("home", &["a"]), on("data", &["a"]), on("tmp", &[]), on("usb", &["b"])];
         let shared = find_shared_disks(&all, 2);
         assert_eq!(Vec::from_iter(shared.merged), [("data".to_owned(), "home".to_owned())]);

@@ -42,10 +42,17 @@ pub(crate) fn key_failure(error: BackendError) -> Error {
     Error::new(code, error.message)
 }
 
+/// The treatment of a backend that does not exist yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    Create,
+    Fail,
+}
+
 /// Runs `work` on its own connection to the storage of a backend.
 fn with_storage<T: Send + 'static>(
     spec: BackendSpec,
-    create: bool,
+    if_missing: IfMissing,
     work: impl AsyncFnOnce(&Plain) -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
     let deadline = spec.open_deadline(DEADLINE, !spec.is_read_only());
@@ -54,7 +61,7 @@ fn with_storage<T: Send + 'static>(
         move || BackendError::new(ErrorKind::Timeout, format!("no response within {deadline:?}"));
     let run = move || {
         let bridge = Bridge::start(1).map_err(io_failure)?;
-        let plain = open_plain(&spec, create)?;
+        let plain = open_plain(&spec, if_missing == IfMissing::Create)?;
         bridge.wait_unless_stalled(deadline, work(&plain)).map_err(|_| timed_out())?
     };
     unless_stalled_blocking(deadline, run).map_err(io_failure)?.unwrap_or_else(|| Err(timed_out()))
@@ -62,7 +69,7 @@ fn with_storage<T: Send + 'static>(
 
 /// Reads the key files at a URL, which need not say `encrypt=1`. Writes nothing.
 pub(crate) fn key_files(spec: &BackendSpec) -> Result<KeyFiles, BackendError> {
-    with_storage(spec.read_only(), false, async |plain| plain.key_files().await)
+    with_storage(spec.read_only(), IfMissing::Fail, async |plain| plain.key_files().await)
 }
 
 /// Initializes a new encrypted backend.
@@ -72,13 +79,19 @@ pub(crate) fn set_up(spec: &BackendSpec, keys: &KeyStore) -> Result<(), BackendE
         return Err(BackendError::new(ErrorKind::Invalid, text));
     }
     let state = StateFile::new(keys.clone(), &spec.url);
-    with_storage(spec.clone(), true, async |plain| plain.set_up(state, false).await)
+    let convert = false;
+    with_storage(spec.clone(), IfMissing::Create, async move |plain| {
+        plain.set_up(state, convert).await
+    })
 }
 
 /// Starts to encrypt an existing backend, unless it is encrypted.
 pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<(), BackendError> {
     let state = StateFile::new(keys.clone(), &spec.url);
-    with_storage(spec.clone(), false, async |plain| plain.set_up(state, true).await)
+    let convert = true;
+    with_storage(spec.clone(), IfMissing::Fail, async move |plain| {
+        plain.set_up(state, convert).await
+    })
 }
 
 /// Imports the keyring in `files`, unless `keys` can read that backend already. `fingerprint` is

@@ -94,7 +94,8 @@ impl Membership {
 /// Durably deletes the replica records and the state of backend `id`.
 pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<()> {
     namespace.whole.forget(id).map_err(failed)?;
-    namespace.facts.note_draining(id, false).map_err(failed)?;
+    let is_draining = false;
+    namespace.facts.note_draining(id, is_draining).map_err(failed)?;
     namespace.forget_backend(id).map_err(failed)?;
     namespace.set_backend_record(id, None).map_err(failed)?;
     namespace.engine().persist().map_err(failed)

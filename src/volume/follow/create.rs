@@ -45,7 +45,7 @@ fn load_follower(
     local: &LocalChange,
     prompt: CredentialPrompt<'_>,
 ) -> Result<Identity> {
-    let discovered = Discovered::from(dir, options, prompt)?;
+    let discovered = Discovered::starting_at(dir, options, prompt)?;
     let Some(head) = discovered.survey.heads().into_iter().next() else {
         return Err(not_found(format!(
             "the backend has no checkpoint of volume {}",
@@ -67,7 +67,7 @@ fn load_follower(
     namespace.holdings.save_coverage().map_err(failed)?;
     Follower::begin(&namespace, Some(&head)).map_err(failed)?;
 
-    let (backends, _) = discovered.identify(&options.from, loaded.backends)?;
+    let backends = discovered.identify(&options.from, loaded.backends)?.backends;
     write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;
     if let Some(saved) = &discovered.saved {
         saved.restore_values(dir);

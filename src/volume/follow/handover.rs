@@ -18,14 +18,14 @@ use crate::volume::backend::connect::open_backend;
 use crate::volume::backend::spending;
 use crate::volume::handle::Volume;
 use crate::volume::safety::{Assessor, add_backlog};
-use crate::volume::startup::{Handover, SURVEY_DEADLINE};
+use crate::volume::startup::{Handover, RunningFollower, SURVEY_DEADLINE};
 use crate::volume::workers::metrics_history;
 
-/// How long each step of a planned handover waits for uploads.
+/// The time that each step of a planned handover waits for uploads.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(20);
 /// A planned handover stops writes only once the replication lag is below this.
 const HANDOVER_LAG: Duration = Duration::from_secs(2);
-/// How long a replaced session may finish the downloads that reads are waiting for.
+/// The time in which a replaced session may finish the downloads that reads are waiting for.
 const READ_DEADLINE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -35,7 +35,7 @@ pub(crate) fn refusal_to_hand_over(cause: &str) -> Error {
         .with_hint("check the status of its volume, on that machine")
 }
 
-/// How a standby's tree compares with the backends.
+/// The result of comparing a standby's tree with the backends.
 pub(crate) enum Standing {
     /// The standby has every change that the backends have, so it may lead.
     Current,
@@ -54,7 +54,10 @@ impl Volume {
             schedule_log: Arc::clone(&self.schedule_log),
             bridge: self.bridge.clone(),
             uses_spare_indexes: self.uses_spare_indexes,
-            following: self.follower.clone().map(|follower| (follower, Arc::clone(&self.vfs))),
+            following: self
+                .follower
+                .clone()
+                .map(|follower| RunningFollower { follower, vfs: Arc::clone(&self.vfs) }),
         }
     }
 
@@ -117,23 +120,26 @@ impl Volume {
     pub(crate) fn check_backends(&self, force: bool) -> Result<u64> {
         let survey = self.survey(force, Reading::Claims)?;
         let ballot = Ballot::read(&survey, &self.registry.voting);
-        require_quorum(&ballot, &survey, &self.registry.specs(), force).map_err(|failure| {
-            let statuses = self.registry.statuses().into_iter();
-            let mut missing = statuses
-                .filter(|status| survey.backends.iter().all(|surveyed| surveyed.id != status.id));
-            match missing.find(|status| !status.last_error.is_empty()) {
-                Some(status) => {
-                    Error::new(failure.code, format!("{} ({})", failure, status.last_error))
-                }
-                None => failure,
-            }
-        })?;
+        require_quorum(&ballot, &survey, &self.registry.specs(), force)
+            .map_err(|failure| self.add_backend_error(failure, &survey))?;
         Ok(survey.highest_epoch().max(ballot.highest_epoch))
+    }
+
+    /// Appends the last error of a backend that is missing from `survey`, if one has reported any.
+    fn add_backend_error(&self, failure: Error, survey: &Survey) -> Error {
+        let statuses = self.registry.statuses().into_iter();
+        let mut missing = statuses
+            .filter(|status| survey.backends.iter().all(|surveyed| surveyed.id != status.id));
+        match missing.find(|status| !status.last_error.is_empty()) {
+            Some(status) => Error::new(failure.code, format!("{failure} ({})", status.last_error)),
+            None => failure,
+        }
     }
 
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
     pub(crate) fn compare_standby(&self) -> Result<Standing> {
-        let mut survey = self.survey(false, Reading::Everything)?;
+        let force = false;
+        let mut survey = self.survey(force, Reading::Everything)?;
         if let Some(election) = Ballot::read(&survey, &self.registry.voting).election()
             && !election.sources().is_empty()
         {
@@ -141,7 +147,8 @@ impl Volume {
             self.namespace.db.set_voters(election.set.voters.into_values().collect());
         }
 
-        require_backends(&survey, &self.registry.specs(), true)?;
+        let tolerate_unreachable = true;
+        require_backends(&survey, &self.registry.specs(), tolerate_unreachable)?;
         if survey.is_within(&self.checkpointer.history()) {
             return Ok(Standing::Current);
         }
@@ -178,7 +185,9 @@ impl Volume {
 
     /// Opens a separate, writable connection to a backend, with the configured call deadline.
     pub(super) fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
-        let backend = open_backend(spec, &self.dir, None, false)?.map_err(failed)?;
+        let mountpoint = None;
+        let create = false;
+        let backend = open_backend(spec, &self.dir, mountpoint, create)?.map_err(failed)?;
         let deadline = Duration::from_secs(self.config.replication.call_deadline_s);
         Ok(wrap::for_spec(backend, deadline, spec))
     }
@@ -235,7 +244,8 @@ impl Volume {
 
         // A later checkpoint, which only records copies, may be written during the wait.
         let sequence = self.checkpointer.write_local().map_err(failed)?;
-        self.checkpointer.checkpoint_within(false, UPLOAD_DEADLINE).map_err(failed)?;
+        let as_base = false;
+        self.checkpointer.checkpoint_within(as_base, UPLOAD_DEADLINE).map_err(failed)?;
         let has_checkpoint = |spec: &BackendSpec| self.checkpointer.held_by(&spec.id) >= sequence;
         if !self.registry.specs().iter().any(has_checkpoint) {
             return Err(refusal_to_hand_over("no backend has its last checkpoint"));

@@ -93,7 +93,8 @@ pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<boo
     if writers.any(|writer| volume.registry.voting.covers(writer)) {
         return Ok(true);
     }
-    Ok(require_backends(survey, &volume.registry.specs(), false).is_ok()
+    let force = false;
+    Ok(require_backends(survey, &volume.registry.specs(), force).is_ok()
         && survey.has_adopted(&history))
 }
 

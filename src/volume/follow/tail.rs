@@ -2,6 +2,9 @@
 //!
 //! Each update reads the writer's new changes from the backends. A new checkpoint also carries the
 //! writer's policies and list of backends, which the follower adopts.
+//!
+//! In a cluster with voters, the backends may hold changes that were never acknowledged. There an
+//! update stops at the leader's *watermark*, and without a leader the tree stays where it is.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -68,7 +71,7 @@ impl Volume {
         // The watermark is the tree's own position, because a newer one may be unacknowledged.
         let progress = follower.progress();
         if let Some(head) = progress.head {
-            let shown = Watermark {
+            let position = Watermark {
                 stream: head.manifest.writer.stream(),
                 checkpoint: head.manifest.sequence,
                 record: progress.record,
@@ -76,11 +79,13 @@ impl Volume {
             };
             let restored = follower.restore_patches(&Poll {
                 backends: &backends,
-                scope: Scope::UpTo(&shown),
+                scope: Scope::UpTo(&position),
                 bridge: &self.bridge,
                 reader: Some(self.vfs.tree_reader()),
                 is_final: false,
-                failed: &|id, error| tracing::debug!(%error, backend = %id, "cannot read the journal"),
+                failed: &|id, error| {
+                    tracing::debug!(%error, backend = %id, "cannot read the journal");
+                },
             });
             if let Err(error) = restored {
                 tracing::debug!(%error, "cannot download the missing patches; retrying");
@@ -107,15 +112,15 @@ impl Volume {
             return Ok(false);
         }
 
-        let report = |id: &BackendId, error: &ReplicationError| {
+        let report_failure = |id: &BackendId, error: &ReplicationError| {
             if let ReplicationError::Backend(error) = error {
                 self.registry.failed(id, error);
             }
         };
 
         let mut backends = self.registry.reachable();
-        if let Some(mark) = &watermark {
-            backends.retain(|(id, _)| mark.stores.contains(id));
+        if let Some(limit) = &watermark {
+            backends.retain(|(id, _)| limit.stores.contains(id));
             self.registry.voting.liveness.impatient(&mut backends);
         }
 
@@ -125,12 +130,12 @@ impl Volume {
             bridge: &self.bridge,
             reader: Some(self.vfs.tree_reader()),
             is_final: false,
-            failed: &report,
+            failed: &report_failure,
         });
 
         self.vfs.wake_readers();
-        let shown = self.checkpointer.newest().map(|(_, id)| id);
-        if let Some(head) = follower.progress().head.filter(|head| Some(head.cid) != shown) {
+        let adopted_cid = self.checkpointer.newest().map(|(_, id)| id);
+        if let Some(head) = follower.progress().head.filter(|head| Some(head.cid) != adopted_cid) {
             let reachable: Vec<_> = backends.into_iter().map(|(id, _)| id).collect();
             self.adopt(&head, &reachable)?;
         }
@@ -148,15 +153,16 @@ impl Volume {
         self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;
         *self.policy.write() = config.policy();
 
-        let known = self.registry.specs();
-        for removed in known.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id))
+        let current = self.registry.specs();
+        for removed in
+            current.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id))
         {
             self.registry.remove(&removed.id);
         }
 
         self.checkpointer.show(head);
         for spec in config.backends {
-            let old = known.iter().find(|old| old.id == spec.id);
+            let old = current.iter().find(|old| old.id == spec.id);
             if old.is_none_or(|old| old.is_encrypted() != spec.is_encrypted()) {
                 self.attach(spec);
             }
@@ -175,10 +181,8 @@ impl Volume {
             .collect();
 
         // While etcd is down, only the stores can tell that there are voters.
-        Ballot::read(
-            &Survey::run(self.identity.id, &open, &self.bridge, SURVEY_DEADLINE),
-            &self.registry.voting,
-        );
+        let survey = Survey::run(self.identity.id, &open, &self.bridge, SURVEY_DEADLINE);
+        Ballot::read(&survey, &self.registry.voting);
     }
 
     /// Adds or replaces a backend of this session, and opens it in the background.

@@ -22,7 +22,7 @@ use crate::volume::identity::Identity;
 const FILE: &str = "folder.json";
 /// The longest time between the end of an adoption and its mount.
 const MAX_MOUNT_DELAY: Duration = Duration::from_mins(1);
-/// How many entries of the store are searched for one that is older than the mountpoint.
+/// The number of store entries that are searched for one that is older than the mountpoint.
 const MAX_SAMPLED_ENTRIES: usize = 256;
 
 /// The path and identity of an adopted folder, stored in `folder.json`.

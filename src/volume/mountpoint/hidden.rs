@@ -16,7 +16,7 @@ use crate::types::{ByteSize, Suggestion, counted, printable};
 const FILE: &str = "hidden.json";
 /// The most entries that are examined, so that a large tree does not delay the mount.
 const MAX_ENTRIES: u64 = 10_000;
-/// How often the directory below an adopted folder is examined.
+/// The interval at which the directory below an adopted folder is examined.
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A count of the files that a mount hides, stored in `hidden.json`.
@@ -50,13 +50,14 @@ impl HiddenFiles {
                 return Ok(());
             }
 
-            let known = Self::load(&volume);
-            let hidden = Self::count_in(&covered, false)?;
+            let stored = Self::load(&volume);
+            let accepted = false;
+            let hidden = Self::count_in(&covered, accepted)?;
             // Files that arrive in a new subdirectory do not change the time again.
             if hidden.files > 0 {
                 counted_at = modified_at;
             }
-            if known.as_ref() == Some(&hidden) { Ok(()) } else { hidden.save(&volume) }
+            if stored.as_ref() == Some(&hidden) { Ok(()) } else { hidden.save(&volume) }
         };
 
         Worker::new("cairn-covered").run(move || {

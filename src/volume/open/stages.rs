@@ -1,5 +1,8 @@
 //! Starts the components of a volume that lie above the metadata: the local store, replication, the
 //! checkpointer, the filesystem and the event log. Each stage takes the results of earlier ones.
+//!
+//! The stages also translate the settings and the memory plan into each component's options, and
+//! apply the changes that were made to the settings while the volume was closed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,8 +14,8 @@ use crate::content::Profile;
 use crate::metadata::{CopyRecord, CopyState, EventKind, EventLog, Namespace, VerifyMethod};
 use crate::replication::machine::MachineOptions;
 use crate::replication::{
-    Checkpointer, CheckpointerOptions, EventFiles, Events, Registry, Replicator, ReplicatorOptions,
-    Session,
+    BackendCollector, Checkpointer, CheckpointerOptions, EventFiles, Events, Evictor, Registry,
+    Replicator, ReplicatorOptions, Session, WholePoints,
 };
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::store::{LocalStore, StoreOptions, space_reserve};
@@ -45,23 +48,62 @@ pub(super) struct Stages<'s> {
     pub shutdown: &'s Shutdown,
 }
 
+/// The running components that the stages produce.
+pub(super) struct Components {
+    pub store: Arc<LocalStore>,
+    pub replicator: Arc<Replicator>,
+    pub checkpointer: Arc<Checkpointer>,
+    pub vfs: Arc<Vfs>,
+    pub collector: Arc<BackendCollector>,
+    pub evictor: Arc<Evictor>,
+    pub whole_points: Arc<WholePoints>,
+}
+
 impl Stages<'_> {
+    /// Runs all stages in order. The replicator's threads run until `reads_shutdown` is triggered.
+    pub fn start(
+        &self,
+        handover: Option<&Handover>,
+        backends: Vec<Attached>,
+        session: Session,
+        profile: Profile,
+        reads_shutdown: &Shutdown,
+        log: &Arc<EventLog>,
+    ) -> Result<Components> {
+        let store = self.open_store(handover)?;
+        let replicator = self.start_replicator(&store, backends, reads_shutdown)?;
+        let checkpointer = self.start_checkpointer(session)?;
+        let vfs = self.open_filesystem(profile, &store, &replicator, &checkpointer)?;
+        self.start_event_log(log)?;
+
+        let collector = Arc::new(BackendCollector::new(
+            &replicator,
+            Arc::clone(&checkpointer),
+            self.dir.join("collect"),
+            self.identity.id,
+        ));
+        let evictor = Arc::new(Evictor::new(&replicator, Arc::clone(&store)));
+        let whole_points =
+            Arc::new(WholePoints::new(&replicator, Arc::clone(&checkpointer), Arc::clone(&store)));
+        Ok(Components { store, replicator, checkpointer, vfs, collector, evictor, whole_points })
+    }
     /// Returns whether this session may turn a replica into a cache, or back.
     fn sets_store_role(&self) -> bool {
         !self.mode.read_only || self.role.follower().is_some()
     }
 
-    pub fn open_store(&self, handover: Option<&Handover>) -> Result<Arc<LocalStore>> {
+    /// Opens the local block store, or takes over that of the previous session.
+    fn open_store(&self, handover: Option<&Handover>) -> Result<Arc<LocalStore>> {
         let config = &self.settings.config;
         let is_cache = config.store.role == LocalRole::Cache;
         // Do not evict while replica records may still claim a complete local copy.
         let evicts = is_cache
             && (self.sets_store_role() || self.namespace.is_cache_noted().map_err(failed)?);
         let options = StoreOptions {
-            pack_bytes: config.store.pack_bytes.0,
+            pack_bytes: config.store.pack_bytes.into(),
             cache_bytes: self.memory.node_cache,
             verified_entries: self.memory.verified_entries(),
-            budget: evicts.then_some(config.store.cache_bytes.0),
+            budget: evicts.then_some(config.store.cache_bytes.into()),
             ..StoreOptions::default()
         };
 
@@ -78,7 +120,8 @@ impl Stages<'_> {
         Ok(store)
     }
 
-    pub fn start_replicator(
+    /// Registers the backends, defines the policies and starts the replication threads.
+    fn start_replicator(
         &self,
         store: &Arc<LocalStore>,
         backends: Vec<Attached>,
@@ -130,7 +173,7 @@ impl Stages<'_> {
         if has_new_role {
             self.complete_role_change(&replicator, store, is_cache)?;
         }
-        self.note_policies(policy_fingerprint(&policy, &definitions))?;
+        self.apply_changed_policies(policy_fingerprint(&policy, &definitions))?;
         Ok(replicator)
     }
 
@@ -167,7 +210,7 @@ impl Stages<'_> {
 
     /// Requests a walk that applies the policies to all files, unless the stored fingerprint shows
     /// that they are unchanged.
-    fn note_policies(&self, fingerprint: u64) -> Result<()> {
+    fn apply_changed_policies(&self, fingerprint: u64) -> Result<()> {
         if !self.mode.read_only
             && self.namespace.noted_policies().map_err(failed)? != Some(fingerprint)
         {
@@ -178,8 +221,12 @@ impl Stages<'_> {
         Ok(())
     }
 
-    pub fn start_checkpointer(&self, session: Session) -> Result<Arc<Checkpointer>> {
+    fn start_checkpointer(&self, session: Session) -> Result<Arc<Checkpointer>> {
         let config = &self.settings.config;
+        let writer = match self.registry.term().get() {
+            Some(term) => term.session,
+            None => WriterId::random(),
+        };
         Checkpointer::start_session(
             Arc::clone(self.namespace),
             Arc::clone(self.registry),
@@ -189,15 +236,11 @@ impl Stages<'_> {
             CheckpointerOptions {
                 dir: self.dir.join("checkpoints"),
                 volume: self.identity.id,
-                writer: self
-                    .registry
-                    .term()
-                    .get()
-                    .map_or_else(WriterId::random, |term| term.session),
+                writer,
                 profile: self.identity.profile.clone(),
                 delta_interval: Duration::from_secs(config.checkpoint.delta_interval_s.max(1)),
                 base_interval: Duration::from_secs(config.checkpoint.base_interval_s.max(1)),
-                base_bytes: config.checkpoint.base_bytes.0,
+                base_bytes: config.checkpoint.base_bytes.into(),
                 max_deltas: config.checkpoint.max_deltas as usize,
                 level_deadline: Duration::from_secs(config.replication.level_deadline_s),
                 definitions: config.policies.clone(),
@@ -207,7 +250,8 @@ impl Stages<'_> {
         .map_err(failed)
     }
 
-    pub fn open_filesystem(
+    /// Opens the filesystem, and starts its commit timer and, for a writer, its sealer.
+    fn open_filesystem(
         &self,
         profile: Profile,
         store: &Arc<LocalStore>,
@@ -228,7 +272,7 @@ impl Stages<'_> {
                 read_only: self.mode.read_only,
                 access_times: self.mode.access_times,
                 dirty_bytes: self.memory.dirty,
-                memory_file_bytes: config.mount.memory_file_bytes.0,
+                memory_file_bytes: config.mount.memory_file_bytes.into(),
                 hash_threads: config.mount.hash_threads as usize,
                 commit_bytes: self.memory.commits,
                 held_bytes: self.memory.held(),
@@ -254,7 +298,7 @@ impl Stages<'_> {
         Ok(vfs)
     }
 
-    pub fn start_event_log(&self, log: &Arc<EventLog>) -> Result<()> {
+    fn start_event_log(&self, log: &Arc<EventLog>) -> Result<()> {
         let event_log_worker = EventLogWorker {
             events: self.events.clone(),
             log: Arc::clone(log),
@@ -301,8 +345,8 @@ fn apply_store_role(namespace: &Namespace, is_cache: bool, events: &Events) -> R
 /// verification.
 fn record_cached_replicas(namespace: &Namespace, store: &LocalStore, at: Timestamp) -> Result<()> {
     let updated = namespace.update_all_contents(&mut |root, record, _| {
-        let known = record.copies.iter().any(|copy| copy.backend.is_local());
-        if record.refs > 0 && !known && store.contains(root).unwrap_or(true) {
+        let has_local_record = record.copies.iter().any(|copy| copy.backend.is_local());
+        if record.refs > 0 && !has_local_record && store.contains(root).unwrap_or(true) {
             let backend = BackendId::local();
             let method = VerifyMethod::None;
             record.copies.push(CopyRecord { backend, state: CopyState::Lost, at, method });

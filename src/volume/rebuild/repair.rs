@@ -1,4 +1,8 @@
 //! Rebuilds damaged metadata from what the volume's folder holds, without a backend.
+//!
+//! Damage to the block index alone loses nothing, because the index can be rebuilt from the block
+//! store. For any other damage, the newest intact local checkpoint is loaded into a stage, and the
+//! intact part of the write-ahead log is applied to it. The damaged files are kept.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -17,7 +21,7 @@ use crate::types::error::{Error, Result, damaged, failed};
 use crate::vfs::EngineIndex;
 use crate::volume::identity::{Identity, Lock};
 
-/// What [`check_tables`] has found.
+/// The result of [`check_tables`].
 pub(crate) enum Tables {
     Intact,
     /// Only the block index was damaged. The text describes how it was rebuilt.
@@ -77,18 +81,27 @@ fn unrepairable(reason: impl std::fmt::Display) -> Error {
         .with_hint("run `cairn recover --from BACKEND` into a new folder")
 }
 
+/// A stage that holds a checkpoint and the log after it.
+struct Replayed {
+    stage: Stage,
+    /// The part of the log that could be applied.
+    redone: Redone,
+}
+
 /// Loads a checkpoint of the volume in `dir`, and applies the log of the damaged metadata to it.
-fn load(dir: &Path, stage: Stage, head: &Head) -> Result<(Stage, Redone), ReplicationError> {
+fn load(dir: &Path, stage: Stage, head: &Head) -> Result<Replayed, ReplicationError> {
     let checkpoints = dir.join("checkpoints");
-    load_head(head, &stage.namespace, &checkpoints, true)?;
-    load_checkpoint_events(&head.manifest, &checkpoints, 0, &stage.namespace)?;
+    let is_own_head = true;
+    load_head(head, &stage.namespace, &checkpoints, is_own_head)?;
+    let first_event = 0;
+    load_checkpoint_events(&head.manifest, &checkpoints, first_event, &stage.namespace)?;
 
     // A namespace caches rows, so none may be open while the log changes them.
     let engine = Arc::clone(stage.namespace.engine());
     drop(stage.namespace);
     let redone = redo_log(&dir.join("meta"), head.manifest.sequence, &*engine)?;
     let namespace = Namespace::open(engine, SystemClock.now())?;
-    Ok((Stage { dir: stage.dir, namespace }, redone))
+    Ok(Replayed { stage: Stage { dir: stage.dir, namespace }, redone })
 }
 
 /// Indexes the local blocks, and marks the local copies that are not among them as lost.
@@ -149,10 +162,11 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
         newest.ok_or_else(|| unrepairable("the folder has no intact checkpoint"))?;
     let head = Head::decode(manifest.into()).map_err(unrepairable)?;
 
-    let loaded = load(dir, Stage::create(dir)?, &head).and_then(|(stage, redone)| {
-        index_blocks(dir, &profile, &stage.namespace).map(|()| (stage, redone))
+    let loaded = load(dir, Stage::create(dir)?, &head).and_then(|replayed| {
+        index_blocks(dir, &profile, &replayed.stage.namespace)?;
+        Ok(replayed)
     });
-    let (stage, redone) = match loaded {
+    let Replayed { stage, redone } = match loaded {
         Ok(loaded) => loaded,
         // Without its commit marker, the stage is discarded.
         Err(error) => return finish(dir).and(Err(unrepairable(error))),

@@ -47,7 +47,7 @@ pub(super) fn fit_to_disk(
 
     // Half of the free space, rounded down to whole MiB.
     let half = (free / 2) >> 20 << 20;
-    let size = ByteSize(half.clamp(LEAST_CACHE, Config::default().store.cache_bytes.0));
+    let size = ByteSize(half.clamp(LEAST_CACHE, Config::default().store.cache_bytes.into()));
     *local = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(size) };
     Ok(Some(format!(
         "{cause}, so the local store is a cache of {size} and does not count as a copy; \

@@ -42,7 +42,7 @@ pub(crate) struct WholeState {
     pub unreadable_files: u64,
 }
 
-/// How the newest state compares with a single moment.
+/// The extent to which the newest state matches a single moment in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wholeness {
     /// Some file was rolled back or removed, or cannot be read.

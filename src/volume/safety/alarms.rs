@@ -1,4 +1,8 @@
 //! Raises an alarm for each condition that needs one, and says what to do about any alarm.
+//!
+//! An alarm is identified by a kind and a subject. There are few kinds, because hooks select alarms
+//! by them, so the subject carries the detail: the name of a condition, a backend's id, or a name
+//! with a prefix such as `schedule:`. The title and the advice are both derived from that pair.
 
 use std::time::Duration;
 
@@ -147,17 +151,20 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         );
     }
 
-    if let Some((id, topic)) = notice_of(alarm) {
+    if let Some(NoticeAlarm { id, topic }) = NoticeAlarm::parse(alarm) {
         return with_backend_id(topic.advice(), id.as_str());
     }
     if alarm.kind == AlarmKind::Capacity {
         return capacity_advice(&alarm.subject);
     }
 
-    let known = ALARMS
-        .iter()
-        .find(|known| known.kind == alarm.kind && known.condition.as_str() == alarm.subject);
-    known.map_or(alarm.kind.advice(), |known| known.advice).to_owned()
+    let is_match = |entry: &&ConditionAlarm| {
+        entry.kind == alarm.kind && entry.condition.as_str() == alarm.subject
+    };
+    match ALARMS.iter().find(is_match) {
+        Some(entry) => entry.advice.to_owned(),
+        None => alarm.kind.advice().to_owned(),
+    }
 }
 
 /// Fills in the placeholder `ID` in the commands of a general advice.
@@ -179,20 +186,32 @@ fn capacity_advice(subject: &str) -> String {
     format!("free space there ({gc}); if it has enough, raise the threshold with {raise}")
 }
 
-/// Returns the kind and subject of the alarm for an urgent notice of a backend.
-fn alarm_for(id: &BackendId, topic: Topic) -> (AlarmKind, String) {
-    let kind = match topic {
-        Topic::Funds => AlarmKind::Cost,
-        Topic::Collection | Topic::Trimming => AlarmKind::Capacity,
-        _ => AlarmKind::BelowMin,
-    };
-    (kind, format!("{id}/{}", topic.as_str()))
+/// The alarm for an urgent notice of a backend. Its subject is `ID/TOPIC`.
+struct NoticeAlarm {
+    id: BackendId,
+    topic: Topic,
 }
 
-/// The inverse of [`alarm_for`].
-fn notice_of(alarm: &Alarm) -> Option<(BackendId, Topic)> {
-    let (id, name) = alarm.subject.split_once('/')?;
-    Some((id.parse().ok()?, Topic::URGENT.into_iter().find(|topic| topic.as_str() == name)?))
+impl NoticeAlarm {
+    /// Returns `None` if `alarm` is not about an urgent notice.
+    fn parse(alarm: &Alarm) -> Option<Self> {
+        let (id, name) = alarm.subject.split_once('/')?;
+        let id = id.parse().ok()?;
+        let topic = Topic::URGENT.into_iter().find(|topic| topic.as_str() == name)?;
+        Some(Self { id, topic })
+    }
+
+    fn kind(&self) -> AlarmKind {
+        match self.topic {
+            Topic::Funds => AlarmKind::Cost,
+            Topic::Collection | Topic::Trimming => AlarmKind::Capacity,
+            _ => AlarmKind::BelowMin,
+        }
+    }
+
+    fn subject(&self) -> String {
+        format!("{}/{}", self.id, self.topic.as_str())
+    }
 }
 
 /// Raises and clears the alarms of the conditions.
@@ -219,15 +238,16 @@ pub(super) fn observe(facts: &SafetyFacts, registry: &Registry, events: &Events,
     observe_notices(registry, events);
 }
 
+/// Raises an alarm for each urgent notice, and clears those whose notice is gone.
 fn observe_notices(registry: &Registry, events: &Events) {
     let notices = registry.notices();
     for (id, notice) in notices.iter().filter(|(_, notice)| Topic::URGENT.contains(&notice.topic)) {
-        let (kind, subject) = alarm_for(id, notice.topic);
-        events.raise(kind, &subject, &format!("Backend \"{id}\": {}", notice.text));
+        let alarm = NoticeAlarm { id: id.clone(), topic: notice.topic };
+        events.raise(alarm.kind(), &alarm.subject(), &format!("Backend \"{id}\": {}", notice.text));
     }
 
     for alarm in events.alarms() {
-        let Some((id, topic)) = notice_of(&alarm) else { continue };
+        let Some(NoticeAlarm { id, topic }) = NoticeAlarm::parse(&alarm) else { continue };
         // An unreachable backend has observed nothing, so its alarms stay.
         let is_down = registry.contains(&id) && registry.get(&id).is_none();
         if !is_down

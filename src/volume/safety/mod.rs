@@ -1,6 +1,8 @@
 //! Assesses whether all acknowledged writes would survive the loss of this machine.
 //!
-//! The [`Assessor`] gathers `facts` from the running volume, and `verdict` judges them.
+//! The [`Assessor`] gathers `facts` from the running volume, and `verdict` judges them. The
+//! judgement performs no I/O, so each rule can be tested on constructed facts. Its result is a list
+//! of *conditions*, which the status shows and from which `alarms` raises alarms.
 
 mod alarms;
 mod facts;
@@ -66,6 +68,14 @@ pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), Me
     Ok(())
 }
 
+/// A snapshot of the locations and of their checks.
+struct CheckStatus {
+    locations: Arc<Locations>,
+    /// The backends whose copies the coverage may count wrongly: their check has not ended, or it
+    /// has found damage that is not recorded yet.
+    being_checked: Vec<BackendId>,
+}
+
 /// Gathers the safety facts from a running volume, for its status and its alarms.
 pub(crate) struct Assessor {
     namespace: Arc<Namespace>,
@@ -96,10 +106,10 @@ impl Assessor {
 
     /// Calls `describe` with the current context of any outage.
     pub fn describe_outage(&self, describe: impl FnOnce(&OutageContext<'_>) -> String) -> String {
-        let (locations, paused) = {
-            let backends = self.registry.backend_table().read();
-            (backends.locations(), backends.is_paused())
-        };
+        let backends = self.registry.backend_table().read();
+        let locations = backends.locations();
+        let paused = backends.is_paused();
+        drop(backends);
 
         let settings = self.runtime_settings.read().replication.clone();
         describe(&OutageContext {
@@ -173,7 +183,7 @@ impl Assessor {
 
     fn gather(&self) -> SafetyFacts {
         // Read these before the coverage, so that a check that ends meanwhile shows in one of them.
-        let (locations, being_checked) = self.backends_being_checked();
+        let CheckStatus { locations, being_checked } = self.check_status();
         let stats = self.namespace.stats();
         let coverage = self.namespace.holdings.coverage();
         let metadata = self.checkpointer.metadata_state();
@@ -287,9 +297,8 @@ impl Assessor {
         }
     }
 
-    /// Returns the locations, and the backends whose copies the coverage may count wrongly: their
-    /// check has not ended, or it has found damage that is not recorded yet.
-    fn backends_being_checked(&self) -> (Arc<Locations>, Vec<BackendId>) {
+    /// Reads the locations together with the backends that are being checked.
+    fn check_status(&self) -> CheckStatus {
         let backends = self.registry.backend_table().read();
         let locations = backends.locations();
         let mut unchecked = backends.returned();
@@ -306,7 +315,7 @@ impl Assessor {
                 unchecked.push(backend.id.clone());
             }
         }
-        (locations, unchecked)
+        CheckStatus { locations, being_checked: unchecked }
     }
 
     /// Returns whether an unplugged disk lacks any change. A backend that is attached gets some time
@@ -342,7 +351,7 @@ impl Assessor {
 /// Returns the position and lag of a follower.
 pub(crate) fn following(follower: &Follower) -> Following {
     let progress = follower.progress();
-    let lag_ms = progress.current_at.map(|at| at.elapsed().as_millis() as u64);
+    let lag_ms = progress.current_at.map(|time| time.elapsed().as_millis() as u64);
     Following { sequence: progress.sequence(), lag_ms, problem: progress.problem }
 }
 
@@ -380,7 +389,8 @@ pub(crate) fn same_disk_backends(locations: &Locations) -> impl Iterator<Item = 
 pub(crate) fn warnings(locations: &Locations) -> Vec<String> {
     let warn = |backend: &Candidate| {
         format!(
-            "backend \"{}\" is on the same disk as the volume folder, so it does not protect against the loss of that disk",
+            "backend \"{}\" is on the same disk as the volume folder, so it does not protect \
+             against the loss of that disk",
             backend.id
         )
     };

@@ -1,4 +1,8 @@
 //! Judges whether all acknowledged writes would survive the loss of this machine. Performs no I/O.
+//!
+//! Each rule looks at the [`SafetyFacts`] and, if its condition holds, describes it in a sentence for
+//! the user. The volume is `ok` only if no rule applies. [`coverage`] answers the narrower question
+//! of what one backend could restore by itself.
 
 use super::facts::{BackendFacts, SafetyFacts};
 use crate::protocol::operations::status::safety::{
@@ -35,9 +39,13 @@ const RULES: [(ConditionKind, Rule); 15] = [
 
 /// Returns the conditions that keep the volume from being reported as `ok`.
 pub(super) fn conditions(facts: &SafetyFacts) -> Vec<Condition> {
-    let apply =
-        |(kind, rule): (ConditionKind, Rule)| Some(Condition { kind, detail: rule(facts)? });
-    RULES.into_iter().filter_map(apply).collect()
+    let mut conditions = Vec::new();
+    for (kind, rule) in RULES {
+        if let Some(detail) = rule(facts) {
+            conditions.push(Condition { kind, detail });
+        }
+    }
+    conditions
 }
 
 /// Returns what one backend could restore by itself.
@@ -104,14 +112,13 @@ fn files_have(count: u64) -> String {
 }
 
 fn metadata_damaged(facts: &SafetyFacts) -> Option<String> {
-    facts
-        .metadata_damage
-        .as_ref()
-        .map(|damage| format!("The local metadata is damaged ({damage})."))
+    let damage = facts.metadata_damage.as_ref()?;
+    Some(format!("The local metadata is damaged ({damage})."))
 }
 
 fn fenced(facts: &SafetyFacts) -> Option<String> {
-    facts.fence_reason.as_ref().map(|reason| format!("This mount accepts no writes: {reason}."))
+    let reason = facts.fence_reason.as_ref()?;
+    Some(format!("This mount accepts no writes: {reason}."))
 }
 
 fn conflict(facts: &SafetyFacts) -> Option<String> {

@@ -43,7 +43,9 @@ pub(crate) fn is_counterpart(own: &BackendSpec, other: &BackendSpec) -> bool {
 }
 
 fn failure_to_open(volume: &Volume, spec: &BackendSpec) -> Result<Option<BackendError>> {
-    Ok(open_backend(&spec.read_only(), &volume.dir, None, false)?.err())
+    let mountpoint = None;
+    let create = false;
+    Ok(open_backend(&spec.read_only(), &volume.dir, mountpoint, create)?.err())
 }
 
 /// Tries to open the backend `own`, which other nodes have open with the settings in `others`.

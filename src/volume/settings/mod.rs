@@ -45,7 +45,7 @@ pub(crate) fn apply_to_machine(
     options.check_interval = Duration::from_secs(config.check_interval_s);
     options.proof_age = Duration::from_secs(config.proof_age_s);
     options.dedup_proof = Duration::from_secs(config.dedup_proof_s);
-    options.scrub_bytes_per_second = config.scrub_bytes_per_second.0;
+    options.scrub_bytes_per_second = config.scrub_bytes_per_second.into();
     options.sample_contents = if config.automatic { samples } else { 0 };
     options.scrub_period = if config.automatic { scrub } else { Duration::MAX };
     Ok(())

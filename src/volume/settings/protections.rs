@@ -49,6 +49,17 @@ fn may_hold_secret(hook: &HookConfig) -> bool {
         || hook.headers.values().any(is_literal)
 }
 
+/// Returns why `spec` cannot be added to the `existing` schedules, if it cannot.
+fn check_new_schedule(spec: &ScheduleSpec, existing: &[ScheduleSpec]) -> Result<(), String> {
+    if existing.iter().any(|other| other.name == spec.name) {
+        return Err("the name is in use".to_owned());
+    }
+    if existing.len() >= MAX_SCHEDULES {
+        return Err("there are too many schedules".to_owned());
+    }
+    spec.check().map_err(|error| error.to_string())
+}
+
 impl Protections {
     /// Returns the protections that are in effect.
     pub(super) fn enabled(dir: &Path, settings: &Settings) -> Self {
@@ -87,6 +98,7 @@ impl Protections {
         self.len() == 0 && self.omitted.is_empty()
     }
 
+    /// Returns the number of schedules, hooks and tokens, without the omitted ones.
     pub fn len(&self) -> usize {
         self.schedules.len() + self.hooks.len() + self.tokens.len()
     }
@@ -132,13 +144,16 @@ impl Protections {
     /// Returns how many schedules, hooks and tokens there are, in words, for each kind that has
     /// any.
     pub(super) fn counts(&self) -> Vec<String> {
-        let counts = [
-            (self.schedules.len(), "schedule", "schedules"),
-            (self.hooks.len(), "hook", "hooks"),
-            (self.tokens.len(), "token", "tokens"),
-        ];
-        let counts = counts.iter().filter(|(count, ..)| *count > 0);
-        counts.map(|(count, singular, plural)| counted(*count as u64, singular, plural)).collect()
+        let mut counts = Vec::new();
+        let mut add = |count: usize, singular: &str, plural: &str| {
+            if count > 0 {
+                counts.push(counted(count as u64, singular, plural));
+            }
+        };
+        add(self.schedules.len(), "schedule", "schedules");
+        add(self.hooks.len(), "hook", "hooks");
+        add(self.tokens.len(), "token", "tokens");
+        counts
     }
 
     /// Returns the warning that the status shows while any protections are disabled.
@@ -166,14 +181,7 @@ impl Protections {
         let mut settings = Settings::load(dir).map_err(failed)?;
         let mut added = Self { omitted: self.omitted, ..Self::default() };
         for spec in self.schedules {
-            let checked = if settings.schedules.iter().any(|known| known.name == spec.name) {
-                Err("the name is in use".to_owned())
-            } else if settings.schedules.len() >= MAX_SCHEDULES {
-                Err("there are too many schedules".to_owned())
-            } else {
-                spec.check().map_err(|error| error.to_string())
-            };
-            if let Err(reason) = checked {
+            if let Err(reason) = check_new_schedule(&spec, &settings.schedules) {
                 added.omitted.push(format!("schedule {} ({reason})", spec.name));
                 continue;
             }

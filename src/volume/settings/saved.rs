@@ -67,7 +67,7 @@ fn or_omitted<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Protections, D
 pub(crate) struct RestoredSettings {
     pub restored: Vec<String>,
     pub not_restored: Vec<String>,
-    /// How many of the settings that were not restored `cairn config confirm` can enable.
+    /// The number of entries in `not_restored` that `cairn config confirm` can enable.
     pub disabled: usize,
 }
 
@@ -92,7 +92,7 @@ impl SavedSettings {
         let last = Mutex::new(Self::default());
         Box::new(move || {
             let mut last = last.lock();
-            match Self::of(&dir) {
+            match Self::collect(&dir) {
                 Ok(read) => *last = Self { markers: std::mem::take(&mut last.markers), ..read },
                 Err(error) => tracing::debug!(%error, "cannot read the settings"),
             }
@@ -112,7 +112,8 @@ impl SavedSettings {
         })
     }
 
-    fn of(dir: &Path) -> Result<Self> {
+    /// Reads the settings to publish from a volume folder, except for the markers.
+    fn collect(dir: &Path) -> Result<Self> {
         let (settings, origins) = Settings::load_with_origins(dir).map_err(failed)?;
         let current = serde_json::to_value(&settings).unwrap_or_default();
         let defaults = serde_json::to_value(Settings::default()).unwrap_or_default();
@@ -153,7 +154,7 @@ impl SavedSettings {
 
         if config.store.role == LocalRole::Cache {
             let size = config.store.cache_bytes;
-            saved.cache_bytes = Some(size.0);
+            saved.cache_bytes = Some(size.into());
             saved.omitted.push(describe_cache(size));
         }
         Ok(saved)
@@ -165,16 +166,17 @@ impl SavedSettings {
         owners: Vec<OwnerRecord>,
         authentic_owners: impl FnOnce() -> Vec<OwnerRecord>,
     ) -> Option<Self> {
-        let first = |owners: Vec<OwnerRecord>| -> Option<Self> {
+        let first_settings = |owners: Vec<OwnerRecord>| -> Option<Self> {
             owners.into_iter().find_map(|owner| serde_json::from_value(owner.settings).ok())
         };
-        let mut latest = first(owners)?;
+        let mut latest = first_settings(owners)?;
         latest.is_authentic = !latest.protections.is_empty()
-            && first(authentic_owners())
+            && first_settings(authentic_owners())
                 .is_some_and(|authentic| authentic.protections == latest.protections);
         Some(latest)
     }
 
+    /// Withdraws the authenticity of these settings unless `is_trusted`.
     pub fn trusted_if(self, is_trusted: bool) -> Self {
         Self { is_authentic: self.is_authentic && is_trusted, ..self }
     }
@@ -182,9 +184,9 @@ impl SavedSettings {
     /// Writes `saved` into a new volume's folder.
     pub fn restore(saved: Option<&Self>, dir: &Path) -> Result<RestoredSettings> {
         let Some(saved) = saved else {
-            let none = "settings and hooks (the backends hold no copy of them)".to_owned();
+            let notice = "settings and hooks (the backends hold no copy of them)".to_owned();
             return Ok(RestoredSettings {
-                not_restored: vec![none],
+                not_restored: vec![notice],
                 ..RestoredSettings::default()
             });
         };
@@ -219,7 +221,7 @@ impl SavedSettings {
     ) -> LocalChange {
         let Some(size) = self.cache_bytes.map(ByteSize) else { return requested };
         let mut local = requested;
-        if requested.role.is_none() && policy.min < 2 && size.0 >= LEAST_CACHE {
+        if requested.role.is_none() && policy.min < 2 && u64::from(size) >= LEAST_CACHE {
             local = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(size) };
             report.restored.push(format!("store.role = cache, store.cache_bytes = {size}"));
         }

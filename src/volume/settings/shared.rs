@@ -16,7 +16,7 @@ use crate::archive::backup::Location;
 use crate::archive::backup::schedule::ScheduleSpec;
 use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
 use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Result, failed};
+use crate::types::error::{Error, Result, failed};
 use crate::types::{Timestamp, cid};
 
 const FILE: &str = "cluster/settings.json";
@@ -79,6 +79,7 @@ fn values_of(settings: &Settings) -> BTreeMap<String, Value> {
     values
 }
 
+/// Returns the shared values in this node's files, by register key. Defaults are left out.
 fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
     let settings = Settings::load_file(dir).map_err(failed)?;
     if settings.config.backends.is_empty() {
@@ -111,41 +112,52 @@ fn parse<T: DeserializeOwned>(value: &Value) -> Result<Option<T>> {
 /// Changes a value of `cairn.toml`, in the file and in the running volume.
 pub(crate) type SetValue<'s> = &'s dyn Fn(&str, String) -> Result<()>;
 
+/// Writes the value of one register into the file that it belongs in.
 fn write_file(dir: &Path, key: &str, value: &Value, set: SetValue<'_>) -> Result<()> {
     let settings = Settings::load_file(dir).map_err(failed)?;
-    let unknown = || failed("this release does not know it");
-    match key.split_once('/').ok_or_else(unknown)? {
+
+    match key.split_once('/').ok_or_else(unknown_key)? {
         ("setting", name) => {
-            let default = values_of(&Settings::default()).remove(name).ok_or_else(unknown)?;
+            let default = values_of(&Settings::default()).remove(name).ok_or_else(unknown_key)?;
             let value = if value.is_null() { &default } else { value };
             set(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
         }
-        ("schedule", name) => {
-            let spec = parse::<ScheduleSpec>(value)?;
-            spec.iter().try_for_each(ScheduleSpec::check)?;
-            match settings.schedules.iter().find(|own| own.name == name) {
-                Some(own) if !is_shared(own) => Err(failed("a local schedule has this name")),
-                None if settings.schedules.len() >= MAX_SCHEDULES => {
-                    Err(failed("there are too many schedules"))
-                }
-                _ => Config::set_schedule(dir, name, spec.as_ref()).map_err(failed),
-            }
-        }
-        ("hook", digest) => {
-            let index = settings.config.hooks.iter().position(|own| hook_digest(own) == digest);
-            match (parse::<HookConfig>(value)?, index) {
-                (Some(hook), None) if hook_digest(&hook) != digest => Err(unknown()),
-                (Some(hook), None) => {
-                    hook.check().map_err(failed)?;
-                    Config::add_hook(dir, &hook).map_err(failed)
-                }
-                (None, Some(index)) => Config::remove_hook(dir, index).map_err(failed),
-                _ => Ok(()),
-            }
-        }
+        ("schedule", name) => write_schedule(dir, &settings, name, value),
+        ("hook", digest) => write_hook(dir, &settings, digest, value),
         ("token", digest) => TokenFile::new(dir).set(digest, parse(value)?),
-        _ => Err(unknown()),
+        _ => Err(unknown_key()),
     }
+}
+
+/// Adds, replaces or, for a null value, removes a shared schedule.
+fn write_schedule(dir: &Path, settings: &Settings, name: &str, value: &Value) -> Result<()> {
+    let spec = parse::<ScheduleSpec>(value)?;
+    spec.iter().try_for_each(ScheduleSpec::check)?;
+    match settings.schedules.iter().find(|own| own.name == name) {
+        Some(own) if !is_shared(own) => Err(failed("a local schedule has this name")),
+        None if settings.schedules.len() >= MAX_SCHEDULES => {
+            Err(failed("there are too many schedules"))
+        }
+        _ => Config::set_schedule(dir, name, spec.as_ref()).map_err(failed),
+    }
+}
+
+/// Adds or, for a null value, removes the hook with this digest.
+fn write_hook(dir: &Path, settings: &Settings, digest: &str, value: &Value) -> Result<()> {
+    let index = settings.config.hooks.iter().position(|own| hook_digest(own) == digest);
+    match (parse::<HookConfig>(value)?, index) {
+        (Some(hook), None) if hook_digest(&hook) != digest => Err(unknown_key()),
+        (Some(hook), None) => {
+            hook.check().map_err(failed)?;
+            Config::add_hook(dir, &hook).map_err(failed)
+        }
+        (None, Some(index)) => Config::remove_hook(dir, index).map_err(failed),
+        _ => Ok(()),
+    }
+}
+
+fn unknown_key() -> Error {
+    failed("this release does not know it")
 }
 
 impl SharedSettings {
@@ -199,6 +211,8 @@ impl SharedSettings {
         self.registers.get(key).is_none_or(|own| new.supersedes(own) && new.value != own.value)
     }
 
+    /// Takes each register that supersedes this node's, and forgets the oldest deletions beyond
+    /// [`MAX_DELETIONS`].
     pub fn merge(&mut self, theirs: Registers) {
         for (key, new) in theirs {
             if self.registers.get(&key).is_none_or(|own| new.supersedes(own)) {

@@ -1,4 +1,8 @@
 //! The API tokens of a volume, stored as digests in `tokens.json`.
+//!
+//! The secret of a token is never stored. Every authenticated request looks up a digest, so the
+//! tokens are cached, and the file is read again only when its inode or change time differs. A change
+//! replaces the file first, and the cache only after that has succeeded.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -97,19 +101,19 @@ impl TokenFile {
         Self { path: volume.join("tokens.json"), cache: Mutex::default() }
     }
 
-    fn failed(&self, error: impl std::fmt::Display) -> Error {
+    fn file_error(&self, error: impl std::fmt::Display) -> Error {
         failed(format!("{}: {error}", self.path.display()))
     }
 
     fn read(&self) -> Result<Vec<Token>> {
         #[derive(Deserialize)]
-        struct Head {
+        struct FormatHeader {
             format: u32,
         }
 
         match fs::symlink_metadata(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(self.failed(error)),
+            Err(error) => return Err(self.file_error(error)),
             Ok(_) => {}
         }
 
@@ -123,11 +127,11 @@ impl TokenFile {
             Error::new(ErrorCode::Damaged, text)
         };
 
-        let head: Head = serde_json::from_str(text.expose()).map_err(damaged)?;
-        if head.format > FORMAT {
+        let header: FormatHeader = serde_json::from_str(text.expose()).map_err(damaged)?;
+        if header.format > FORMAT {
             let text =
-                format!("has format {}, newer than {FORMAT}: use a newer cairn", head.format);
-            return Err(self.failed(text));
+                format!("has format {}, newer than {FORMAT}: use a newer cairn", header.format);
+            return Err(self.file_error(text));
         }
 
         let tokens: Tokens = serde_json::from_str(text.expose()).map_err(damaged)?;
@@ -136,8 +140,8 @@ impl TokenFile {
 
     fn write(&self, tokens: &[Token]) -> Result<()> {
         let text = Tokens { format: FORMAT, tokens: tokens.to_vec() };
-        let text = serde_json::to_vec_pretty(&text).map_err(|error| self.failed(error))?;
-        replace_file(&self.path, &text, 0o600).map_err(|error| self.failed(error))
+        let text = serde_json::to_vec_pretty(&text).map_err(|error| self.file_error(error))?;
+        replace_file(&self.path, &text, 0o600).map_err(|error| self.file_error(error))
     }
 
     /// Calls `work` with the current tokens, while no other thread can change the file.
@@ -161,16 +165,18 @@ impl TokenFile {
         self.with_tokens(|tokens| Ok(tokens.clone()))
     }
 
+    /// Returns the token whose secret has this digest, even if it has expired.
     pub fn find(&self, sha256: &str) -> Result<Option<Token>> {
         self.with_tokens(|tokens| {
             Ok(tokens.iter().find(|token| digests_match(&token.sha256, sha256)).cloned())
         })
     }
 
+    /// Stores a new token. Fails if its name is invalid or taken, or there are too many tokens.
     pub fn add(&self, token: Token) -> Result<()> {
         check_name(&token.name)?;
         self.with_tokens(|tokens| {
-            if tokens.iter().any(|known| known.name == token.name) {
+            if tokens.iter().any(|existing| existing.name == token.name) {
                 return Err(usage(format!(
                     "token `{0}` already exists: choose another name, or run \
                      `cairn token revoke {0}`",
@@ -182,11 +188,11 @@ impl TokenFile {
                 return Err(usage(format!("the limit is {MAX_TOKENS} tokens; revoke one first")));
             }
 
-            let mut next = tokens.clone();
-            next.push(token);
-            next.sort_by(|a, b| a.name.cmp(&b.name));
-            self.write(&next)?;
-            *tokens = next;
+            let mut updated = tokens.clone();
+            updated.push(token);
+            updated.sort_by(|a, b| a.name.cmp(&b.name));
+            self.write(&updated)?;
+            *tokens = updated;
             Ok(())
         })
     }
@@ -194,28 +200,29 @@ impl TokenFile {
     /// Stores or deletes the token with a digest. Tokens from different nodes may share a name.
     pub fn set(&self, sha256: &str, token: Option<Token>) -> Result<()> {
         self.with_tokens(|tokens| {
-            let mut next = tokens.clone();
-            next.retain(|known| known.sha256 != sha256);
-            next.extend(token);
-            next.sort_by(|a, b| a.name.cmp(&b.name));
-            self.write(&next)?;
-            *tokens = next;
+            let mut updated = tokens.clone();
+            updated.retain(|existing| existing.sha256 != sha256);
+            updated.extend(token);
+            updated.sort_by(|a, b| a.name.cmp(&b.name));
+            self.write(&updated)?;
+            *tokens = updated;
             Ok(())
         })
     }
 
+    /// Deletes every token with this name. Fails if there is none.
     pub fn remove(&self, name: &str) -> Result<()> {
         self.with_tokens(|tokens| {
-            let mut next = tokens.clone();
-            next.retain(|token| token.name != name);
-            if next.len() == tokens.len() {
+            let mut updated = tokens.clone();
+            updated.retain(|token| token.name != name);
+            if updated.len() == tokens.len() {
                 return Err(not_found(format!(
                     "token `{name}` not found; `cairn token ls` lists the tokens"
                 )));
             }
 
-            self.write(&next)?;
-            *tokens = next;
+            self.write(&updated)?;
+            *tokens = updated;
             Ok(())
         })
     }

@@ -45,7 +45,8 @@ pub(crate) struct Unconfirmed {
 
 /// Adds the hook, token or schedule of a register to `protections`. Returns `None` if it has none.
 fn add_to(protections: &mut Protections, key: &str, value: &Value) -> Option<()> {
-    match key.split_once('/')?.0 {
+    let (kind, _) = key.split_once('/')?;
+    match kind {
         "hook" => protections.hooks.push(Deserialize::deserialize(value).ok()?),
         "token" => protections.tokens.push(Deserialize::deserialize(value).ok()?),
         "schedule" => protections.schedules.push(Deserialize::deserialize(value).ok()?),
@@ -60,7 +61,7 @@ fn needs_confirmation(key: &str, register: &Register) -> bool {
     !register.value.is_null() && !key.starts_with("setting/")
 }
 
-fn is_small(item: &impl Serialize) -> bool {
+fn fits_size_limit(item: &impl Serialize) -> bool {
     json!(item).to_string().len() <= MAX_ITEM_BYTES
 }
 
@@ -84,10 +85,10 @@ impl Unconfirmed {
     pub fn hold_change(dir: &Path, change: BackendChange) -> Result<()> {
         let _settings_lock = SharedSettings::lock();
         let mut unconfirmed = Self::load(dir)?;
-        if unconfirmed.backend_changes.iter().any(|known| json!(known) == json!(change)) {
+        if unconfirmed.backend_changes.iter().any(|held| json!(held) == json!(change)) {
             return Ok(());
         }
-        if unconfirmed.backend_changes.len() >= MAX_ITEMS || !is_small(&change) {
+        if unconfirmed.backend_changes.len() >= MAX_ITEMS || !fits_size_limit(&change) {
             return Err(busy("the leader holds no further changes for confirmation"));
         }
         unconfirmed.backend_changes.push(change);
@@ -107,14 +108,15 @@ impl Unconfirmed {
         let mut unconfirmed = Self::load(dir)?;
         let mut allowed = unconfirmed.confirmed_credentials.clone();
         for spec in offered {
-            let known = [&allowed, &unconfirmed.credentials, &unconfirmed.discarded_credentials];
-            if known.iter().any(|list| list.contains(spec)) {
+            let already_seen =
+                [&allowed, &unconfirmed.credentials, &unconfirmed.discarded_credentials];
+            if already_seen.iter().any(|list| list.contains(spec)) {
                 continue;
             }
 
             if is_trusted {
                 allowed.push(spec.clone());
-            } else if unconfirmed.credentials.len() < MAX_ITEMS && is_small(spec) {
+            } else if unconfirmed.credentials.len() < MAX_ITEMS && fits_size_limit(spec) {
                 unconfirmed.credentials.push(spec.clone());
                 unconfirmed.store(dir)?;
                 on_held(spec);
@@ -166,20 +168,23 @@ impl Unconfirmed {
             return true;
         }
         let mut earlier = self.held.get(key).into_iter().chain(self.discarded.get(key));
-        if earlier.any(|known| known.value == register.value || !register.supersedes(known)) {
+        if earlier
+            .any(|previous| previous.value == register.value || !register.supersedes(previous))
+        {
             return false;
         }
         if is_trusted {
             return true;
         }
 
-        let fits = self.held.len() < MAX_ITEMS && is_small(&(key, register));
+        let fits = self.held.len() < MAX_ITEMS && fits_size_limit(&(key, register));
         if fits && add_to(new, key, &register.value).is_some() {
             self.held.insert(key.to_owned(), register.clone());
         }
         false
     }
 
+    /// Returns the hooks, tokens and schedules that are held.
     pub fn protections(&self) -> Protections {
         let mut protections = Protections::default();
         for (key, register) in &self.held {
@@ -261,30 +266,33 @@ impl Unconfirmed {
             return Ok(unconfirmed);
         }
 
-        let mut rest = Self {
+        let mut remaining = Self {
             discarded: unconfirmed.discarded.clone(),
             confirmed_credentials: unconfirmed.confirmed_credentials.clone(),
             discarded_credentials: unconfirmed.discarded_credentials.clone(),
             ..Self::default()
         };
-        let settled =
-            if discard { &mut rest.discarded_credentials } else { &mut rest.confirmed_credentials };
-        settled.extend_from_slice(&unconfirmed.credentials);
-        settled.drain(..settled.len().saturating_sub(MAX_ITEMS));
+        let decided = if discard {
+            &mut remaining.discarded_credentials
+        } else {
+            &mut remaining.confirmed_credentials
+        };
+        decided.extend_from_slice(&unconfirmed.credentials);
+        decided.drain(..decided.len().saturating_sub(MAX_ITEMS));
 
         let mut applied = Ok(());
         if discard {
-            if rest.discarded.len() >= MAX_ITEMS {
-                rest.discarded.clear();
+            if remaining.discarded.len() >= MAX_ITEMS {
+                remaining.discarded.clear();
             }
-            rest.discarded.extend(unconfirmed.held.clone());
+            remaining.discarded.extend(unconfirmed.held.clone());
         } else {
             let mut shared = SharedSettings::load(dir)?;
             shared.merge(unconfirmed.held.clone());
             applied = shared.apply(dir, set);
             shared.store(dir)?;
         }
-        rest.store(dir)?;
+        remaining.store(dir)?;
 
         // The node keeps trying, and its status has the cause.
         if let Err(error) = applied {

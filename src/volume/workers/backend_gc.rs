@@ -1,4 +1,8 @@
 //! Runs garbage collection on the backends at the configured interval.
+//!
+//! Each backend has its own time for the next pass. A pass that fails or leaves work undone is
+//! repeated sooner. Every pass is followed by a check that a recovery could still start from that
+//! backend.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +21,7 @@ use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::types::{BackendId, ByteSize, Timestamp};
 use crate::volume::handle::Volume;
 
-/// How often the worker checks whether a pass is due.
+/// The interval at which the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after startup and after an incomplete pass, which allows other replicas to be verified.

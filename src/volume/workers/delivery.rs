@@ -46,7 +46,7 @@ impl AlarmState {
     }
 }
 
-/// How a run of a hook has ended.
+/// The outcome of one run of a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HookOutcome {
     Ok,

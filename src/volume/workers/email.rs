@@ -33,6 +33,8 @@ const CERTIFICATE_HINT: &str =
     "check the host name, or set `ca` to the PEM file of the server or of its authority";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+const GOODBYE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Sends `alert` to every recipient, retrying transient failures until the deadline.
 pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duration) -> HookResult {
     let host = host_name();
@@ -158,6 +160,16 @@ fn body(alert: &Payload, host: &str) -> String {
     lines.iter().map(|line| printable_once(line) + "\n").collect()
 }
 
+/// The server's responses to the recipients of one attempt.
+#[derive(Default)]
+struct Recipients {
+    accepted: Vec<Address>,
+    /// The reason for each recipient that was not accepted.
+    rejections: Vec<String>,
+    /// Whether any of the rejections is temporary.
+    is_deferred: bool,
+}
+
 /// One message and the server that it is submitted to.
 struct Submission {
     config: EmailConfig,
@@ -166,12 +178,14 @@ struct Submission {
     message: Vec<u8>,
     /// A test fails if any recipient is rejected. A real alarm fails only if all are.
     is_test: bool,
+    /// The deadline of the delivery, over all attempts.
     end: Instant,
     /// The recipients that earlier attempts have reached.
     sent: Mutex<Vec<Address>>,
 }
 
 impl Submission {
+    /// Reads the password and submits the message once. The result never contains the password.
     fn attempt(&self) -> Attempt {
         let password = self.config.login.as_ref().map(|login| login.password.read());
         let password = match password.transpose() {
@@ -188,17 +202,11 @@ impl Submission {
         attempt
     }
 
+    /// Runs one SMTP session. The error is the failure that ended it.
     fn submit(&self, password: Option<&Secret>) -> Result<Attempt, Attempt> {
         let mut connection = self.connect()?;
-        if let Some(login) = &self.config.login
-            && let Some(password) = password
-        {
-            let credentials = Credentials::new(login.user.clone(), password.expose().to_owned());
-            let action = format!("cannot log in as {}", login.user);
-            self.step(&mut connection, &action, |connection| {
-                connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials)
-            })
-            .map_err(|failure| with_hint(failure, "check `user` and `password`"))?;
+        if let Some(password) = password {
+            self.log_in(&mut connection, password)?;
         }
 
         let sender = &self.config.from.email;
@@ -206,28 +214,9 @@ impl Submission {
             connection.command(Mail::new(Some(sender.clone()), Vec::new()))
         })?;
 
-        // One wrong address or busy mailbox must not keep an alarm from the other recipients.
-        let mut accepted = Vec::new();
-        let mut rejections = Vec::new();
-        let mut is_deferred = false;
         let mut sent = self.sent.lock().clone();
-        let recipients = self.config.to.iter().map(|mailbox| &mailbox.email);
-        for to in recipients.filter(|to| !sent.contains(to)) {
-            let added = self.step(&mut connection, &format!("cannot send to {to}"), |connection| {
-                connection.command(Rcpt::new(to.clone(), Vec::new()))
-            });
-            match added {
-                Ok(_) => accepted.push(to.clone()),
-                Err(Attempt::Transient(reason)) => {
-                    is_deferred = true;
-                    rejections.push(reason);
-                }
-                Err(Attempt::Rejected(reason) | Attempt::Delivered(reason)) => {
-                    rejections.push(reason);
-                }
-            }
-        }
-
+        let Recipients { mut accepted, rejections, is_deferred } =
+            self.add_recipients(&mut connection, &sent);
         if !accepted.is_empty() {
             let action = "cannot send the message";
             self.step(&mut connection, action, |connection| connection.command(Data))?;
@@ -237,7 +226,7 @@ impl Submission {
         }
 
         // The outcome is known, so do not wait long for the server's goodbye.
-        if connection.set_timeout(Some(Duration::from_millis(200))).is_ok() {
+        if connection.set_timeout(Some(GOODBYE_TIMEOUT)).is_ok() {
             connection.abort();
         }
 
@@ -254,6 +243,40 @@ impl Submission {
 
         tracing::error!(server = self.config.server(), "the SMTP server rejected a recipient");
         Ok(Attempt::Delivered(response))
+    }
+
+    fn log_in(&self, connection: &mut SmtpConnection, password: &Secret) -> Result<(), Attempt> {
+        let Some(login) = &self.config.login else { return Ok(()) };
+        let credentials = Credentials::new(login.user.clone(), password.expose().to_owned());
+        let action = format!("cannot log in as {}", login.user);
+        self.step(connection, &action, |connection| {
+            connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials)
+        })
+        .map(drop)
+        .map_err(|failure| with_hint(failure, "check `user` and `password`"))
+    }
+
+    /// Offers each recipient that is not in `sent`. A failure is only recorded, because one wrong
+    /// address or busy mailbox must not keep an alarm from the others.
+    fn add_recipients(&self, connection: &mut SmtpConnection, sent: &[Address]) -> Recipients {
+        let mut recipients = Recipients::default();
+        let addresses = self.config.to.iter().map(|mailbox| &mailbox.email);
+        for to in addresses.filter(|to| !sent.contains(to)) {
+            let added = self.step(connection, &format!("cannot send to {to}"), |connection| {
+                connection.command(Rcpt::new(to.clone(), Vec::new()))
+            });
+            match added {
+                Ok(_) => recipients.accepted.push(to.clone()),
+                Err(Attempt::Transient(reason)) => {
+                    recipients.is_deferred = true;
+                    recipients.rejections.push(reason);
+                }
+                Err(Attempt::Rejected(reason) | Attempt::Delivered(reason)) => {
+                    recipients.rejections.push(reason);
+                }
+            }
+        }
+        recipients
     }
 
     /// Connects and, unless the hook is unencrypted, completes the TLS handshake.
@@ -274,12 +297,13 @@ impl Submission {
 
         let implicit_tls = if config.tls == SmtpTls::Implicit { tls.as_ref() } else { None };
         let hello = self.client_id();
+        let local_address = None;
         let mut connection = SmtpConnection::connect(
             (config.host.as_str(), config.port),
             Some(self.remaining()?.min(CONNECT_TIMEOUT)),
             &hello,
             implicit_tls,
-            None,
+            local_address,
         )
         .map_err(|error| failure(&format!("cannot connect to {}", config.server()), &error))?;
 
@@ -313,18 +337,20 @@ impl Submission {
             return ClientId::Domain(self.host.clone());
         }
 
-        // Connecting a UDP socket selects the address, and sends nothing.
-        let own_address = || {
-            let server =
-                (self.config.host.as_str(), self.config.port).to_socket_addrs().ok()?.next()?;
-            let socket =
-                UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
-            socket.connect(server).and_then(|()| socket.local_addr()).ok()
-        };
-        match own_address().map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip()) {
+        match self.own_address().unwrap_or(Ipv4Addr::LOCALHOST.into()) {
             IpAddr::V4(address) => ClientId::Ipv4(address),
             IpAddr::V6(address) => ClientId::Ipv6(address),
         }
+    }
+
+    /// Returns this machine's address on the route to the server.
+    fn own_address(&self) -> Option<IpAddr> {
+        let server =
+            (self.config.host.as_str(), self.config.port).to_socket_addrs().ok()?.next()?;
+        let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+        // Connecting a UDP socket selects the address, and sends nothing.
+        socket.connect(server).ok()?;
+        Some(socket.local_addr().ok()?.ip())
     }
 
     /// With `has_ca`, the caller checks the certificate, before it sends anything but `EHLO`.

@@ -13,7 +13,7 @@ const UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which events are flushed to the metadata.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long urgent events are batched before a flush.
+/// The time for which urgent events are batched before a flush.
 const URGENT_BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// Interval between checks for events to seal or expire.
@@ -43,7 +43,7 @@ impl EventLogWorker {
         })?;
 
         Worker::new("cairn-events").run(move || {
-            let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.0 };
+            let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.into() };
             let mut last_retention: Option<Instant> = None;
             while !shutdown.is_triggered() {
                 if !activity.sleep() {
@@ -55,7 +55,7 @@ impl EventLogWorker {
                 }
 
                 events.flush();
-                if last_retention.is_none_or(|at| at.elapsed() >= RETENTION_INTERVAL) {
+                if last_retention.is_none_or(|last| last.elapsed() >= RETENTION_INTERVAL) {
                     last_retention = Some(Instant::now());
                     seal_and_expire(&log, retention, clock.as_ref());
                 }

@@ -12,7 +12,7 @@ use crate::types::error::{Result, failed};
 use crate::types::{Backoff, ByteSize};
 use crate::volume::handle::Volume;
 
-/// How often the cache size is checked in the absence of a notification.
+/// The interval at which the cache size is checked in the absence of a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds of the pause between passes, which otherwise equals the duration of the last pass. The
 /// pause is short because readers may be waiting for space.

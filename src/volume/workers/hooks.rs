@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
 
 use super::delivery::{AlarmState, HookOutcome, HookResult, Payload};
@@ -30,13 +31,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_CONCURRENT_HOOKS: usize = 8;
 /// Maximum bytes kept from each of a command's stdout and stderr.
 const MAX_OUTPUT_BYTES: usize = 4096;
-/// How long to wait for output after the command exits.
+/// The time to wait for output after the command exits.
 const OUTPUT_DEADLINE: Duration = Duration::from_millis(500);
 /// Environment variables that a command inherits from the daemon.
 const INHERITED_VARIABLES: &[&str] = &["PATH", "HOME", "LANG", "LC_ALL", "TZ", "USER", "LOGNAME"];
 
 /// Builds the payload for a hook.
-fn message(volume: &VolumeId, volume_dir: &str, notice: &Notice, finder: &PathFinder) -> Payload {
+fn build_payload(
+    volume: &VolumeId,
+    volume_dir: &str,
+    notice: &Notice,
+    finder: &PathFinder,
+) -> Payload {
     let mut alarms = [notice.fire.alarm.clone()];
     let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
     let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
@@ -67,10 +73,10 @@ pub fn hook_name(hook: &HookConfig) -> String {
 }
 
 /// Runs a hook once and records the outcome in the metrics.
-async fn run(hook: &HookConfig, message: &Payload) -> HookResult {
+async fn run(hook: &HookConfig, payload: &Payload) -> HookResult {
     let deadline = Duration::from_secs(hook.deadline_s);
-    let (transport, result) = match (hook.email(), serde_json::to_value(message)) {
-        (Some(Ok(config)), _) => ("email", email::send(config, message, deadline).await),
+    let (transport, result) = match (hook.email(), serde_json::to_value(payload)) {
+        (Some(Ok(config)), _) => ("email", email::send(config, payload, deadline).await),
         (Some(Err(reason)), _) => ("email", HookResult::failed(reason)),
         (None, Err(error)) => {
             return HookResult::failed(format!("cannot encode the alarm: {error}"));
@@ -79,7 +85,7 @@ async fn run(hook: &HookConfig, message: &Payload) -> HookResult {
             ("webhook", webhook::post(hook, &body, deadline).await)
         }
         (None, Ok(body)) => {
-            ("command", run_command(hook, message, format!("{body}\n"), deadline).await)
+            ("command", run_command(hook, payload, format!("{body}\n"), deadline).await)
         }
     };
     metrics().hook_run(transport, result.outcome.as_str());
@@ -99,11 +105,24 @@ async fn output_of(stream: Option<impl AsyncRead + Unpin>) -> String {
 }
 
 /// Kills a command's whole process group on drop.
-struct ProcessGroup(Option<rustix::process::Pid>);
+struct ProcessGroup {
+    /// `None` once the group has been killed or released.
+    leader: Option<rustix::process::Pid>,
+}
 
 impl ProcessGroup {
+    fn led_by(child: &Child) -> Self {
+        let pid = child.id().and_then(|id| i32::try_from(id).ok());
+        Self { leader: pid.and_then(rustix::process::Pid::from_raw) }
+    }
+
+    /// Leaves the processes of the group running.
+    fn release(&mut self) {
+        self.leader = None;
+    }
+
     fn kill(&mut self) {
-        let Some(group) = self.0.take() else { return };
+        let Some(group) = self.leader.take() else { return };
         if let Err(error) =
             rustix::process::kill_process_group(group, rustix::process::Signal::KILL)
         {
@@ -118,17 +137,9 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Runs a hook's command with `line` on its standard input.
-async fn run_command(
-    hook: &HookConfig,
-    message: &Payload,
-    line: String,
-    deadline: Duration,
-) -> HookResult {
-    let Some((program, arguments)) = hook.command.split_first() else {
-        return HookResult::failed("it has no command");
-    };
-    let mut command = tokio::process::Command::new(program);
+/// Starts a command in its own process group, with a minimal environment and piped streams.
+fn spawn(program: &str, arguments: &[String], payload: &Payload) -> std::io::Result<Child> {
+    let mut command = Command::new(program);
     command.args(arguments).env_clear().current_dir("/").process_group(0);
     for name in INHERITED_VARIABLES {
         if let Some(value) = std::env::var_os(name) {
@@ -136,16 +147,27 @@ async fn run_command(
         }
     }
 
-    command.env("CAIRN_ALARM", message.alarm.as_str());
-    command.env("CAIRN_ALARM_STATE", message.state.as_str());
+    command.env("CAIRN_ALARM", payload.alarm.as_str());
+    command.env("CAIRN_ALARM_STATE", payload.state.as_str());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.spawn()
+}
 
-    let mut child = match command.spawn() {
+/// Runs a hook's command with `line` on its standard input.
+async fn run_command(
+    hook: &HookConfig,
+    payload: &Payload,
+    line: String,
+    deadline: Duration,
+) -> HookResult {
+    let Some((program, arguments)) = hook.command.split_first() else {
+        return HookResult::failed("it has no command");
+    };
+    let mut child = match spawn(program, arguments, payload) {
         Ok(child) => child,
         Err(error) => return HookResult::failed(format!("cannot start {program}: {error}")),
     };
-    let pid = child.id().and_then(|id| i32::try_from(id).ok());
-    let mut group = ProcessGroup(pid.and_then(rustix::process::Pid::from_raw));
+    let mut group = ProcessGroup::led_by(&child);
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
@@ -172,7 +194,7 @@ async fn run_command(
         Ok(Err(error)) => HookResult::failed(format!("{program}: {error}")),
         Ok(Ok(status)) => {
             // The command exited, so leave any background processes in its group running.
-            group.0 = None;
+            group.release();
             if status.success() {
                 HookResult::ok(status.to_string())
             } else {
@@ -203,19 +225,24 @@ struct Delivery {
     result: HookResult,
 }
 
-fn with_rate_limits(hooks: Vec<HookConfig>) -> Vec<(Arc<HookConfig>, RateLimit)> {
-    let limited = |hook: HookConfig| {
+/// A hook and its rate limit.
+struct Target {
+    hook: Arc<HookConfig>,
+    limit: RateLimit,
+}
+
+impl Target {
+    fn new(hook: HookConfig) -> Self {
         let limit = RateLimit::new(Duration::from_secs(hook.interval_s));
-        (Arc::new(hook), limit)
-    };
-    hooks.into_iter().map(limited).collect()
+        Self { hook: Arc::new(hook), limit }
+    }
 }
 
 /// Dispatches the alarms of a mounted volume to its hooks.
 pub(crate) struct Hooks {
     active: Arc<ActiveHooks>,
     /// Every hook since the start, with its rate limit.
-    targets: Vec<(Arc<HookConfig>, RateLimit)>,
+    targets: Vec<Target>,
     events: Events,
     clock: Arc<dyn Clock>,
     bridge: Bridge,
@@ -234,7 +261,7 @@ impl Hooks {
         let (delivery_sender, deliveries) = channel();
         let mut dispatcher = Self {
             active: Arc::clone(&volume.hooks),
-            targets: with_rate_limits(volume.hooks.list()),
+            targets: volume.hooks.list().into_iter().map(Target::new).collect(),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
             bridge: volume.bridge.clone(),
@@ -260,7 +287,7 @@ impl Hooks {
     fn resume_alarms(&mut self) {
         let (delivered, undelivered): (Vec<Alarm>, Vec<Alarm>) =
             self.events.alarms().into_iter().partition(|alarm| alarm.told);
-        for (hook, limit) in &mut self.targets {
+        for Target { hook, limit } in &mut self.targets {
             for alarm in delivered.iter().filter(|alarm| hook.on.contains(&alarm.kind)) {
                 limit.resume(alarm);
             }
@@ -268,25 +295,26 @@ impl Hooks {
 
         let undelivered: Vec<Fire> =
             undelivered.into_iter().map(|alarm| Fire { alarm, cleared: false }).collect();
-        self.offer(&undelivered, 0);
+        self.offer_to_all(&undelivered);
     }
 
+    /// Records finished deliveries, follows changes to the list of hooks, and sends new alarms.
     fn poll(&mut self) {
         self.record_deliveries();
 
         let mut added = self.active.list();
         // A removed hook keeps its index for the deliveries in progress.
-        for (hook, _) in self.targets.iter_mut().filter(|(hook, _)| !added.contains(hook)) {
-            Arc::make_mut(hook).on.clear();
+        for target in self.targets.iter_mut().filter(|target| !added.contains(&target.hook)) {
+            Arc::make_mut(&mut target.hook).on.clear();
         }
-        added.retain(|hook| self.targets.iter().all(|(known, _)| **known != *hook));
+        added.retain(|hook| self.targets.iter().all(|target| *target.hook != *hook));
 
         let fires = self.events.take_fires();
-        self.offer(&fires, 0);
+        self.offer_to_all(&fires);
 
         // A new hook gets the alarms that are active already.
         let first_new = self.targets.len();
-        self.targets.extend(with_rate_limits(added));
+        self.targets.extend(added.into_iter().map(Target::new));
         if self.targets.len() > first_new {
             let raised =
                 self.events.alarms().into_iter().map(|alarm| Fire { alarm, cleared: false });
@@ -297,7 +325,7 @@ impl Hooks {
     /// Records the results of the deliveries that have finished.
     fn record_deliveries(&mut self) {
         for Delivery { hook, fire, result } in self.deliveries.try_iter() {
-            let Some((config, limit)) = self.targets.get_mut(hook) else { continue };
+            let Some(Target { hook: config, limit }) = self.targets.get_mut(hook) else { continue };
             let alarm = &fire.alarm;
             if result.outcome == HookOutcome::Ok {
                 self.events.mark_told(alarm.kind, &alarm.subject);
@@ -311,11 +339,15 @@ impl Hooks {
         }
     }
 
+    fn offer_to_all(&mut self, fires: &[Fire]) {
+        self.offer(fires, 0);
+    }
+
     /// Offers alarm changes to the hooks from the one at `first` on.
     fn offer(&mut self, fires: &[Fire], first: usize) {
         let now = self.clock.now();
         let mut notices: Vec<(usize, Notice)> = Vec::new();
-        for (index, (hook, limit)) in self.targets.iter_mut().enumerate().skip(first) {
+        for (index, Target { hook, limit }) in self.targets.iter_mut().enumerate().skip(first) {
             notices.extend(limit.due(now).into_iter().map(|notice| (index, notice)));
             for fire in fires.iter().filter(|fire| hook.on.contains(&fire.alarm.kind)) {
                 notices.extend(limit.offer(fire, now).map(|notice| (index, notice)));
@@ -327,9 +359,10 @@ impl Hooks {
         }
     }
 
+    /// Starts a task that sends `notice` to the hook at `index`.
     fn deliver(&self, index: usize, notice: Notice) {
-        let Some((hook, _)) = self.targets.get(index) else { return };
-        let message = message(&self.volume, &self.dir, &notice, &self.paths);
+        let Some(Target { hook, .. }) = self.targets.get(index) else { return };
+        let payload = build_payload(&self.volume, &self.dir, &notice, &self.paths);
         let hook = Arc::clone(hook);
         let running = Arc::clone(&self.running);
         let sender = self.delivery_sender.clone();
@@ -338,7 +371,7 @@ impl Hooks {
             let Ok(_permit) = running.acquire().await else { return };
             let start = Instant::now();
             let name = hook_name(&hook);
-            let result = run(&hook, &message).await;
+            let result = run(&hook, &payload).await;
             let took_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
             let alarm = notice.fire.alarm.kind.as_str();
             let answer = &result.response;
@@ -367,7 +400,7 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
     };
 
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
-    let message = message(
+    let payload = build_payload(
         &volume.identity.id,
         &crate::types::named_path(&volume.dir).display().to_string(),
         &notice,
@@ -378,7 +411,7 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
         .iter()
         .map(|hook| {
             let start = Instant::now();
-            let result = volume.bridge.block_on(run(hook, &message));
+            let result = volume.bridge.block_on(run(hook, &payload));
             HookTest {
                 hook: hook_name(hook),
                 on: hook.on.clone(),

@@ -11,7 +11,7 @@ use crate::types::Timestamp;
 use crate::vfs::Vfs;
 use crate::volume::handle::Volume;
 
-/// How long a volume must have had no activity to be idle.
+/// The time without activity after which a volume is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(15);
 
 /// Detects activity by polling counters, which also reveal work that is not reported explicitly.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::backends::Usage;
+use crate::backends::{Micros, Usage};
 use crate::metadata::{History, Metric, Namespace};
 use crate::replication::{BackendStatus, Registry};
 use crate::runtime::Clock;
@@ -34,6 +34,26 @@ fn to_f64(value: u64) -> f64 {
     value as f64
 }
 
+/// Returns the samples that describe the whole volume, in the form that [`History::add`] takes. Their
+/// backend label is empty.
+fn volume_samples(namespace: &Namespace, registry: &Registry) -> Vec<(Metric, &'static str, f64)> {
+    let stats = namespace.stats();
+    let [below_min, below_target, ..] = stats.pins_by_state;
+    let mut samples = vec![
+        (Metric::Files, "", to_f64(stats.files)),
+        (Metric::FileBytes, "", to_f64(stats.bytes)),
+        (Metric::BelowMin, "", to_f64(below_min)),
+        (Metric::BelowTarget, "", to_f64(below_target)),
+        (Metric::Queue, "", to_f64(stats.queued)),
+    ];
+
+    let (Micros(cost_micros), _) = registry.backend_table().read().costs();
+    if cost_micros > 0 {
+        samples.push((Metric::Cost, "", to_f64(cost_micros) / 1e6));
+    }
+    samples
+}
+
 impl MetricsSampler {
     pub fn new(volume: &Volume) -> Self {
         Self {
@@ -53,27 +73,13 @@ impl MetricsSampler {
         statuses: &[BackendStatus],
         local: impl FnOnce() -> Option<Usage>,
     ) {
-        let since = self.last_sample.map(|at| at.elapsed());
+        let since = self.last_sample.map(|last| last.elapsed());
         if since.is_some_and(|since| since < SAMPLE_INTERVAL) {
             return;
         }
 
         self.last_sample = Some(Instant::now());
-        let stats = namespace.stats();
-        let [below_min, below_target, ..] = stats.pins_by_state;
-        let mut samples = vec![
-            (Metric::Files, "", to_f64(stats.files)),
-            (Metric::FileBytes, "", to_f64(stats.bytes)),
-            (Metric::BelowMin, "", to_f64(below_min)),
-            (Metric::BelowTarget, "", to_f64(below_target)),
-            (Metric::Queue, "", to_f64(stats.queued)),
-        ];
-
-        let (costs, _) = registry.backend_table().read().costs();
-        if costs.0 > 0 {
-            samples.push((Metric::Cost, "", to_f64(costs.0) / 1e6));
-        }
-
+        let mut samples = volume_samples(namespace, registry);
         if let Some(space) = local() {
             if let Some(used) = space.used_bytes {
                 samples.push((Metric::BackendBytes, "local", to_f64(used)));
@@ -95,7 +101,9 @@ impl MetricsSampler {
 
             let failed = status.errors.values().sum::<u64>();
             let before = self.failed.insert(status.id.clone(), failed);
-            if let (Some(before), Some(since)) = (before, since) {
+            if let Some(before) = before
+                && let Some(since) = since
+            {
                 let minutes = since.as_secs_f64() / 60.0;
                 let new_failures = to_f64(failed.saturating_sub(before));
                 samples.push((Metric::BackendErrors, id, new_failures / minutes));

@@ -1,4 +1,8 @@
 //! Advances the migration jobs of `cairn migrate`, `backend replace` and `backend rebalance`.
+//!
+//! The replicator moves the copies, a few on each step. This worker ends a job once nothing is left
+//! to move. A replaced backend is removed only after its successor also has the checkpoint and the
+//! journaled writes, and the earlier versions of files have been copied off it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +26,7 @@ const EVACUATION_INTERVAL: Duration = Duration::from_secs(10);
 /// The last attempt to copy the earlier versions off a backend.
 #[derive(Clone, Copy)]
 struct LastEvacuation {
-    at: Instant,
+    attempted_at: Instant,
     /// The versions that still only that backend has.
     left: VersionTally,
 }
@@ -74,13 +78,15 @@ impl MigrationWorker {
     fn evacuate(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
         let last = self.evacuations.lock().get(from).copied();
         if let Some(last) = last
-            && (last.left.versions == 0 || last.at.elapsed() < EVACUATION_INTERVAL)
+            && (last.left.versions == 0 || last.attempted_at.elapsed() < EVACUATION_INTERVAL)
         {
             return Ok(last.left);
         }
 
         let left = Evacuation::new(&self.replicator).run(from, successor).map_err(failed)?;
-        self.evacuations.lock().insert(from.clone(), LastEvacuation { at: Instant::now(), left });
+        self.evacuations
+            .lock()
+            .insert(from.clone(), LastEvacuation { attempted_at: Instant::now(), left });
         Ok(left)
     }
 
@@ -132,6 +138,17 @@ impl MigrationWorker {
         Ok(is_waiting && namespace.whole.lacking_contents(to, 0).map_err(failed)?.is_none())
     }
 
+    /// Returns whether the replaced backend `from` is no longer needed. `left` counts the earlier
+    /// versions that only it has, which are given up if it is lost.
+    fn can_remove(&self, from: &BackendId, to: &BackendId, left: VersionTally) -> Result<bool> {
+        let locations = self.replicator.machine().locations();
+        let is_lost = locations.get(from).is_none_or(|backend| backend.given_up);
+        if left.versions > 0 && !is_lost {
+            return Ok(false);
+        }
+        Ok(!self.is_last_whole(from, to)? && self.has_every_write(to)?)
+    }
+
     /// Advances every job by one step and finalizes the completed ones.
     pub(crate) fn step(&self) -> Result<()> {
         for (number, record, report) in self.replicator.move_some().map_err(failed)? {
@@ -148,16 +165,12 @@ impl MigrationWorker {
                 detail = format!("{detail}; {not_moved} not moved");
             }
 
-            if let (MoveKind::Replace, Some(from), Some(to)) =
-                (record.kind, &record.from, &record.to)
+            if matches!(record.kind, MoveKind::Replace)
+                && let Some(from) = &record.from
+                && let Some(to) = &record.to
             {
                 let left = self.evacuate(from, Some(to))?;
-                let locations = self.replicator.machine().locations();
-                let is_lost = locations.get(from).is_none_or(|backend| backend.given_up);
-                if (left.versions > 0 && !is_lost)
-                    || self.is_last_whole(from, to)?
-                    || !self.has_every_write(to)?
-                {
+                if !self.can_remove(from, to, left)? {
                     continue;
                 }
                 if left.versions > 0 {

@@ -1,5 +1,9 @@
 //! Monitors a mounted volume: emits an event when a backend changes state, and raises alarms for
 //! conditions that need attention. The monitor makes no backend requests.
+//!
+//! One thread polls the state that the other components keep. Cheap checks run on every poll, and
+//! those that read the disk run less often. An alarm about a threshold has hysteresis: it is raised
+//! at the limit, and cleared only well below it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -268,7 +272,11 @@ impl Monitor {
             self.events.observe(AlarmKind::BackendDown, id, cause.as_deref(), alarm_delay);
         }
 
-        // Clear the alarms of removed backends.
+        self.forget_removed_backends(statuses);
+    }
+
+    /// Clears the state and the alarms of the backends that are no longer in `statuses`.
+    fn forget_removed_backends(&mut self, statuses: &[BackendStatus]) {
         let removed: Vec<BackendId> = self
             .states
             .keys()
@@ -302,8 +310,8 @@ impl Monitor {
         let is_short = !self.awaits_disk(count) && count > 0 && !self.registry.is_following();
         let files = counted(count, "file has", "files have");
         let cause = is_short.then(|| format!("{files} fewer copies than the policy's minimum"));
-        let after = Duration::from_secs(self.config.alarm_after_s);
-        self.events.observe(AlarmKind::BelowMin, "volume", cause.as_deref(), after);
+        let delay = Duration::from_secs(self.config.alarm_after_s);
+        self.events.observe(AlarmKind::BelowMin, "volume", cause.as_deref(), delay);
     }
 
     /// Raises the alarm while its condition holds, and clears it once the value is well below the
@@ -319,29 +327,7 @@ impl Monitor {
     fn check_capacity(&self, statuses: &[BackendStatus]) {
         let max_percent = self.config.full_percent;
         let capacity = self.runtime_settings.read().capacity.clone();
-        if let Some(mut space) = local_space(&self.store) {
-            let used = space.used_bytes.unwrap_or_default();
-            // A cache fills its disk by design. Data that it cannot evict has other alarms.
-            if self.store.budget().is_some() {
-                space.available_bytes = space.available_bytes.map(|free| free.saturating_add(used));
-            }
-
-            let alarm_bytes = capacity.local_alarm_bytes.0;
-            let cause = match inode_shortage(self.store.root()) {
-                Some(shortage) => AlarmCondition::Present(shortage),
-                None => capacity_condition(&space, used, alarm_bytes, None, max_percent),
-            };
-            self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
-
-            if let Some(budget) = self.store.budget() {
-                let reason = eviction::over_budget_reason(used, budget, &self.evictor.state());
-                let reason = reason.map(|reason| format!("{reason}; writes continue"));
-                let after = Duration::from_secs(self.config.alarm_after_s);
-                self.events.observe(AlarmKind::Capacity, "cache", reason.as_deref(), after);
-            } else {
-                self.events.clear(AlarmKind::Capacity, "cache");
-            }
-        }
+        self.check_local_capacity(capacity.local_alarm_bytes.into());
 
         for status in statuses {
             let cause = capacity_condition(
@@ -355,7 +341,7 @@ impl Monitor {
         }
 
         let bytes = self.namespace.holdings.bytes_without_holes();
-        let limit = capacity.alarm_bytes.0;
+        let limit = u64::from(capacity.alarm_bytes);
         let message = || {
             let bytes = ByteSize(bytes);
             let limit = ByteSize(limit);
@@ -368,11 +354,36 @@ impl Monitor {
         );
     }
 
-    fn check_costs(&self) {
-        let ((costs, ceiling), used_up) = {
-            let backend_table = self.registry.backend_table().read();
-            (backend_table.costs(), backend_table.used_up())
+    /// Checks the local store's disk and, if the store is a cache, its budget.
+    fn check_local_capacity(&self, alarm_bytes: u64) {
+        let Some(mut space) = local_space(&self.store) else { return };
+        let used = space.used_bytes.unwrap_or_default();
+        // A cache fills its disk by design. Data that it cannot evict has other alarms.
+        if self.store.budget().is_some() {
+            space.available_bytes = space.available_bytes.map(|free| free.saturating_add(used));
+        }
+
+        let cause = match inode_shortage(self.store.root()) {
+            Some(shortage) => AlarmCondition::Present(shortage),
+            None => capacity_condition(&space, used, alarm_bytes, None, self.config.full_percent),
         };
+        self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
+
+        if let Some(budget) = self.store.budget() {
+            let reason = eviction::over_budget_reason(used, budget, &self.evictor.state());
+            let reason = reason.map(|reason| format!("{reason}; writes continue"));
+            let delay = Duration::from_secs(self.config.alarm_after_s);
+            self.events.observe(AlarmKind::Capacity, "cache", reason.as_deref(), delay);
+        } else {
+            self.events.clear(AlarmKind::Capacity, "cache");
+        }
+    }
+
+    fn check_costs(&self) {
+        let backend_table = self.registry.backend_table().read();
+        let (costs, ceiling) = backend_table.costs();
+        let used_up = backend_table.used_up();
+        drop(backend_table);
 
         let forecast = self.registry.cost_forecast();
         let cause = ceiling.map_or(AlarmCondition::Absent, |ceiling| {

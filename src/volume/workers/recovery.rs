@@ -23,7 +23,7 @@ use crate::vfs::{Rollback, Vfs};
 use crate::volume::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a mount or a command waits for the backends. The background thread has no such limit.
+/// The time that a mount or a command waits for the backends. The background thread has no such limit.
 const FOREGROUND_DEADLINE: Duration = Duration::from_secs(30);
 /// The search for blocks alternates this much work with the pause between polls.
 const BLOCK_CHECK_SLICE: Duration = Duration::from_secs(2);
@@ -141,6 +141,7 @@ impl RecoveryWorker {
         }
     }
 
+    /// Repairs files from the backends' journals. Returns whether none is left waiting.
     fn repair_from_journal(&self) -> Result<bool> {
         if !self.awaits_journal() {
             return Ok(true);
@@ -177,6 +178,7 @@ impl RecoveryWorker {
         self.report(&unsent)
     }
 
+    /// Emits an event for each lost change, and keeps these losses from counting as a mass change.
     fn report(&self, unsent: &Unsent) -> Result<()> {
         for (subject, detail) in unsent.events() {
             self.events.emit(EventKind::WriteLost, subject, &detail);
@@ -207,11 +209,16 @@ impl RecoveryWorker {
             self.replicator.retry(&changed).map(drop)
         });
         if let Err(error) = &checked {
-            tracing::warn!(%error, "cannot look for the blocks of the recovered files; retrying later");
+            tracing::warn!(
+                %error,
+                "cannot look for the blocks of the recovered files; retrying later"
+            );
         }
         checked.is_ok()
     }
 
+    /// Returns each file whose content is on no backend to an earlier version, or else removes it or
+    /// records it as lost. Returns false if the backends cannot tell yet which files those are.
     fn complete_rollback(&self, remove: RemoveFile<'_>) -> Result<bool> {
         let Some(pending) = PendingRollback::load(&self.namespace).map_err(failed)? else {
             return Ok(true);

@@ -32,8 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_hours(24);
 /// A routine check waits this long, to leave the bandwidth to the first work of a mount.
 const STARTUP_DELAY: Duration = Duration::from_mins(1);
-/// How often a check tries to read the manifest, which a checkpoint or a compaction can move
-/// between two requests.
+/// The number of attempts to read the manifest, which a checkpoint or a compaction can move between
+/// two requests.
 const ATTEMPTS: usize = 3;
 /// The number of consecutive checks without a result that count as a failure.
 const MAX_MISSES: u32 = 3;
@@ -45,7 +45,7 @@ pub(crate) struct CheckRecord {
     /// The URL that was checked, without `auth=`.
     url: String,
     pub passed: Option<Timestamp>,
-    /// Why the last check failed.
+    /// The reason that the last check failed, if it did.
     pub problem: Option<String>,
     /// The checks since the last result that ended without one, although the backend was up.
     #[serde(default)]
@@ -230,6 +230,8 @@ impl RecoveryCheck {
         self.read(spec, own)
     }
 
+    /// Reads what a recovery would need first: the key files, the newest manifest and the pack head.
+    /// `own` is the volume's handle on the backend.
     fn read(&self, spec: &BackendSpec, own: &Arc<dyn Backend>) -> Result<(), ReplicationError> {
         if spec.is_encrypted() && !keys::key_files(spec)?.is_complete() {
             return Err(damaged("a key file is missing or damaged"));
@@ -243,18 +245,11 @@ impl RecoveryCheck {
             opened.map_err(|failure| std::io::Error::other(failure.to_string()))??
         };
 
-        let query_presence = |backend: &Arc<dyn Backend>,
-                              cid: Cid|
-         -> Result<(), ReplicationError> {
-            let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, backend.presence(&[cid]));
-            found.map_err(std::io::Error::other)??;
-            Ok(())
-        };
         let index_its_pack = |manifest: &Cid| {
             if !Arc::ptr_eq(&fresh, own) {
                 if own.pack_of(manifest).is_none() {
                     // The volume's index may still be loading.
-                    query_presence(own, *manifest)?;
+                    self.query_presence(own, *manifest)?;
                 }
                 fresh.index_only(own.pack_of(manifest));
             }
@@ -264,12 +259,19 @@ impl RecoveryCheck {
         let head = read_newest_manifest(&fresh, &self.volume, &self.bridge, index_its_pack)?;
         let head = head.ok_or_else(|| damaged("it has no checkpoint"))?;
         // A manifest outside the packs is read without the pack head.
-        query_presence(&fresh, head.cid)?;
+        self.query_presence(&fresh, head.cid)?;
 
         // Only the volume's own index knows the packs of these files.
         if !self.checkpointer.has_files_of(&head, own)? {
             return Err(damaged("a file of its newest checkpoint is missing"));
         }
+        Ok(())
+    }
+
+    /// Asks a backend about a block, which makes it load its pack head. Only errors matter.
+    fn query_presence(&self, backend: &Arc<dyn Backend>, cid: Cid) -> Result<(), ReplicationError> {
+        let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, backend.presence(&[cid]));
+        found.map_err(std::io::Error::other)??;
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use reqwest::header::{HeaderName, HeaderValue};
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Client, StatusCode, Url};
 use serde_json::Value;
 
@@ -38,15 +38,22 @@ fn value_of(text: &str) -> Result<Secret> {
     }
 }
 
-/// Builds the HTTP client, URL and headers for a hook.
-fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap)> {
+/// The parts of a hook's request that all attempts share.
+struct Endpoint {
+    client: Client,
+    url: Url,
+    headers: HeaderMap,
+}
+
+/// Reads a hook's secrets, and builds its HTTP client.
+fn prepare(hook: &HookConfig) -> Result<Endpoint> {
     let url = Url::parse(value_of(&hook.webhook)?.expose())
         .map_err(|error| usage(format!("invalid webhook URL: {error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(usage(format!("a webhook must use http or https, not {}", url.scheme())));
     }
 
-    let mut headers = reqwest::header::HeaderMap::new();
+    let mut headers = HeaderMap::new();
     for (name, value) in &hook.headers {
         let bad = |part: &str| usage(format!("the header {name} has a bad {part}"));
         let key = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad("name"))?;
@@ -66,7 +73,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
         .map_err(|error| {
             usage(format!("cannot create the HTTP client: {}", error.without_url()))
         })?;
-    Ok((client, url, headers))
+    Ok(Endpoint { client, url, headers })
 }
 
 /// Formats an error with its chain of causes, omitting the URL.
@@ -90,7 +97,7 @@ fn is_temporary(status: StatusCode) -> bool {
 
 /// Posts `message`, retrying transient failures until the deadline.
 pub(super) async fn post(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
-    let (client, url, headers) = match prepare(hook) {
+    let Endpoint { client, url, headers } = match prepare(hook) {
         Ok(prepared) => prepared,
         Err(reason) => return HookResult::failed(reason),
     };

@@ -1,4 +1,8 @@
 //! The connection to one other node.
+//!
+//! A [`Peer`] calls the routes of that node's peer server over HTTPS. It never retries. Instead, each
+//! [`PeerError`] says whether the request certainly did not arrive, so that the caller can decide
+//! whether it is safe to send it again.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -71,7 +75,7 @@ impl Peer {
         Ok(Self {
             id: id.to_owned(),
             member: member.clone(),
-            client: client.map_err(|error| usage(TransportFailure::of(error).1))?,
+            client: client.map_err(|error| usage(TransportFailure::describe(error)))?,
             is_failing: AtomicBool::new(false),
             record_permits: Arc::new(Semaphore::new(MAX_RECORDS)),
         })
@@ -81,15 +85,19 @@ impl Peer {
         format!("https://{SERVER_NAME}:{}{path}", self.member.address.port())
     }
 
-    fn error(&self, cause: String, is_unsent: bool) -> PeerError {
-        PeerError {
-            node: self.id.clone(),
-            cause: format!("{}: {cause}", self.member.address),
-            is_unsent,
-        }
+    /// Returns the error for a request that may have reached the peer.
+    fn error(&self, cause: &str) -> PeerError {
+        let cause = format!("{}: {cause}", self.member.address);
+        PeerError { node: self.id.clone(), cause, is_unsent: false }
     }
 
-    async fn send(&self, request: RequestBuilder) -> Result<Bytes, PeerError> {
+    /// Returns the error for a request that is safe to send again.
+    fn unsent_error(&self, cause: &str) -> PeerError {
+        PeerError { is_unsent: true, ..self.error(cause) }
+    }
+
+    /// Sends a request, and returns the body of a successful response.
+    async fn fetch_body(&self, request: RequestBuilder) -> Result<Bytes, PeerError> {
         let failed = |error: reqwest::Error| {
             let is_unsent = error.is_connect();
             let cause = match TransportFailure::of(error) {
@@ -97,21 +105,25 @@ impl Peer {
                 (TransportFailure::Refused, _) => "cannot connect".to_owned(),
                 (_, cause) => cause,
             };
-            self.error(cause, is_unsent)
+            PeerError { is_unsent, ..self.error(&cause) }
         };
 
         let response = request.send().await.map_err(failed)?;
         match response.status() {
             StatusCode::OK => response.bytes().await.map_err(failed),
-            status => Err(self.error(format!("HTTP status {status}"), status.is_client_error())),
+            status => {
+                let error = self.error(&format!("HTTP status {status}"));
+                Err(PeerError { is_unsent: status.is_client_error(), ..error })
+            }
         }
     }
 
     async fn reply_to(&self, request: RequestBuilder) -> Result<Reply, PeerError> {
-        let body = self.send(request).await?;
-        serde_json::from_slice(&body).map_err(|error| self.error(error.to_string(), false))
+        let body = self.fetch_body(request).await?;
+        serde_json::from_slice(&body).map_err(|error| self.error(&error.to_string()))
     }
 
+    /// Sends a request, and returns the peer's reply even if that reports a failure.
     pub async fn request(
         &self,
         request: &PeerRequest,
@@ -142,13 +154,16 @@ impl Peer {
         }
     }
 
+    /// Sends a journal record to a follower, and waits until it is stored.
     pub async fn store_record(&self, record: Bytes, timeout: Duration) -> Result<()> {
         let request = self.client.post(self.url(RECORD_PATH)).body(record).timeout(timeout);
         self.accept(self.reply_to(request).await?)
     }
 
+    /// Fetches a block that the peer has locally.
     pub async fn block(&self, id: &Cid, timeout: Duration) -> Result<Bytes, PeerError> {
-        self.send(self.client.get(self.url(&format!("{BLOCK_PATH}{id}"))).timeout(timeout)).await
+        self.fetch_body(self.client.get(self.url(&format!("{BLOCK_PATH}{id}"))).timeout(timeout))
+            .await
     }
 
     /// Opens a connection of its own for a mount's calls, on the current runtime.
@@ -162,22 +177,23 @@ impl Peer {
             let response = request
                 .send()
                 .await
-                .map_err(|error| self.error(TransportFailure::of(error).1, true))?;
+                .map_err(|error| self.unsent_error(&TransportFailure::describe(error)))?;
             match response.status() {
                 StatusCode::OK => Ok(response),
                 StatusCode::CONFLICT => Err(busy(response.text().await.map_err(busy)?)),
-                status => Err(self.error(format!("HTTP status {status}"), true).into()),
+                status => Err(self.unsent_error(&format!("HTTP status {status}")).into()),
             }
         };
 
         let response = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
-            .map_err(|_| self.error("timed out".to_owned(), true))??;
+            .map_err(|_| self.unsent_error("timed out"))??;
         let responses = chunks_of(axum::body::Body::new(Body::from(response)));
         tokio::spawn(Arc::clone(&connection).receive(responses));
         Ok(connection)
     }
 
+    /// Streams the data of an upload to the leader.
     pub async fn upload(&self, target: &UploadTarget, data: Body) -> Result<Reply, PeerError> {
         let target = Base::Base64Url.encode(json!(target).to_string());
         let request = self.client.post(self.url(UPLOAD_PATH)).header(TARGET_HEADER, target);

@@ -1,4 +1,9 @@
-//! The routes that the other nodes call.
+//! The HTTP routes that the other nodes of a cluster call.
+//!
+//! Every request carries a member's bearer token; the routes of this node's store also admit guests.
+//! Most calls are a JSON [`PeerRequest`]. Journal records, uploads, blocks and forwarded mounts have
+//! routes of their own. A node that cannot execute a request because it does not lead replies
+//! [`Reply::NotLeader`], which tells the caller that it is safe to retry.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -39,7 +44,7 @@ use crate::vfs::forward::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, serve};
 use crate::volume::record_event;
 use crate::volume::settings::credentials::open_backends;
 
-/// How long the leader holds a request for changes while there are none.
+/// The time for which the leader holds a request for changes while there are none.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
 /// An upload fails after this long without data.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
@@ -50,6 +55,7 @@ const MAX_FORWARDED: usize = 20;
 #[derive(Clone)]
 struct Server {
     elector: Arc<Elector>,
+    /// Limits the forwarded requests to [`MAX_FORWARDED`].
     forwarded: Arc<Semaphore>,
 }
 
@@ -96,6 +102,7 @@ async fn authenticate(State(server): State<Server>, request: Request, next: Next
 }
 
 impl Server {
+    /// Runs `work` on a thread that may block.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Elector) -> Result<T> + Send + 'static,
@@ -104,11 +111,15 @@ impl Server {
         tokio::task::spawn_blocking(move || work(&elector)).await.map_err(failed)?
     }
 
-    async fn await_change(&self, known: Option<Position>) -> Option<Position> {
+    /// Waits briefly for a change after `last_seen`, and returns the leader's position. Returns `None`
+    /// unless this node leads throughout.
+    async fn await_change(&self, last_seen: Option<Position>) -> Option<Position> {
         let epoch = self.elector.node.leading_epoch()?;
         let vfs = Arc::clone(&self.elector.state.volume().ok()?.vfs);
-        if let Some(known) = known.filter(|known| known.epoch == epoch) {
-            let published = vfs.journal().await_published(known.published);
+        if let Some(last_seen) = last_seen
+            && last_seen.epoch == epoch
+        {
+            let published = vfs.journal().await_published(last_seen.published);
             // After a timeout, the caller gets the unchanged position.
             drop(tokio::time::timeout(CHANGE_WAIT, published).await);
         }
@@ -116,11 +127,35 @@ impl Server {
             .then(|| Position { epoch, published: vfs.journal().published() })
     }
 
+    /// Returns the journal's watermark, if this node is the active leader.
+    fn watermark(&self) -> Reply {
+        if self.elector.node.leading_epoch().is_none() {
+            return Reply::NotLeader;
+        }
+        match self.elector.state.volume() {
+            Ok(volume) if !volume.registry.is_passive() => {
+                encode(&volume.vfs.journal().watermark()).into()
+            }
+            _ => Reply::NotLeader,
+        }
+    }
+
+    /// Runs a request for the leader once a permit is free.
+    async fn run_forwarded(&self, request: PeerRequest) -> Reply {
+        let permit = Arc::clone(&self.forwarded).acquire_owned().await;
+        if !self.elector.accepts_changes() {
+            return Reply::NotLeader;
+        }
+        let run = move |elector: &Elector| {
+            let _permit = permit;
+            run_on_leader(elector, request)
+        };
+        self.blocking(run).await.into()
+    }
+
+    /// Writes a request body to the target that its headers name.
     async fn receive_upload(&self, headers: &HeaderMap, body: Body) -> Result<Value> {
-        let header = headers.get(TARGET_HEADER).and_then(|value| value.to_str().ok());
-        let target = Base::Base64Url.decode(header.unwrap_or_default());
-        let target = target.map_err(|error| usage(error.to_string()))?;
-        let target: UploadTarget = serde_json::from_slice(&target).map_err(usage)?;
+        let target = upload_target(headers)?;
         let mut upload = self.blocking(move |elector| elector.state.upload_here(&target)).await?;
         let mut chunks = body.into_data_stream();
         loop {
@@ -144,6 +179,21 @@ impl Server {
     }
 }
 
+/// Decodes the target of an upload, which is JSON in base64.
+fn upload_target(headers: &HeaderMap) -> Result<UploadTarget> {
+    let header = headers.get(TARGET_HEADER).and_then(|value| value.to_str().ok());
+    let decoded = Base::Base64Url.decode(header.unwrap_or_default());
+    let json = decoded.map_err(|error| usage(error.to_string()))?;
+    serde_json::from_slice(&json).map_err(usage)
+}
+
+/// Fails unless this node could lead, and the backends accept its writes.
+fn check_writes(elector: &Elector) -> Result<Value> {
+    let force = false;
+    elector.check_candidate(force)?;
+    encode(&elector.state.volume()?.probe_writes()?)
+}
+
 /// Runs a request that changes the volume.
 fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
     let state = &elector.state;
@@ -157,7 +207,8 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
             }
             let node = &elector.node;
             admit_forwarded(&*state.volume()?, &message, &node.id, node.exposure.trusts_members())?;
-            state.call_here(&message, 0, &mut |_| {})
+            let client = 0;
+            state.call_here(&message, client, &mut |_| {})
         }
         PeerRequest::Remove(target) => encode(&state.remove_here(&target)?),
         PeerRequest::CheckUpload(target) => state.upload_here(&target).map(|_| Value::Null),
@@ -180,6 +231,7 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
     }
 }
 
+/// Dispatches a [`PeerRequest`].
 async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
     let result = match serde_json::from_slice(&body) {
         Err(error) => Err(usage(format!("{error}; do all nodes run the same version of cairn?"))),
@@ -187,14 +239,7 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
         Ok(PeerRequest::CheckCandidate { force }) => {
             server.blocking(move |elector| encode(&elector.check_candidate(force)?)).await
         }
-        Ok(PeerRequest::CheckWrites) => {
-            server
-                .blocking(|elector| {
-                    elector.check_candidate(false)?;
-                    encode(&elector.state.volume()?.probe_writes()?)
-                })
-                .await
-        }
+        Ok(PeerRequest::CheckWrites) => server.blocking(check_writes).await,
         Ok(PeerRequest::Settings { known }) => {
             let offer = move |elector: &Elector| {
                 let volume = elector.state.volume()?;
@@ -215,32 +260,12 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
         Ok(PeerRequest::FetchKeys) => {
             server.blocking(|elector| encode(&elector.fetch_keys()?)).await
         }
-        Ok(PeerRequest::Watermark) => {
-            if server.elector.node.leading_epoch().is_none() {
-                return Json(Reply::NotLeader);
-            }
-            match server.elector.state.volume() {
-                Ok(volume) if !volume.registry.is_passive() => {
-                    encode(&volume.vfs.journal().watermark())
-                }
-                _ => return Json(Reply::NotLeader),
-            }
-        }
-        Ok(PeerRequest::AwaitChange(known)) => match server.await_change(known).await {
+        Ok(PeerRequest::Watermark) => return Json(server.watermark()),
+        Ok(PeerRequest::AwaitChange(last_seen)) => match server.await_change(last_seen).await {
             Some(position) => encode(&position),
             None => return Json(Reply::NotLeader),
         },
-        Ok(request) => {
-            let permit = Arc::clone(&server.forwarded).acquire_owned().await;
-            if !server.elector.accepts_changes() {
-                return Json(Reply::NotLeader);
-            }
-            let run = move |elector: &Elector| {
-                let _permit = permit;
-                run_on_leader(elector, request)
-            };
-            server.blocking(run).await
-        }
+        Ok(request) => return Json(server.run_forwarded(request).await),
     };
     Json(result.into())
 }

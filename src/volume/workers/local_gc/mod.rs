@@ -47,12 +47,12 @@ const MAX_CANDIDATES: usize = 200_000;
 /// Earlier versions may take the cache's size divided by this. Like files that wait for their
 /// upload, the versions that no backend has may exceed that share.
 const CACHE_DIVISOR: u64 = 4;
-/// How long a full disk waits for the upload of the versions that only it has. The wait must
+/// The time that a full disk waits for the upload of the versions that only it has. The wait must
 /// end even while the upload progresses, because programs cannot write meanwhile.
-const UPLOAD_PATIENCE: Duration = Duration::from_secs(15);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Memory limit of the set of needed rows. Beyond that, some others stay too.
 const NEEDED_ROWS_BYTES: u64 = 8 << 20;
-/// How often the worker checks whether a pass is due.
+/// The interval at which the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between passes triggered by the amount of garbage or by unfinished work.
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
@@ -165,7 +165,7 @@ impl Collector {
             clock: Arc::clone(&volume.clock),
             created: volume.identity.created,
             interval: Duration::from_secs(config.collect_interval_s.max(1)),
-            trigger_bytes: config.collect_bytes.0.max(1),
+            trigger_bytes: u64::from(config.collect_bytes).max(1),
             runtime_settings: Arc::clone(&volume.runtime_settings),
             sole_copies: SoleCopies::new(&volume.replicator),
         }
@@ -180,7 +180,11 @@ impl Collector {
             last_pass: Instant::now(),
             released_bytes: 0,
             has_more_work: false,
-            interval: overdue::first_delay(self.since_noted_pass(), self.interval, self.interval),
+            interval: overdue::first_delay(
+                self.since_recorded_pass(),
+                self.interval,
+                self.interval,
+            ),
             commits: None,
             repeat_when_full: MIN_INTERVAL_WHEN_FULL,
             repeat_when_stuck: MIN_INTERVAL_WHEN_FULL,
@@ -192,6 +196,7 @@ impl Collector {
         })
     }
 
+    /// Runs a pass if one is due, and updates the intervals for the next.
     fn collect_if_due(&self, pacing: &mut Pacing) {
         let released_bytes = self.namespace.released_bytes() + self.store.aside_bytes();
         let garbage_bytes = released_bytes - pacing.released_bytes;
@@ -221,7 +226,7 @@ impl Collector {
                 pacing.released_bytes = released_bytes;
                 pacing.has_more_work = report.more;
                 pacing.commits = Some(commits);
-                self.note_pass();
+                self.record_pass();
             }
             Ok(None) => {}
             Err(failure) => {
@@ -290,16 +295,16 @@ impl Collector {
     }
 
     /// Returns the time since the last recorded pass, or else since the volume folder was created.
-    fn since_noted_pass(&self) -> Duration {
+    fn since_recorded_pass(&self) -> Duration {
         // An unreadable note is replaced after the next pass.
-        let noted = self.namespace.notes.read(&Note::LocalCollection).ok().flatten();
-        apart(noted.unwrap_or(self.created), self.clock.now())
+        let recorded = self.namespace.notes.read(&Note::LocalCollection).ok().flatten();
+        apart(recorded.unwrap_or(self.created), self.clock.now())
     }
 
     /// Records the time of a pass in the metadata. That change itself causes one more pass, so it
     /// is made only every [`NOTE_INTERVAL`].
-    fn note_pass(&self) {
-        if self.since_noted_pass() >= NOTE_INTERVAL
+    fn record_pass(&self) {
+        if self.since_recorded_pass() >= NOTE_INTERVAL
             && let Err(error) =
                 self.namespace.notes.write(&Note::LocalCollection, &self.clock.now())
         {
@@ -336,13 +341,14 @@ impl Collector {
             return Ok(Some(first.report));
         }
 
-        self.sole_copies.upload_within(UPLOAD_PATIENCE).map_err(failed)?;
+        self.sole_copies.upload_within(UPLOAD_TIMEOUT).map_err(failed)?;
         Ok(Some(match self.run_pass(Attempt::Last)? {
             Some(second) => first.report.followed_by(second.report),
             None => CollectReport { more: true, ..first.report },
         }))
     }
 
+    /// Runs the four steps of a pass. Returns `None` under the same conditions as [`Self::collect`].
     fn run_pass(&self, attempt: Attempt) -> Result<Option<Pass>> {
         // The space reserve is left for the user's deletions. A pass starts by itself when space runs
         // low, so the program that is filling the disk would take whatever was released here.
@@ -368,8 +374,9 @@ impl Collector {
 
         // During shutdown, treat every block as live so that the sweep ends quickly.
         let live = |id: &Cid| marks.contains(id) || self.shutdown.is_triggered();
-        let mut persist =
-            || self.namespace.engine().persist().map_err(|e| StoreError::Index(e.to_string()));
+        let mut persist = || {
+            self.namespace.engine().persist().map_err(|error| StoreError::Index(error.to_string()))
+        };
         let named = || staged_files(&self.namespace);
         let report = collection.run(&live, &named, &mut persist).map_err(failed)?;
 
@@ -416,15 +423,7 @@ impl Collector {
     fn mark(&self, attempt: Attempt) -> Result<Marked, Stop> {
         let stats = self.namespace.stats();
         let mut mark = Mark::new(stats.blocks_estimate());
-        // A staged file's base is normally its inode's content. Mark it anyway in case they differ.
-        for (_, staged) in self.namespace.staged().map_err(failed)? {
-            if let Some(base) = staged.base {
-                // A cache may hold only part of the base, as with any pin.
-                let is_cache = self.store.budget().is_some();
-                let record = if is_cache { self.namespace.content(&base) } else { Ok(None) };
-                self.mark_content(&mut mark, &base, record.map_err(failed)?.as_ref())?;
-            }
-        }
+        self.mark_staged_bases(&mut mark)?;
 
         let has_points = self.namespace.points.list().newest().is_some();
         let mut droppable = has_points.then(HashSet::new);
@@ -465,6 +464,18 @@ impl Collector {
         Ok(Marked { live: mark.into_marks(), droppable, versions })
     }
 
+    /// Marks the base of each staged file. It is normally its inode's content, but the two may differ.
+    fn mark_staged_bases(&self, mark: &mut Mark) -> Result<(), Stop> {
+        for (_, staged) in self.namespace.staged().map_err(failed)? {
+            let Some(base) = staged.base else { continue };
+            // A cache may hold only part of the base, as with any pin.
+            let is_cache = self.store.budget().is_some();
+            let record = if is_cache { self.namespace.content(&base) } else { Ok(None) };
+            self.mark_content(mark, &base, record.map_err(failed)?.as_ref())?;
+        }
+        Ok(())
+    }
+
     fn retention(&self) -> Retention<'_> {
         Retention::new(&self.namespace, self.replicator.machine().locations())
     }
@@ -476,6 +487,7 @@ impl Collector {
         record.is_here() || !matches!(self.store.locate(root), Ok(None))
     }
 
+    /// Creates the selector of earlier versions, with the space that the disk and the cache can spare.
     fn selector(&self, attempt: Attempt) -> Result<Selector<'_>> {
         let usage = self.store.usage().map_err(failed)?;
         let spare_bytes = usage.available_bytes.checked_sub(low_space_bytes(&usage));
@@ -500,7 +512,8 @@ impl Collector {
 
     /// Marks the blocks of unreferenced content, skipping those that are absent.
     fn mark_local_blocks(&self, mark: &mut Mark, root: &Cid) -> Result<(), Stop> {
-        mark.content(root, true, &mut |id| {
+        let partial = true;
+        mark.content(root, partial, &mut |id| {
             if self.shutdown.is_triggered() {
                 return Err(Stop::Shutdown);
             }
@@ -516,6 +529,7 @@ impl Collector {
         })
     }
 
+    /// Marks the blocks of live content.
     fn mark_content(
         &self,
         mark: &mut Mark,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::metadata::RestorePoint;
 
 const HOUR_S: u64 = 3600;
-/// How many points stay of each hour, among those that precede a burst of changes.
+/// The number of points that stay of each hour, among those that precede a burst of changes.
 const KEPT_PER_HOUR: usize = 6;
 /// A state that lasted this long counts as one before a burst. At most [`KEPT_PER_HOUR`] of them
 /// begin in an hour, so all stay.

@@ -40,6 +40,14 @@ pub(super) struct Suspect {
     pub is_mass_change: bool,
 }
 
+/// A point that has lost at least as many files as ordinary work explains.
+struct Candidate<'p> {
+    point: &'p RestorePoint,
+    lost_files: u64,
+    /// The loss beyond the drift, in a unit that serves only for comparison.
+    excess: u128,
+}
+
 /// Returns the suspect among the listed `points` at the mounted time `now_s`.
 fn suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Suspect> {
     let candidates = points.iter().filter(|point| !point.is_judged).filter_map(|point| {
@@ -48,10 +56,10 @@ fn suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Sus
         let age_s = now_s.saturating_sub(point.end.map_or(now_s, |end| end.mounted_s));
         let drift = u128::from(point.files) * u128::from(age_s);
         let loss = u128::from(lost_files) * u128::from(DAILY_DRIFT_SHARE * DAY_S);
-        Some((loss.checked_sub(drift)?, point, lost_files))
+        Some(Candidate { point, lost_files, excess: loss.checked_sub(drift)? })
     });
-    let (_, point, lost_files) =
-        candidates.max_by_key(|(excess, point, _)| (*excess, point.number))?;
+    let Candidate { point, lost_files, .. } =
+        candidates.max_by_key(|candidate| (candidate.excess, candidate.point.number))?;
 
     let is_mass_change = lost_files >= point.files / LOST_SHARE;
     (lost_files >= MIN_LOST_FILES).then_some(Suspect {
@@ -131,8 +139,14 @@ pub(super) struct LossWatch {
     lost: FileCounts,
     counted_at: Option<TreeState>,
     paused_until: Option<Instant>,
-    /// The number of requests, and when it was first seen.
-    last_request: Option<(u64, Instant)>,
+    last_request: Option<RequestCount>,
+}
+
+/// A value of the request counter, and the time at which it was first seen.
+#[derive(Clone, Copy)]
+struct RequestCount {
+    requests: u64,
+    first_seen: Instant,
 }
 
 impl LossWatch {
@@ -142,10 +156,10 @@ impl LossWatch {
         let state = TreeState::of(vfs);
         let now = Instant::now();
         let requested = match self.last_request {
-            Some((requests, first_seen)) if requests == state.requests => first_seen,
+            Some(RequestCount { requests, first_seen }) if requests == state.requests => first_seen,
             _ => now,
         };
-        self.last_request = Some((state.requests, requested));
+        self.last_request = Some(RequestCount { requests: state.requests, first_seen: requested });
         if self.counted_at == Some(state) {
             return Ok(true);
         }

@@ -1,5 +1,10 @@
 //! Creates automatic restore points when the tree comes to rest and while it changes, and removes
 //! them as they age.
+//!
+//! A point is created when the tree has been quiet for a while, so that it precedes the next burst of
+//! changes, and periodically while changes continue. Before an expired point is removed, the worker
+//! checks whether many files have been lost since. Such a *mass change* may be an accident or an
+//! attack, so the point before it is held and the user is warned.
 
 mod expiry;
 pub(crate) mod mass_change;
@@ -12,7 +17,7 @@ use parking_lot::RwLock;
 
 use self::mass_change::{LossWatch, Suspect};
 use crate::config::{RestorePointsConfig, RuntimeSettings};
-use crate::metadata::{MetadataError, Namespace, PointKind, RestorePoint};
+use crate::metadata::{MetadataError, Namespace, PointKind, Points, RestorePoint};
 use crate::replication::{Events, HeldCopies, Registry, Replicator, WholePoints};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::store::LocalStore;
@@ -33,7 +38,7 @@ const BURST_GRACE: Duration = Duration::from_mins(1);
 
 /// The changes since the newest point, as far as polling shows them.
 #[derive(Default)]
-struct Unsaved {
+struct UnsavedChanges {
     changes: u64,
     commits: u64,
     /// When the first change was seen.
@@ -42,7 +47,7 @@ struct Unsaved {
     latest: Option<Instant>,
 }
 
-impl Unsaved {
+impl UnsavedChanges {
     fn poll(&mut self, vfs: &Vfs) {
         let changes = vfs.bursts().changes();
         let commits = vfs.namespace().commits();
@@ -65,6 +70,17 @@ impl Unsaved {
     }
 }
 
+/// The state that the worker thread keeps between polls.
+struct WorkerState {
+    mountpoint: Option<PathBuf>,
+    last_sweep: Option<Instant>,
+    unsaved: UnsavedChanges,
+    watch: LossWatch,
+    held_copies: HeldCopies,
+    /// The points as of the last invalidation of their listings.
+    listed: Arc<Points>,
+}
+
 /// Maintains the automatic restore points of a volume.
 pub(crate) struct RestorePointKeeper {
     namespace: Arc<Namespace>,
@@ -79,7 +95,7 @@ pub(crate) struct RestorePointKeeper {
     shutdown: Shutdown,
     config: RestorePointsConfig,
     /// The creation of the volume folder, from which the first interval counts.
-    began: Timestamp,
+    created: Timestamp,
     dir: PathBuf,
 }
 
@@ -97,7 +113,7 @@ impl RestorePointKeeper {
             runtime_settings: Arc::clone(&volume.runtime_settings),
             shutdown: volume.shutdown.clone(),
             config: volume.restore_points,
-            began: volume.identity.created,
+            created: volume.identity.created,
             dir: volume.dir.clone(),
         }
     }
@@ -115,46 +131,59 @@ impl RestorePointKeeper {
 
         let activity = self.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
-        let mut last_sweep = None::<Instant>;
-        let mut unsaved = Unsaved::default();
-        let mut watch = LossWatch::default();
-        let mut held_copies = HeldCopies::new(&self.replicator);
-        let mut listed = self.namespace.points.list();
+        let mut state = WorkerState {
+            mountpoint,
+            last_sweep: None,
+            unsaved: UnsavedChanges::default(),
+            watch: LossWatch::default(),
+            held_copies: HeldCopies::new(&self.replicator),
+            listed: self.namespace.points.list(),
+        };
 
-        Worker::new("cairn-points").every(schedule, move || {
-            let Some(vfs) = self.vfs.upgrade() else { return Next::Continue };
-            if self.registry.is_fenced() {
-                return Next::Continue;
+        Worker::new("cairn-points").every(schedule, move || match self.poll(&mut state) {
+            Ok(()) => Next::Continue,
+            Err(error) => {
+                tracing::warn!(%error, "cannot maintain the restore points; retrying");
+                Next::Backoff(RETRY_DELAY)
             }
-
-            let finished = vfs.finish_restore_point().map_err(failed);
-            let created = finished.and_then(|()| self.create_if_due(&vfs, &mut unsaved));
-
-            // Removal frees space, so it runs even if the creation has failed.
-            let advanced = self.advance_whole_points();
-            let removed = self.judge_and_expire(&vfs, &mut watch, mountpoint.as_deref());
-            let replicated = held_copies.step().map_err(failed);
-            let mut result = removed.and(created).and(advanced).and(replicated);
-
-            let points = self.namespace.points.list();
-            if !Arc::ptr_eq(&listed, &points) {
-                listed = points;
-                vfs.invalidate_point_listings();
-            }
-            drop(vfs);
-
-            if result.is_ok() && last_sweep.is_none_or(|last| last.elapsed() >= SWEEP_INTERVAL) {
-                if last_sweep.is_some() {
-                    result = self.namespace.points.save_mounted_time().map_err(failed);
-                }
-                result = result.and_then(|()| self.sweep());
-                last_sweep = Some(Instant::now());
-            }
-
-            let Err(error) = result else { return Next::Continue };
-            tracing::warn!(%error, "cannot maintain the restore points; retrying");
-            Next::Backoff(RETRY_DELAY)
         })
+    }
+
+    /// Creates, advances and removes the points that are due, and sweeps at intervals.
+    fn poll(&self, state: &mut WorkerState) -> Result<()> {
+        let Some(vfs) = self.vfs.upgrade() else { return Ok(()) };
+        if self.registry.is_fenced() {
+            return Ok(());
+        }
+
+        let finished = vfs.finish_restore_point().map_err(failed);
+        let created = finished.and_then(|()| self.create_if_due(&vfs, &mut state.unsaved));
+
+        // Removal frees space, so it runs even if the creation has failed.
+        let advanced = self.advance_whole_points();
+        let removed = self.expire_points(&vfs, &mut state.watch, state.mountpoint.as_deref());
+        let replicated = state.held_copies.step().map_err(failed);
+
+        let points = self.namespace.points.list();
+        if !Arc::ptr_eq(&state.listed, &points) {
+            state.listed = points;
+            vfs.invalidate_point_listings();
+        }
+        drop(vfs);
+
+        removed.and(created).and(advanced).and(replicated)?;
+        self.sweep_if_due(&mut state.last_sweep)
+    }
+
+    fn sweep_if_due(&self, last_sweep: &mut Option<Instant>) -> Result<()> {
+        let saved = match last_sweep {
+            Some(last) if last.elapsed() < SWEEP_INTERVAL => return Ok(()),
+            Some(_) => self.namespace.points.save_mounted_time().map_err(failed),
+            None => Ok(()),
+        };
+        let swept = saved.and_then(|()| self.sweep());
+        *last_sweep = Some(Instant::now());
+        swept
     }
 
     fn advance_whole_points(&self) -> Result<()> {
@@ -166,7 +195,8 @@ impl RestorePointKeeper {
 
     /// Returns whether the interval has passed since the newest point.
     fn is_overdue(&self, interval: Duration) -> bool {
-        let last = self.namespace.points.list().all.last().map_or(self.began, |last| last.created);
+        let last =
+            self.namespace.points.list().all.last().map_or(self.created, |last| last.created);
         // The distance also counts backwards, so that a clock that was set back stops nothing.
         Duration::from_nanos(self.clock.now().as_nanos().abs_diff(last.as_nanos())) >= interval
     }
@@ -182,7 +212,7 @@ impl RestorePointKeeper {
         Ok(())
     }
 
-    fn create_if_due(&self, vfs: &Vfs, unsaved: &mut Unsaved) -> Result<()> {
+    fn create_if_due(&self, vfs: &Vfs, unsaved: &mut UnsavedChanges) -> Result<()> {
         unsaved.poll(vfs);
         let Some(interval) = self.config.interval() else { return Ok(()) };
         let Some(since) = unsaved.since else { return Ok(()) };
@@ -227,8 +257,8 @@ impl RestorePointKeeper {
             point => point.map_err(failed)?,
         };
 
-        let word = |path: &Path| shell_word(&path.to_string_lossy());
-        let target = mountpoint.map_or_else(|| format!("/ --volume {}", word(&self.dir)), word);
+        let quoted = |path: &Path| shell_word(&path.to_string_lossy());
+        let target = mountpoint.map_or_else(|| format!("/ --volume {}", quoted(&self.dir)), quoted);
         let name = point.name();
         let lost = grouped(change.lost_files);
         let total = grouped(point.files);
@@ -245,11 +275,11 @@ impl RestorePointKeeper {
 
     pub fn remove_expired(&self) -> Result<()> {
         let Some(vfs) = self.vfs.upgrade() else { return Ok(()) };
-        self.judge_and_expire(&vfs, &mut LossWatch::default(), None)
+        self.expire_points(&vfs, &mut LossWatch::default(), None)
     }
 
     /// Looks for a mass change, and then removes the points that have expired and do not precede one.
-    fn judge_and_expire(
+    fn expire_points(
         &self,
         vfs: &Vfs,
         watch: &mut LossWatch,

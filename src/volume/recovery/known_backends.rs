@@ -1,0 +1,97 @@
+//! Matches the backend that the user named for a recovery with those that the checkpoint lists.
+//!
+//! The user may reach a backend under a new address, such as a disk at another mount point. It is
+//! recognised by its id, its address or its marker, and the list is corrected accordingly.
+
+use crate::backends::BackendSpec;
+use crate::metadata::{BackendRecord, MetadataError, Namespace};
+use crate::types::error::{Result, usage};
+use crate::types::{BackendId, Timestamp};
+
+/// The relation of a checkpoint's backend to the one that the user named, judged by their markers.
+#[derive(PartialEq, Eq)]
+pub(super) enum MarkerMatch {
+    /// The markers differ, or one is unknown.
+    OtherBackend,
+    /// It has the same marker, and still responds at the address in the checkpoint.
+    Alias,
+    /// It has the same marker, and no longer responds at that address.
+    Relocated,
+}
+
+/// The backends of a recovered volume.
+pub(in crate::volume) struct KnownBackends {
+    pub specs: Vec<BackendSpec>,
+    /// The backend whose address differs from the one in the checkpoint.
+    moved: Option<BackendId>,
+    /// Backends that the checkpoint lists at that new address, which are therefore aliases.
+    dropped: Vec<BackendId>,
+}
+
+impl KnownBackends {
+    /// Finds the backend that the user named among the checkpoint's `specs`: by the id in the URL,
+    /// by its address, or by its marker. Otherwise it is added.
+    pub(super) fn with_source(
+        url: &str,
+        named: &BackendSpec,
+        mut specs: Vec<BackendSpec>,
+        by_marker: &dyn Fn(&BackendSpec) -> MarkerMatch,
+    ) -> Result<Self> {
+        let mut moved = None;
+        let mut dropped = Vec::new();
+        let given = BackendSpec::given_id(url).map_err(usage)?;
+        let by_id = specs.iter().position(|known| Some(&known.id) == given.as_ref());
+        let by_address = || specs.iter().position(|known| known.is_same_place(named));
+        let relocated =
+            || specs.iter().position(|known| by_marker(known) == MarkerMatch::Relocated);
+        if let Some(index) = by_id.or_else(by_address).or_else(relocated) {
+            let known = &mut specs[index];
+            if known.is_same_place(named) {
+                *known = known.with_auth_of(named);
+            } else {
+                let id = known.id.clone();
+                *known = known.moved_to(named);
+                let aliases =
+                    specs.iter().filter(|alias| alias.is_same_place(named) && alias.id != id);
+                dropped.extend(aliases.map(|alias| alias.id.clone()));
+                specs.retain(|spec| !dropped.contains(&spec.id));
+                moved = Some(id);
+            }
+        } else if specs.iter().all(|known| by_marker(known) == MarkerMatch::OtherBackend) {
+            let taken: Vec<_> = specs.iter().map(|known| known.id.clone()).collect();
+            let added = BackendSpec::parse(url, &taken).map_err(usage)?;
+            let known = taken.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            tracing::warn!(
+                backend = %added.id, %known,
+                "the volume does not know this backend, so it is added; if it is a known one at a \
+                 new address, recover into a new folder with id=ID in the URL"
+            );
+            specs.push(added);
+        }
+
+        // The checkpoint may predate the backend's conversion.
+        for spec in
+            specs.iter_mut().filter(|spec| named.is_encrypted() && spec.is_same_place(named))
+        {
+            *spec = spec.encrypted();
+        }
+        Ok(Self { specs, moved, dropped })
+    }
+
+    pub(super) fn forget_dropped(&self, namespace: &Namespace) -> Result<(), MetadataError> {
+        self.dropped.iter().try_for_each(|id| namespace.forget_backend(id).map(drop))
+    }
+
+    /// A backend at a new address may be an incomplete copy, so its copies are verified.
+    pub(super) fn distrust_moved(
+        &self,
+        namespace: &Namespace,
+        now: Timestamp,
+    ) -> Result<(), MetadataError> {
+        let record = BackendRecord { trusted_since: now, ..BackendRecord::default() };
+        match &self.moved {
+            Some(id) => namespace.set_backend_record(id, Some(&record)),
+            None => Ok(()),
+        }
+    }
+}
