@@ -585,6 +585,7 @@ pub(crate) fn create(
     let lock = Lock::shared_when_free(target.store.as_ref(), progress)?;
     target.repair_config(OldConfig::Upgrade)?;
     target.repair_heads(HeadRepair::MissingCopies)?;
+    // Without the private key, the indexes come from plain copies on this machine.
     let cache = (!target.can_read()).then_some(source.cache);
     let mut index = Index::load_with_cache(target, cache, RebuiltIndexes::Store)?;
     let unavailable_parts = index.suspect_unavailable(target)?;
@@ -616,6 +617,7 @@ pub(crate) fn create(
     manifest.unreadable_files = unreadable.count;
     let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
     let had_all_blocks = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
+    // A backup that equals the earlier one gets no head of its own.
     let mut head_bytes = 0;
     if let Some((earlier_id, earlier_fingerprint)) = &options.unless_same_as
         && had_all_blocks

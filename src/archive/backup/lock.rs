@@ -3,7 +3,7 @@
 //! A lock is an object named `MODE-MACHINE-PID-NONCE`. A process stores its lock and then lists the
 //! others, so of two conflicting processes at least one sees the other. Locks do not expire: a
 //! process that ended is detected on its own machine, and elsewhere needs `cairn backup unlock`.
-//! Where the keys allow no deletions, a second object that ends in `-released` cancels a lock.
+//! If the keys allow no deletions, a second object that ends in `-released` cancels a lock.
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;

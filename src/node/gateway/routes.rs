@@ -26,7 +26,7 @@ use crate::content::ipld;
 use crate::node::auth::role::require_role;
 use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::{CidPolicy, Source};
-use crate::types::{WideCid, path_in_url};
+use crate::types::{Cid, WideCid, path_in_url};
 
 /// Returns the gateway's router. `/files` is served only if the gateway has a file tree.
 pub(crate) fn router(gateway: Gateway) -> Router {
@@ -101,12 +101,17 @@ async fn by_cid(
             .insert(CONTENT_LOCATION, header_value(&format!("{path}?{rest}format={name}"))?);
     }
 
-    let roots: Vec<String> = roots.iter().map(ToString::to_string).collect();
-    response_headers
-        .insert(HeaderName::from_static("x-ipfs-roots"), header_value(&roots.join(","))?);
-    response_headers.insert(HeaderName::from_static("x-ipfs-path"), header_value(&path)?);
-    response_headers.insert(VARY, HeaderValue::from_static("Accept"));
+    set_path_headers(response_headers, &path, &roots)?;
     Ok(response)
+}
+
+/// Sets the headers that tell caches which path was served, and through which CIDs.
+fn set_path_headers(headers: &mut HeaderMap, path: &str, roots: &[Cid]) -> Result<(), HttpError> {
+    let roots: Vec<String> = roots.iter().map(ToString::to_string).collect();
+    headers.insert(HeaderName::from_static("x-ipfs-roots"), header_value(&roots.join(","))?);
+    headers.insert(HeaderName::from_static("x-ipfs-path"), header_value(path)?);
+    headers.insert(VARY, HeaderValue::from_static("Accept"));
+    Ok(())
 }
 
 /// Responds in a format that is not trustless: a tar archive, an IPLD block, a file or a listing.

@@ -65,6 +65,41 @@ fn begin_section(out: &mut Vec<u8>, cid: &[u8], len: usize) {
     out.extend(cid);
 }
 
+/// The sections of one write to a pack.
+struct Frames<'b> {
+    buffer: Vec<u8>,
+    /// The data of a last, large block, which is written from its own memory.
+    uncopied: &'b [u8],
+}
+
+impl<'b> Frames<'b> {
+    fn reusing(mut buffer: Vec<u8>) -> Self {
+        buffer.clear();
+        Self { buffer, uncopied: &[] }
+    }
+
+    fn len(&self) -> u64 {
+        (self.buffer.len() + self.uncopied.len()) as u64
+    }
+
+    /// Returns whether no further section may be added.
+    fn is_full(&self) -> bool {
+        !self.uncopied.is_empty() || self.buffer.len() >= WRITE_BYTES
+    }
+
+    /// Adds the section of a block, and returns the offset of its data within the write.
+    fn push(&mut self, block: &'b Block) -> u64 {
+        begin_section(&mut self.buffer, &block.cid.to_bytes(), block.data.len());
+        let data_start = self.buffer.len() as u64;
+        if block.data.len() > MAX_COPIED_BYTES {
+            self.uncopied = &block.data;
+        } else {
+            self.buffer.extend_from_slice(&block.data);
+        }
+        data_start
+    }
+}
+
 /// A pack that is still being appended to, or that is full and not yet synced.
 struct OpenPack {
     id: SegmentId,
@@ -258,19 +293,12 @@ impl PackWriter {
     ) -> Result<usize> {
         let mut pack = self.take_open_pack(state)?;
 
-        let mut buf = std::mem::take(&mut state.frames);
-        buf.clear();
+        let mut frames = Frames::reusing(std::mem::take(&mut state.frames));
         let mut fresh: HashMap<Cid, Location> = HashMap::new();
         let mut unindexed = Vec::new();
         let mut count = 0;
-
-        // The data of a last, large block, which is written from its own memory.
-        let mut uncopied: &[u8] = &[];
         for block in blocks {
-            if !uncopied.is_empty()
-                || buf.len() >= WRITE_BYTES
-                || pack.len + buf.len() as u64 >= self.pack_bytes
-            {
+            if frames.is_full() || pack.len + frames.len() >= self.pack_bytes {
                 break;
             }
 
@@ -278,17 +306,9 @@ impl PackWriter {
             let location = match existing {
                 Some(location) if if_pending == IfPending::Skip => location,
                 _ => {
-                    begin_section(&mut buf, &block.cid.to_bytes(), block.data.len());
-                    let data_start = buf.len() as u64;
-                    if block.data.len() > MAX_COPIED_BYTES {
-                        uncopied = &block.data;
-                    } else {
-                        buf.extend_from_slice(&block.data);
-                    }
-
-                    let len = block.data.len() as u32;
+                    let offset = pack.len + frames.push(block);
                     let location =
-                        Location { segment: pack.id, offset: pack.len + data_start, len };
+                        Location { segment: pack.id, offset, len: block.data.len() as u32 };
                     fresh.insert(block.cid, location);
                     unindexed.push(IndexChange::Put(block.cid, location));
                     location
@@ -298,7 +318,7 @@ impl PackWriter {
             count += 1;
         }
 
-        let written = self.write(&mut pack, &buf, uncopied);
+        let written = self.write(&mut pack, &frames.buffer, frames.uncopied);
         failpoint::reach("store.pack.appended");
         state.open = Some(pack);
         written?;
@@ -306,11 +326,11 @@ impl PackWriter {
 
         let metrics = telemetry::metrics();
         metrics.store_packs_appended.inc_by(unindexed.len() as u64);
-        let bytes = (buf.len() + uncopied.len()) as u64;
+        let bytes = frames.len();
         metrics.store_bytes_written.inc_by(bytes);
         state.unindexed.append(&mut unindexed);
         state.appended += bytes;
-        state.frames = buf;
+        state.frames = frames.buffer;
         Ok(count)
     }
 
