@@ -17,7 +17,7 @@ use crate::runtime::Bridge;
 use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{Suggestion, counted};
 
-/// How long the listing may go without a response.
+/// The time after which a listing without a response fails.
 const SILENCE: Duration = Duration::from_mins(2);
 
 /// Returns whether a request of this handle has met an archived object.
@@ -25,8 +25,14 @@ pub(crate) fn has_met_archived(backend: &dyn Backend) -> bool {
     backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
 }
 
-/// Writes the paths of all archived objects to a new file, one in a line. Also returns their number.
-fn write_list(spec: &BackendSpec) -> Result<(PathBuf, u64)> {
+/// A file that lists the archived objects, one path in a line.
+struct ThawList {
+    path: PathBuf,
+    count: u64,
+}
+
+/// Writes the paths of all archived objects to a new temporary file, which is kept.
+fn write_list(spec: &BackendSpec) -> Result<ThawList> {
     let folder = open_folder(&spec.read_only()).map_err(failed)?;
     let folder = folder.ok_or_else(|| failed("the backend has no objects"))?;
     let file = tempfile::Builder::new().prefix("cairn-thaw-").suffix(".txt").tempfile();
@@ -43,7 +49,7 @@ fn write_list(spec: &BackendSpec) -> Result<(PathBuf, u64)> {
     listed.map_err(failed)?.map_err(failed)?;
 
     let (_, path) = file.keep().map_err(failed)?;
-    Ok((path, count))
+    Ok(ThawList { path, count })
 }
 
 /// Returns the error of a command that needs archived objects of `backend`, which is at `spec`.
@@ -53,9 +59,9 @@ pub(crate) fn archived_error(code: ErrorCode, spec: &BackendSpec, backend: &dyn 
         _ => "rclone backend restore REMOTE:BUCKET/PREFIX -o priority=Bulk -o lifetime=7",
     });
     let (objects, thaw) = match write_list(spec) {
-        Ok((list, count)) => (
+        Ok(ThawList { path, count }) => (
             counted(count, "archived object", "archived objects"),
-            thaw.words("--files-from").path(&list),
+            thaw.words("--files-from").path(&path),
         ),
         Err(error) => {
             tracing::warn!(%error, "cannot list the archived objects, so all must be thawed");

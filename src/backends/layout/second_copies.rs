@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::backends::error::Result;
 use crate::types::{Block, Cid};
 
-/// What a read of every copy of a block has found.
+/// The result of reading every copy of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Copies {
     /// The data of a copy that matches the CID.

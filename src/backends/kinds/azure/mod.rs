@@ -15,7 +15,7 @@ use url::Url;
 
 use self::checksum::Md5Transport;
 use super::object::open::open_store;
-use super::object::settings::{CommonSettings, object_store_config};
+use super::object::settings::{Client, CommonSettings, object_store_config};
 use super::object::{Description, Store};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -106,7 +106,7 @@ impl AzureSettings {
             Some(AzureKey::Sas(token)) => builder.sas_token(token.expose().trim_start_matches('?')),
             None => builder,
         };
-        let (operator, transport) = self.common.operator(builder, &self.location())?;
+        let Client { operator, transport } = self.common.operator(builder, &self.location())?;
         let operator = Md5Transport::new(transport.clone(), self.account(), key).serve(operator);
         let description = Description {
             kind: "azblob",

@@ -26,7 +26,7 @@ const WRITE_BYTES: usize = 32 << 10;
 const SECTOR_BYTES: usize = 4096;
 
 /// Maps a missing file to `None`.
-fn optional<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+fn none_if_missing<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
     match result {
         Err(Errno::NOENT) => Ok(None),
         result => result.map(Some),
@@ -39,8 +39,8 @@ fn open(root: &Root, name: &str, flags: OFlags) -> Result<File, Errno> {
     rustix::fs::openat(&root.dir, path, flags, Mode::RUSR | Mode::WUSR).map(File::from)
 }
 
-fn folder(root: &Root) -> Result<Option<OwnedFd>, Errno> {
-    optional(open_dir(&root.dir, FOLDER))
+fn open_folder(root: &Root) -> Result<Option<OwnedFd>, Errno> {
+    none_if_missing(open_dir(&root.dir, FOLDER))
 }
 
 /// Creates a segment durably. Returns `false` if it already exists.
@@ -76,7 +76,8 @@ fn append(
     data: &[u8],
     successor: &str,
 ) -> Result<bool, Errno> {
-    let is_last = || optional(open(root, successor, OFlags::PATH)).map(|found| found.is_none());
+    let is_last =
+        || none_if_missing(open(root, successor, OFlags::PATH)).map(|file| file.is_none());
     if !is_last()? {
         return Ok(false);
     }
@@ -89,7 +90,7 @@ fn append(
 }
 
 fn read(root: &Root, name: &str, len: u64) -> Result<Option<Bytes>, Errno> {
-    let Some(file) = optional(open(root, name, OFlags::RDONLY))? else { return Ok(None) };
+    let Some(file) = none_if_missing(open(root, name, OFlags::RDONLY))? else { return Ok(None) };
     let mut data = Vec::new();
     match (&file).take(len).read_to_end(&mut data).map_err(|error| errno_of(&error)) {
         Ok(_) => Ok(Some(data.into())),
@@ -114,29 +115,31 @@ fn read_by_sector(root: &Root, file: &File, len: u64) -> Result<Bytes, Errno> {
 }
 
 fn list(root: &Root) -> Result<Vec<(String, u64)>, Errno> {
-    let Some(dir) = folder(root)? else { return Ok(Vec::new()) };
-    let mut found = Vec::new();
+    let Some(dir) = open_folder(root)? else { return Ok(Vec::new()) };
+    let mut segments = Vec::new();
     for name in entries(&dir)? {
-        let stat = optional(rustix::fs::statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW))?;
+        let stat = none_if_missing(rustix::fs::statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW))?;
         if let Some(stat) = stat
             && FileType::from_raw_mode(stat.st_mode).is_file()
         {
-            found.push((name, stat.st_size.cast_unsigned()));
+            segments.push((name, stat.st_size.cast_unsigned()));
         }
     }
-    Ok(found)
+    Ok(segments)
 }
 
 /// Deletes segments without syncing the directory. A segment that reappears after a crash is
 /// obsolete, and is deleted again.
 fn delete(root: &Root, names: &[String]) -> Result<(), Errno> {
-    let Some(dir) = folder(root)? else { return Ok(()) };
-    let unlink = |name| optional(rustix::fs::unlinkat(&dir, name, AtFlags::empty())).map(drop);
+    let Some(dir) = open_folder(root)? else { return Ok(()) };
+    let unlink =
+        |name| none_if_missing(rustix::fs::unlinkat(&dir, name, AtFlags::empty())).map(drop);
     names.iter().try_for_each(unlink)
 }
 
 impl DirBackend {
-    async fn in_journal<T: Send + 'static>(
+    /// Runs `work` on a blocking thread, after checking the root. `action` is for error messages.
+    async fn run_in_journal<T: Send + 'static>(
         &self,
         action: &'static str,
         work: impl FnOnce(&Root) -> Result<T, Errno> + Send + 'static,
@@ -159,7 +162,7 @@ impl JournalStore for DirBackend {
     async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
         self.refuse_writes()?;
         let name = name.to_owned();
-        self.in_journal("write", move |root| create(root, &name, &data)).await
+        self.run_in_journal("write", move |root| create(root, &name, &data)).await
     }
 
     async fn append_to_segment(
@@ -172,21 +175,22 @@ impl JournalStore for DirBackend {
         self.refuse_writes()?;
         let name = name.to_owned();
         let successor = successor.to_owned();
-        self.in_journal("write", move |root| append(root, &name, offset, &data, &successor)).await
+        self.run_in_journal("write", move |root| append(root, &name, offset, &data, &successor))
+            .await
     }
 
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let name = name.to_owned();
-        self.in_journal("read", move |root| read(root, &name, len)).await
+        self.run_in_journal("read", move |root| read(root, &name, len)).await
     }
 
     async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
-        self.in_journal("list", list).await
+        self.run_in_journal("list", list).await
     }
 
     async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.refuse_writes()?;
         let names = names.to_vec();
-        self.in_journal("trim", move |root| delete(root, &names)).await
+        self.run_in_journal("trim", move |root| delete(root, &names)).await
     }
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsFd;
 
-use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::errno::errno_of;
@@ -48,18 +48,19 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
 
 /// Returns the names that start with `prefix`, sorted.
 pub(super) fn list(root_dir: &Root, prefix: &str) -> Result<Vec<(String, Cid)>> {
-    let mut found = Vec::new();
-    walk(root_dir, "", prefix, 0, &mut found)?;
-    found.sort();
-    Ok(found)
+    let mut names = Vec::new();
+    walk(root_dir, "", prefix, 0, &mut names)?;
+    names.sort();
+    Ok(names)
 }
 
+/// Appends the names below `folder` that start with `prefix`. `depth` is the folder's nesting level.
 fn walk(
     root_dir: &Root,
     folder: &str,
     prefix: &str,
     depth: usize,
-    found: &mut Vec<(String, Cid)>,
+    names: &mut Vec<(String, Cid)>,
 ) -> Result<()> {
     let fail = |errno| root_dir.fail("list the names of", errno);
     let dir = match open_dir(&root_dir.names, if folder.is_empty() { "." } else { folder }) {
@@ -84,12 +85,12 @@ fn walk(
             Err(Errno::NOENT | Errno::LOOP) => continue,
             other => other.map_err(fail)?,
         };
-        match rustix::fs::FileType::from_raw_mode(stat.st_mode) {
-            rustix::fs::FileType::Directory if depth < DEPTH_MAX => {
-                walk(root_dir, &name, prefix, depth + 1, found)?;
+        match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Directory if depth < DEPTH_MAX => {
+                walk(root_dir, &name, prefix, depth + 1, names)?;
             }
-            rustix::fs::FileType::RegularFile if name.starts_with(prefix) => {
-                found.extend(read(root_dir, &name)?.map(|cid| (name, cid)));
+            FileType::RegularFile if name.starts_with(prefix) => {
+                names.extend(read(root_dir, &name)?.map(|cid| (name, cid)));
             }
             _ => {}
         }
@@ -98,6 +99,7 @@ fn walk(
     Ok(())
 }
 
+/// Reads the value of a name. Returns `None` if its file is missing.
 fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(&root_dir.names, name, flags, Mode::empty()) {

@@ -11,7 +11,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use crate::backends::error::{BackendError, ErrorKind, Result};
 
-/// How long a batch waits for the items that are still being prepared.
+/// The time for which a batch waits for the items that are still being prepared.
 const MAX_DELAY: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -19,13 +19,13 @@ use super::batch::Batcher;
 use super::catalog::{Catalog, Submission};
 use super::chain::Chain;
 use super::health::Standing;
-use super::piece::{self, HEADER_LEN};
+use super::piece::{self, HEADER_LEN, Piece};
 use super::provider::{Polling, Provider};
 use super::settings::FilecoinSettings;
 use super::signer::{Permission, Scope, Signer};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::kinds::object::Extension;
-use crate::backends::kinds::object::adapter::Objects;
+use crate::backends::kinds::object::adapter::{ObjectEntry, Objects};
 use crate::backends::layout::pack::is_pack;
 use crate::backends::marker::MARKER;
 use crate::backends::notice::{Notices, Topic};
@@ -78,7 +78,7 @@ impl DataSet {
         signer: Option<Signer>,
         catalog: Arc<Catalog>,
     ) -> Result<Self> {
-        let (node, path) =
+        let node =
             settings.rpc().map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
         let notices = Arc::<Notices>::default();
         if signer.as_ref().is_some_and(|signer| signer.address == settings.wallet) {
@@ -89,7 +89,7 @@ impl DataSet {
         }
 
         let provider = Provider::new(&settings.provider)?;
-        let chain = Chain::new(&node, path)?;
+        let chain = Chain::new(&node.server, node.path)?;
         let additions = Batcher::new(MAX_ADDITIONS);
         let removals = Batcher::new(MAX_REMOVALS);
         Ok(Self {
@@ -423,7 +423,7 @@ impl Objects for DataSet {
     }
 
     async fn write(&self, key: &str, data: Bytes) -> Result<()> {
-        let (piece, data) = piece::build(key, data).await?;
+        let Piece { cid: piece, data } = piece::build(key, data).await?;
         let current = self.find_piece(key, Duration::ZERO).await?;
         let is_removing = {
             let state = self.catalog.state();
@@ -472,7 +472,7 @@ impl Objects for DataSet {
         self.remove(&[*newest]).await
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<ObjectEntry>> {
         self.refresh(Duration::ZERO).await?;
         let objects = {
             let mut state = self.catalog.state();
@@ -490,7 +490,10 @@ impl Objects for DataSet {
             state.objects_in(folder)
         };
         self.catalog.save().await;
-        Ok(objects.into_iter().map(|(key, piece)| (key, object_len(&piece))).collect())
+        Ok(objects
+            .into_iter()
+            .map(|(key, piece)| ObjectEntry { key, len: object_len(&piece) })
+            .collect())
     }
 }
 

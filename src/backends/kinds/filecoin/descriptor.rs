@@ -116,6 +116,7 @@ impl BackendConfig for FilecoinSettings {
                 store_of(Arc::clone(&data_set) as _, description, Arc::clone(&data_set.notices))?;
             Ok(Store { packs_only: true, is_on_chain: true, extension: Some(data_set), ..store })
         };
-        open_store(make_store, true, pack_size, context)
+        let uses_packs = true;
+        open_store(make_store, uses_packs, pack_size, context)
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Standing {
     pub funded_until: u64,
     /// The epoch at which the service ends, if it has been terminated.
     pub ends: Option<u64>,
-    /// How long the session key remains authorized, if one is used.
+    /// The remaining time for which the session key is authorized, if one is used.
     pub key_seconds_left: Option<u64>,
     pub unreadable_pieces: usize,
 }

@@ -27,9 +27,9 @@ fn header(key: &str) -> Option<Vec<u8>> {
 
 /// Returns the key in an intact header at the start of `piece`.
 pub(super) fn key_of(piece: &[u8]) -> Option<String> {
-    let found = piece.get(..HEADER_LEN as usize)?;
-    let key = std::str::from_utf8(found).ok()?.lines().nth(1)?;
-    (header(key)? == found).then(|| key.to_owned())
+    let stored = piece.get(..HEADER_LEN as usize)?;
+    let key = std::str::from_utf8(stored).ok()?.lines().nth(1)?;
+    (header(key)? == stored).then(|| key.to_owned())
 }
 
 pub(super) fn cid_of(piece: &[u8]) -> Result<Cid, BackendError> {
@@ -40,13 +40,19 @@ pub(super) fn cid_of(piece: &[u8]) -> Result<Cid, BackendError> {
     })
 }
 
-/// Returns the piece for an object, with its CID.
-pub(super) async fn build(key: &str, data: Bytes) -> Result<(Cid, Bytes), BackendError> {
+/// An object with its header, ready for upload.
+pub(super) struct Piece {
+    pub cid: Cid,
+    pub data: Bytes,
+}
+
+/// Builds the piece for an object on the blocking pool, because its CID is costly to compute.
+pub(super) async fn build(key: &str, data: Bytes) -> Result<Piece, BackendError> {
     let too_long = || BackendError::new(ErrorKind::Invalid, "the key is too long");
     let mut piece = header(key).ok_or_else(too_long)?;
     let build = move || {
         piece.extend_from_slice(&data);
-        Ok((cid_of(&piece)?, piece.into()))
+        Ok(Piece { cid: cid_of(&piece)?, data: piece.into() })
     };
     let built = tokio::task::spawn_blocking(build).await;
     built.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?

@@ -33,8 +33,15 @@ pub(super) struct FilecoinSettings {
     pub pack_size: usize,
 }
 
+/// The location of the chain's JSON-RPC API.
+pub(super) struct RpcEndpoint {
+    pub server: Address,
+    /// The path on the server, which may contain a token.
+    pub path: String,
+}
+
 /// Parses an address. One in mixed case must have a valid checksum (EIP-55).
-fn account(key: &str, value: &str) -> Result<Account> {
+fn parse_account(key: &str, value: &str) -> Result<Account> {
     let digits = value.strip_prefix("0x").unwrap_or_default();
     let Ok(account) = digits.parse::<Account>() else {
         // The value is not shown, because it may be a private key.
@@ -48,7 +55,7 @@ fn account(key: &str, value: &str) -> Result<Account> {
     Ok(account)
 }
 
-fn rpc_url(value: &str) -> Result<Url> {
+fn parse_rpc_url(value: &str) -> Result<Url> {
     let url = Url::parse(value).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let url = url.filter(|url| url.query().is_none() && url.fragment().is_none());
     let url = url
@@ -77,9 +84,9 @@ impl FilecoinSettings {
 
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
-            "wallet" => account(key, value).map(|account| self.wallet = account),
-            "payee" => account(key, value).map(|account| self.payee = account),
-            "rpc" => rpc_url(value).map(|url| self.rpc = Some(url)),
+            "wallet" => parse_account(key, value).map(|account| self.wallet = account),
+            "payee" => parse_account(key, value).map(|account| self.payee = account),
+            "rpc" => parse_rpc_url(value).map(|url| self.rpc = Some(url)),
             "rpc_auth" => {
                 client::auth(value, "the RPC token").map(|from| self.rpc_auth = Some(from))
             }
@@ -103,8 +110,8 @@ impl FilecoinSettings {
         self.rpc().map(drop)
     }
 
-    /// Returns the server of the chain's JSON-RPC API, and the path on it.
-    pub fn rpc(&self) -> Result<(Address, String)> {
+    /// Returns the endpoint that `rpc=` and `rpc_auth=` describe.
+    pub fn rpc(&self) -> Result<RpcEndpoint> {
         let url = self
             .rpc
             .as_ref()
@@ -115,7 +122,7 @@ impl FilecoinSettings {
 
         let mut address = Address::with_root(&chain::SCHEME, &server)?;
         address.auth.clone_from(&self.rpc_auth);
-        Ok((address, url.path().to_owned()))
+        Ok(RpcEndpoint { server: address, path: url.path().to_owned() })
     }
 
     /// Returns the client's number for the data set. The contract accepts each number once per

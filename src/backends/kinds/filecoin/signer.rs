@@ -70,7 +70,8 @@ impl Signer {
         let bytes = secret.expose().trim().parse::<B256>().ok();
         let key = bytes.and_then(|bytes| SigningKey::from_slice(bytes.as_slice()).ok());
         let key = key.ok_or_else(|| usage(format!("it must be {AUTH_HELP}")))?;
-        let point = key.verifying_key().to_sec1_point(false);
+        let compress = false;
+        let point = key.verifying_key().to_sec1_point(compress);
         Ok(Self { address: Address::from_raw_public_key(&point.as_bytes()[1..]), key })
     }
 

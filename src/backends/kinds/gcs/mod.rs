@@ -15,7 +15,7 @@ use opendal::services::Gcs;
 use url::Url;
 
 use super::object::open::open_store;
-use super::object::settings::{CommonSettings, flag, is_plain, object_store_config};
+use super::object::settings::{Client, CommonSettings, flag, is_plain, object_store_config};
 use super::object::{Description, Store, VersionTags};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -96,8 +96,9 @@ impl GoogleSettings {
         };
 
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let (small, _) = build_operator(None)?;
-        let (blocks, transport) = build_operator(self.storage_class.as_deref())?;
+        let default_class = None;
+        let small = build_operator(default_class)?.operator;
+        let Client { operator: blocks, transport } = build_operator(self.storage_class.as_deref())?;
         let description = Description {
             kind: "gcs",
             location: self.location(),

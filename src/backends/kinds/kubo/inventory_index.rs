@@ -15,7 +15,7 @@ use super::inventory::Row;
 use crate::backends::backend::ListPage;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{Index, label};
+use crate::backends::layout::pack::{BlockLocation, Index, label};
 use crate::types::{Cid, cid};
 
 /// Cached contents of a folder's inventories, keyed by holder CID.
@@ -33,17 +33,20 @@ pub(crate) struct InventoryIndex {
 
 /// Guard for a pin change in progress. Dropping it without calling `confirm` marks the index stale,
 /// because the outcome is unknown.
-pub(crate) struct Change<'t>(Option<&'t AtomicU64>);
+pub(crate) struct Change<'t> {
+    /// The counter to increment on drop, or `None` once the change is confirmed.
+    invalidations: Option<&'t AtomicU64>,
+}
 
 impl Change<'_> {
     pub fn confirm(mut self) {
-        self.0 = None;
+        self.invalidations = None;
     }
 }
 
 impl Drop for Change<'_> {
     fn drop(&mut self) {
-        if let Some(invalidations) = self.0 {
+        if let Some(invalidations) = self.invalidations {
             invalidations.fetch_add(1, Ordering::AcqRel);
         }
     }
@@ -77,7 +80,7 @@ impl InventoryIndex {
 
     /// Returns a guard for a pin change that is about to start.
     pub fn change(&self) -> Change<'_> {
-        Change(Some(&self.invalidations))
+        Change { invalidations: Some(&self.invalidations) }
     }
 
     /// Returns whether Kubo may have pins that the index does not know about.
@@ -95,25 +98,26 @@ impl InventoryIndex {
         self.index.add(&holder.to_string(), bytes, &label).map_err(|error| index_error(&error))
     }
 
-    /// Returns the key of each inventory that lists block `id`, with the listed length. If `len` is
-    /// given, only entries of that length match.
-    pub(super) fn inventories_of(&self, id: &Cid, len: Option<u64>) -> Result<Vec<(String, u64)>> {
-        let entries = self.index.find_all(id).map_err(|error| index_error(&error))?;
-        let entries = entries.into_iter().map(|entry| (entry.pack, u64::from(entry.len)));
-        Ok(entries.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
+    /// Returns the entries of block `id` in the inventories. The `pack` of an entry is the key of its
+    /// inventory.
+    pub(super) fn entries_of(&self, id: &Cid) -> Result<Vec<BlockLocation>> {
+        self.index.find_all(id).map_err(|error| index_error(&error))
     }
 
     /// Returns whether any indexed inventory lists block `id`.
     pub fn has(&self, id: &Cid) -> Result<bool> {
-        self.inventories_of(id, None).map(|entries| !entries.is_empty())
+        Ok(!self.entries_of(id)?.is_empty())
     }
 
     /// Lists up to `limit` blocks in digest order, starting after the cursor `after`. An empty
     /// cursor starts at the first block.
     pub fn page(&self, after: &str, limit: usize) -> Result<ListPage> {
-        let refuse = |_| check::invalid_cursor(after);
-        let after: Option<Cid> =
-            if after.is_empty() { None } else { Some(after.parse().map_err(refuse)?) };
+        let invalid_cursor_error = |_| check::invalid_cursor(after);
+        let after: Option<Cid> = if after.is_empty() {
+            None
+        } else {
+            Some(after.parse().map_err(invalid_cursor_error)?)
+        };
         let blocks = self.index.page(after.as_ref(), limit).map_err(|error| index_error(&error))?;
         let next = match blocks.last() {
             Some((last, _)) if blocks.len() == limit => Some(last.to_string()),

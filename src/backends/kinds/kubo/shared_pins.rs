@@ -70,8 +70,7 @@ impl KuboBackend {
 
         // Snapshot the index first: inventories pinned from here on are indexed, but may be missing
         // from the listing.
-        let indexed = inventories.index.packs();
-        let mut unpinned: HashSet<String> = indexed.into_iter().map(|(key, _)| key).collect();
+        let mut unpinned: HashSet<String> = inventories.index.pack_names().into_iter().collect();
         let mut pins = self.pins().await?;
         let mut new = Vec::new();
         while let Some((holder, id)) = pins.next_inventory(&self.holders).await? {
@@ -170,9 +169,11 @@ impl KuboBackend {
             let mut pinned = HashSet::new();
             let mut keys = BTreeSet::new();
             for (id, len) in blocks {
-                for (key, _) in self.inventories.inventories_of(id, Some(*len))? {
-                    pinned.insert(*id);
-                    keys.insert(key);
+                for entry in self.inventories.entries_of(id)? {
+                    if u64::from(entry.len) == *len {
+                        pinned.insert(*id);
+                        keys.insert(entry.pack);
+                    }
                 }
             }
 
@@ -208,10 +209,9 @@ impl KuboBackend {
 
             let mut keys = BTreeSet::new();
             for id in cids {
-                let any_len = None;
-                for (key, len) in inventories.inventories_of(id, any_len)? {
-                    lengths.insert(*id, len);
-                    keys.insert(key);
+                for entry in inventories.entries_of(id)? {
+                    lengths.insert(*id, u64::from(entry.len));
+                    keys.insert(entry.pack);
                 }
             }
 

@@ -1,5 +1,9 @@
 //! Presents any store with five plain operations as an opendal operator, so that it gets the layout
 //! of the object backend. Such a store has no conditional writes and no version tags.
+//!
+//! A storage kind implements [`Objects`], and [`store_of`] wraps it in an opendal service. Objects
+//! are read and written whole, in one call each. A recursive listing descends into subfolders on
+//! demand, so that a caller who stops early does not pay for the rest.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,6 +26,26 @@ use super::store::{CONCURRENCY, Description, Store, VersionTags};
 use crate::backends::error::BackendError;
 use crate::backends::notice::Notices;
 
+/// An object or a subfolder in a listing. Entries sort by key.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ObjectEntry {
+    /// The full key. That of a subfolder ends with a slash.
+    pub key: String,
+    /// The object's length in bytes. It has no meaning for a subfolder.
+    pub len: u64,
+}
+
+impl ObjectEntry {
+    /// Returns the entry of the folder `key`.
+    pub fn folder(key: String) -> Self {
+        Self { key, len: 0 }
+    }
+
+    pub fn is_folder(&self) -> bool {
+        self.key.ends_with('/')
+    }
+}
+
 /// A store of objects by key. `None` means that the object certainly does not exist.
 #[async_trait]
 pub(crate) trait Objects: Send + Sync + 'static {
@@ -43,8 +67,7 @@ pub(crate) trait Objects: Send + Sync + 'static {
     /// Returns the keys and lengths of the objects below `folder`, which is empty or ends with a
     /// slash. A subfolder may stand for its objects, with a slash at its end. With `recursive`, the
     /// caller then lists it too, unless `folder` is empty.
-    async fn list(&self, folder: &str, recursive: bool)
-    -> Result<Vec<(String, u64)>, BackendError>;
+    async fn list(&self, folder: &str, recursive: bool) -> Result<Vec<ObjectEntry>, BackendError>;
 }
 
 /// Wraps `objects` in a [`Store`], on which an object backend can be opened.
@@ -53,7 +76,7 @@ pub(crate) fn store_of(
     description: Description,
     notices: Arc<Notices>,
 ) -> Result<Store, BackendError> {
-    let operator = Operator::new(Adapter(Some(objects)))
+    let operator = Operator::new(Adapter { objects: Some(objects) })
         .map_err(|error| super::error::explain(&description.location, "open", error))?;
     Ok(Store {
         conditional: false,
@@ -65,18 +88,23 @@ pub(crate) fn store_of(
 /// The opendal builder for an [`Objects`] store. opendal requires a builder to have a default
 /// value, which holds no store.
 #[derive(Default)]
-struct Adapter(Option<Arc<dyn Objects>>);
+struct Adapter {
+    objects: Option<Arc<dyn Objects>>,
+}
 
 impl Builder for Adapter {
     type Config = ();
 
     fn build(self) -> Result<impl Service> {
-        self.0.map(Adapted).ok_or_else(unsupported)
+        let objects = self.objects.ok_or_else(unsupported)?;
+        Ok(Adapted { objects })
     }
 }
 
 /// An [`Objects`] store as an opendal service.
-struct Adapted(Arc<dyn Objects>);
+struct Adapted {
+    objects: Arc<dyn Objects>,
+}
 
 impl fmt::Debug for Adapted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -84,11 +112,13 @@ impl fmt::Debug for Adapted {
     }
 }
 
+/// Wraps a backend error in an opendal error, from which `explain` recovers it.
 pub(crate) fn failed(error: impl Into<BackendError>) -> Error {
     Error::new(ErrorKind::Unexpected, "the request failed").set_source(error.into())
 }
 
-fn found<T>(result: Result<Option<T>, BackendError>) -> Result<T> {
+/// Converts the result of an [`Objects`] call, in which a missing object becomes `NotFound`.
+fn require_object<T>(result: Result<Option<T>, BackendError>) -> Result<T> {
     result.map_err(failed)?.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such object"))
 }
 
@@ -106,7 +136,8 @@ impl oio::StreamRead for Call {
     async fn open(&self, range: BytesRange) -> Result<(RpRead, Box<dyn oio::ReadStreamDyn>)> {
         let end = range.size().map_or(u64::MAX, |size| range.offset().saturating_add(size));
         let range = (!range.is_full()).then(|| range.offset()..end);
-        Ok((RpRead::default(), Box::new(found(self.objects.read(&self.key, range).await)?)))
+        let data = require_object(self.objects.read(&self.key, range).await)?;
+        Ok((RpRead::default(), Box::new(data)))
     }
 }
 
@@ -131,7 +162,7 @@ struct Listing {
     top: Option<String>,
     /// Whether subfolders are replaced by their entries.
     descends: bool,
-    entries: VecDeque<(String, u64)>,
+    entries: VecDeque<ObjectEntry>,
 }
 
 impl Listing {
@@ -140,13 +171,15 @@ impl Listing {
         debug_assert!(count <= self.entries.len(), "more folders to expand than entries");
         let folders = self.entries.iter().take(count);
         let requests: Vec<_> =
-            folders.map(|(key, _)| self.objects.list(key, self.recursive)).collect();
-        let mut found = try_join_all(requests).await.map_err(failed)?.concat();
-        found.retain(|(key, _)| self.entries.iter().take(count).all(|(folder, _)| key != folder));
-        found.sort_unstable();
+            folders.map(|folder| self.objects.list(&folder.key, self.recursive)).collect();
+        let mut children = try_join_all(requests).await.map_err(failed)?.concat();
+        // A store may list a folder as its own child.
+        children
+            .retain(|child| self.entries.iter().take(count).all(|folder| child.key != folder.key));
+        children.sort_unstable();
 
         self.entries.drain(..count);
-        for entry in found.into_iter().rev() {
+        for entry in children.into_iter().rev() {
             self.entries.push_front(entry);
         }
         Ok(())
@@ -156,33 +189,32 @@ impl Listing {
 impl oio::List for Listing {
     async fn next(&mut self) -> Result<Option<oio::Entry>> {
         if let Some(top) = self.top.take() {
-            self.entries.push_front((top, 0));
+            self.entries.push_front(ObjectEntry::folder(top));
             self.expand(1).await?;
         }
 
         loop {
             let next = self.entries.iter().take(CONCURRENCY);
-            let folders = next.take_while(|(key, _)| self.descends && key.ends_with('/')).count();
+            let folders = next.take_while(|entry| self.descends && entry.is_folder()).count();
             if folders == 0 {
                 break;
             }
             self.expand(folders).await?;
         }
 
-        Ok(self.entries.pop_front().map(|(key, len)| {
-            let metadata = if key.ends_with('/') {
-                MetadataBuilder::dir()
-            } else {
-                MetadataBuilder::file(len)
-            };
-            oio::Entry::new(&key, metadata.build())
-        }))
+        let Some(entry) = self.entries.pop_front() else { return Ok(None) };
+        let metadata = if entry.is_folder() {
+            MetadataBuilder::dir()
+        } else {
+            MetadataBuilder::file(entry.len)
+        };
+        Ok(Some(oio::Entry::new(&entry.key, metadata.build())))
     }
 }
 
 impl Adapted {
     fn call(&self, path: &str) -> Call {
-        Call { objects: Arc::clone(&self.0), key: path.trim_start_matches('/').to_owned() }
+        Call { objects: Arc::clone(&self.objects), key: path.trim_start_matches('/').to_owned() }
     }
 }
 
@@ -213,7 +245,8 @@ impl Service for Adapted {
     }
 
     async fn stat(&self, _: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
-        Ok(RpStat::new(MetadataBuilder::file(found(self.0.length(path).await)?).build()))
+        let len = require_object(self.objects.length(path).await)?;
+        Ok(RpStat::new(MetadataBuilder::file(len).build()))
     }
 
     fn read(&self, _: &OperationContext, path: &str, _: OpRead) -> Result<Self::Reader> {
@@ -300,11 +333,15 @@ mod tests {
             unreachable!()
         }
 
-        async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>, BackendError> {
+        async fn list(&self, folder: &str, _: bool) -> Result<Vec<ObjectEntry>, BackendError> {
             self.0.fetch_add(1, Ordering::Relaxed);
             Ok(match folder {
-                "top/" => (0..100).rev().map(|n| (format!("top/{n:02}/"), 0)).collect(),
-                _ => vec![(format!("{folder}b"), 1), (format!("{folder}a"), 1)],
+                "top/" => {
+                    (0..100).rev().map(|n| ObjectEntry::folder(format!("top/{n:02}/"))).collect()
+                }
+                _ => ["b", "a"]
+                    .map(|name| ObjectEntry { key: format!("{folder}{name}"), len: 1 })
+                    .into(),
             })
         }
     }
@@ -312,7 +349,7 @@ mod tests {
     #[tokio::test]
     async fn subfolders_are_listed_in_order_and_on_demand() {
         let shards = Arc::new(Shards::default());
-        let operator = Operator::new(Adapter(Some(Arc::clone(&shards) as _))).unwrap();
+        let operator = Operator::new(Adapter { objects: Some(Arc::clone(&shards) as _) }).unwrap();
         let mut lister = operator.lister_with("top/").recursive(true).await.unwrap();
         let mut keys = vec![lister.try_next().await.unwrap().unwrap().path().to_owned()];
         assert_eq!(shards.0.load(Ordering::Relaxed), 1 + CONCURRENCY);

@@ -1,4 +1,8 @@
 //! [`ObjectBackend`]: implements [`Backend`] with one object per block.
+//!
+//! Every kind that looks like an object store shares this backend, and differs only in the
+//! [`Store`] that it supplies. The operations themselves are methods of [`Bucket`]. This file adds
+//! the checks around them: that the backend is writable, and that its marker is still in place.
 
 use std::ops::Range;
 use std::path::Path;
@@ -29,6 +33,14 @@ pub(crate) struct ObjectBackend {
     pub(super) options: PlaceOptions,
 }
 
+/// The facts that opening learns from the store.
+struct Handshake {
+    /// The ID in the marker.
+    id: Uuid,
+    /// Whether the store was found to ignore the preconditions of writes.
+    ignores_conditions: bool,
+}
+
 impl ObjectBackend {
     /// Opens the backend. With `create`, initializes it if the prefix is empty. Blocks the calling
     /// thread until about `deadline`.
@@ -46,14 +58,14 @@ impl ObjectBackend {
         let writable = !options.read_only;
         let store = make_store()?;
         // Connections are tied to the runtime that created them, so opening uses a separate store.
-        let open_or_create = move || async move {
+        let handshake = move || async move {
             let store = make_store()?;
             let id = open_or_create(&store, create && writable).await?;
-            Ok((id, writable && ignores_conditions(&store).await))
+            Ok(Handshake { id, ignores_conditions: writable && ignores_conditions(&store).await })
         };
 
-        let (id, ignores_conditions) =
-            client::block_on_open(&store.description.location, deadline, open_or_create)?;
+        let Handshake { id, ignores_conditions } =
+            client::block_on_open(&store.description.location, deadline, handshake)?;
         let backend = Self::new(store, id, options);
         if ignores_conditions {
             backend.bucket.disable_conditions();
@@ -144,9 +156,9 @@ impl Backend for ObjectBackend {
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
-        let found = self.bucket.names(prefix).await?;
+        let names = self.bucket.names(prefix).await?;
         self.bucket.check().await?;
-        Ok(found)
+        Ok(names)
     }
 
     async fn delete_name(&self, name: &str) -> Result<()> {
@@ -176,8 +188,8 @@ impl Backend for ObjectBackend {
     }
 
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let found = self.bucket.look_up(cids).await?;
-        self.bucket.check_disk().await.map(|()| found)
+        let presences = self.bucket.look_up(cids).await?;
+        self.bucket.check_disk().await.map(|()| presences)
     }
 
     fn confirms_checksums(&self) -> bool {

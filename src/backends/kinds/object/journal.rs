@@ -69,13 +69,13 @@ impl JournalStore for ObjectBackend {
     async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
         let fail = |error| self.bucket.fail("list the journal of", error);
         let mut lister = self.bucket.store.small.lister(&key("")).await.map_err(fail)?;
-        let mut found = Vec::new();
+        let mut segments = Vec::new();
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             if entry.metadata().is_file() {
-                found.push((entry.name().to_owned(), entry.metadata().content_length()));
+                segments.push((entry.name().to_owned(), entry.metadata().content_length()));
             }
         }
-        self.bucket.check_disk().await.map(|()| found)
+        self.bucket.check_disk().await.map(|()| segments)
     }
 
     async fn delete_segments(&self, names: &[String]) -> Result<()> {

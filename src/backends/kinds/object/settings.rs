@@ -1,4 +1,8 @@
 //! URL settings shared by the object store kinds.
+//!
+//! The kinds differ in how they name a container and find their credentials, but they take the same
+//! key prefix, endpoint, CA certificates and pack settings. Each kind embeds [`CommonSettings`],
+//! and passes it the URL parameters that it does not handle itself.
 
 use std::path::PathBuf;
 
@@ -18,6 +22,7 @@ use crate::types::printable;
 /// Maximum prefix length in bytes. Cairn's keys need about 100 more bytes after the prefix.
 const PREFIX_MAX: usize = 512;
 
+/// Returns whether `text` consists of ASCII letters, digits and the characters in `extra`.
 pub(crate) fn is_plain(text: &str, extra: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || extra.contains(c))
 }
@@ -76,7 +81,13 @@ pub(crate) fn host(url: &Url) -> String {
     url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
 }
 
-/// URL settings shared by the object store kinds other than S3.
+/// An operator, and the transport through which it sends its requests.
+pub(crate) struct Client {
+    pub operator: Operator,
+    pub transport: Transport,
+}
+
+/// URL settings shared by the object store kinds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CommonSettings {
     /// Key prefix without leading or trailing slashes. May be empty.
@@ -152,19 +163,15 @@ impl CommonSettings {
         format!("{scheme}://{container}{slash}{} at {host}", self.prefix)
     }
 
-    /// Builds an operator, and the transport through which it sends its requests.
-    pub fn operator(
-        &self,
-        builder: impl Builder,
-        location: &str,
-    ) -> Result<(Operator, Transport), BackendError> {
+    /// Builds the client for the service `builder`, without sending any request.
+    pub fn operator(&self, builder: impl Builder, location: &str) -> Result<Client, BackendError> {
         let transport = Transport::open(self.ca.as_deref(), self.is_loopback())
             .map_err(BackendError::invalid)?;
         let operator = Operator::new(builder).map_err(|error| {
             let message = format!("{location}: {}", error.message());
             BackendError::new(ErrorKind::Invalid, message).caused_by(error)
         })?;
-        Ok((transport.serve(operator), transport))
+        Ok(Client { operator: transport.serve(operator), transport })
     }
 }
 

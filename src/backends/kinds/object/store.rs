@@ -119,7 +119,7 @@ pub(crate) trait Extension: Send + Sync {
     }
 }
 
-/// How a store identifies the version of an object in conditional requests.
+/// The way in which a store identifies the version of an object in conditional requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VersionTags {
     Etags,

@@ -39,7 +39,9 @@ impl Endpoint {
     /// and sends the credentials.
     pub fn client(&self) -> Result<ClientBuilder> {
         let certificate = Certificate::from_pem(self.certificate.as_bytes()).map_err(usage)?;
-        Ok(client::builder(None, true)?
+        let ca_file = None;
+        let bypasses_proxy = true;
+        Ok(client::builder(ca_file, bypasses_proxy)?
             .tls_certs_only([certificate])
             .resolve(SERVER_NAME, self.address)
             .default_headers(HeaderMap::from_iter([(AUTHORIZATION, self.authorization.clone())])))

@@ -9,7 +9,7 @@ use reqwest::header::ACCEPT;
 
 use super::api::{File, FileKind};
 use super::error::is_refused;
-use super::upload::{UnfinishedUploads, Upload};
+use super::upload::{Polling, UnfinishedUploads, Upload};
 use crate::backends::backend::{Capabilities, Layout};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::rpc::Rpc;
@@ -21,7 +21,8 @@ use crate::backends::layout::bundle::{Account, Bundle, Dead, Entry, EntryPage, L
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// How long the gateway may reject a new archive before it is assumed to belong to another account.
+/// The time for which the gateway may reject a new archive. After that, the gateway is assumed to
+/// belong to another account.
 const GATEWAY_GRACE: Duration = Duration::from_secs(15);
 
 /// Client for one folder of a Pinata account.
@@ -53,7 +54,7 @@ impl PinataAccount {
 
     /// Waits until the gateway serves the bundle's label.
     async fn wait_until_served(&self, bundle: &Bundle) -> Result<()> {
-        let (mut backoff, deadline) = Self::serve_timeout();
+        let mut polling = Polling::start();
         let denied_until = Instant::now() + GATEWAY_GRACE;
         loop {
             let refused = match self.read(&bundle.root, LABEL).await {
@@ -64,7 +65,7 @@ impl PinataAccount {
                 Err(error) if is_refused(&error) && Instant::now() < denied_until => Some(error),
                 Err(error) => return Err(error),
             };
-            if let Err(timeout) = self.pause(&mut backoff, deadline, &bundle.root).await {
+            if let Err(timeout) = self.pause(&mut polling, &bundle.root).await {
                 return Err(refused.unwrap_or(timeout));
             }
         }
@@ -78,7 +79,7 @@ impl NameStore for PinataAccount {
     }
 
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
-        Ok(self.named(prefix).await?.into_iter().map(|(_, pin)| pin).collect())
+        Ok(self.name_files(prefix).await?.into_iter().map(|name| name.pin).collect())
     }
 
     async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
@@ -91,7 +92,7 @@ impl NameStore for PinataAccount {
         let archive =
             archive.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let root = block.cid;
-        let keyvalues = self.of_name(holder);
+        let keyvalues = self.name_metadata(holder);
         let upload = Upload { kind: FileKind::Name, name: pin_name, root, keyvalues, archive };
         self.upload(&upload).await?;
         self.forget_upload(&root);
@@ -100,9 +101,9 @@ impl NameStore for PinataAccount {
 
     async fn unpin(&self, holder: &Cid) -> Result<bool> {
         let mut was_pinned = false;
-        for (file, pin) in self.named("").await? {
-            if pin.holder == *holder {
-                self.remove_file(&file.id).await?;
+        for name in self.name_files("").await? {
+            if name.pin.holder == *holder {
+                self.remove_file(&name.file.id).await?;
                 was_pinned = true;
             }
         }
@@ -140,10 +141,10 @@ impl Account for PinataAccount {
     }
 
     async fn page(&self, from: Option<&str>) -> Result<EntryPage> {
-        let (files, next) = self.files(FileKind::Blocks, &[], from).await?;
+        let page = self.files(FileKind::Blocks, &[], from).await?;
         // Skip files without a CID: Pinata is still processing them, and their uploader waits.
-        let entries = files.iter().filter_map(File::entry).collect();
-        Ok(EntryPage { entries, next })
+        let entries = page.files.iter().filter_map(File::entry).collect();
+        Ok(EntryPage { entries, next: page.next })
     }
 
     async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>> {
@@ -156,7 +157,7 @@ impl Account for PinataAccount {
             kind: FileKind::Blocks,
             name: self.holders.block_name(),
             root: bundle.root,
-            keyvalues: self.of_bundle(&bundle.label.cid, &Dead::default()),
+            keyvalues: self.bundle_metadata(&bundle.label.cid, &Dead::default()),
             archive: bundle.archive()?,
         };
         let file = self.upload(&upload).await?;
@@ -166,7 +167,7 @@ impl Account for PinataAccount {
     }
 
     async fn mark(&self, entry: &Entry, dead: &Dead) -> Result<()> {
-        self.update(&entry.handle, &self.of_bundle(&entry.label, dead)).await
+        self.update(&entry.handle, &self.bundle_metadata(&entry.label, dead)).await
     }
 
     async fn remove(&self, entry: &Entry) -> Result<()> {

@@ -1,5 +1,8 @@
 //! Client for Pinata's Files API v3 (docs.pinata.cloud, `pinata-api-v3.yaml`), which lists, updates
 //! and deletes an account's files.
+//!
+//! Each bundle and each name is one file. Key-value metadata marks the file as Cairn's and names
+//! its folder, so that one account can hold several backends beside the user's own files.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::account::PinataAccount;
 use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::http::rpc::RpcResponse;
 use crate::backends::ipfs::holder::NamePin;
 use crate::backends::layout::bundle::{Dead, Entry};
 use crate::types::Cid;
@@ -22,9 +26,13 @@ const NAMES_MAX: usize = 100_000;
 
 /// Metadata key for the kind of a Cairn file: `blocks` or `name`.
 const KIND: &str = "cairn";
+/// Metadata key for the folder that a file belongs to.
 const FOLDER: &str = "cairn-folder";
+/// Metadata key for the CID of a bundle's label.
 const LABEL: &str = "cairn-label";
+/// Metadata key for the list of a bundle's deleted blocks.
 const DEAD: &str = "cairn-dead";
+/// Metadata key for the holder of a name.
 const HOLDER: &str = "cairn-holder";
 
 /// The kinds of file that Cairn stores in an account.
@@ -98,6 +106,20 @@ impl File {
     }
 }
 
+/// One page of a listing of files.
+#[derive(Default)]
+pub(super) struct FilePage {
+    pub files: Vec<File>,
+    /// The token of the next page, or `None` if this is the last one.
+    pub next: Option<String>,
+}
+
+/// A name, with the file that stores it.
+pub(super) struct NameFile {
+    pub file: File,
+    pub pin: NamePin,
+}
+
 /// Validates a file ID and returns the file's API path.
 fn path_of(id: &str) -> Result<String> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
@@ -109,6 +131,17 @@ fn path_of(id: &str) -> Result<String> {
 }
 
 impl PinataAccount {
+    /// Sends an API request without a body.
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        query: &[(&str, &str)],
+    ) -> Result<RpcResponse> {
+        let body = None;
+        self.api.request(method, path, query, body).await
+    }
+
     /// Returns the metadata for a Cairn file of `kind`, extended with `extra`.
     pub(super) fn keyvalues(&self, kind: FileKind, extra: &[(&str, &str)]) -> Value {
         let mut keyvalues = json!({ KIND: kind.text(), FOLDER: self.folder_value() });
@@ -119,12 +152,12 @@ impl PinataAccount {
     }
 
     /// Returns the metadata for a bundle.
-    pub(super) fn of_bundle(&self, label: &Cid, dead: &Dead) -> Value {
+    pub(super) fn bundle_metadata(&self, label: &Cid, dead: &Dead) -> Value {
         self.keyvalues(FileKind::Blocks, &[(LABEL, &label.to_string()), (DEAD, &dead.text())])
     }
 
     /// Returns the metadata for a name.
-    pub(super) fn of_name(&self, holder: &Cid) -> Value {
+    pub(super) fn name_metadata(&self, holder: &Cid) -> Value {
         self.keyvalues(FileKind::Name, &[(HOLDER, &holder.to_string())])
     }
 
@@ -137,44 +170,46 @@ impl PinataAccount {
         file.value(KIND) == Some(kind.text()) && file.value(FOLDER) == Some(&self.folder_value())
     }
 
-    /// Lists one page of this folder's files of `kind`, newest first, and returns the next page's
-    /// token. Filters again locally in case the service ignores the query filters.
+    /// Lists one page of this folder's files of `kind`, newest first. Filters again locally in case
+    /// the service ignores the query filters.
     pub(super) async fn files(
         &self,
         kind: FileKind,
         extra: &[(&str, &str)],
         from: Option<&str>,
-    ) -> Result<(Vec<File>, Option<String>)> {
-        let of_kind = format!("keyvalues[{KIND}]");
-        let of_folder = format!("keyvalues[{FOLDER}]");
+    ) -> Result<FilePage> {
+        let kind_filter = format!("keyvalues[{KIND}]");
+        let folder_filter = format!("keyvalues[{FOLDER}]");
         let folder = self.folder_value();
         let mut arguments = vec![
             ("limit", PAGE),
             ("order", "DESC"),
-            (of_kind.as_str(), kind.text()),
-            (of_folder.as_str(), folder.as_str()),
+            (kind_filter.as_str(), kind.text()),
+            (folder_filter.as_str(), folder.as_str()),
         ];
         arguments.extend(extra);
         arguments.extend(from.map(|from| ("pageToken", from)));
 
-        let response = self.api.request(Method::GET, "files/public", &arguments, None).await?;
+        let response = self.request(Method::GET, "files/public", &arguments).await?;
         let page: Data<Files> = response.json_of(PAGE_BYTES).await?;
-        let Some(page) = page.data else { return Ok((Vec::new(), None)) };
+        let Some(page) = page.data else { return Ok(FilePage::default()) };
         let files = page.files.unwrap_or_default();
         let next = page.next_page_token.filter(|next| !next.is_empty() && !files.is_empty());
-        Ok((files.into_iter().filter(|file| self.is_ours(file, kind)).collect(), next))
+        let files = files.into_iter().filter(|file| self.is_ours(file, kind)).collect();
+        Ok(FilePage { files, next })
     }
 
     /// Returns this folder's files of `kind` whose CID is `root`.
     pub(super) async fn files_of(&self, kind: FileKind, root: &Cid) -> Result<Vec<File>> {
         let text = root.to_string();
-        let (files, _) = self.files(kind, &[("cid", &text)], None).await?;
+        let first_page = None;
+        let FilePage { files, .. } = self.files(kind, &[("cid", &text)], first_page).await?;
         Ok(files.into_iter().filter(|file| file.root() == Some(&text)).collect())
     }
 
     /// Fetches a file's current record, or `None` if it does not exist.
     pub(super) async fn file(&self, id: &str) -> Result<Option<File>> {
-        match self.api.request(Method::GET, &path_of(id)?, &[], None).await {
+        match self.request(Method::GET, &path_of(id)?, &[]).await {
             Ok(response) => Ok(response.json::<Data<File>>().await?.data),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -199,7 +234,7 @@ impl PinataAccount {
 
     /// Deletes a file. Succeeds if it does not exist.
     pub(super) async fn remove_file(&self, id: &str) -> Result<()> {
-        match self.api.request(Method::DELETE, &path_of(id)?, &[], None).await {
+        match self.request(Method::DELETE, &path_of(id)?, &[]).await {
             Ok(_) => Ok(()),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
@@ -207,12 +242,12 @@ impl PinataAccount {
     }
 
     /// Returns the names that start with `prefix`, each with its file.
-    pub(super) async fn named(&self, prefix: &str) -> Result<Vec<(File, NamePin)>> {
+    pub(super) async fn name_files(&self, prefix: &str) -> Result<Vec<NameFile>> {
         let mut from = None::<String>;
         let mut names = Vec::new();
         let expected = self.holders.pin_name(prefix);
         loop {
-            let (files, next) = self.files(FileKind::Name, &[], from.as_deref()).await?;
+            let FilePage { files, next } = self.files(FileKind::Name, &[], from.as_deref()).await?;
             for file in files {
                 let Some(name) = file.name.clone().filter(|name| name.starts_with(&expected))
                 else {
@@ -222,7 +257,7 @@ impl PinataAccount {
                 let holder = file.value(HOLDER).and_then(|text| text.parse::<Cid>().ok());
                 let pin = holder.and_then(|holder| self.holders.name_of(&name, &holder));
                 if let Some(pin) = pin {
-                    names.push((file, pin));
+                    names.push(NameFile { file, pin });
                 } else {
                     tracing::warn!(id = file.id, name, "ignoring a file that is not a valid name");
                 }

@@ -48,6 +48,25 @@ pub(super) enum UnfinishedUpload {
     Resumable(String),
 }
 
+/// A wait for Pinata, with growing pauses, that lasts at most [`SETTLE_TIMEOUT`].
+pub(super) struct Polling {
+    backoff: Backoff,
+    deadline: Instant,
+}
+
+impl Polling {
+    pub fn start() -> Self {
+        Self { backoff: POLL_INTERVALS, deadline: Instant::now() + SETTLE_TIMEOUT }
+    }
+}
+
+/// A TUS upload in progress.
+struct Session {
+    url: String,
+    /// The number of bytes that the server has received.
+    offset: u64,
+}
+
 /// An archive to upload, with the metadata of its file.
 pub(super) struct Upload<'u> {
     pub kind: FileKind,
@@ -80,7 +99,7 @@ impl Upload<'_> {
 /// Returns up to `max` bytes of `pieces` starting at `offset`, without copying.
 fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
     let mut skip = offset;
-    let mut left = max;
+    let mut remaining = max;
     let mut part = VecDeque::new();
     for piece in pieces {
         let len = piece.len() as u64;
@@ -89,11 +108,11 @@ fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
             continue;
         }
 
-        let end = len.min(skip.saturating_add(left));
+        let end = len.min(skip.saturating_add(remaining));
         part.push_back(piece.slice(skip as usize..end as usize));
-        left -= end - skip;
+        remaining -= end - skip;
         skip = 0;
-        if left == 0 {
+        if remaining == 0 {
             break;
         }
     }
@@ -114,20 +133,26 @@ impl PinataAccount {
         let id = match earlier {
             Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => Some(id),
             Some(UnfinishedUpload::Resumable(url)) => {
-                self.upload_resumable(upload, Some(url)).await?
+                let session = self.resume_session(upload, url).await?;
+                self.upload_chunks(upload, session).await?;
+                None
             }
-            _ if upload.len() > SINGLE_REQUEST_MAX => self.upload_resumable(upload, None).await?,
+            _ if upload.len() > SINGLE_REQUEST_MAX => {
+                let session = self.create_session(upload).await?;
+                self.upload_chunks(upload, session).await?;
+                None
+            }
             _ => Some(self.upload_whole(upload).await?),
         };
 
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let polling = Polling::start();
         if let Some(id) = id {
-            self.remember(upload.root, UnfinishedUpload::File(id.clone()));
-            return self.wait_for_cid(&id, &upload.root, deadline).await;
+            self.record_progress(upload.root, UnfinishedUpload::File(id.clone()));
+            return self.wait_for_cid(&id, &upload.root, polling).await;
         }
 
-        let file = self.find(upload, deadline).await?;
-        self.remember(upload.root, UnfinishedUpload::File(file.id.clone()));
+        let file = self.find_file(upload, polling).await?;
+        self.record_progress(upload.root, UnfinishedUpload::File(file.id.clone()));
         Ok(file)
     }
 
@@ -136,7 +161,7 @@ impl PinataAccount {
         self.unfinished.lock().remove(root);
     }
 
-    fn remember(&self, root: Cid, progress: UnfinishedUpload) {
+    fn record_progress(&self, root: Cid, progress: UnfinishedUpload) {
         let mut unfinished = self.unfinished.lock();
         // Forgetting is safe: a forgotten archive is just uploaded again.
         if unfinished.len() >= UNFINISHED_MAX {
@@ -161,23 +186,19 @@ impl PinataAccount {
         file.map(|file| file.id).ok_or_else(|| self.protocol_error("empty response to an upload"))
     }
 
-    /// Uploads the archive in chunks, resuming at the URL `earlier` if possible. TUS reports no
-    /// file ID, so the caller must look it up.
-    async fn upload_resumable(
-        &self,
-        upload: &Upload<'_>,
-        earlier: Option<String>,
-    ) -> Result<Option<String>> {
-        let len = upload.len();
-        let known = match earlier {
-            Some(url) => self.offset_of(&url).await?.map(|offset| (url, offset)),
-            None => None,
-        };
-        let (url, mut offset) = match known {
-            Some(known) => known,
-            None => (self.begin(upload, len).await?, 0),
-        };
+    /// Resumes the TUS upload at `url`, or starts a new one if the server no longer knows it.
+    async fn resume_session(&self, upload: &Upload<'_>, url: String) -> Result<Session> {
+        match self.offset_of(&url).await? {
+            Some(offset) => Ok(Session { url, offset }),
+            None => self.create_session(upload).await,
+        }
+    }
 
+    /// Uploads the rest of the archive in chunks. TUS reports no file ID, so the caller must look
+    /// it up.
+    async fn upload_chunks(&self, upload: &Upload<'_>, session: Session) -> Result<()> {
+        let Session { url, mut offset } = session;
+        let len = upload.len();
         let mut failures = 0;
         while offset < len {
             match self.upload_chunk(&url, upload, offset).await {
@@ -197,7 +218,7 @@ impl PinataAccount {
                         !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied);
                     // Let the next call resume this upload.
                     if is_transient {
-                        self.remember(upload.root, UnfinishedUpload::Resumable(url.clone()));
+                        self.record_progress(upload.root, UnfinishedUpload::Resumable(url.clone()));
                     }
 
                     if !is_transient || failures >= ATTEMPTS_MAX || error.retry_after_ms.is_some() {
@@ -210,13 +231,13 @@ impl PinataAccount {
         }
 
         self.forget_upload(&upload.root);
-        Ok(None)
+        Ok(())
     }
 
-    /// Creates a TUS upload and returns its URL. The URL must have the same origin, because chunk
-    /// requests carry the API key.
-    async fn begin(&self, upload: &Upload<'_>, len: u64) -> Result<String> {
-        let len = len.to_string();
+    /// Creates a TUS upload. Its URL must have the same origin, because chunk requests carry the
+    /// API key.
+    async fn create_session(&self, upload: &Upload<'_>) -> Result<Session> {
+        let len = upload.len().to_string();
         let metadata = upload.metadata();
         let headers =
             [RESUMABLE, (UPLOAD_LENGTH, len.as_str()), (UPLOAD_METADATA, metadata.as_str())];
@@ -225,7 +246,7 @@ impl PinataAccount {
         let base = self.uploads.base();
         match base.join(&url) {
             Ok(resolved) if !url.is_empty() && resolved.origin() == Url::origin(base) => {
-                Ok(resolved.into())
+                Ok(Session { url: resolved.into(), offset: 0 })
             }
             _ => Err(self.protocol_error("the response to a resumable upload has no location")),
         }
@@ -280,20 +301,18 @@ impl PinataAccount {
     }
 
     /// Polls for the file of a resumable upload by its CID, since TUS reports no file ID.
-    async fn find(&self, upload: &Upload<'_>, deadline: Instant) -> Result<File> {
-        let mut backoff = POLL_INTERVALS;
+    async fn find_file(&self, upload: &Upload<'_>, mut polling: Polling) -> Result<File> {
         loop {
             let mut files = self.files_of(upload.kind, &upload.root).await?;
             if let Some(file) = files.pop() {
                 return Ok(file);
             }
-            self.pause(&mut backoff, deadline, &upload.root).await?;
+            self.pause(&mut polling, &upload.root).await?;
         }
     }
 
     /// Polls until the file has a CID. Deletes the file and fails if the CID is not `root`.
-    async fn wait_for_cid(&self, id: &str, root: &Cid, deadline: Instant) -> Result<File> {
-        let mut backoff = POLL_INTERVALS;
+    async fn wait_for_cid(&self, id: &str, root: &Cid, mut polling: Polling) -> Result<File> {
         loop {
             let Some(file) = self.file(id).await? else {
                 self.forget_upload(root);
@@ -312,20 +331,15 @@ impl PinataAccount {
                     self.remove_file(id).await?;
                     return Err(error);
                 }
-                None => self.pause(&mut backoff, deadline, root).await?,
+                None => self.pause(&mut polling, root).await?,
             }
         }
     }
 
-    /// Sleeps for `backoff` and doubles it, up to the maximum interval. Fails with `Timeout` if the
-    /// sleep would end after `deadline`.
-    pub(super) async fn pause(
-        &self,
-        backoff: &mut Backoff,
-        deadline: Instant,
-        root: &Cid,
-    ) -> Result<()> {
-        if Instant::now() + backoff.delay() > deadline {
+    /// Sleeps until the next poll for the archive of `root`. Fails with `Timeout` if the sleep
+    /// would end after the deadline.
+    pub(super) async fn pause(&self, polling: &mut Polling, root: &Cid) -> Result<()> {
+        if Instant::now() + polling.backoff.delay() > polling.deadline {
             let message = format!(
                 "{} received the archive of {root} but has not imported it after \
                  {SETTLE_TIMEOUT:?}; it will be checked again",
@@ -335,14 +349,8 @@ impl PinataAccount {
         }
 
         restart_deadline(tokio::time::Instant::now());
-        tokio::time::sleep(backoff.advance()).await;
+        tokio::time::sleep(polling.backoff.advance()).await;
         Ok(())
-    }
-
-    /// Returns the initial polling interval and the deadline for the gateway to serve a new
-    /// archive.
-    pub(super) fn serve_timeout() -> (Backoff, Instant) {
-        (POLL_INTERVALS, Instant::now() + SETTLE_TIMEOUT)
     }
 }
 

@@ -1,4 +1,7 @@
 //! Client for the Pinning Service API 1.0.0 (ipfs.github.io/pinning-services-api-spec).
+//!
+//! The service's unit is the *pin request*, which names a CID and has a status. Several requests
+//! may exist for one CID. The API has no cursor, so a long listing is paged by creation time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
@@ -7,7 +10,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
-use super::backend::PinningBackend;
+use super::backend::{ACKNOWLEDGEMENT_MAX, PinningBackend, call};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::listing::LENGTH;
@@ -25,7 +28,8 @@ const RESPONSE_MAX: usize = 8 << 20;
 /// Origin addresses per pin request; the API's maximum.
 pub(super) const ORIGINS: usize = 20;
 /// Characters to percent-encode in a path segment.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const PATH_SEGMENT: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 /// Padding of a time window in nanoseconds, because a service may exclude or round its bounds.
 const MARGIN: i64 = 1_000_000;
 /// Width in nanoseconds below which a time window is not split.
@@ -106,7 +110,7 @@ impl Request {
 
     /// Returns the creation time in nanoseconds since the Unix epoch.
     fn created(&self) -> Option<i64> {
-        time(&self.created)
+        parse_timestamp(&self.created)
     }
 }
 
@@ -120,33 +124,51 @@ struct Listed {
 }
 
 /// Parses an RFC 3339 timestamp with any UTC offset into nanoseconds since the Unix epoch.
-fn time(text: &str) -> Option<i64> {
-    let (date, offset) = match text.char_indices().rfind(|(at, c)| *at > 10 && "+-".contains(*c)) {
-        Some((at, _)) => text.split_at(at),
+fn parse_timestamp(text: &str) -> Option<i64> {
+    // The dashes of the date come before index 11.
+    let sign = text.char_indices().rfind(|(index, c)| *index > 10 && "+-".contains(*c));
+    let (local_time, offset) = match sign {
+        Some((index, _)) => text.split_at(index),
         None => (text.trim_end_matches(['Z', 'z']), ""),
     };
-    let seconds = match offset.split_at_checked(1) {
-        Some((sign, rest)) => {
-            let (hours, minutes) = rest.split_once(':')?;
-            let seconds = hours.parse::<i64>().ok()? * 3600 + minutes.parse::<i64>().ok()? * 60;
-            if sign == "-" { -seconds } else { seconds }
-        }
-        None => 0,
-    };
+    let offset_seconds = parse_utc_offset(offset)?;
 
-    let time = humantime::parse_rfc3339(&format!("{date}Z")).ok()?;
-    Some(Timestamp::from_system(time).as_nanos() - seconds * 1_000_000_000)
+    let time = humantime::parse_rfc3339(&format!("{local_time}Z")).ok()?;
+    Some(Timestamp::from_system(time).as_nanos() - offset_seconds * 1_000_000_000)
 }
 
-fn date(nanos: i64) -> String {
+/// Parses an offset such as `-05:30` into seconds. An empty offset means UTC.
+fn parse_utc_offset(offset: &str) -> Option<i64> {
+    let Some((sign, rest)) = offset.split_at_checked(1) else { return Some(0) };
+    let (hours, minutes) = rest.split_once(':')?;
+    let seconds = hours.parse::<i64>().ok()? * 3600 + minutes.parse::<i64>().ok()? * 60;
+    Some(if sign == "-" { -seconds } else { seconds })
+}
+
+fn format_timestamp(nanos: i64) -> String {
     let time = Timestamp::from_nanos(nanos.max(0)).to_system();
     humantime::format_rfc3339_nanos(time).to_string()
+}
+
+/// A pin request in a listing.
+pub(super) struct ListedPin {
+    /// The creation time in nanoseconds since the Unix epoch.
+    pub created: i64,
+    pub holder: Cid,
+    pub request: Request,
+}
+
+/// The pin requests of one time window, ordered by creation time and CID.
+struct Window {
+    pins: Vec<ListedPin>,
+    /// Whether the response held every match.
+    is_complete: bool,
 }
 
 /// Selects the pin requests to list.
 pub(super) struct Filter<'w> {
     pub name: &'w str,
-    /// How `name` is matched: `exact` or `partial`.
+    /// The comparison for `name`: `exact` or `partial`.
     pub matching: &'static str,
     pub status: &'static str,
 }
@@ -190,8 +212,8 @@ impl PinningBackend {
         self.request_pin(holder, name, len).await
     }
 
-    async fn listed(&self, arguments: &[(&str, &str)]) -> Result<Listed> {
-        let response = self.rpc.request(Method::GET, "pins", arguments, None).await?;
+    async fn fetch_pins(&self, arguments: &[(&str, &str)]) -> Result<Listed> {
+        let response = call(&self.rpc, Method::GET, "pins", arguments).await?;
         let text = response.whole(RESPONSE_MAX).await?;
         serde_json::from_slice(&text).map_err(|error| {
             let message = format!(
@@ -210,7 +232,7 @@ impl PinningBackend {
             let limit = LIST_LIMIT.to_string();
             let arguments =
                 [("cid", cids.as_str()), ("status", ALL_STATUSES), ("limit", limit.as_str())];
-            let Listed { count, results } = self.listed(&arguments).await?;
+            let Listed { count, results } = self.fetch_pins(&arguments).await?;
             let results = results.unwrap_or_default();
             if count > results.len() as u64 {
                 let message = format!(
@@ -236,8 +258,8 @@ impl PinningBackend {
     /// Deletes a pin request. Succeeds if it does not exist.
     pub(super) async fn delete_request(&self, request: &Request) -> Result<()> {
         let path = path_of(&request.requestid);
-        match self.rpc.request(Method::DELETE, &path, &[], None).await {
-            Ok(response) => response.whole(1 << 16).await.map(drop),
+        match call(&self.rpc, Method::DELETE, &path, &[]).await {
+            Ok(response) => response.whole(ACKNOWLEDGEMENT_MAX).await.map(drop),
             Err(error) if is_absent(&error) => Ok(()),
             Err(error) => Err(error),
         }
@@ -255,18 +277,20 @@ impl PinningBackend {
         from: i64,
         max: usize,
         mut is_wanted: impl FnMut(i64, &Cid) -> bool,
-    ) -> Result<Vec<(i64, Cid, Request)>> {
+    ) -> Result<Vec<ListedPin>> {
         let tomorrow = SystemTime::now() + Duration::from_hours(24);
         let end = Timestamp::from_system(tomorrow).as_nanos();
         let mut low = from;
         let mut width = end.saturating_sub(from).max(WINDOW_MIN);
-        let mut found = Vec::new();
+        let mut wanted = Vec::new();
         while low < end {
             let high = low.saturating_add(width);
-            let (part, is_complete) = self.list_between(filter, low, high).await?;
-            if is_complete {
-                found.extend(part.into_iter().filter(|(at, id, _)| is_wanted(*at, id)));
-                if found.len() > max {
+            let window = self.list_between(filter, low, high).await?;
+            if window.is_complete {
+                wanted.extend(
+                    window.pins.into_iter().filter(|pin| is_wanted(pin.created, &pin.holder)),
+                );
+                if wanted.len() > max {
                     break;
                 }
                 low = high;
@@ -276,7 +300,7 @@ impl PinningBackend {
                     "{} has more than {LIST_LIMIT} pins created at {}, so they cannot be paged \
                      by time",
                     self.rpc.at(),
-                    date(low)
+                    format_timestamp(low)
                 );
                 return Err(BackendError::new(ErrorKind::Unsupported, message));
             } else {
@@ -284,21 +308,15 @@ impl PinningBackend {
             }
         }
 
-        Ok(found)
+        Ok(wanted)
     }
 
-    /// Lists the pin requests created in `low..high`, and returns whether the response had all of
-    /// them.
-    async fn list_between(
-        &self,
-        filter: &Filter<'_>,
-        low: i64,
-        high: i64,
-    ) -> Result<(Vec<(i64, Cid, Request)>, bool)> {
+    /// Lists the pin requests created in `low..high`, as far as one response holds them.
+    async fn list_between(&self, filter: &Filter<'_>, low: i64, high: i64) -> Result<Window> {
         debug_assert!(low < high, "the time window is empty");
 
-        let after = date(low - MARGIN);
-        let before = date(high.saturating_add(MARGIN));
+        let after = format_timestamp(low - MARGIN);
+        let before = format_timestamp(high.saturating_add(MARGIN));
         let limit = LIST_LIMIT.to_string();
         let arguments = [
             ("name", filter.name),
@@ -309,10 +327,10 @@ impl PinningBackend {
             ("limit", &limit),
         ];
 
-        let Listed { count, results } = self.listed(&arguments).await?;
+        let Listed { count, results } = self.fetch_pins(&arguments).await?;
         let results = results.unwrap_or_default();
         let is_complete = count <= results.len() as u64;
-        let mut part = Vec::new();
+        let mut pins = Vec::new();
         for request in results {
             let Some(created) = request.created() else {
                 let message = format!(
@@ -324,19 +342,19 @@ impl PinningBackend {
             };
 
             if (low..high).contains(&created)
-                && let Some(id) = request.cid()
+                && let Some(holder) = request.cid()
             {
-                part.push((created, id, request));
+                pins.push(ListedPin { created, holder, request });
             }
         }
 
-        part.sort_by_key(|(created, id, _)| (*created, id.to_bytes()));
-        Ok((part, is_complete))
+        pins.sort_by_key(|pin| (pin.created, pin.holder.to_bytes()));
+        Ok(Window { pins, is_complete })
     }
 }
 
 fn path_of(requestid: &str) -> String {
-    format!("pins/{}", utf8_percent_encode(requestid, PLAIN))
+    format!("pins/{}", utf8_percent_encode(requestid, PATH_SEGMENT))
 }
 
 #[cfg(test)]
@@ -353,13 +371,13 @@ mod tests {
             ("2020-07-27T19:32:28+02:00", zero),
             ("2020-07-27T12:02:28-05:30", zero),
         ] {
-            assert_eq!(time(text), Some(nanos), "{text}");
+            assert_eq!(parse_timestamp(text), Some(nanos), "{text}");
         }
 
         for bad in ["", "yesterday", "2020-07-27", "2020-07-27T17:32:28+2"] {
-            assert_eq!(time(bad), None, "{bad}");
+            assert_eq!(parse_timestamp(bad), None, "{bad}");
         }
-        assert_eq!(date(zero + 7), "2020-07-27T17:32:28.000000007Z");
+        assert_eq!(format_timestamp(zero + 7), "2020-07-27T17:32:28.000000007Z");
     }
 
     #[test]

@@ -1,4 +1,8 @@
 //! [`PinningBackend`]: implements [`Backend`] over the Pinning Service API.
+//!
+//! The API only manages pins, so the backend needs three servers. The service pins the holders of
+//! blocks and names, the user's Kubo node stages new blocks until the service has fetched them, and
+//! the service's gateway serves reads.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -19,7 +23,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
-use crate::backends::http::rpc::Rpc;
+use crate::backends::http::rpc::{Rpc, RpcResponse};
 use crate::backends::ipfs::admission::PutLocks;
 use crate::backends::ipfs::holder::{Holders, NamePin};
 use crate::backends::ipfs::listing::NameStore;
@@ -38,10 +42,19 @@ const NAME_MAX: usize = 255;
 /// Maximum number of names to list.
 const NAMES_MAX: usize = 100_000;
 
+/// Size limit of a response whose content is not needed, in bytes.
+pub(super) const ACKNOWLEDGEMENT_MAX: usize = 1 << 16;
+
 /// The user's Kubo node, which stages blocks until the service has fetched them.
 pub(super) struct Staging;
 
 impl Staging {
+    /// Opens the node. It holds no replicas, so it need not be durable and has no saved index.
+    fn open(address: &Address) -> Result<KuboBackend> {
+        let create = false;
+        let index_dir = None;
+        KuboBackend::open(address, PlaceOptions::default(), create, index_dir)
+    }
     /// Wraps an error from the staging node with its role for the service at `at`.
     pub(super) fn explain(error: BackendError, at: &str) -> BackendError {
         // A block missing from the staging node may still exist on the service.
@@ -71,8 +84,20 @@ pub struct PinningBackend {
     put_locks: PutLocks,
 }
 
+/// Sends a request without a body.
+pub(super) async fn call(
+    rpc: &Rpc,
+    method: Method,
+    path: &str,
+    query: &[(&str, &str)],
+) -> Result<RpcResponse> {
+    let body = None;
+    rpc.request(method, path, query, body).await
+}
+
+/// Checks that the service accepts the credentials.
 async fn handshake(rpc: &Rpc) -> Result<()> {
-    let response = rpc.request(Method::GET, "pins", &[("limit", "1")], None).await?;
+    let response = call(rpc, Method::GET, "pins", &[("limit", "1")]).await?;
     response.json::<serde_json::Value>().await.map(drop)
 }
 
@@ -101,7 +126,7 @@ impl PinningBackend {
         let peer = Rpc::new(&kubo)?;
         let staging = OnceCell::new();
         if create {
-            let opened = KuboBackend::open(&kubo, PlaceOptions::default(), false, None);
+            let opened = Staging::open(&kubo);
             let opened = opened.map_err(|error| Staging::explain(error, rpc.at()))?;
             staging.set(Arc::new(opened)).map_err(BackendError::invalid)?;
         }
@@ -134,13 +159,22 @@ impl PinningBackend {
     pub(super) async fn staging(&self) -> Result<&Arc<KuboBackend>> {
         let open = || async {
             let kubo = self.kubo.clone();
-            let open = move || KuboBackend::open(&kubo, PlaceOptions::default(), false, None);
+            let open = move || Staging::open(&kubo);
             let opened = tokio::task::spawn_blocking(open).await;
             let opened =
                 opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
             opened.map(Arc::new).map_err(|error| Staging::explain(error, self.rpc.at()))
         };
         self.staging.get_or_try_init(open).await
+    }
+
+    /// Requests a raw block from the gateway, which must not fetch it on demand. A block that was
+    /// fetched, possibly from the staging node, would not show that the service stores it.
+    pub(super) async fn gateway_get(&self, path: &str) -> Result<RpcResponse> {
+        let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
+        let arguments = [("format", "raw")];
+        let body = None;
+        self.gateway.exchange(Method::GET, path, &arguments, &headers, body).await
     }
 }
 
@@ -161,9 +195,10 @@ impl NameStore for PinningBackend {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
 
-        let names =
-            requests.into_iter().filter(|(_, _, request)| request.name().starts_with(&filter));
-        Ok(names.filter_map(|(_, id, request)| self.holders.name_of(request.name(), &id)).collect())
+        let matching = requests.into_iter().filter(|pin| pin.request.name().starts_with(&filter));
+        Ok(matching
+            .filter_map(|pin| self.holders.name_of(pin.request.name(), &pin.holder))
+            .collect())
     }
 
     async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
@@ -173,7 +208,8 @@ impl NameStore for PinningBackend {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         if !is_listed {
-            self.request_pin(holder, pin_name, None).await?;
+            let block_len = None;
+            self.request_pin(holder, pin_name, block_len).await?;
         }
         self.wait_until_pinned(&HashMap::from([(*holder, 0)]), pin_name).await
     }
@@ -214,7 +250,7 @@ impl Backend for PinningBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        check::slice(cid, range, self.bytes(cid).await?)
+        check::slice(cid, range, self.read_block(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
@@ -262,13 +298,7 @@ impl Backend for PinningBackend {
 
         // Request the empty identity CID, which every gateway serves (Trustless Gateway
         // specification, dedicated probe paths). Staging node failures surface on writes.
-        let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
-        let arguments = [("format", "raw")];
-        self.gateway
-            .exchange(Method::GET, "ipfs/bafkqaaa", &arguments, &headers, None)
-            .await?
-            .whole(1 << 16)
-            .await?;
+        self.gateway_get("ipfs/bafkqaaa").await?.whole(ACKNOWLEDGEMENT_MAX).await?;
         Ok(())
     }
 }

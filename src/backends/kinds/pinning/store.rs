@@ -10,18 +10,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use reqwest::Method;
-use reqwest::header::{ACCEPT, CACHE_CONTROL};
+
 use serde::Deserialize;
 
-use super::api::{Filter, ORIGINS, Request, State};
-use super::backend::{PinningBackend, Staging};
+use super::api::{Filter, ListedPin, ORIGINS, Request, State};
+use super::backend::{PinningBackend, Staging, call};
 use crate::backends::backend::{Backend, ListPage, Presence};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::admission::all;
 use crate::backends::ipfs::car::generations;
-use crate::backends::kinds::peer::wire::RAW;
+
 use crate::runtime::progress::restart_deadline;
 use crate::types::{Backoff, Block, Cid, cid};
 
@@ -50,7 +51,7 @@ struct Identity {
 }
 
 /// Returns the most advanced of several requests for the same pin.
-fn best(requests: &[Request]) -> Option<&Request> {
+fn most_advanced(requests: &[Request]) -> Option<&Request> {
     let rank = |request: &&Request| match request.state() {
         State::Pinned => 2,
         State::Pending => 1,
@@ -60,7 +61,7 @@ fn best(requests: &[Request]) -> Option<&Request> {
 }
 
 /// Returns whether `id` is the CID of the empty block.
-fn is_empty(id: &Cid) -> bool {
+fn is_empty_block(id: &Cid) -> bool {
     id.hash().code() == cid::SHA2_256 && id.hash().digest() == cid::sha256(b"")
 }
 
@@ -75,7 +76,7 @@ impl PinningBackend {
     /// block (Bitswap in Kubo 0.41 waits for it forever).
     fn holder(&self, id: &Cid) -> Result<Cid> {
         let holder = self.holders.of(id, 0)?;
-        Ok(if is_empty(id) { Cid::new_v1(cid::RAW, *holder.hash()) } else { holder })
+        Ok(if is_empty_block(id) { Cid::new_v1(cid::RAW, *holder.hash()) } else { holder })
     }
 
     /// Returns the block that `holder` refers to and the length that it encodes, or 0 if it has
@@ -87,10 +88,10 @@ impl PinningBackend {
     /// Returns the addresses of the staging node from which the service can fetch blocks.
     pub(super) async fn origins(&self) -> Vec<String> {
         let reported = async {
-            let response = self.peer.request(Method::POST, "id", &[], None).await?;
+            let response = call(&self.peer, Method::POST, "id", &[]).await?;
             response.json::<Identity>().await
         };
-        let known: Vec<String> = match reported.await {
+        let addresses: Vec<String> = match reported.await {
             Ok(reported) => reported.addresses.unwrap_or_default(),
             Err(error) => {
                 tracing::debug!(%error, "cannot get the staging Kubo node's addresses");
@@ -102,7 +103,7 @@ impl PinningBackend {
             ["/ip4/127.", "/ip6/::1/"].iter().any(|start| address.starts_with(start))
         };
         let reachable =
-            known.into_iter().filter(|address| self.is_local_service || !is_loopback(address));
+            addresses.into_iter().filter(|address| self.is_local_service || !is_loopback(address));
         reachable.take(ORIGINS).collect()
     }
 
@@ -118,35 +119,36 @@ impl PinningBackend {
         Ok(())
     }
 
+    /// Stages and pins distinct `blocks` that do not link to each other.
     async fn put_generation(&self, blocks: &[&Block]) -> Result<()> {
         let holders: Vec<Cid> =
             blocks.iter().map(|block| self.holder(&block.cid)).collect::<Result<_, _>>()?;
         let by_holder = self.requests_for(&holders).await?;
-        let (due, pinned): (Vec<_>, Vec<_>) = blocks
+        let (unpinned, pinned): (Vec<_>, Vec<_>) = blocks
             .iter()
             .zip(holders)
             .map(|(block, holder)| (*block, holder))
             .partition(|(_, holder)| !is_pinned(by_holder.get(holder)));
         self.release_staged(pinned.iter().map(|(block, _)| block.cid).collect()).await;
-        if due.is_empty() {
+        if unpinned.is_empty() {
             return Ok(());
         }
 
         let staging = self.staging().await?;
-        let staged: Vec<Block> = due.iter().map(|(block, _)| (*block).clone()).collect();
+        let staged: Vec<Block> = unpinned.iter().map(|(block, _)| (*block).clone()).collect();
         staging.put_many(&staged).await.map_err(|error| Staging::explain(error, &self.at()))?;
-        let queries: Vec<_> = due
+        let queries: Vec<_> = unpinned
             .iter()
             .map(|(block, holder)| {
-                let known = by_holder.get(holder).map(Vec::as_slice).unwrap_or_default();
-                self.ensure_requested(holder, block.data.len() as u64, best(known))
+                let existing = by_holder.get(holder).map(Vec::as_slice).unwrap_or_default();
+                self.ensure_requested(holder, block.data.len() as u64, most_advanced(existing))
             })
             .collect();
         let requests = all(CONCURRENCY, queries).await?;
         self.connect_delegates(&requests).await;
 
         let wanted: HashMap<Cid, u64> =
-            due.iter().map(|(block, holder)| (*holder, block.data.len() as u64)).collect();
+            unpinned.iter().map(|(block, holder)| (*holder, block.data.len() as u64)).collect();
         self.wait_until_pinned(&wanted, self.holders.block_name()).await?;
         if !self.keep {
             let cids: Vec<Cid> = staged.iter().map(|block| block.cid).collect();
@@ -174,10 +176,10 @@ impl PinningBackend {
         &self,
         holder: &Cid,
         len: u64,
-        known: Option<&Request>,
+        existing: Option<&Request>,
     ) -> Result<Request> {
         let name = self.holders.block_name();
-        match known {
+        match existing {
             Some(request) if request.state() == State::Failed => {
                 self.retry_pin(request, holder, name, Some(len)).await
             }
@@ -191,7 +193,7 @@ impl PinningBackend {
     async fn connect_delegates(&self, requests: &[Request]) {
         {
             let mut last = self.last_dial.lock();
-            if last.is_some_and(|at: Instant| at.elapsed() < RECONNECT_INTERVAL) {
+            if last.is_some_and(|time: Instant| time.elapsed() < RECONNECT_INTERVAL) {
                 return;
             }
             *last = Some(Instant::now());
@@ -203,7 +205,7 @@ impl PinningBackend {
             addresses.filter(|address| seen.insert(address.as_str())).take(DELEGATES).collect();
         let dials = addresses.into_iter().map(|address| async move {
             let arguments = [("arg", address.as_str())];
-            let pending = self.peer.request(Method::POST, "swarm/connect", &arguments, None);
+            let pending = call(&self.peer, Method::POST, "swarm/connect", &arguments);
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, pending).await;
             if !matches!(connected, Ok(Ok(_))) {
                 tracing::debug!(address, "Kubo cannot connect to a delegate of the service");
@@ -222,7 +224,7 @@ impl PinningBackend {
         pending.sort_by_key(Cid::to_bytes);
         let mut retried = HashSet::new();
         let since = Instant::now();
-        let mut pause = POLL_INTERVALS;
+        let mut backoff = POLL_INTERVALS;
         loop {
             let by_holder = self.requests_for(&pending).await?;
             pending.retain(|holder| !is_pinned(by_holder.get(holder)));
@@ -231,7 +233,8 @@ impl PinningBackend {
             }
 
             for holder in &pending {
-                let Some(request) = by_holder.get(holder).and_then(|requests| best(requests))
+                let Some(request) =
+                    by_holder.get(holder).and_then(|requests| most_advanced(requests))
                 else {
                     continue;
                 };
@@ -240,13 +243,7 @@ impl PinningBackend {
                 }
 
                 if !retried.insert(*holder) {
-                    let message = format!(
-                        "{} could not pin a block: {}; check that it can reach the staging Kubo \
-                         node",
-                        self.at(),
-                        crate::backends::http::client::printable_excerpt(&request.details())
-                    );
-                    return Err(BackendError::new(ErrorKind::Other, message));
+                    return Err(self.pin_failed_error(request));
                 }
 
                 // Only the pin of a block records a length.
@@ -272,25 +269,28 @@ impl PinningBackend {
             }
 
             restart_deadline(tokio::time::Instant::now());
-            tokio::time::sleep(pause.advance()).await;
+            tokio::time::sleep(backoff.advance()).await;
         }
     }
 
+    fn pin_failed_error(&self, request: &Request) -> BackendError {
+        let message = format!(
+            "{} could not pin a block: {}; check that it can reach the staging Kubo node",
+            self.at(),
+            printable_excerpt(&request.details())
+        );
+        BackendError::new(ErrorKind::Other, message)
+    }
+
     /// Reads a block from the gateway.
-    pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes> {
-        if is_empty(id) {
+    pub(super) async fn read_block(&self, id: &Cid) -> Result<Bytes> {
+        if is_empty_block(id) {
             let holder = self.holder(id)?;
             let is_stored = is_pinned(self.requests_for(&[holder]).await?.get(&holder));
             return if is_stored { Ok(Bytes::new()) } else { Err(self.not_found(id)) };
         }
 
-        let path = format!("ipfs/{id}");
-        // Trustless Gateway: forbid fetching. A block fetched on demand, possibly from the staging
-        // node, would not show that the service stores it.
-        let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
-        let arguments = [("format", "raw")];
-        let response = self.gateway.exchange(Method::GET, &path, &arguments, &headers, None).await;
-        let absence = match response {
+        let absence = match self.gateway_get(&format!("ipfs/{id}")).await {
             Ok(response) => return response.whole(RESPONSE_MAX).await,
             Err(error) if is_absent(&error) => error,
             Err(error) => return Err(error),
@@ -324,18 +324,21 @@ impl PinningBackend {
             .iter()
             .zip(&holders)
             .map(|(id, holder)| {
-                self.presence_of(id, by_holder.get(holder).and_then(|requests| best(requests)))
+                self.presence_of(
+                    id,
+                    by_holder.get(holder).and_then(|requests| most_advanced(requests)),
+                )
             })
             .collect();
         all(CONCURRENCY, probes).await
     }
 
-    async fn presence_of(&self, id: &Cid, known: Option<&Request>) -> Result<Presence> {
-        let Some(request) = known else { return Ok(Presence::Absent) };
+    async fn presence_of(&self, id: &Cid, existing: Option<&Request>) -> Result<Presence> {
+        let Some(request) = existing else { return Ok(Presence::Absent) };
         match (request.state(), request.length()) {
             (State::Pinned, Some(len)) => Ok(Presence::Present(len)),
             // The service does not preserve metadata; read the block to get its length.
-            (State::Pinned, None) => match self.bytes(id).await {
+            (State::Pinned, None) => match self.read_block(id).await {
                 Ok(bytes) => Ok(Presence::Present(bytes.len() as u64)),
                 Err(error) if error.kind == ErrorKind::NotFound => Ok(Presence::Absent),
                 Err(error) => Err(error),
@@ -366,7 +369,7 @@ impl PinningBackend {
     /// existed.
     pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool> {
         let since = Instant::now();
-        let mut pause = POLL_INTERVALS;
+        let mut backoff = POLL_INTERVALS;
         let mut existed = false;
         loop {
             let by_holder = self.requests_for(holders).await?;
@@ -376,40 +379,37 @@ impl PinningBackend {
             }
 
             existed = true;
-            all(
-                CONCURRENCY,
-                requests.into_iter().map(|request| self.delete_request(request)).collect(),
-            )
-            .await?;
+            let deletions = requests.into_iter().map(|request| self.delete_request(request));
+            all(CONCURRENCY, deletions.collect()).await?;
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message =
                     format!("{}: {} pins did not complete in time", self.at(), by_holder.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             restart_deadline(tokio::time::Instant::now());
-            tokio::time::sleep(pause.advance()).await;
+            tokio::time::sleep(backoff.advance()).await;
         }
     }
 
     /// Lists one page of blocks. The cursor is the creation time and holder of the last entry.
     pub(super) async fn page(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let limit = limit.clamp(1, PAGE_MAX);
-        let last = from.map(cursor).transpose()?;
+        let last = from.map(Cursor::parse).transpose()?;
         let filter =
             Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
-        let since = last.as_ref().map_or(0, |(created, _)| *created);
+        let since = last.as_ref().map_or(0, |last| last.created);
 
         // Thousands of pins may share a timestamp, and every page that starts at it receives them
         // all. Do not count those already listed, or the listing would appear to end early.
         let mut distinct = HashSet::new();
-        let is_new = |created: i64, holder: &Cid| {
-            let is_past = last.as_ref().is_none_or(|last| (created, holder.to_bytes()) > *last);
+        let is_unlisted = |created: i64, holder: &Cid| {
+            let is_past = last.as_ref().is_none_or(|last| Cursor::new(created, holder) > *last);
             is_past && self.block_at(holder).is_some() && distinct.insert(*holder)
         };
 
-        let found = self.list_from(&filter, since, limit, is_new).await?;
+        let pins = self.list_from(&filter, since, limit, is_unlisted).await?;
         let mut page = ListPage::default();
-        for (created, holder, request) in found {
+        for ListedPin { created, holder, request } in pins {
             let Some((id, len)) = self.block_at(&holder) else { continue };
             if page.blocks.len() == limit {
                 return Ok(page);
@@ -418,7 +418,7 @@ impl PinningBackend {
             let len = match request.length() {
                 Some(len) => len,
                 None if len > 0 => len,
-                None => self.bytes(&id).await?.len() as u64,
+                None => self.read_block(&id).await?.len() as u64,
             };
             page.blocks.push((id, len));
             page.next = Some(format!("{created}.{holder}"));
@@ -429,11 +429,28 @@ impl PinningBackend {
     }
 }
 
-/// Parses a cursor returned by [`PinningBackend::page`].
-fn cursor(text: &str) -> Result<(i64, Vec<u8>)> {
-    let read = || {
-        let (created, holder) = text.split_once('.')?;
-        Some((created.parse().ok()?, holder.parse::<Cid>().ok()?.to_bytes()))
-    };
-    read().ok_or_else(|| check::invalid_cursor(text))
+/// A position in the listing, which is ordered by creation time and then by holder.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Cursor {
+    /// The creation time in nanoseconds since the Unix epoch.
+    created: i64,
+    /// The holder's CID in binary form.
+    holder: Vec<u8>,
+}
+
+impl Cursor {
+    fn new(created: i64, holder: &Cid) -> Self {
+        Self { created, holder: holder.to_bytes() }
+    }
+
+    /// Parses a cursor returned by [`PinningBackend::page`].
+    fn parse(text: &str) -> Result<Self> {
+        if let Some((created, holder)) = text.split_once('.')
+            && let Ok(created) = created.parse()
+            && let Ok(holder) = holder.parse()
+        {
+            return Ok(Self::new(created, &holder));
+        }
+        Err(check::invalid_cursor(text))
+    }
 }

@@ -132,6 +132,7 @@ impl BackendConfig for RcloneSettings {
                 ..store
             })
         };
-        open_store(make_store, true, pack_size, context)
+        let uses_packs = true;
+        open_store(make_store, uses_packs, pack_size, context)
     }
 }

@@ -3,7 +3,7 @@
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::printable_excerpt;
 
-/// How long to wait after a daily limit of Google Drive before the next attempt.
+/// The delay before the next attempt, once a daily limit of Google Drive is reached.
 pub(super) const DAILY_LIMIT_DELAY_MS: u64 = 3600 * 1000;
 
 /// Lower-case fragments of a message with their meaning. The first match applies.

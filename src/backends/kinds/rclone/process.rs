@@ -56,6 +56,7 @@ pub(super) struct Launcher {
 }
 
 impl Launcher {
+    /// Returns a command that runs rclone with a controlled environment.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         for (name, _) in std::env::vars_os() {
@@ -111,11 +112,19 @@ impl Launcher {
 }
 
 /// A child process that is killed on drop.
-struct KillOnDrop(Child);
+struct KillOnDrop {
+    process: Child,
+}
+
+impl KillOnDrop {
+    fn spawn(command: &mut Command) -> io::Result<Self> {
+        Ok(Self { process: command.spawn()? })
+    }
+}
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
+        if let Err(error) = self.process.kill().and_then(|()| self.process.wait()) {
             tracing::debug!(%error, "cannot stop a child process");
         }
     }
@@ -152,14 +161,16 @@ impl Server {
 
         // Ctrl-C on a foreground mount must not kill rclone while the mount is still writing.
         command.process_group(0).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = KillOnDrop(command.spawn()?);
+        let mut child = KillOnDrop::spawn(&mut command)?;
         let mut watchdog = Command::new("/bin/sh");
-        watchdog.args(["-c", WATCHDOG, "cairn-rclone", &child.0.id().to_string()]).arg(dir.path());
+        watchdog
+            .args(["-c", WATCHDOG, "cairn-rclone", &child.process.id().to_string()])
+            .arg(dir.path());
         watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
 
-        let watchdog = KillOnDrop(watchdog.current_dir("/").spawn()?);
+        let watchdog = KillOnDrop::spawn(watchdog.current_dir("/"))?;
         let last_log_line = Arc::<Mutex<String>>::default();
-        if let Some(log) = child.0.stderr.take() {
+        if let Some(log) = child.process.stderr.take() {
             let last = Arc::clone(&last_log_line);
             Worker::new("cairn-rclone").run(move || forward_log(log, &last))?;
         }
@@ -170,7 +181,7 @@ impl Server {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.lock().0.id()
+        self.child.lock().process.id()
     }
 
     /// Returns the private directory, in which uploads are staged.
@@ -184,7 +195,7 @@ impl Server {
     }
 
     fn has_exited(&self) -> bool {
-        !matches!(self.child.lock().0.try_wait(), Ok(None))
+        !matches!(self.child.lock().process.try_wait(), Ok(None))
     }
 
     fn is_listening(&self) -> bool {
@@ -192,6 +203,7 @@ impl Server {
     }
 }
 
+/// Logs each line that rclone writes, and keeps the latest one in `last` for error messages.
 fn forward_log(log: ChildStderr, last: &Mutex<String>) {
     let mut log = BufReader::new(log);
     let mut line = Vec::new();
@@ -215,6 +227,7 @@ impl Supervisor {
         Ok(Self { launcher, current: tokio::sync::Mutex::default() })
     }
 
+    /// Returns a server that accepts connections, starting one if necessary.
     pub async fn server(&self) -> Result<Arc<Server>> {
         let mut current = self.current.lock().await;
         if let Some(server) = &*current {
@@ -242,7 +255,7 @@ impl Supervisor {
 
     /// Kills a server that has stopped responding, so that the next call starts another.
     pub fn kill(server: &Server) {
-        if let Err(error) = server.child.lock().0.kill() {
+        if let Err(error) = server.child.lock().process.kill() {
             tracing::warn!(%error, "cannot kill rclone");
         }
     }

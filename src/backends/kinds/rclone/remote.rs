@@ -1,4 +1,9 @@
 //! [`Remote`]: the objects of one folder, through rclone's remote control API.
+//!
+//! Every operation is a call to the supervised `rclone rcd` process. Remotes differ in what they
+//! guarantee, so the calls adapt to the features that rclone reports: uploads go through a
+//! temporary name where a partial file could become visible, and duplicate names are merged where
+//! the remote allows them.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -24,7 +29,7 @@ use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client::TransportFailure;
 use crate::backends::http::rejections::{Login, PAUSE_NOTE};
 use crate::backends::http::{lost_requests, send_queues};
-use crate::backends::kinds::object::adapter::Objects;
+use crate::backends::kinds::object::adapter::{ObjectEntry, Objects};
 use crate::backends::kinds::object::transport::read_body;
 use crate::backends::kinds::object::{Extension, Space};
 use crate::backends::marker::{MARKER, SECOND_MARKER};
@@ -66,10 +71,25 @@ struct Item {
 }
 
 impl Item {
-    fn into_entry(self) -> (String, u64) {
+    fn into_entry(self) -> ObjectEntry {
         let slash = if self.is_dir { "/" } else { "" };
-        (self.path + slash, self.size.try_into().unwrap_or(0))
+        ObjectEntry { key: self.path + slash, len: self.size.try_into().unwrap_or(0) }
     }
+}
+
+/// The extent of a listing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    /// Only the entries of the folder itself.
+    Shallow,
+    Recursive,
+}
+
+/// A report that the remote's daily upload limit is reached.
+#[derive(Clone)]
+struct UploadLimit {
+    reported_at: Instant,
+    message: String,
 }
 
 /// An object store on one folder of an rclone remote.
@@ -82,9 +102,11 @@ pub(super) struct Remote {
     features: Features,
     writable: bool,
     calls: Semaphore,
-    /// When the daily upload limit was last reported, and the message.
-    upload_limit: Mutex<Option<(Instant, String)>>,
+    /// The latest report of the daily upload limit. Writes fail at once while it is recent.
+    upload_limit: Mutex<Option<UploadLimit>>,
+    /// Set once [`Self::clean_before`] has succeeded.
     cleaned: OnceCell<()>,
+    /// Held while `rclone dedupe` runs.
     deduplicating: tokio::sync::Mutex<()>,
 }
 
@@ -93,10 +115,10 @@ fn other_error(message: String) -> BackendError {
 }
 
 /// Keeps the first entry of each key. Returns whether there were others.
-fn remove_duplicates(entries: &mut Vec<(String, u64)>) -> bool {
+fn remove_duplicates(entries: &mut Vec<ObjectEntry>) -> bool {
     let count = entries.len();
     let mut keys = HashSet::new();
-    entries.retain(|(key, _)| keys.insert(key.clone()));
+    entries.retain(|entry| keys.insert(entry.key.clone()));
     entries.len() < count
 }
 
@@ -149,10 +171,8 @@ impl Remote {
         let (client, request) = request.build_split();
         let response = async { lost_requests::execute(&client, request?).await };
         let response = response.await.map_err(|error| {
-            other_error(format!(
-                "rclone did not respond: {}; retrying",
-                TransportFailure::of(error).1
-            ))
+            let (_, cause) = TransportFailure::of(error);
+            other_error(format!("rclone did not respond: {cause}; retrying"))
         })?;
         let status = response.status();
 
@@ -164,10 +184,10 @@ impl Remote {
             return Ok(Some(body));
         }
 
-        let text = serde_json::from_slice::<Failed>(&body).map_or_else(
-            |_| format!("{status}: {}", String::from_utf8_lossy(&body)),
-            |failed| failed.error,
-        );
+        let text = match serde_json::from_slice::<Failed>(&body) {
+            Ok(failed) => failed.error,
+            Err(_) => format!("{status}: {}", String::from_utf8_lossy(&body)),
+        };
         if is_rejected_login(&text) {
             self.login.note_rejection();
         }
@@ -180,6 +200,7 @@ impl Remote {
         }
     }
 
+    /// Calls a method of the API on `server`. Returns `None` for a missing object or folder.
     async fn call_on<T: DeserializeOwned>(
         &self,
         server: &Server,
@@ -211,12 +232,13 @@ impl Remote {
         })
     }
 
-    async fn entries(&self, folder: &str, recurse: bool) -> Result<Vec<(String, u64)>> {
+    async fn entries(&self, folder: &str, depth: Depth) -> Result<Vec<ObjectEntry>> {
         #[derive(Deserialize)]
         struct Listing {
             list: Vec<Item>,
         }
 
+        let recurse = depth == Depth::Recursive;
         let options = json!({ "recurse": recurse, "noModTime": true, "noMimeType": true });
         let mut arguments =
             json!({ "fs": self.fs, "remote": folder.trim_end_matches('/'), "opt": options });
@@ -236,15 +258,15 @@ impl Remote {
 
     /// Lists a folder. Drive allows several files or folders of one name, and a retried request can
     /// create them. They are merged, because reads would reach an arbitrary one.
-    async fn distinct_entries(&self, folder: &str, recurse: bool) -> Result<Vec<(String, u64)>> {
-        let mut entries = self.entries(folder, recurse).await?;
+    async fn distinct_entries(&self, folder: &str, depth: Depth) -> Result<Vec<ObjectEntry>> {
+        let mut entries = self.entries(folder, depth).await?;
         let had_duplicates = remove_duplicates(&mut entries);
         if !had_duplicates || !self.writable {
             return Ok(entries);
         }
 
         self.deduplicate().await?;
-        let mut entries = self.entries(folder, recurse).await?;
+        let mut entries = self.entries(folder, depth).await?;
         remove_duplicates(&mut entries);
         Ok(entries)
     }
@@ -280,20 +302,21 @@ impl Remote {
             return Ok(());
         }
 
-        let clean = || async {
-            if self.features.duplicate_files {
-                self.distinct_entries("", true).await?;
-            } else if self.needs_staging_name() {
-                let filter = json!({ "MinAge": "24h", "IncludeRule": ["NEW-*"] });
-                let arguments = json!({ "fs": format!("{}/tmp", self.fs), "_filter": filter });
-                if let Err(error) = self.call::<IgnoredAny>("operations/delete", arguments).await {
-                    tracing::debug!(%error, "cannot remove abandoned uploads");
-                }
-            }
+        self.cleaned.get_or_try_init(|| self.clean()).await?;
+        Ok(())
+    }
 
-            Ok(())
-        };
-        self.cleaned.get_or_try_init(clean).await.map(drop)
+    async fn clean(&self) -> Result<()> {
+        if self.features.duplicate_files {
+            self.distinct_entries("", Depth::Recursive).await?;
+        } else if self.needs_staging_name() {
+            let filter = json!({ "MinAge": "24h", "IncludeRule": ["NEW-*"] });
+            let arguments = json!({ "fs": format!("{}/tmp", self.fs), "_filter": filter });
+            if let Err(error) = self.call::<IgnoredAny>("operations/delete", arguments).await {
+                tracing::debug!(%error, "cannot remove abandoned uploads");
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether an interrupted upload could leave a partial file under its final name.
@@ -301,6 +324,7 @@ impl Remote {
         self.features.can_move && !self.features.partial_uploads && !self.is_hosted()
     }
 
+    /// Stages `data` in the server's private directory, and has rclone copy it to `key`.
     async fn upload(&self, key: &str, data: Bytes) -> Result<()> {
         let server = self.rclone.server().await?;
         let staging = Arc::clone(&server);
@@ -338,7 +362,7 @@ impl Objects for Remote {
         let options = json!({ "filesOnly": true, "noModTime": true, "noMimeType": true });
         let arguments = json!({ "fs": self.fs, "remote": key, "opt": options });
         let stat: Option<Stat> = self.call("operations/stat", arguments).await?;
-        Ok(stat.and_then(|stat| stat.item).map(|item| item.into_entry().1))
+        Ok(stat.and_then(|stat| stat.item).map(|item| item.into_entry().len))
     }
 
     async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
@@ -362,8 +386,10 @@ impl Objects for Remote {
     async fn write(&self, key: &str, data: Bytes) -> Result<()> {
         let delay = Duration::from_millis(DAILY_LIMIT_DELAY_MS);
         let limit = self.upload_limit.lock().clone();
-        if let Some((_, message)) = limit.filter(|(since, _)| since.elapsed() < delay) {
-            return Err(BackendError::new(ErrorKind::Full, message));
+        if let Some(limit) = limit
+            && limit.reported_at.elapsed() < delay
+        {
+            return Err(BackendError::new(ErrorKind::Full, limit.message));
         }
 
         self.clean_before(key).await?;
@@ -373,7 +399,9 @@ impl Objects for Remote {
                 && error.kind == ErrorKind::Full
                 && error.retry_after_ms.is_some()
             {
-                *self.upload_limit.lock() = Some((Instant::now(), error.message.clone()));
+                let limit =
+                    UploadLimit { reported_at: Instant::now(), message: error.message.clone() };
+                *self.upload_limit.lock() = Some(limit);
             }
             return uploaded;
         }
@@ -401,14 +429,17 @@ impl Objects for Remote {
         Ok(())
     }
 
-    async fn list(&self, folder: &str, recursive: bool) -> Result<Vec<(String, u64)>> {
+    async fn list(&self, folder: &str, recursive: bool) -> Result<Vec<ObjectEntry>> {
         // The top level is listed only to see whether it is empty. It may be any folder of the user.
         if folder.is_empty() {
-            return self.entries("", false).await;
+            return self.entries("", Depth::Shallow).await;
         }
         self.clean_before(folder).await?;
-        let mut entries = self.distinct_entries(folder, recursive).await?;
-        entries.retain(|(key, _)| !recursive || !key.ends_with('/'));
+        let depth = if recursive { Depth::Recursive } else { Depth::Shallow };
+        let mut entries = self.distinct_entries(folder, depth).await?;
+        if recursive {
+            entries.retain(|entry| !entry.is_folder());
+        }
         Ok(entries)
     }
 }

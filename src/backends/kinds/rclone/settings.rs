@@ -1,4 +1,7 @@
 //! Parses `rclone://REMOTE/PATH` and `gdrive://FOLDER`.
+//!
+//! An `rclone://` URL names a remote of the user's own rclone configuration. A `gdrive://` URL uses
+//! a configuration file that Cairn keeps for each Google account, with a single remote in it.
 
 use std::path::PathBuf;
 
@@ -35,25 +38,43 @@ pub(crate) struct RcloneSettings {
     pub(super) pack_size: usize,
 }
 
-fn decoded(text: &str) -> Result<String> {
+fn percent_decode(text: &str) -> Result<String> {
     let text = percent_decode_str(text).decode_utf8();
     text.map(String::from).map_err(|_| usage("the address must be valid UTF-8"))
 }
 
-/// Returns the percent-decoded host and path.
-fn address(url: &Url, url_form: &str) -> Result<(String, String)> {
-    if !url.username().is_empty() || url.port().is_some() {
-        return Err(usage(format!("write {url_form}, with `@` as %40")));
-    }
-    Ok((decoded(url.host_str().unwrap_or_default())?, decoded(url.path())?))
+/// The percent-decoded host and path of a URL.
+struct Address {
+    host: String,
+    path: String,
 }
 
-fn absolute(key: &str, value: &str) -> Result<PathBuf> {
+impl Address {
+    /// `url_form` is the correct syntax, for the error message.
+    fn parse(url: &Url, url_form: &str) -> Result<Self> {
+        if !url.username().is_empty() || url.port().is_some() {
+            return Err(usage(format!("write {url_form}, with `@` as %40")));
+        }
+
+        let host = percent_decode(url.host_str().unwrap_or_default())?;
+        Ok(Self { host, path: percent_decode(url.path())? })
+    }
+}
+
+fn parse_absolute_path(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
     if path.is_absolute() {
         Ok(path)
     } else {
         Err(usage(format!("{key}={value}: use an absolute path")))
+    }
+}
+
+/// Returns the user's configuration directory, as the XDG specification defines it.
+fn config_home() -> Option<PathBuf> {
+    match std::env::var_os("XDG_CONFIG_HOME") {
+        Some(dir) if !dir.is_empty() => Some(dir.into()),
+        _ => Some(std::env::home_dir()?.join(".config")),
     }
 }
 
@@ -85,7 +106,7 @@ impl RcloneSettings {
     }
 
     pub(super) fn of(url: &Url) -> Result<Self> {
-        let (remote, path) = address(url, USAGE)?;
+        let Address { host: remote, path } = Address::parse(url, USAGE)?;
         // Only a name is allowed. A connection string can hold secrets and run programs.
         let is_name = remote.chars().all(|c| c.is_alphanumeric() || "_-.+@ ".contains(c));
         if remote.is_empty() || !is_name || remote.starts_with(['-', ' ']) {
@@ -95,17 +116,17 @@ impl RcloneSettings {
     }
 
     pub(super) fn of_drive(url: &Url) -> Result<Self> {
-        let (first, rest) = address(url, DRIVE_USAGE)?;
+        let Address { host, path } = Address::parse(url, DRIVE_USAGE)?;
         let settings =
-            Self::new(DRIVE_REMOTE, (first + &rest).trim_start_matches('/'), DRIVE_USAGE)?;
+            Self::new(DRIVE_REMOTE, (host + &path).trim_start_matches('/'), DRIVE_USAGE)?;
         Ok(Self { account: Some("default".into()), pack_size: DRIVE_PACK_SIZE, ..settings })
     }
 
     pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         let is_name = value.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
         Some(match key {
-            "program" => absolute(key, value).map(|path| self.program = Some(path)),
-            "config" => absolute(key, value).map(|path| self.config = Some(path)),
+            "program" => parse_absolute_path(key, value).map(|path| self.program = Some(path)),
+            "config" => parse_absolute_path(key, value).map(|path| self.config = Some(path)),
             "durable" => flag(key, value).map(|enabled| self.durable = enabled),
             "account" if is_name && !value.is_empty() => {
                 self.account = Some(value.to_owned());
@@ -149,11 +170,7 @@ impl RcloneSettings {
         if config.is_none()
             && let Some(account) = &self.account
         {
-            let variable =
-                |name| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-            let dir =
-                variable("XDG_CONFIG_HOME").or_else(|| Some(std::env::home_dir()?.join(".config")));
-            let dir = dir.ok_or_else(|| {
+            let dir = config_home().ok_or_else(|| {
                 let text = "the user has no home directory: name the file of the Drive sign-in \
                             with config=";
                 BackendError::new(ErrorKind::Invalid, text)

@@ -77,6 +77,20 @@ enum Checksum {
     None,
 }
 
+/// Whether a store is opened for writing. Only a writable store locks its objects.
+#[derive(Clone, Copy)]
+enum Access {
+    ReadOnly,
+    ReadWrite,
+}
+
+/// A store, with the handle that tests and renews its locks.
+struct LockableStore {
+    store: Store,
+    /// `None` for a read-only store, and for a URL without `lock=`.
+    lock: Option<ObjectLock>,
+}
+
 /// Settings parsed from the URL of an S3 backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct S3Settings {
@@ -157,7 +171,7 @@ impl S3Settings {
     }
 
     fn region(&self) -> Result<String, BackendError> {
-        let of_environment = || {
+        let from_environment = || {
             let names = ["AWS_REGION", "AWS_DEFAULT_REGION"];
             names.iter().find_map(|name| std::env::var(name).ok()).filter(|name| !name.is_empty())
         };
@@ -169,7 +183,7 @@ impl S3Settings {
             None => None,
         };
 
-        self.region.clone().or_else(of_environment).or_else(default).ok_or_else(|| {
+        self.region.clone().or_else(from_environment).or_else(default).ok_or_else(|| {
             let message = format!(
                 "{} specifies no region: add region= (such as eu-central-1), or set AWS_REGION",
                 self.identity()
@@ -197,7 +211,7 @@ impl S3Settings {
         if self.lock.is_none() || self.as_of.is_some() {
             return Ok(None);
         }
-        Ok(self.store_and_lock(self.keys()?.as_ref(), true)?.1)
+        Ok(self.store_and_lock(self.keys()?.as_ref(), Access::ReadWrite)?.lock)
     }
 
     /// Returns the last renewal of the prefix's locks, if the URL itself says nothing about them.
@@ -208,7 +222,7 @@ impl S3Settings {
         if self.lock.is_some() || self.as_of.is_some() {
             return Ok(None);
         }
-        let operator = self.store(self.keys()?.as_ref(), false)?.small;
+        let operator = self.store(self.keys()?.as_ref(), Access::ReadOnly)?.small;
         let location = self.location();
         let read = move || async move { lock::read_record(&operator, &location).await };
         client::block_on_open(&self.location(), deadline, read)
@@ -219,21 +233,21 @@ impl S3Settings {
         if self.lock.is_none() {
             return Ok(());
         }
-        let (_, Some(lock)) = self.store_and_lock(keys, true)? else { return Ok(()) };
+        let Some(lock) = self.store_and_lock(keys, Access::ReadWrite)?.lock else { return Ok(()) };
         client::block_on_open(&self.location(), deadline, move || async move { lock.test().await })
     }
 
-    /// Builds the operators without sending any request. Only a `writable` store renews locks.
-    fn store(&self, keys: Option<&Keys>, writable: bool) -> Result<Store, BackendError> {
-        let (store, lock) = self.store_and_lock(keys, writable)?;
+    /// Builds the operators without sending any request. Only a writable store renews locks.
+    fn store(&self, keys: Option<&Keys>, access: Access) -> Result<Store, BackendError> {
+        let LockableStore { store, lock } = self.store_and_lock(keys, access)?;
         Ok(Store { extension: lock.map(|lock| Arc::new(Renewal::new(lock)) as _), ..store })
     }
 
     fn store_and_lock(
         &self,
         keys: Option<&Keys>,
-        writable: bool,
-    ) -> Result<(Store, Option<ObjectLock>), BackendError> {
+        access: Access,
+    ) -> Result<LockableStore, BackendError> {
         let region = self.region()?;
         let endpoint = match &self.common.endpoint {
             Some(url) => url.as_str().trim_end_matches('/').to_owned(),
@@ -244,7 +258,10 @@ impl S3Settings {
         let transport = Transport::open(self.common.ca.as_deref(), self.common.is_loopback())
             .map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
         let credentials = || Credentials::new(keys, self.profile.as_deref(), self.is_aws());
-        let lock_period = if writable { self.lock } else { None };
+        let lock_period = match access {
+            Access::ReadWrite => self.lock,
+            Access::ReadOnly => None,
+        };
         let locking = lock_period.map(|period| {
             let lock = Lock { period, mode: self.lock_mode.unwrap_or("COMPLIANCE") };
             let root = self.root_url(&endpoint);
@@ -269,7 +286,8 @@ impl S3Settings {
         };
 
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let small = build_operator(None)?;
+        let default_class = None;
+        let small = build_operator(default_class)?;
         let blocks = build_operator(self.storage_class.as_deref())?;
         let lock = locking.map(|locking| ObjectLock::new(locking, small.clone(), self.location()));
         let store = Store {
@@ -280,7 +298,7 @@ impl S3Settings {
             sends_checksums: self.checksum != Checksum::None,
             ..Store::new(small, self.description(), transport.notices)
         };
-        Ok((store, lock))
+        Ok(LockableStore { store, lock })
     }
 
     /// Returns the URL of the prefix, with a slash at its end.
@@ -295,7 +313,7 @@ impl S3Settings {
 
     fn past_versions(&self, keys: Option<&Keys>) -> Result<PastVersions, BackendError> {
         let as_of_ms = self.as_of.map(|time| time.as_nanos() / 1_000_000);
-        Ok(PastVersions::new(self.store(keys, false)?.small, self.location(), as_of_ms))
+        Ok(PastVersions::new(self.store(keys, Access::ReadOnly)?.small, self.location(), as_of_ms))
     }
 
     /// Returns whether the backend must be read from past versions. May send requests.
@@ -372,16 +390,49 @@ impl S3Settings {
         };
 
         let section = self.profile.as_deref().unwrap_or("default");
-        let found = source.read_named(section).map_err(denied)?;
+        let variables = source.read_named(section).map_err(denied)?;
         let mut missing = vec!["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
-        missing.retain(|name| !found.contains_key(&name.to_ascii_lowercase()));
+        missing.retain(|name| !variables.contains_key(&name.to_ascii_lowercase()));
         let incomplete = || denied(format!("{source} has no {}", missing.join(" and ")));
-        Keys::of(found).map(Some).ok_or_else(incomplete)
+        Keys::of(variables).map(Some).ok_or_else(incomplete)
+    }
+}
+
+fn parse_style(value: &str) -> Result<Style> {
+    match value {
+        "path" => Ok(Style::Path),
+        "virtual" => Ok(Style::Virtual),
+        _ => Err(usage(format!("style={value}: write path or virtual"))),
+    }
+}
+
+fn parse_checksum(value: &str) -> Result<Checksum> {
+    match value {
+        "crc32c" => Ok(Checksum::Crc32c),
+        "md5" => Ok(Checksum::Md5),
+        "none" => Ok(Checksum::None),
+        _ => Err(usage(format!("checksum={value}: write crc32c, md5 or none"))),
+    }
+}
+
+fn parse_lock_period(value: &str) -> Result<Duration> {
+    match parse_duration(value) {
+        Ok(period) if LOCK_PERIODS.contains(&period) => Ok(period),
+        _ => Err(usage(format!("lock={value}: write a time from 1d to 10y, such as 30d"))),
+    }
+}
+
+/// Parses `lock_mode=` into the name that S3 uses for the mode.
+fn parse_lock_mode(value: &str) -> Result<&'static str> {
+    match value {
+        "compliance" => Ok("COMPLIANCE"),
+        "governance" => Ok("GOVERNANCE"),
+        _ => Err(usage(format!("lock_mode={value}: write compliance or governance"))),
     }
 }
 
 /// Parses `as_of=`. The URL is stored, so its meaning must not depend on when it is read.
-fn absolute_time(value: &str) -> Result<Timestamp> {
+fn parse_absolute_time(value: &str) -> Result<Timestamp> {
     let parse_at = |now| parse_time(value, Timestamp::from_system(now));
     match parse_at(SystemTime::now()) {
         Ok(time) if parse_at(SystemTime::UNIX_EPOCH) == Ok(time) => Ok(time),
@@ -400,14 +451,7 @@ impl BackendConfig for S3Settings {
                 Ok(())
             }
             "region" => Err(usage(format!("region={value}: write its name, such as eu-central-1"))),
-            "style" => match value {
-                "path" | "virtual" => {
-                    let path = value == "path";
-                    self.style = Some(if path { Style::Path } else { Style::Virtual });
-                    Ok(())
-                }
-                _ => Err(usage(format!("style={value}: write path or virtual"))),
-            },
+            "style" => parse_style(value).map(|style| self.style = Some(style)),
             "profile" if !value.is_empty() && is_plain(value, "-_.@+ ") => {
                 self.profile = Some(value.to_owned());
                 Ok(())
@@ -422,39 +466,22 @@ impl BackendConfig for S3Settings {
                  read on demand",
                 CLASSES.join(", ")
             ))),
-            "sse" => match value {
-                "AES256" | "aws:kms" => {
-                    self.sse = Some(value.to_owned());
-                    Ok(())
-                }
-                _ => Err(usage(format!("sse={value}: write AES256 or aws:kms"))),
-            },
+            "sse" if matches!(value, "AES256" | "aws:kms") => {
+                self.sse = Some(value.to_owned());
+                Ok(())
+            }
+            "sse" => Err(usage(format!("sse={value}: write AES256 or aws:kms"))),
             "sse_key" if !value.is_empty() && is_plain(value, "-_:/") => {
                 self.sse_key = Some(value.to_owned());
                 Ok(())
             }
             "sse_key" => Err(usage("sse_key= is the id or ARN of a KMS key (not the key)")),
-            "checksum" => match value {
-                "crc32c" => Ok(Checksum::Crc32c),
-                "md5" => Ok(Checksum::Md5),
-                "none" => Ok(Checksum::None),
-                _ => Err(usage(format!("checksum={value}: write crc32c, md5 or none"))),
-            }
-            .map(|checksum| self.checksum = checksum),
+            "checksum" => parse_checksum(value).map(|checksum| self.checksum = checksum),
             // It only accepts a warning.
             "durable" => flag(key, value).map(drop),
-            "lock" => match parse_duration(value) {
-                Ok(period) if LOCK_PERIODS.contains(&period) => Ok(period),
-                _ => Err(usage(format!("lock={value}: write a time from 1d to 10y, such as 30d"))),
-            }
-            .map(|period| self.lock = Some(period)),
-            "lock_mode" => match value {
-                "compliance" => Ok("COMPLIANCE"),
-                "governance" => Ok("GOVERNANCE"),
-                _ => Err(usage(format!("lock_mode={value}: write compliance or governance"))),
-            }
-            .map(|mode| self.lock_mode = Some(mode)),
-            "as_of" => absolute_time(value).map(|time| self.as_of = Some(time)),
+            "lock" => parse_lock_period(value).map(|period| self.lock = Some(period)),
+            "lock_mode" => parse_lock_mode(value).map(|mode| self.lock_mode = Some(mode)),
+            "as_of" => parse_absolute_time(value).map(|time| self.as_of = Some(time)),
             _ => self.common.set(key, value, AUTH_HELP)?,
         };
         Some(result.map_err(String::from))
@@ -492,11 +519,11 @@ impl BackendConfig for S3Settings {
             return open_store(make_store, packs, pack_size, context);
         }
 
-        let writable = !context.options.read_only;
-        if writable && context.create {
+        let access = if context.options.read_only { Access::ReadOnly } else { Access::ReadWrite };
+        if matches!(access, Access::ReadWrite) && context.create {
             self.test_lock(keys.as_ref(), context.deadline)?;
         }
-        open_store(move || self.store(keys.as_ref(), writable), packs, pack_size, context)
+        open_store(move || self.store(keys.as_ref(), access), packs, pack_size, context)
     }
 }
 

@@ -17,7 +17,7 @@ use opendal::{Metadata, Operator};
 use tokio::sync::Mutex;
 
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::kinds::object::adapter::Objects;
+use crate::backends::kinds::object::adapter::{ObjectEntry, Objects};
 use crate::backends::kinds::object::error::explain;
 use crate::backends::marker::MARKER;
 use crate::runtime::progress::restart_deadline;
@@ -27,6 +27,7 @@ use crate::runtime::progress::restart_deadline;
 const UNDELETE_WINDOW_MS: i64 = 10 * 60 * 1000;
 /// The names of the objects of a backup target.
 const BACKUP_NAMES: &str = "names/cairn-backup/";
+/// The maximum number of keys in one top-level folder.
 const KEYS_MAX: usize = 2_000_000;
 /// The number of listed versions between two passes that drop keys which will not reappear.
 const PRUNE_INTERVAL: usize = 100_000;
@@ -125,11 +126,10 @@ impl PastVersions {
     pub async fn is_marker_deleted(&self) -> Result<bool> {
         match self.operator.read(MARKER).await {
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
-                Ok(self.version(MARKER).await?.is_some())
+                Ok(self.newest_version(MARKER).await?.is_some())
             }
-            read => {
-                read.map(|_| false).map_err(|e| explain(&self.location, "read the marker of", e))
-            }
+            Err(error) => Err(explain(&self.location, "read the marker of", error)),
+            Ok(_) => Ok(false),
         }
     }
 
@@ -184,7 +184,7 @@ impl PastVersions {
         Ok(folder)
     }
 
-    async fn version(&self, key: &str) -> Result<Option<Version>> {
+    async fn newest_version(&self, key: &str) -> Result<Option<Version>> {
         Ok(self.folder_of(key).await?.keys.get(key).and_then(|history| history.newest.clone()))
     }
 }
@@ -196,11 +196,13 @@ fn read_only() -> BackendError {
 #[async_trait]
 impl Objects for PastVersions {
     async fn length(&self, key: &str) -> Result<Option<u64>> {
-        Ok(self.version(key).await?.map(|version| version.len))
+        Ok(self.newest_version(key).await?.map(|version| version.len))
     }
 
     async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        let Some(Version { id, len, .. }) = self.version(key).await? else { return Ok(None) };
+        let Some(Version { id, len, .. }) = self.newest_version(key).await? else {
+            return Ok(None);
+        };
         let range = range.map_or(0..len, |range| range.start..range.end.min(len));
         if range.is_empty() {
             return Ok(Some(Bytes::new()));
@@ -224,12 +226,17 @@ impl Objects for PastVersions {
         Err(read_only())
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<ObjectEntry>> {
         let top = self.folder_of(folder).await?;
-        let keys = top.keys.iter().filter(|(key, _)| key.starts_with(folder));
-        Ok(keys
-            .filter_map(|(key, history)| Some((key.clone(), history.newest.as_ref()?.len)))
-            .collect())
+        let mut entries = Vec::new();
+        for (key, history) in &top.keys {
+            if key.starts_with(folder)
+                && let Some(version) = &history.newest
+            {
+                entries.push(ObjectEntry { key: key.clone(), len: version.len });
+            }
+        }
+        Ok(entries)
     }
 }
 

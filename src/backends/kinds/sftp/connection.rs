@@ -32,7 +32,7 @@ use crate::runtime::progress;
 /// Connections per backend. The server handles the requests of one connection serially, including
 /// the time that it waits for its disk.
 const POOL_SIZE: usize = 4;
-/// How long a login may take, and how long a busy connection may be silent. Callers apply shorter
+/// The time limit for a login, and for the silence of a busy connection. Callers apply shorter
 /// timeouts of their own.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The timeout of one request, which on a slow line waits behind megabytes of others. It only ends
@@ -55,7 +55,7 @@ const FOLDER_MODE: u32 = 0o700;
 
 /// The extensions to SFTP version 3 that a server supports (`OpenSSH`'s PROTOCOL, section 4).
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate ability")]
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Extensions {
     pub fsync: bool,
     pub posix_rename: bool,
@@ -68,10 +68,18 @@ pub(super) struct Connection {
     session: RawSftpSession,
     child: Mutex<Child>,
     stderr: Mutex<Option<ChildStderr>>,
+    /// Maximum bytes per read or write request.
     chunk: u64,
     pub extensions: Extensions,
     is_broken: AtomicBool,
+    /// The number of successful responses, which shows whether the server is still answering.
     responses: AtomicUsize,
+}
+
+/// An entry of a remote directory.
+pub(super) struct DirEntry {
+    pub name: String,
+    pub attributes: FileAttributes,
 }
 
 impl Drop for Connection {
@@ -95,6 +103,13 @@ fn none_on_status<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Opti
     }
 }
 
+/// Returns a connected pair of sockets: this process's end, and the end for `ssh`.
+fn socket_pair() -> std::io::Result<(tokio::net::UnixStream, OwnedFd)> {
+    let (ours, theirs) = UnixStream::pair()?;
+    ours.set_nonblocking(true)?;
+    Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+}
+
 impl Connection {
     /// Connects, unless the server has rejected the same keys a short while ago.
     pub async fn connect(settings: &SftpSettings) -> Result<Self, Failure> {
@@ -114,15 +129,16 @@ impl Connection {
 
     /// Starts `ssh`, opens the session and queries the server's extensions and limits.
     async fn start(settings: &SftpSettings) -> Result<Self, Failure> {
-        let pair = || {
-            let (ours, theirs) = UnixStream::pair()?;
-            ours.set_nonblocking(true)?;
-            Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
-        };
+        let mut connection = Self::spawn(settings)?;
+        connection.negotiate().await?;
+        Ok(connection)
+    }
 
+    /// Starts `ssh`, and attaches a session that is not initialized yet.
+    fn spawn(settings: &SftpSettings) -> Result<Self, Failure> {
         let cannot_run =
             |error: std::io::Error| Failure::Broken(format!("cannot run ssh: {error}"));
-        let (ours, theirs) = pair().map_err(cannot_run)?;
+        let (ours, theirs) = socket_pair().map_err(cannot_run)?;
         let mut command = settings.command();
         // Use a separate process group so that Ctrl-C on a foreground mount does not kill `ssh`
         // while the mount is still writing.
@@ -138,35 +154,35 @@ impl Connection {
         drop(command);
 
         let stderr = child.stderr.take();
+        let nonblocking = true;
         if let Some(stderr) = &stderr
-            && let Err(error) = rustix::io::ioctl_fionbio(stderr, true)
+            && let Err(error) = rustix::io::ioctl_fionbio(stderr, nonblocking)
         {
             return Err(cannot_run(error.into()));
         }
 
-        let mut connection = Self {
+        Ok(Self {
             session: RawSftpSession::new(ours),
             child: Mutex::new(child),
             stderr: Mutex::new(stderr),
             chunk: CHUNK,
-            extensions: Extensions {
-                fsync: false,
-                posix_rename: false,
-                hard_link: false,
-                statvfs: false,
-            },
+            extensions: Extensions::default(),
             is_broken: AtomicBool::new(false),
             responses: AtomicUsize::new(0),
-        };
-        connection.session.set_timeout(SILENCE_TIMEOUT.as_secs());
+        })
+    }
+
+    /// Initializes the session, and records the server's extensions and its limit per request.
+    async fn negotiate(&mut self) -> Result<(), Failure> {
+        self.session.set_timeout(SILENCE_TIMEOUT.as_secs());
 
         // The first response comes after the login, which may be slower than the caller's timeout.
-        let version = progress::paused(connection.session.init()).await;
-        let version = version.map_err(|error| connection.failed(error))?;
+        let version = progress::paused(self.session.init()).await;
+        let version = version.map_err(|error| self.handle_error(error))?;
         let supports = |name: &str, revision: &str| {
-            version.extensions.get(name).is_some_and(|known| known == revision)
+            version.extensions.get(name).is_some_and(|offered| offered == revision)
         };
-        connection.extensions = Extensions {
+        self.extensions = Extensions {
             fsync: supports("fsync@openssh.com", "1"),
             posix_rename: supports("posix-rename@openssh.com", "1"),
             hard_link: supports("hardlink@openssh.com", "1"),
@@ -174,13 +190,12 @@ impl Connection {
         };
 
         if supports("limits@openssh.com", "1") {
-            let limits =
-                connection.session.limits().await.map_err(|error| connection.failed(error))?;
+            let limits = self.session.limits().await.map_err(|error| self.handle_error(error))?;
             let max_len = limits.max_read_len.min(limits.max_write_len);
-            connection.chunk = if max_len == 0 { CHUNK } else { max_len.min(CHUNK_MAX) };
+            self.chunk = if max_len == 0 { CHUNK } else { max_len.min(CHUNK_MAX) };
         }
-        connection.session.set_timeout(REQUEST_TIMEOUT_S);
-        Ok(connection)
+        self.session.set_timeout(REQUEST_TIMEOUT_S);
+        Ok(())
     }
 
     /// Runs `work`, and breaks the connection if the server stops answering meanwhile.
@@ -195,7 +210,7 @@ impl Connection {
                 return result;
             }
             if self.responses.load(Ordering::Relaxed) == responses {
-                return Err(self.failed(Error::Timeout));
+                return Err(self.handle_error(Error::Timeout));
             }
         }
     }
@@ -212,7 +227,8 @@ impl Connection {
         String::from_utf8_lossy(&message[..read]).trim().to_owned()
     }
 
-    fn failed(&self, error: Error) -> Failure {
+    /// Converts an error of the session. Any error but a status response breaks the connection.
+    fn handle_error(&self, error: Error) -> Failure {
         let broken = |text: String| {
             self.is_broken.store(true, Ordering::Relaxed);
             let message = self.exit_message();
@@ -236,14 +252,14 @@ impl Connection {
             self.responses.fetch_add(1, Ordering::Relaxed);
             progress::report();
         }
-        result.map_err(|error| self.failed(error))
+        result.map_err(|error| self.handle_error(error))
     }
 
     /// Returns the attributes of `path` without following symbolic links, or `None` if it does not
     /// exist.
     pub async fn lstat(&self, path: &str) -> Result<Option<FileAttributes>, Failure> {
-        let found = none_on_status(self.session.lstat(path).await, StatusCode::NoSuchFile);
-        Ok(self.observe(found)?.map(|found| found.attrs))
+        let stat = none_on_status(self.session.lstat(path).await, StatusCode::NoSuchFile);
+        Ok(self.observe(stat)?.map(|stat| stat.attrs))
     }
 
     /// Creates a directory. Succeeds if it already exists.
@@ -251,8 +267,8 @@ impl Connection {
         match self.session.mkdir(path, attributes(FOLDER_MODE)).await {
             // SFTP version 3 has no status code for "already exists".
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
-                let found = self.lstat(path).await?;
-                if found.is_some_and(|found| found.file_type().is_dir()) {
+                let stat = self.lstat(path).await?;
+                if stat.is_some_and(|stat| stat.file_type().is_dir()) {
                     return Ok(());
                 }
                 Err(Failure::Status(status.status_code, status.error_message))
@@ -281,7 +297,7 @@ impl Connection {
             Packet::Status(status) => {
                 Err(Failure::Status(status.status_code, status.error_message))
             }
-            _ => Err(self.failed(Error::UnexpectedPacket)),
+            _ => Err(self.handle_error(Error::UnexpectedPacket)),
         }
     }
 
@@ -316,29 +332,27 @@ impl Connection {
 
     /// Returns the entries of a directory sorted by name, without `.` and `..`, or `None` if it
     /// does not exist.
-    pub async fn entries(
-        self: &Arc<Self>,
-        path: &str,
-    ) -> Result<Option<Vec<(String, FileAttributes)>>, Failure> {
+    pub async fn entries(self: &Arc<Self>, path: &str) -> Result<Option<Vec<DirEntry>>, Failure> {
         let opened = none_on_status(self.session.opendir(path).await, StatusCode::NoSuchFile);
         let Some(opened) = self.observe(opened)? else { return Ok(None) };
         let folder =
             Handle { connection: Arc::clone(self), id: Some(opened.handle), temporary: None };
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         loop {
             let page = none_on_status(self.session.readdir(folder.id()).await, StatusCode::Eof);
             let Some(page) = self.observe(page)? else { break };
             let files =
                 page.files.into_iter().filter(|file| !matches!(&*file.filename, "." | ".."));
-            found.extend(files.map(|file| (file.filename, file.attrs)));
-            if found.len() > ENTRIES_MAX {
+            entries
+                .extend(files.map(|file| DirEntry { name: file.filename, attributes: file.attrs }));
+            if entries.len() > ENTRIES_MAX {
                 return Err(Failure::TooMany);
             }
         }
 
         folder.close().await?;
-        found.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-        Ok(Some(found))
+        entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(Some(entries))
     }
 
     async fn open(self: &Arc<Self>, path: &str, flags: OpenFlags) -> Result<Handle, Failure> {
@@ -347,8 +361,7 @@ impl Connection {
         Ok(Handle { connection: Arc::clone(self), id, temporary: None })
     }
 
-    /// Reads a file, or the part of `range` that is within it, and returns the data and the file's
-    /// length.
+    /// Reads a file, or the part of `range` that is within it.
     ///
     /// Returns `None` if the file does not exist, and fails with `TooLong` if it is larger than
     /// `max` bytes.
@@ -357,15 +370,15 @@ impl Connection {
         path: &str,
         range: Option<Range<u64>>,
         max: u64,
-    ) -> Result<Option<(Bytes, u64)>, Failure> {
+    ) -> Result<Option<Bytes>, Failure> {
         let opened = self.open(path, OpenFlags::READ).await;
         let file = match opened {
             Err(Failure::Status(StatusCode::NoSuchFile, _)) => return Ok(None),
             other => other?,
         };
-        let found = self.observe(self.session.fstat(file.id()).await)?.attrs;
-        let len = found.size.unwrap_or(0);
-        if !found.file_type().is_file() || len > max {
+        let stat = self.observe(self.session.fstat(file.id()).await)?.attrs;
+        let len = stat.size.unwrap_or(0);
+        if !stat.file_type().is_file() || len > max {
             file.close().await?;
             return Err(Failure::TooLong);
         }
@@ -381,7 +394,7 @@ impl Connection {
         file.close().await?;
 
         let bytes = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
-        Ok(Some((bytes, len)))
+        Ok(Some(bytes))
     }
 
     /// Reads a range that fits in one request, and asks for the rest if the server returns less.
@@ -392,13 +405,13 @@ impl Connection {
         let mut bytes = BytesMut::new();
         while bytes.len() < wanted {
             let offset = range.start + bytes.len() as u64;
-            let left = wanted - bytes.len();
+            let remaining = wanted - bytes.len();
             let read = none_on_status(
-                self.session.read(handle, offset, left as u32).await,
+                self.session.read(handle, offset, remaining as u32).await,
                 StatusCode::Eof,
             );
             let Some(read) = self.observe(read)? else { return Err(Failure::Short) };
-            if read.data.is_empty() || read.data.len() > left {
+            if read.data.is_empty() || read.data.len() > remaining {
                 return Err(Failure::Short);
             }
             if read.data.len() == wanted {
@@ -514,6 +527,12 @@ pub(super) struct Temporary {
     path: Option<String>,
 }
 
+/// A failed rename. It returns the file, so that the caller can try again.
+pub(super) struct MoveError {
+    pub file: Temporary,
+    pub failure: Failure,
+}
+
 impl Temporary {
     pub fn path(&self) -> &str {
         self.path.as_deref().unwrap_or_default()
@@ -521,13 +540,13 @@ impl Temporary {
 
     /// Renames the file to `path`, replacing any existing file. The rename is not durable until the
     /// directory is synced.
-    pub async fn move_to(mut self, path: &str) -> Result<(), (Self, Failure)> {
+    pub async fn move_to(mut self, path: &str) -> Result<(), MoveError> {
         match self.connection.rename(self.path(), path).await {
             Ok(()) => {
                 self.path = None;
                 Ok(())
             }
-            Err(failure) => Err((self, failure)),
+            Err(failure) => Err(MoveError { file: self, failure }),
         }
     }
 }
@@ -549,8 +568,20 @@ impl Drop for Temporary {
 #[derive(Default)]
 struct PoolEntry {
     connection: Option<Arc<Connection>>,
-    /// Time and cause of the last failed connection attempt.
-    failed: Option<(Instant, Failure)>,
+    last_failure: Option<FailedAttempt>,
+}
+
+/// An attempt to connect that has failed.
+struct FailedAttempt {
+    ended_at: Instant,
+    failure: Failure,
+}
+
+/// A connection taken from the pool.
+struct Lease {
+    connection: Arc<Connection>,
+    /// Whether the connection was opened for this lease, and so cannot have broken while idle.
+    is_new: bool,
 }
 
 /// The connections of one backend, opened on demand and used round-robin.
@@ -574,30 +605,30 @@ impl ConnectionPool {
         Work: Future<Output = Result<T, Failure>>,
     {
         for _ in 0..POOL_SIZE {
-            let (connection, is_new) = self.connection().await?;
+            let Lease { connection, is_new } = self.lease().await?;
             match connection.unless_silent(work(Arc::clone(&connection))).await {
                 Err(Failure::Broken(_)) if !is_new => {}
                 other => return other,
             }
         }
-        let (connection, _) = self.connection().await?;
+        let Lease { connection, .. } = self.lease().await?;
         connection.unless_silent(work(Arc::clone(&connection))).await
     }
 
-    /// Returns the connection of the next slot, and whether it had to be newly opened.
-    async fn connection(&self) -> Result<(Arc<Connection>, bool), Failure> {
+    /// Returns the connection of the next slot, opening it if necessary.
+    async fn lease(&self) -> Result<Lease, Failure> {
         let requested = Instant::now();
         let index = self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;
         let mut slot = progress::paused(self.slots[index].lock()).await;
         if let Some(connection) = slot.connection.as_ref().filter(|connection| connection.is_up()) {
-            return Ok((Arc::clone(connection), false));
+            return Ok(Lease { connection: Arc::clone(connection), is_new: false });
         }
 
         // Callers that waited for a failed attempt share its error instead of reconnecting.
-        if let Some((_, failure)) =
-            slot.failed.as_ref().filter(|(failed_at, _)| *failed_at >= requested)
+        if let Some(attempt) = &slot.last_failure
+            && attempt.ended_at >= requested
         {
-            return Err(failure.clone());
+            return Err(attempt.failure.clone());
         }
 
         // Drop the old connection first, so that the pool never exceeds its size.
@@ -606,10 +637,11 @@ impl ConnectionPool {
             Ok(connection) => {
                 let connection = Arc::new(connection);
                 slot.connection = Some(Arc::clone(&connection));
-                Ok((connection, true))
+                Ok(Lease { connection, is_new: true })
             }
             Err(failure) => {
-                slot.failed = Some((Instant::now(), failure.clone()));
+                slot.last_failure =
+                    Some(FailedAttempt { ended_at: Instant::now(), failure: failure.clone() });
                 Err(failure)
             }
         }

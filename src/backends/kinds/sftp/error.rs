@@ -1,4 +1,7 @@
 //! Maps SSH and SFTP failures to backend errors, each with a hint for the operator.
+//!
+//! The server reports a failed request with a status code. `ssh` reports a failed connection only
+//! as text on its stderr, which is therefore matched against the known messages.
 
 use russh_sftp::protocol::StatusCode;
 
@@ -31,59 +34,92 @@ pub(super) enum Failure {
     NoSsh,
 }
 
-/// Known `ssh` error messages, each with its error kind and hint.
-const SSH_ERRORS: [(&str, ErrorKind, &str); 12] = [
-    (
-        "REMOTE HOST IDENTIFICATION HAS CHANGED",
-        ErrorKind::Denied,
-        "the host key has changed: if that is expected, run `ssh-keygen -R HOST` and connect \
-         once with `ssh`",
-    ),
-    (
-        "Host key verification failed",
-        ErrorKind::Denied,
-        "unknown host key: connect once with `ssh` as the daemon's user and verify it, or set \
-         known_hosts=/file",
-    ),
-    (
-        "Permission denied",
-        ErrorKind::Denied,
-        "no key was accepted: set identity=/path/of/key (a key without a passphrase, or one \
-         loaded in the agent) and check authorized_keys on the server",
-    ),
-    (
-        "Too many authentication failures",
-        ErrorKind::Denied,
-        "the agent offers too many keys: write identity=/path/of/key",
-    ),
-    (
-        "Bad owner or permissions",
-        ErrorKind::Denied,
-        "SSH configuration files must be writable only by their owner",
-    ),
-    (
-        "subsystem request failed",
-        ErrorKind::Unsupported,
-        "the server has no SFTP: enable `Subsystem sftp` in its sshd_config",
-    ),
-    (
-        "Could not resolve hostname",
-        ErrorKind::Unavailable,
-        "cannot resolve the host name: check the spelling and DNS",
-    ),
-    (
-        "Connection refused",
-        ErrorKind::Unavailable,
-        "nothing is listening: check that sshd is running and that the host and port are correct",
-    ),
-    ("No route to host", ErrorKind::Unavailable, "check the server and the network"),
-    ("Network is unreachable", ErrorKind::Unavailable, "check the network"),
-    ("timed out", ErrorKind::Unavailable, "check the server and the network"),
-    (
-        "Bad configuration option",
-        ErrorKind::Invalid,
-        "ssh rejected its configuration: check ~/.ssh/config",
-    ),
+/// The kind of a failure, with advice for the operator.
+#[derive(Clone, Copy)]
+struct Diagnosis {
+    kind: ErrorKind,
+    hint: &'static str,
+}
+
+impl Diagnosis {
+    fn new(kind: ErrorKind, hint: &'static str) -> Self {
+        Self { kind, hint }
+    }
+}
+
+/// An error message of `ssh`.
+struct SshError {
+    /// A part of the message that identifies it.
+    pattern: &'static str,
+    kind: ErrorKind,
+    hint: &'static str,
+}
+
+/// The known messages of `ssh`. The first match applies.
+const SSH_ERRORS: [SshError; 12] = [
+    SshError {
+        pattern: "REMOTE HOST IDENTIFICATION HAS CHANGED",
+        kind: ErrorKind::Denied,
+        hint: "the host key has changed: if that is expected, run `ssh-keygen -R HOST` and connect \
+               once with `ssh`",
+    },
+    SshError {
+        pattern: "Host key verification failed",
+        kind: ErrorKind::Denied,
+        hint: "unknown host key: connect once with `ssh` as the daemon's user and verify it, or set \
+               known_hosts=/file",
+    },
+    SshError {
+        pattern: "Permission denied",
+        kind: ErrorKind::Denied,
+        hint: "no key was accepted: set identity=/path/of/key (a key without a passphrase, or one \
+               loaded in the agent) and check authorized_keys on the server",
+    },
+    SshError {
+        pattern: "Too many authentication failures",
+        kind: ErrorKind::Denied,
+        hint: "the agent offers too many keys: write identity=/path/of/key",
+    },
+    SshError {
+        pattern: "Bad owner or permissions",
+        kind: ErrorKind::Denied,
+        hint: "SSH configuration files must be writable only by their owner",
+    },
+    SshError {
+        pattern: "subsystem request failed",
+        kind: ErrorKind::Unsupported,
+        hint: "the server has no SFTP: enable `Subsystem sftp` in its sshd_config",
+    },
+    SshError {
+        pattern: "Could not resolve hostname",
+        kind: ErrorKind::Unavailable,
+        hint: "cannot resolve the host name: check the spelling and DNS",
+    },
+    SshError {
+        pattern: "Connection refused",
+        kind: ErrorKind::Unavailable,
+        hint: "nothing is listening: check that sshd is running and that the host and port are correct",
+    },
+    SshError {
+        pattern: "No route to host",
+        kind: ErrorKind::Unavailable,
+        hint: "check the server and the network",
+    },
+    SshError {
+        pattern: "Network is unreachable",
+        kind: ErrorKind::Unavailable,
+        hint: "check the network",
+    },
+    SshError {
+        pattern: "timed out",
+        kind: ErrorKind::Unavailable,
+        hint: "check the server and the network",
+    },
+    SshError {
+        pattern: "Bad configuration option",
+        kind: ErrorKind::Invalid,
+        hint: "ssh rejected its configuration: check ~/.ssh/config",
+    },
 ];
 
 impl Failure {
@@ -93,36 +129,42 @@ impl Failure {
         text.contains("Permission denied (") || text.contains("Too many authentication failures")
     }
 
-    fn kind_and_hint(&self) -> (ErrorKind, &'static str) {
+    fn diagnose(&self) -> Diagnosis {
         use StatusCode::{NoSuchFile, OpUnsupported, PermissionDenied};
 
         match self {
-            Self::Status(PermissionDenied, _) => {
-                (ErrorKind::Denied, "check the owner and mode of the folder on the server")
-            }
-            Self::Status(NoSuchFile, _) => {
-                (ErrorKind::Unavailable, "the folder is gone: is its disk mounted there?")
-            }
-            Self::Status(OpUnsupported, _) => {
-                (ErrorKind::Unsupported, "the server does not support this operation; OpenSSH does")
-            }
-            Self::Status(..) => (
+            Self::Status(PermissionDenied, _) => Diagnosis::new(
+                ErrorKind::Denied,
+                "check the owner and mode of the folder on the server",
+            ),
+            Self::Status(NoSuchFile, _) => Diagnosis::new(
+                ErrorKind::Unavailable,
+                "the folder is gone: is its disk mounted there?",
+            ),
+            Self::Status(OpUnsupported, _) => Diagnosis::new(
+                ErrorKind::Unsupported,
+                "the server does not support this operation; OpenSSH does",
+            ),
+            Self::Status(..) => Diagnosis::new(
                 ErrorKind::Other,
                 "the server gave no details: check its disk and its log; retrying",
             ),
-            Self::Late => (ErrorKind::Timeout, "check the network and the server's disk"),
+            Self::Late => {
+                Diagnosis::new(ErrorKind::Timeout, "check the network and the server's disk")
+            }
             Self::Broken(text) => {
-                let known = SSH_ERRORS.iter().find(|(word, ..)| text.contains(word));
-                known.map_or(
-                    (ErrorKind::Other, "the connection was lost; retrying"),
-                    |(_, kind, hint)| (*kind, *hint),
-                )
+                match SSH_ERRORS.iter().find(|error| text.contains(error.pattern)) {
+                    Some(error) => Diagnosis::new(error.kind, error.hint),
+                    None => Diagnosis::new(ErrorKind::Other, "the connection was lost; retrying"),
+                }
             }
             Self::Short | Self::TooLong => {
-                (ErrorKind::Corrupt, "the copy will be verified and repaired")
+                Diagnosis::new(ErrorKind::Corrupt, "the copy will be verified and repaired")
             }
-            Self::TooMany => (ErrorKind::Invalid, "use a dedicated folder"),
-            Self::NoSsh => (ErrorKind::Invalid, "install OpenSSH's client (openssh-client)"),
+            Self::TooMany => Diagnosis::new(ErrorKind::Invalid, "use a dedicated folder"),
+            Self::NoSsh => {
+                Diagnosis::new(ErrorKind::Invalid, "install OpenSSH's client (openssh-client)")
+            }
         }
     }
 
@@ -139,7 +181,7 @@ impl Failure {
 
 impl From<Failure> for BackendError {
     fn from(failure: Failure) -> Self {
-        let (kind, hint) = failure.kind_and_hint();
+        let Diagnosis { kind, hint } = failure.diagnose();
         let text = match &failure {
             // OpenSSH's message is just the name of the status, so do not print it twice.
             Failure::Status(code, message) if code.to_string() == *message => {

@@ -7,11 +7,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use opendal::OperationContext;
 
-use super::connection::Connection;
+use super::connection::{Connection, DirEntry};
 use super::error::Failure;
 use super::root::RemoteDir;
 use crate::backends::error::Result;
-use crate::backends::kinds::object::adapter::{Objects, failed};
+use crate::backends::kinds::object::adapter::{ObjectEntry, Objects, failed};
 use crate::backends::kinds::object::{BLOCKS, Extension, PROBE, Space};
 use crate::types::Block;
 
@@ -19,26 +19,25 @@ use crate::types::Block;
 const MAX_FILE_BYTES: u64 = 4 << 30;
 
 /// Returns the directory and the file name of a key.
-fn split(key: &str) -> (&str, &str) {
+fn split_key(key: &str) -> (&str, &str) {
     key.rsplit_once('/').unwrap_or((".", key))
 }
 
 async fn length(connection: &Arc<Connection>, path: &str) -> Result<Option<u64>, Failure> {
-    let found = connection.lstat(path).await?;
-    Ok(found.filter(|found| found.file_type().is_file()).and_then(|found| found.size))
+    let Some(attributes) = connection.lstat(path).await? else { return Ok(None) };
+    Ok(if attributes.file_type().is_file() { attributes.size } else { None })
 }
 
 #[async_trait]
 impl Objects for RemoteDir {
     async fn length(&self, key: &str) -> Result<Option<u64>> {
-        Ok(self
-            .pool
-            .run(|connection| async move { length(&connection, &self.path(key)).await })
-            .await?)
+        let stat = |connection| async move { length(&connection, &self.path(key)).await };
+        Ok(self.pool.run(stat).await?)
     }
 
     async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        let limit = match split(key).0 {
+        let (folder, _) = split_key(key);
+        let limit = match folder {
             _ if self.is_plain_folder => u64::MAX,
             "packs" | "journal" => MAX_FILE_BYTES,
             _ => Block::MAX_LEN as u64,
@@ -47,11 +46,11 @@ impl Objects for RemoteDir {
         let read = |connection: Arc<Connection>| async move {
             connection.read(&self.path(key), range.clone(), limit).await
         };
-        Ok(self.pool.run(read).await?.map(|(data, _)| data))
+        Ok(self.pool.run(read).await?)
     }
 
     async fn write(&self, key: &str, data: Bytes) -> Result<()> {
-        let (folder, name) = split(key);
+        let (folder, name) = split_key(key);
         let len = data.len() as u64;
         let data = &data;
         let write = |connection: Arc<Connection>| async move {
@@ -82,10 +81,11 @@ impl Objects for RemoteDir {
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
+        let (folder, _) = split_key(key);
         let remove = |connection: Arc<Connection>| async move {
             connection.remove(&self.path(key)).await?;
             // Sync even if the file was already gone: its removal may not be durable yet.
-            match connection.sync_dir(&self.path(split(key).0)).await {
+            match connection.sync_dir(&self.path(folder)).await {
                 Err(failure) if failure.is_missing() => Ok(()),
                 synced => synced,
             }
@@ -93,26 +93,26 @@ impl Objects for RemoteDir {
         Ok(self.pool.run(remove).await?)
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<ObjectEntry>> {
         let path = &self.path(folder.trim_end_matches('/'));
-        let found =
+        let listing =
             self.pool.run(|connection| async move { connection.entries(path).await }).await?;
-        let entries = found.into_iter().flatten().filter_map(|(name, attributes)| {
+        let entries = listing.into_iter().flatten().filter_map(|DirEntry { name, attributes }| {
             // A shard may be a symbolic link to a directory on another disk.
             if attributes.file_type().is_dir()
                 || folder == BLOCKS && attributes.file_type().is_symlink()
             {
-                return Some((format!("{folder}{name}/"), 0));
+                return Some(ObjectEntry::folder(format!("{folder}{name}/")));
             }
             if !attributes.file_type().is_file() {
                 return None;
             }
-            Some((format!("{folder}{name}"), attributes.size?))
+            Some(ObjectEntry { key: format!("{folder}{name}"), len: attributes.size? })
         });
 
         // A foreign directory among the shards may be unreadable.
         let is_wanted = |key: &str| folder != BLOCKS || key.len() <= BLOCKS.len() + "xx/".len();
-        Ok(entries.filter(|(key, _)| is_wanted(key)).collect())
+        Ok(entries.filter(|entry| is_wanted(&entry.key)).collect())
     }
 }
 
@@ -128,7 +128,7 @@ impl Extension for RemoteDir {
     }
 
     async fn make_durable(&self, key: &str) -> opendal::Result<bool> {
-        let (folder, _) = split(key);
+        let (folder, _) = split_key(key);
         let synced =
             self.pool.run(|connection| async move { self.sync(&connection, folder).await }).await;
         synced.map(|()| !self.is_suspect(folder)).map_err(failed)

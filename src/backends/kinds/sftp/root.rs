@@ -1,4 +1,8 @@
 //! The remote root directory of a backend, identified by its marker.
+//!
+//! The layout is that of the directory backend, and so are the rules for durability: a file is
+//! written in `tmp`, renamed into place, and counts as stored once its directory has been synced.
+//! [`RemoteDir`] counts the renames into each directory, so that it can skip redundant syncs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,7 +11,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::connection::{Connection, ConnectionPool, Temporary};
+use super::connection::{Connection, ConnectionPool, DirEntry, MoveError, Temporary};
 use super::error::{Failure, explain};
 use super::settings::SftpSettings;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -86,7 +90,7 @@ pub(super) async fn open_or_create(
         check_extensions(connection, location, settings.durable)?;
     }
 
-    let found = match marker(connection, location, root).await? {
+    let id = match read_marker_id(connection, location, root).await? {
         Some(id) => id,
         None if create && writable => initialise(connection, location, root).await?,
         None => {
@@ -96,7 +100,7 @@ pub(super) async fn open_or_create(
 
     if writable {
         // A tool that copied the backend may have skipped empty directories.
-        for folder in &OWN_ENTRIES[..3] {
+        for folder in ["blocks", "names", "tmp"] {
             let path = format!("{root}/{folder}");
             connection.make_dir(&path).await.map_err(fail("create the folders of"))?;
         }
@@ -104,31 +108,34 @@ pub(super) async fn open_or_create(
         remove_stale(connection, root).await.map_err(fail("clear `tmp` of"))?;
     }
 
-    Ok(found)
+    Ok(id)
 }
 
 /// Returns the ID in the marker, or `None` if there is no marker.
-async fn marker(connection: &Arc<Connection>, location: &str, root: &str) -> Result<Option<Uuid>> {
-    let mut found = marker_copy(connection, location, &format!("{root}/{MARKER}")).await;
-    if is_lost(&found) {
-        found = either(
-            found,
-            marker_copy(connection, location, &format!("{root}/{SECOND_MARKER}")).await,
-        );
+async fn read_marker_id(
+    connection: &Arc<Connection>,
+    location: &str,
+    root: &str,
+) -> Result<Option<Uuid>> {
+    let mut copy = read_marker_copy(connection, location, &format!("{root}/{MARKER}")).await;
+    if is_lost(&copy) {
+        let second_path = format!("{root}/{SECOND_MARKER}");
+        copy = either(copy, read_marker_copy(connection, location, &second_path).await);
     }
-    Ok(found?.map(|marker| marker.id))
+    Ok(copy?.map(|marker| marker.id))
 }
 
-async fn marker_copy(connection: &Arc<Connection>, location: &str, path: &str) -> MarkerCopy {
-    match connection.read(path, None, MARKER_MAX as u64).await {
-        Ok(Some((bytes, _))) => Marker::decode(&bytes, location).map(Some),
+async fn read_marker_copy(connection: &Arc<Connection>, location: &str, path: &str) -> MarkerCopy {
+    let whole_file = None;
+    match connection.read(path, whole_file, MARKER_MAX as u64).await {
+        Ok(Some(bytes)) => Marker::decode(&bytes, location).map(Some),
         Ok(None) => Ok(None),
         Err(failure) => Err(explain(location, "read the marker of", failure)),
     }
 }
 
 /// Durably creates the directory and any missing parents.
-async fn make_path(connection: &Arc<Connection>, path: &str) -> Result<(), Failure> {
+async fn create_path(connection: &Arc<Connection>, path: &str) -> Result<(), Failure> {
     let mut missing = Vec::new();
     let mut ancestor = path;
     while !ancestor.is_empty() && connection.lstat(ancestor).await?.is_none() {
@@ -153,14 +160,14 @@ async fn make_path(connection: &Arc<Connection>, path: &str) -> Result<(), Failu
 /// marker is written last.
 async fn initialise(connection: &Arc<Connection>, location: &str, root: &str) -> Result<Uuid> {
     let fail = |failure| explain(location, "create a backend in", failure);
-    make_path(connection, root).await.map_err(fail)?;
+    create_path(connection, root).await.map_err(fail)?;
     let entries = connection.entries(root).await.map_err(fail)?.unwrap_or_default();
-    if let Some((name, _)) = entries.iter().find(|(name, _)| !OWN_ENTRIES.contains(&name.as_str()))
+    if let Some(foreign) = entries.iter().find(|entry| !OWN_ENTRIES.contains(&entry.name.as_str()))
     {
         let message = format!(
             "{location} is not a backend and not empty (it contains `{}`): choose an empty or new \
              folder",
-            printable(name)
+            printable(&foreign.name)
         );
         return Err(BackendError::new(ErrorKind::Invalid, message));
     }
@@ -172,11 +179,11 @@ async fn initialise(connection: &Arc<Connection>, location: &str, root: &str) ->
     // Concurrent creators must agree on one ID: the second link fails, and its creator reads the
     // first marker. Without hard links, the last writer wins.
     if !connection.hard_link(file.path(), &target).await.map_err(fail)? {
-        file.move_to(&target).await.map_err(|(_, failure)| fail(failure))?;
+        file.move_to(&target).await.map_err(|error| fail(error.failure))?;
     }
 
     connection.sync_dir(root).await.map_err(fail)?;
-    marker(connection, location, root).await?.ok_or_else(|| {
+    read_marker_id(connection, location, root).await?.ok_or_else(|| {
         let message = format!("{location} does not return the {MARKER} that was just written");
         BackendError::new(ErrorKind::Unavailable, message)
     })
@@ -187,9 +194,9 @@ async fn initialise(connection: &Arc<Connection>, location: &str, root: &str) ->
 async fn remove_stale(connection: &Arc<Connection>, root: &str) -> Result<(), Failure> {
     let tmp = format!("{root}/tmp");
     let now = Timestamp::from_system(SystemTime::now()).seconds;
-    for (name, found) in connection.entries(&tmp).await?.unwrap_or_default() {
-        let is_old = found.mtime.is_some_and(|time| i64::from(time) + STALE_AGE_S < now);
-        if is_old && found.file_type().is_file() {
+    for DirEntry { name, attributes } in connection.entries(&tmp).await?.unwrap_or_default() {
+        let is_old = attributes.mtime.is_some_and(|time| i64::from(time) + STALE_AGE_S < now);
+        if is_old && attributes.file_type().is_file() {
             tracing::info!(name = printable(&name), "removing a temporary file left by a crash");
             connection.remove(&format!("{tmp}/{name}")).await?;
         }
@@ -248,13 +255,13 @@ impl RemoteDir {
         let path = self.path(&format!("{folder}/{leaf}"));
         self.shards.lock().entry(folder.to_owned()).or_default().renaming += 1;
         let moved = match file.move_to(&path).await {
-            Err((file, failure)) if failure.is_missing() => {
-                match make_path(connection, &self.path(folder)).await {
-                    Ok(()) => file.move_to(&path).await.map_err(|(_, failure)| failure),
+            Err(MoveError { file, failure }) if failure.is_missing() => {
+                match create_path(connection, &self.path(folder)).await {
+                    Ok(()) => file.move_to(&path).await.map_err(|error| error.failure),
                     Err(failure) => Err(failure),
                 }
             }
-            other => other.map_err(|(_, failure)| failure),
+            other => other.map_err(|error| error.failure),
         };
 
         let mut shards = self.shards.lock();

@@ -3,7 +3,7 @@
 //! The URL never contains secrets. Authentication is left to `ssh`, which uses its own keys, agent,
 //! known hosts and `~/.ssh/config`, including aliases and jump hosts.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use percent_encoding::percent_decode_str;
@@ -25,6 +25,19 @@ const PORT: u16 = 22;
 const CONNECT_TIMEOUT_S: u32 = 5;
 /// Keepalive interval in seconds. `ssh` disconnects after three intervals without a response.
 const KEEPALIVE_S: u32 = 10;
+/// The options that override the user's SSH configuration for every connection.
+const FIXED_OPTIONS: [&str; 9] = [
+    "BatchMode=yes",
+    "LogLevel=ERROR",
+    "ClearAllForwardings=yes",
+    "ForwardAgent=no",
+    "ForwardX11=no",
+    "PermitLocalCommand=no",
+    "RequestTTY=no",
+    // Do not multiplex: another process could close a shared connection.
+    "ControlMaster=no",
+    "ControlPath=none",
+];
 
 /// Settings parsed from the URL of an SFTP backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,16 +56,29 @@ pub struct SftpSettings {
     pub(super) durable: bool,
 }
 
+/// Returns whether `text` consists of letters, digits and the characters in `extra`, and cannot be
+/// mistaken for an option of `ssh`.
 fn is_plain(text: &str, extra: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || extra.contains(c);
     !text.is_empty() && !text.starts_with('-') && text.chars().all(plain)
 }
 
-fn file(key: &str, value: &str) -> Result<PathBuf> {
+fn parse_file_path(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
     // ssh(1) expands `%` and `~` in some options.
-    let fits = path.is_absolute() && !value.contains(['%', '"', '$']);
-    if fits { Ok(path) } else { Err(usage(format!("{key}={value}: use an absolute path"))) }
+    if !path.is_absolute() || value.contains(['%', '"', '$']) {
+        return Err(usage(format!("{key}={value}: use an absolute path")));
+    }
+    Ok(path)
+}
+
+/// Returns whether `folder` is a normalized path to a directory other than the root or the home
+/// directory.
+fn is_dedicated_folder(folder: &str) -> bool {
+    let relative = folder.strip_prefix('/').unwrap_or(folder);
+    folder != "/~"
+        && relative.split('/').all(|part| !matches!(part, "" | "." | ".."))
+        && !folder.chars().any(char::is_control)
 }
 
 impl SftpSettings {
@@ -81,10 +107,7 @@ impl SftpSettings {
         let path = path.map_err(|_| usage("the folder name must be valid UTF-8"))?;
         let path = path.trim_end_matches('/');
         let folder = path.strip_prefix("/~/").unwrap_or(path);
-        let parts_fit = folder.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
-        let begins = folder.split('/').next().is_some_and(|part| !matches!(part, "." | ".."));
-        let is_named = !matches!(folder, "" | "/~");
-        if !is_named || !parts_fit || !begins || folder.chars().any(char::is_control) {
+        if !is_dedicated_folder(folder) {
             return Err(usage(format!("specify a dedicated folder: {USAGE}")));
         }
 
@@ -109,7 +132,7 @@ impl SftpSettings {
             "durable" => return Some(flag(key, value).map(|enabled| self.durable = enabled)),
             _ => return None,
         };
-        Some(file(key, value).map(|path| *field = Some(path)))
+        Some(parse_file_path(key, value).map(|path| *field = Some(path)))
     }
 
     pub(super) fn folder(&self) -> &str {
@@ -163,38 +186,12 @@ impl SftpSettings {
     /// credentials or an unknown host key make it fail (`BatchMode` in ssh(1)).
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new("ssh");
-        let option = |command: &mut Command, text: String| {
-            command.arg("-o").arg(text);
-        };
-        let path = |path: &Path| path.display().to_string();
         if let Some(config) = &self.config {
             command.arg("-F").arg(config);
         }
 
-        for text in [
-            "BatchMode=yes",
-            "LogLevel=ERROR",
-            "ClearAllForwardings=yes",
-            "ForwardAgent=no",
-            "ForwardX11=no",
-            "PermitLocalCommand=no",
-            "RequestTTY=no",
-            // Do not multiplex: another process could close a shared connection.
-            "ControlMaster=no",
-            "ControlPath=none",
-        ] {
-            option(&mut command, text.to_owned());
-        }
-
-        option(&mut command, format!("ConnectTimeout={CONNECT_TIMEOUT_S}"));
-        option(&mut command, format!("ServerAliveInterval={KEEPALIVE_S}"));
-        if let Some(identity) = &self.identity {
-            option(&mut command, "IdentitiesOnly=yes".to_owned());
-            option(&mut command, format!("IdentityFile=\"{}\"", path(identity)));
-        }
-
-        if let Some(known) = &self.known_hosts {
-            option(&mut command, format!("UserKnownHostsFile=\"{}\"", path(known)));
+        for option in self.ssh_options() {
+            command.arg("-o").arg(option);
         }
 
         if let Some(user) = &self.user {
@@ -206,6 +203,22 @@ impl SftpSettings {
         }
         command.args(["-s", "--", &self.host, "sftp"]);
         command
+    }
+
+    /// Returns the values for the `-o` arguments of `ssh`.
+    fn ssh_options(&self) -> Vec<String> {
+        let mut options = Vec::from(FIXED_OPTIONS.map(str::to_owned));
+        options.push(format!("ConnectTimeout={CONNECT_TIMEOUT_S}"));
+        options.push(format!("ServerAliveInterval={KEEPALIVE_S}"));
+
+        if let Some(identity) = &self.identity {
+            options.push("IdentitiesOnly=yes".to_owned());
+            options.push(format!("IdentityFile=\"{}\"", identity.display()));
+        }
+        if let Some(known_hosts) = &self.known_hosts {
+            options.push(format!("UserKnownHostsFile=\"{}\"", known_hosts.display()));
+        }
+        options
     }
 
     /// Returns a login that changes with the files that the URL names. The agent's keys are not known.

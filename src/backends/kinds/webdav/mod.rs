@@ -22,7 +22,7 @@ use url::Url;
 
 use self::service::Dav;
 use super::object::open::open_store;
-use super::object::settings::{CommonSettings, flag, object_store_config};
+use super::object::settings::{Client, CommonSettings, flag, object_store_config};
 use super::object::{Description, Extension, Space, Store, VersionTags};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -56,8 +56,8 @@ impl WebdavSettings {
         let folder = percent_decode_str(url.path()).decode_utf8();
         let folder = folder.map_err(|_| usage("the folder name must be valid UTF-8"))?;
         let folder = folder.trim_matches('/');
-        let parts_fit = folder.split('/').all(|part| !matches!(part, "" | "." | ".."));
-        if !parts_fit || folder.len() > FOLDER_MAX || folder.chars().any(char::is_control) {
+        let is_normalized = folder.split('/').all(|part| !matches!(part, "" | "." | ".."));
+        if !is_normalized || folder.len() > FOLDER_MAX || folder.chars().any(char::is_control) {
             return Err(usage(format!("specify a dedicated folder: {USAGE}")));
         }
 
@@ -82,13 +82,21 @@ impl WebdavSettings {
     /// settings.
     pub(crate) fn identity(&self) -> String {
         let port = self.common.endpoint.as_ref().and_then(Url::port_or_known_default);
-        let host = self.common.endpoint.as_ref().and_then(Url::host_str).unwrap_or_default();
+        let host = self.host_name();
         format!("{host}:{}/{}", port.unwrap_or_default(), self.common.prefix)
     }
 
+    /// Returns the server's host without a port.
+    fn host_name(&self) -> &str {
+        self.common.endpoint.as_ref().and_then(Url::host_str).unwrap_or_default()
+    }
+
+    fn is_tls(&self) -> bool {
+        self.common.endpoint.as_ref().is_some_and(|url| url.scheme() == "https")
+    }
+
     fn location(&self) -> String {
-        let is_tls = self.common.endpoint.as_ref().is_some_and(|url| url.scheme() == "https");
-        let scheme = if is_tls { "webdavs" } else { "webdav" };
+        let scheme = if self.is_tls() { "webdavs" } else { "webdav" };
         format!("{scheme}://{}/{}", self.host(), self.common.prefix)
     }
 
@@ -143,21 +151,20 @@ impl WebdavSettings {
     ) -> Result<Store, BackendError> {
         let host = self.common.endpoint.as_ref().map(Url::as_str).unwrap_or_default();
         let dav = Dav::new(host, &self.common.prefix, secret.cloned(), is_read_only);
-        let (operator, transport) = self.common.operator(dav.clone(), &self.location())?;
-        let name = self.common.endpoint.as_ref().and_then(Url::host_str).unwrap_or_default();
-        let name = if self.common.is_loopback() { "localhost" } else { name };
+        let Client { operator, transport } = self.common.operator(dav.clone(), &self.location())?;
+        let machine = if self.common.is_loopback() { "localhost" } else { self.host_name() };
         let description = Description {
             kind: "webdav",
             location: self.location(),
             container: "folder",
             // Matches the failure domain of an SFTP backend on the same host.
-            domain: format!("host:{name}"),
+            domain: format!("host:{machine}"),
         };
 
         Ok(Store {
             tags: VersionTags::None,
             durable: self.durable,
-            extension: Some(std::sync::Arc::new(dav)),
+            extension: Some(Arc::new(dav)),
             ..Store::new(operator, description, transport.notices)
         })
     }
@@ -182,8 +189,7 @@ impl BackendConfig for WebdavSettings {
     }
 
     fn check(&self) -> Result<(), String> {
-        let is_tls = self.common.endpoint.as_ref().is_some_and(|url| url.scheme() == "https");
-        if self.common.ca.is_some() && !is_tls {
+        if self.common.ca.is_some() && !self.is_tls() {
             return Err("ca= needs TLS: write webdavs://".to_owned());
         }
         Ok(())

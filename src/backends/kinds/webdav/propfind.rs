@@ -1,4 +1,7 @@
 //! Parses `PROPFIND` responses (RFC 4918, section 9.1).
+//!
+//! Servers differ in their namespace prefixes, and proxies may rewrite paths. Elements are therefore
+//! matched by their local names alone, and children are named relative to the listed folder.
 
 use std::time::SystemTime;
 
@@ -19,11 +22,30 @@ pub(super) struct Resource {
     pub available: Option<u64>,
 }
 
+impl Resource {
+    /// Applies the XML element `name`. A property keeps the first of its values that parses.
+    fn set_property(&mut self, name: &str, text: &str) {
+        // An unknown or unlimited value does not parse as an unsigned number.
+        let number = || text.trim().parse().ok();
+        match name {
+            "href" => self.path = path_of(text),
+            "getcontentlength" => self.len = self.len.or_else(number),
+            "quota-used-bytes" => self.used = self.used.or_else(number),
+            "quota-available-bytes" => self.available = self.available.or_else(number),
+            "getlastmodified" => {
+                let date = httpdate::parse_http_date(text.trim()).ok();
+                self.changed = self.changed.or(date);
+            }
+            _ => {}
+        }
+    }
+}
+
 /// Returns the decoded path of an `href`, which may be an absolute URL.
 fn path_of(href: &str) -> String {
     let href = href.trim();
     let path = match href.split_once("://") {
-        Some((_, rest)) => rest.find('/').map_or("", |at| &rest[at..]),
+        Some((_, rest)) => rest.find('/').map_or("", |start| &rest[start..]),
         None => href,
     };
     percent_decode_path(path.trim_end_matches('/'))
@@ -32,20 +54,20 @@ fn path_of(href: &str) -> String {
 /// Parses a multistatus response. Returns `None` if it is malformed or truncated.
 pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
     let mut reader = Reader::from_str(xml);
-    let mut found = Vec::<Resource>::new();
+    let mut parsed = Vec::<Resource>::new();
     let mut text = String::new();
     loop {
         match reader.read_event().ok()? {
             Event::Start(tag) => {
                 text.clear();
                 match tag.local_name().as_ref() {
-                    "response" => found.push(Resource::default()),
-                    "collection" => found.last_mut()?.is_folder = true,
+                    "response" => parsed.push(Resource::default()),
+                    "collection" => parsed.last_mut()?.is_folder = true,
                     _ => {}
                 }
             }
             Event::Empty(tag) if tag.local_name().as_ref() == "collection" => {
-                found.last_mut()?.is_folder = true;
+                parsed.last_mut()?.is_folder = true;
             }
             Event::Text(part) => text.push_str(&part),
             Event::CData(part) => text.push_str(&part),
@@ -56,22 +78,10 @@ pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
             Event::End(tag) => {
                 let name = tag.local_name();
                 if name.as_ref() == "multistatus" {
-                    return Some(found);
+                    return Some(parsed);
                 }
-                let Some(last) = found.last_mut() else { continue };
-
-                // An unknown or unlimited value does not parse as an unsigned number.
-                let number = || text.trim().parse().ok();
-                match name.as_ref() {
-                    "href" => last.path = path_of(&text),
-                    "getcontentlength" => last.len = last.len.or_else(number),
-                    "quota-used-bytes" => last.used = last.used.or_else(number),
-                    "quota-available-bytes" => last.available = last.available.or_else(number),
-                    "getlastmodified" => {
-                        let date = httpdate::parse_http_date(text.trim()).ok();
-                        last.changed = last.changed.or(date);
-                    }
-                    _ => {}
+                if let Some(resource) = parsed.last_mut() {
+                    resource.set_property(name.as_ref(), &text);
                 }
             }
             // The document is truncated.
@@ -131,13 +141,13 @@ mod tests {
 
     #[test]
     fn parses_folder_listing_or_rejects_it() {
-        let found = resources(APACHE).unwrap();
-        assert_eq!((found.len(), found[0].is_folder, found[0].len), (2, true, None));
-        assert!(found[0].changed.is_some());
+        let parsed = resources(APACHE).unwrap();
+        assert_eq!((parsed.len(), parsed[0].is_folder, parsed[0].len), (2, true, None));
+        assert!(parsed[0].changed.is_some());
 
-        let inside_it = inside("/a b/", found.clone()).unwrap();
+        let inside_it = inside("/a b/", parsed.clone()).unwrap();
         assert_eq!((inside_it[0].0.as_str(), inside_it[0].1.len), ("x&y", Some(17)));
-        assert_eq!(inside("/b/", found), None, "a listing of another folder is rejected");
+        assert_eq!(inside("/b/", parsed), None, "a listing of another folder is rejected");
 
         // A proxy may change the prefix and return absolute URLs.
         let moved = APACHE.replace("/a%20b/", "https://h:1/dav/a%20b/");
@@ -166,8 +176,8 @@ mod tests {
                  </d:quota-used-bytes><d:quota-available-bytes>{available}</d:quota-available-bytes>\
                  </d:response></d:multistatus>"
             );
-            let found = resources(&xml).unwrap().remove(0);
-            (found.used, found.available)
+            let parsed = resources(&xml).unwrap().remove(0);
+            (parsed.used, parsed.available)
         };
         assert_eq!(response("7"), (Some(5), Some(7)));
         // Nextcloud uses negative values for an unknown or unlimited quota.

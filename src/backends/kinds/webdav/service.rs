@@ -38,7 +38,7 @@ use crate::backends::kinds::object::error::{Cause, Failure, status_of};
 const TMP: &str = "tmp/";
 /// Name prefix of uploads that are in progress or were abandoned. No block, name or pack starts
 /// with it.
-const NEW: &str = "NEW-";
+const UPLOAD_PREFIX: &str = "NEW-";
 /// Age at which a temporary upload is considered abandoned. There is no way to check whether one is
 /// in use.
 const STALE_AGE: Duration = Duration::from_hours(24);
@@ -70,9 +70,28 @@ impl Overwrite {
     }
 }
 
+/// The extent of a `PROPFIND` request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    Resource,
+    WithChildren,
+}
+
+impl Depth {
+    /// Returns the value for the `Depth` header.
+    fn header_value(self) -> &'static str {
+        match self {
+            Self::Resource => "0",
+            Self::WithChildren => "1",
+        }
+    }
+}
+
 /// An opendal service rooted at a directory on a `WebDAV` server.
 #[derive(Clone, Default)]
-pub(crate) struct Dav(Arc<Server>);
+pub(crate) struct Dav {
+    server: Arc<Server>,
+}
 
 /// The address, credentials and directory cache that the clones of a [`Dav`] share.
 #[derive(Default)]
@@ -91,7 +110,7 @@ struct Server {
 
 impl fmt::Debug for Dav {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Dav({}{})", self.0.host, self.0.folder)
+        write!(f, "Dav({}{})", self.server.host, self.server.folder)
     }
 }
 
@@ -111,6 +130,18 @@ fn unsupported() -> Error {
     Error::new(ErrorKind::Unsupported, "unsupported operation")
 }
 
+fn metadata_of(resource: &Resource) -> Result<Metadata> {
+    if resource.is_folder {
+        return Ok(MetadataBuilder::dir().build());
+    }
+    let len = resource.len.ok_or_else(missing_length)?;
+    Ok(MetadataBuilder::file(len).build())
+}
+
+fn missing_length() -> Error {
+    unexpected("a file without a length")
+}
+
 impl Dav {
     /// Creates the service. `folder` must be percent-decoded, without leading or trailing slashes.
     pub fn new(host: &str, folder: &str, secret: Option<HeaderValue>, is_read_only: bool) -> Self {
@@ -118,23 +149,18 @@ impl Dav {
         let host = host.trim_end_matches('/').to_owned();
         let login =
             secret.as_ref().map(|secret| Login::new(&format!("{host}{folder}"), secret.as_bytes()));
-        Self(Arc::new(Server {
-            host,
-            folder,
-            secret,
-            login,
-            is_read_only,
-            known_folders: AsyncMutex::default(),
-        }))
+        let known_folders = AsyncMutex::default();
+        let server = Server { host, folder, secret, login, is_read_only, known_folders };
+        Self { server: Arc::new(server) }
     }
 
     /// Returns the server path for a path relative to the backend root.
     fn absolute(&self, path: &str) -> String {
-        format!("{}{}", self.0.folder, path.trim_start_matches('/'))
+        format!("{}{}", self.server.folder, path.trim_start_matches('/'))
     }
 
     fn url(&self, server_path: &str) -> String {
-        format!("{}{}", self.0.host, percent_encode_path(server_path))
+        format!("{}{}", self.server.host, percent_encode_path(server_path))
     }
 
     fn request(&self, method: &str, server_path: &str) -> request::Builder {
@@ -143,7 +169,7 @@ impl Dav {
             // Nextcloud would keep deleted and overwritten files in the user's trash.
             request = request.header("X-NC-Skip-Trashbin", "true");
         }
-        match &self.0.secret {
+        match &self.server.secret {
             Some(secret) => request.header(AUTHORIZATION, secret.clone()),
             None => request,
         }
@@ -162,7 +188,7 @@ impl Dav {
 
     /// Makes a request, unless the server has rejected its password a short while ago.
     async fn unless_paused<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let Some(login) = self.0.login else { return request.await };
+        let Some(login) = self.server.login else { return request.await };
         if login.is_paused() {
             return Err(Failure::new(Cause::Status(401, String::new()), PAUSE_NOTE).into_library());
         }
@@ -176,13 +202,13 @@ impl Dav {
         response
     }
 
-    /// Requests the `properties` of a resource, and with a `depth` of 1 those of its children too.
+    /// Requests the `properties` of a resource and, depending on `depth`, those of its children.
     /// Repeats a listing that the server has aborted.
     async fn propfind(
         &self,
         ctx: &OperationContext,
         server_path: &str,
-        depth: &'static str,
+        depth: Depth,
         properties: &'static str,
     ) -> Result<Vec<Resource>> {
         let body = format!(
@@ -190,15 +216,16 @@ impl Dav {
              </D:prop></D:propfind>"
         );
         for _ in 0..LIST_ATTEMPTS {
-            let request = self.request("PROPFIND", server_path).header("Depth", depth);
+            let request =
+                self.request("PROPFIND", server_path).header("Depth", depth.header_value());
             let request = request.header(CONTENT_TYPE, "application/xml");
             let response = self.send(ctx, request, Buffer::from(body.clone())).await?;
             let response = response.into_body().to_bytes();
             let invalid = || unexpected("invalid PROPFIND response");
             let xml = std::str::from_utf8(&response).map_err(|_| invalid())?;
-            let found = resources(xml).filter(|found| !found.is_empty()).ok_or_else(invalid)?;
-            if depth == "0" || !ends_with_error(xml) {
-                return Ok(found);
+            let listed = resources(xml).filter(|listed| !listed.is_empty()).ok_or_else(invalid)?;
+            if depth == Depth::Resource || !ends_with_error(xml) {
+                return Ok(listed);
             }
         }
 
@@ -208,7 +235,7 @@ impl Dav {
 
     /// Creates a directory in the backend, along with any missing parents.
     async fn create_folders(&self, ctx: &OperationContext, folder: &str) -> Result<()> {
-        let mut known_folders = self.0.known_folders.lock().await;
+        let mut known_folders = self.server.known_folders.lock().await;
         if known_folders.contains(folder) {
             return Ok(());
         }
@@ -266,7 +293,7 @@ impl Dav {
                 // was lost. Retry once.
                 Some(403 | 404 | 409 | 500) if !has_retried => {
                     has_retried = true;
-                    self.0.known_folders.lock().await.clear();
+                    self.server.known_folders.lock().await.clear();
                 }
                 _ => return result,
             }
@@ -288,7 +315,8 @@ impl Dav {
             return self.send(ctx, self.request("PUT", &self.absolute(path)), data).await.map(drop);
         }
 
-        let temporary = self.absolute(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
+        let temporary =
+            self.absolute(&format!("{folder}{UPLOAD_PREFIX}{}", Uuid::new_v4().simple()));
         let moved = match self.send(ctx, self.request("PUT", &temporary), data).await {
             Ok(_) => self.move_into_place(ctx, &temporary, path, overwrite).await,
             Err(error) => Err(error),
@@ -324,32 +352,25 @@ impl Dav {
     }
 
     /// Lists one directory of the backend in key order. Subdirectories end with a slash.
-    async fn folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
+    async fn list_folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
         let server_path = self.absolute(path);
-        let found = match self.propfind(ctx, &server_path, "1", LIST_QUERY).await {
+        let listed = match self.propfind(ctx, &server_path, Depth::WithChildren, LIST_QUERY).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
-        let found = inside(&server_path, found)
+        let listed = inside(&server_path, listed)
             .ok_or_else(|| unexpected("the response lists a different folder"))?;
-        let (new, found): (Vec<_>, Vec<_>) =
-            found.into_iter().partition(|(name, _)| name.starts_with(NEW));
-        self.remove_stale(ctx, &server_path, new).await;
+        let (uploads, children): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(|(name, _)| name.starts_with(UPLOAD_PREFIX));
+        self.remove_stale(ctx, &server_path, uploads).await;
 
         let folder = path.trim_start_matches('/');
-        let mut entries: Vec<oio::Entry> = found
-            .into_iter()
-            .map(|(name, resource)| match resource.len {
-                _ if resource.is_folder => {
-                    Ok(oio::Entry::new(&format!("{folder}{name}/"), MetadataBuilder::dir().build()))
-                }
-                Some(len) => Ok(oio::Entry::new(
-                    &format!("{folder}{name}"),
-                    MetadataBuilder::file(len).build(),
-                )),
-                None => Err(unexpected("a file without a length")),
-            })
-            .collect::<Result<_>>()?;
+        let mut entries = Vec::with_capacity(children.len());
+        for (name, resource) in children {
+            let slash = if resource.is_folder { "/" } else { "" };
+            entries
+                .push(oio::Entry::new(&format!("{folder}{name}{slash}"), metadata_of(&resource)?));
+        }
         entries.sort_unstable_by(|a, b| a.path().cmp(b.path()));
         Ok(entries)
     }
@@ -359,12 +380,12 @@ impl Dav {
         &self,
         ctx: &OperationContext,
         server_path: &str,
-        new: Vec<(String, Resource)>,
+        uploads: Vec<(String, Resource)>,
     ) {
         let now = SystemTime::now();
-        for (name, resource) in new {
+        for (name, resource) in uploads {
             let age = resource.changed.and_then(|changed| now.duration_since(changed).ok());
-            if self.0.is_read_only || age.is_none_or(|age| age < STALE_AGE) {
+            if self.server.is_read_only || age.is_none_or(|age| age < STALE_AGE) {
                 continue;
             }
             let request = self.request("DELETE", &format!("{server_path}{name}"));
@@ -395,7 +416,7 @@ impl Dav {
             async move {
                 let is_folder = entry.mode().is_dir();
                 let children =
-                    if is_folder { Some(dav.folder(&ctx, entry.path()).await?) } else { None };
+                    if is_folder { Some(dav.list_folder(&ctx, entry.path()).await?) } else { None };
                 Ok::<_, Error>((entry, children))
             }
         });
@@ -410,8 +431,8 @@ impl Dav {
 
     /// Returns the used and available bytes, if the server reports them (RFC 4331).
     pub async fn space(&self, ctx: &OperationContext) -> Result<Space> {
-        let found = self.propfind(ctx, &self.0.folder, "0", QUOTA_QUERY).await?;
-        let Some(root) = found.first() else { return Ok(Space::UNKNOWN) };
+        let listed = self.propfind(ctx, &self.server.folder, Depth::Resource, QUOTA_QUERY).await?;
+        let Some(root) = listed.first() else { return Ok(Space::UNKNOWN) };
         Ok(Space { used: root.used, available: root.available })
     }
 }
@@ -433,8 +454,8 @@ impl oio::StreamRead for Call {
         let request = request.body(Buffer::new());
         let request = request.map_err(|error| unexpected("no request").set_source(error))?;
         let response = self.dav.unless_paused(self.ctx.http_transport().fetch(request)).await?;
-        let found = RpRead::new(parse_into_metadata(&self.path, response.headers())?);
-        Ok((found, Box::new(response.into_body())))
+        let reply = RpRead::new(parse_into_metadata(&self.path, response.headers())?);
+        Ok((reply, Box::new(response.into_body())))
     }
 }
 
@@ -454,11 +475,13 @@ impl oio::OneShotDelete for Call {
 }
 
 /// A listing in progress. The mutex only makes the type `Sync` and is never contended.
-pub(crate) struct Walk(Mutex<BoxStream<'static, Result<oio::Entry>>>);
+pub(crate) struct Walk {
+    entries: Mutex<BoxStream<'static, Result<oio::Entry>>>,
+}
 
 impl oio::List for Walk {
     async fn next(&mut self) -> Result<Option<oio::Entry>> {
-        self.0.get_mut().try_next().await
+        self.entries.get_mut().try_next().await
     }
 }
 
@@ -477,7 +500,7 @@ impl Service for Dav {
     type Composer = ();
 
     fn info(&self) -> ServiceInfo {
-        ServiceInfo::new("webdav", &self.0.folder, "")
+        ServiceInfo::new("webdav", &self.server.folder, "")
     }
 
     fn capability(&self) -> Capability {
@@ -497,13 +520,9 @@ impl Service for Dav {
     }
 
     async fn stat(&self, ctx: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
-        let found = self.propfind(ctx, &self.absolute(path), "0", LIST_QUERY).await?;
-        let found = found.first().map(|resource| (resource.is_folder, resource.len));
-        match found {
-            Some((true, _)) => Ok(RpStat::new(MetadataBuilder::dir().build())),
-            Some((false, Some(len))) => Ok(RpStat::new(MetadataBuilder::file(len).build())),
-            _ => Err(unexpected("a file without a length")),
-        }
+        let listed = self.propfind(ctx, &self.absolute(path), Depth::Resource, LIST_QUERY).await?;
+        let resource = listed.first().ok_or_else(missing_length)?;
+        Ok(RpStat::new(metadata_of(resource)?))
     }
 
     fn read(&self, ctx: &OperationContext, path: &str, _: OpRead) -> Result<Self::Reader> {
@@ -527,14 +546,14 @@ impl Service for Dav {
         let after = args.start_after().map(Arc::from);
         let recursive = args.recursive();
         let first = async move {
-            let entries = dav.folder(&ctx, &path).await?;
+            let entries = dav.list_folder(&ctx, &path).await?;
             Ok::<_, Error>(if recursive {
                 dav.walk(ctx, entries, after)
             } else {
                 stream::iter(entries.into_iter().map(Ok)).boxed()
             })
         };
-        Ok(Walk(Mutex::new(stream::once(first).try_flatten().boxed())))
+        Ok(Walk { entries: Mutex::new(stream::once(first).try_flatten().boxed()) })
     }
 
     async fn create_dir(

@@ -1,4 +1,8 @@
 //! [`AsIsBackend`]: serves blocks from existing files, without writing to them.
+//!
+//! The files are block files or CAR archives that other tools have written. A background scan
+//! (`scan`) records where each block is. Until the first scan completes, a block that is not in the
+//! index is reported as unknown instead of absent.
 
 use std::ops::Range;
 use std::path::Path;
@@ -13,7 +17,7 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::files::Files;
-use super::scan::{SCAN_COMPLETE, Scan, is_by_hash, length_of, part_of, path_of};
+use super::scan::{ArchivePart, SCAN_COMPLETE, Scan, is_by_hash, length_of, part_of, path_of};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -24,7 +28,10 @@ use crate::types::{Block, Cid, cid};
 /// Maximum number of concurrent file requests.
 const CONCURRENCY: usize = 16;
 
-/// How long `list` waits for a scan before returning an empty page with a cursor.
+/// Maximum number of blocks in a listing page, regardless of the requested limit.
+const PAGE_MAX: usize = 10_000;
+
+/// The time for which `list` waits for a scan before returning an empty page with a cursor.
 const SCAN_WAIT: Duration = Duration::from_secs(5);
 
 /// Delay before a failed scan is retried. A new listing retries immediately.
@@ -47,18 +54,25 @@ pub(super) struct Location {
     pub(super) files: Arc<dyn Files>,
     pub(super) index: Index,
     pub(super) phase: watch::Sender<Phase>,
-    /// Time and error of the last scan, if it failed.
-    pub(super) failed: Mutex<Option<(Instant, ErrorKind, String)>>,
+    /// The error of the last scan, if it failed.
+    pub(super) last_failure: Mutex<Option<ScanFailure>>,
+}
+
+/// The error with which a scan ended.
+pub(super) struct ScanFailure {
+    pub failed_at: Instant,
+    pub kind: ErrorKind,
+    pub message: String,
 }
 
 impl Location {
     /// Returns the error of a recently failed scan, so that not every request triggers another
     /// scan.
-    fn failure(&self) -> Option<BackendError> {
-        let failed = self.failed.lock();
-        let (failed_at, kind, message) = failed.as_ref()?;
-        let is_recent = failed_at.elapsed() < RESCAN_DELAY;
-        is_recent.then(|| BackendError::new(*kind, message.clone()))
+    fn recent_failure(&self) -> Option<BackendError> {
+        let last_failure = self.last_failure.lock();
+        let failure = last_failure.as_ref()?;
+        let is_recent = failure.failed_at.elapsed() < RESCAN_DELAY;
+        is_recent.then(|| BackendError::new(failure.kind, failure.message.clone()))
     }
 }
 
@@ -72,6 +86,29 @@ pub(crate) struct AsIsBackend {
 enum Candidate {
     File { path: String, len: u64 },
     Section { archive: String, offset: u64, len: u64 },
+}
+
+impl Candidate {
+    /// Returns the path of the file that holds the block.
+    fn path(&self) -> &str {
+        match self {
+            Self::File { path, .. } | Self::Section { archive: path, .. } => path,
+        }
+    }
+
+    /// Returns the offset of the block's data in that file.
+    fn offset(&self) -> u64 {
+        match self {
+            Self::File { .. } => 0,
+            Self::Section { offset, .. } => *offset,
+        }
+    }
+
+    fn block_len(&self) -> u64 {
+        match self {
+            Self::File { len, .. } | Self::Section { len, .. } => *len,
+        }
+    }
 }
 
 pub(super) fn index_error(error: &std::io::Error) -> BackendError {
@@ -90,11 +127,11 @@ impl AsIsBackend {
         let index =
             Index::open(dir, Uuid::from_bytes(source)).map_err(|error| index_error(&error))?;
         let phase = watch::Sender::new(Phase::Idle);
-        let source = Location { files, index, phase, failed: Mutex::default() };
+        let source = Location { files, index, phase, last_failure: Mutex::default() };
         Ok(Self { source: Arc::new(source), options })
     }
 
-    fn refuse<T>(&self) -> Result<T> {
+    fn refuse_write<T>(&self) -> Result<T> {
         let message =
             format!("{} is read-only: its URL has `as_is=1`", self.source.files.location());
         Err(BackendError::new(ErrorKind::ReadOnly, message))
@@ -115,7 +152,7 @@ impl AsIsBackend {
 
         let candidate_at = |location: BlockLocation| {
             let len = u64::from(location.len);
-            if let Some((base, archive)) = part_of(&location.pack) {
+            if let Some(ArchivePart { base, archive }) = part_of(&location.pack) {
                 return Some(Candidate::Section { archive, offset: base + location.offset, len });
             }
             path_of(&location.pack, id).map(|path| Candidate::File { path, len })
@@ -129,9 +166,9 @@ impl AsIsBackend {
 
     /// Returns the presence of a block that was not found: `Unknown` until a scan has completed,
     /// then `Absent`.
-    async fn absent(&self) -> Result<Presence> {
+    async fn presence_if_not_found(&self) -> Result<Presence> {
         if !self.is_scanned() {
-            if let Some(error) = self.source.failure() {
+            if let Some(error) = self.source.recent_failure() {
                 return Err(error);
             }
             Scan::start(&self.source);
@@ -143,23 +180,20 @@ impl AsIsBackend {
     async fn presence_of(&self, id: &Cid) -> Result<Presence> {
         let files = &self.source.files;
         for candidate in self.candidates(id)? {
-            let (actual_len, indexed_len, len) = match &candidate {
-                Candidate::File { path, len } => (files.length(path).await?, Some(*len), *len),
-                Candidate::Section { archive, len, .. } => {
-                    (files.length(archive).await?, length_of(&self.source.index, archive), *len)
-                }
+            let Some(actual_len) = files.length(candidate.path()).await? else { continue };
+            let indexed_len = match &candidate {
+                Candidate::File { len, .. } => Some(*len),
+                Candidate::Section { archive, .. } => length_of(&self.source.index, archive),
             };
-            if actual_len.is_some() && actual_len == indexed_len {
-                return Ok(Presence::Present(len));
+            if indexed_len == Some(actual_len) {
+                return Ok(Presence::Present(candidate.block_len()));
             }
 
-            if actual_len.is_some() {
-                // The file was rewritten. Report `Unknown` until it has been rescanned.
-                self.source.index.forget([SCAN_COMPLETE]);
-            }
+            // The file was rewritten. Report `Unknown` until it has been rescanned.
+            self.source.index.forget([SCAN_COMPLETE]);
         }
 
-        self.absent().await
+        self.presence_if_not_found().await
     }
 
     /// Waits up to [`SCAN_WAIT`] for the scan. Returns `false` if it is still running.
@@ -169,7 +203,7 @@ impl AsIsBackend {
         if tokio::time::timeout(SCAN_WAIT, idle).await.is_err() {
             return Ok(false);
         }
-        match self.source.failure() {
+        match self.source.recent_failure() {
             Some(error) => Err(error),
             None => Ok(true),
         }
@@ -201,36 +235,30 @@ impl Backend for AsIsBackend {
     }
 
     async fn put(&self, _block: &Block) -> Result<()> {
-        self.refuse()
+        self.refuse_write()
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         let files = &self.source.files;
         // The first read starts the scan. Failing at once would mark the backend as down.
         if !self.is_scanned() && self.candidates(cid)?.is_empty() {
-            self.absent().await?;
+            self.presence_if_not_found().await?;
             self.wait_for_scan().await?;
         }
 
         for candidate in self.candidates(cid)? {
-            let (path, start, len) = match &candidate {
-                Candidate::File { path, len } => (path, 0, *len),
-                Candidate::Section { archive, offset, len } => (archive, *offset, *len),
-            };
-            let range = check::range(cid, range.clone(), len)?;
-            let range = start + range.start..start + range.end;
-            if let Some(data) = files.read(path, range).await? {
+            let in_block = check::range(cid, range.clone(), candidate.block_len())?;
+            let in_file = candidate.offset() + in_block.start..candidate.offset() + in_block.end;
+            if let Some(data) = files.read(candidate.path(), in_file).await? {
                 return Ok(data);
             }
         }
 
-        let message = match self.absent().await? {
-            Presence::Unknown => {
-                let text = format!("{} is being scanned", files.location());
-                return Err(BackendError::new(ErrorKind::Unavailable, text));
-            }
-            _ => format!("no file in {} has block {cid}", files.location()),
-        };
+        if self.presence_if_not_found().await? == Presence::Unknown {
+            let message = format!("{} is being scanned", files.location());
+            return Err(BackendError::new(ErrorKind::Unavailable, message));
+        }
+        let message = format!("no file in {} has block {cid}", files.location());
         Err(BackendError::new(ErrorKind::NotFound, message))
     }
 
@@ -240,7 +268,7 @@ impl Backend for AsIsBackend {
     }
 
     async fn delete(&self, _cid: &Cid) -> Result<()> {
-        self.refuse()
+        self.refuse_write()
     }
 
     /// Lists blocks in digest order. A new listing triggers a scan and returns empty pages until it
@@ -259,7 +287,7 @@ impl Backend for AsIsBackend {
             Some(text) => Some(text.parse().map_err(|_| check::invalid_cursor(text))?),
             None => None,
         };
-        let limit = limit.clamp(1, 10_000);
+        let limit = limit.clamp(1, PAGE_MAX);
         let blocks =
             self.source.index.page(after.as_ref(), limit).map_err(|error| index_error(&error))?;
         let is_full = blocks.len() == limit;
@@ -268,7 +296,7 @@ impl Backend for AsIsBackend {
     }
 
     async fn put_name(&self, _name: &str, _cid: &Cid) -> Result<()> {
-        self.refuse()
+        self.refuse_write()
     }
 
     async fn names(&self, _prefix: &str) -> Result<Vec<(String, Cid)>> {
@@ -276,7 +304,7 @@ impl Backend for AsIsBackend {
     }
 
     async fn delete_name(&self, _name: &str) -> Result<()> {
-        self.refuse()
+        self.refuse_write()
     }
 
     async fn usage(&self) -> Result<Usage> {

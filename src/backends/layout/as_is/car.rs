@@ -1,6 +1,8 @@
 //! Locates the sections of a CAR file mostly from their headers, so that a bucket of archives can
 //! be indexed without downloading it in full.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::files::Files;
@@ -49,9 +51,9 @@ impl Window<'_> {
     }
 }
 
-/// Returns the offsets of the first section and the end of the data. The inner error describes
-/// damage to the archive.
-async fn bounds(files: &dyn Files, path: &str, len: u64) -> Result<Result<(u64, u64), String>> {
+/// Returns the range of the file that its sections occupy. The inner error describes damage to the
+/// archive.
+async fn data_range(files: &dyn Files, path: &str, len: u64) -> Result<Result<Range<u64>, String>> {
     let mut head = Vec::new();
     let mut read_len = READ_MIN;
     loop {
@@ -68,7 +70,7 @@ async fn bounds(files: &dyn Files, path: &str, len: u64) -> Result<Result<(u64, 
             Ok(reader) => {
                 let header = reader.header_of();
                 let end = header.data_size.map_or(len, |size| header.data_offset + size);
-                Ok((reader.first_section(), end.min(len)))
+                Ok(reader.first_section()..end.min(len))
             }
             Err(CarError::Truncated { .. }) if read_len < len && read_len < HEADER_MAX => {
                 read_len *= 8;
@@ -90,8 +92,8 @@ pub(super) async fn sections(
     len: u64,
     each: EachSection<'_>,
 ) -> Result<Option<String>> {
-    let (mut offset, end) = match bounds(files, path, len).await? {
-        Ok(bounds) => bounds,
+    let Range { start: mut offset, end } = match data_range(files, path, len).await? {
+        Ok(range) => range,
         Err(damage) => return Ok(Some(damage)),
     };
 

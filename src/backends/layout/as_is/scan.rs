@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use ::cid::multibase::{self, Base};
 use ::cid::multihash::Multihash;
 
-use super::backend::{Location, Phase, index_error};
+use super::backend::{Location, Phase, ScanFailure, index_error};
 use super::car;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::blocks::{BY_CID, block_paths};
@@ -34,20 +34,42 @@ const PART: u64 = 3 << 30;
 /// Maximum number of archive names held in memory during a scan.
 const ARCHIVES_MAX: usize = 1 << 18;
 
+/// The part of an archive that one `@` pseudo-pack covers.
+pub(super) struct ArchivePart {
+    /// The offset in the archive to which the offsets of the pseudo-pack are relative.
+    pub base: u64,
+    /// The path of the archive.
+    pub archive: String,
+}
+
+/// A file that holds one block and is named after it.
+struct BlockFile {
+    /// The naming scheme, as an index into [`block_paths`].
+    scheme: usize,
+    cid: Cid,
+}
+
+/// A CAR archive that a scan has listed.
+struct ArchiveFile {
+    path: String,
+    len: u64,
+}
+
 /// Returns the name of the pseudo-pack that marks the archive at `path` as fully indexed.
 fn archive_marker_name(path: &str) -> String {
     format!("#{path}")
 }
 
-/// Parses an `@` name into the part's base offset and the archive path.
-pub(super) fn part_of(pack: &str) -> Option<(u64, String)> {
+/// Parses the name of an `@` pseudo-pack.
+pub(super) fn part_of(pack: &str) -> Option<ArchivePart> {
     let (base, path) = pack.strip_prefix('@')?.split_once('/')?;
-    Some((base.parse().ok()?, path.to_owned()))
+    Some(ArchivePart { base: base.parse().ok()?, archive: path.to_owned() })
 }
 
 /// Parses the naming scheme from an `=` name.
 fn parse_scheme(pack: &str) -> Option<usize> {
-    pack.strip_prefix('=')?.split_once('/')?.0.parse().ok()
+    let (scheme, _) = pack.strip_prefix('=')?.split_once('/')?;
+    scheme.parse().ok()
 }
 
 /// Returns the file path of a block in an `=` pseudo-pack.
@@ -66,24 +88,31 @@ pub(super) fn length_of(index: &Index, path: &str) -> Option<u64> {
     index.length(&archive_marker_name(path))
 }
 
-/// Recognises a block file by its path. Returns the naming scheme, as an index into
-/// [`block_paths`], and the CID.
-fn parse_block_path(path: &str) -> Option<(usize, Cid)> {
+/// Recognises a block file by its path, which contains either its CID or its multihash.
+fn parse_block_path(path: &str) -> Option<BlockFile> {
     let mut parts = path.rsplit('/');
     let mut name = parts.next()?;
     if name == "data" {
         name = parts.next()?;
     }
 
+    if let Ok(cid) = name.parse()
+        && let Some(file) = match_scheme(path, cid)
+    {
+        return Some(file);
+    }
+
     let key = name.strip_suffix(".data").unwrap_or(name);
-    let hash = multibase::decode(format!("{}{key}", Base::Base32Upper.code())).ok();
-    let hash = hash.and_then(|(_, bytes)| Multihash::<64>::from_bytes(&bytes).ok());
-    let by_hash = hash.map(|hash| Cid::new_v1(cid::RAW, hash));
-    let with_scheme = |id: Cid| {
-        let mut known = block_paths(Path::new(""), &id).into_iter();
-        known.position(|known| known == Path::new(path)).map(|scheme| (scheme, id))
-    };
-    name.parse().ok().and_then(with_scheme).or_else(|| by_hash.and_then(with_scheme))
+    let (_, bytes) = multibase::decode(format!("{}{key}", Base::Base32Upper.code())).ok()?;
+    let hash = Multihash::<64>::from_bytes(&bytes).ok()?;
+    match_scheme(path, Cid::new_v1(cid::RAW, hash))
+}
+
+/// Finds the naming scheme that puts the block `cid` at `path`.
+fn match_scheme(path: &str, cid: Cid) -> Option<BlockFile> {
+    let mut candidates = block_paths(Path::new(""), &cid).into_iter();
+    let scheme = candidates.position(|candidate| candidate == Path::new(path))?;
+    Some(BlockFile { scheme, cid })
 }
 
 /// Collects block files into pseudo-packs, grouped by naming scheme.
@@ -91,7 +120,9 @@ struct BlockFileGroups<'p> {
     source: &'p Location,
     /// Start time of this scan, which distinguishes its pseudo-packs from older ones.
     started_ns: u128,
+    /// The number of the last pseudo-pack.
     number: usize,
+    /// For each naming scheme, the files that are not in a pseudo-pack yet.
     schemes: Vec<Vec<label::Row>>,
 }
 
@@ -101,11 +132,11 @@ impl BlockFileGroups<'_> {
             self.schemes.resize_with(scheme + 1, Vec::new);
         }
         self.schemes[scheme].push(label::Row { cid: id, offset: 0, len });
-        if self.schemes[scheme].len() == ROWS { self.end(scheme) } else { Ok(()) }
+        if self.schemes[scheme].len() == ROWS { self.flush(scheme) } else { Ok(()) }
     }
 
     /// Adds the collected files of one naming scheme to the index, as a pseudo-pack.
-    fn end(&mut self, scheme: usize) -> Result<()> {
+    fn flush(&mut self, scheme: usize) -> Result<()> {
         let rows = std::mem::take(&mut self.schemes[scheme]);
         self.number += 1;
         let name = format!("={scheme}/{}/{}", self.started_ns, self.number);
@@ -171,7 +202,11 @@ impl Scan {
             if let Err(error) = result {
                 let location = source.files.location();
                 tracing::warn!(source = location, %error, "cannot scan the as_is backend");
-                *source.failed.lock() = Some((Instant::now(), error.kind, error.message));
+                *source.last_failure.lock() = Some(ScanFailure {
+                    failed_at: Instant::now(),
+                    kind: error.kind,
+                    message: error.message,
+                });
             }
 
             let mut is_outdated = false;
@@ -189,7 +224,7 @@ impl Scan {
 
 /// Lists all files, and indexes the block files and the new or changed archives among them.
 async fn scan(source: &Location) -> Result<()> {
-    *source.failed.lock() = None;
+    *source.last_failure.lock() = None;
     let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
     let mut groups = BlockFileGroups { source, started_ns, number: 0, schemes: Vec::new() };
     let mut archives = Vec::new();
@@ -197,7 +232,7 @@ async fn scan(source: &Location) -> Result<()> {
     let mut visit_file = |path: String, len: u64| {
         has_files = true;
         let file = path.rsplit('/').next().unwrap_or_default();
-        if let Some((scheme, id)) = parse_block_path(&path) {
+        if let Some(BlockFile { scheme, cid: id }) = parse_block_path(&path) {
             // A larger file is not a block but a whole file named by its root CID.
             if len <= Block::MAX_LEN as u64 && Index::supports(&id) {
                 groups.add(scheme, id, len as u32)?;
@@ -210,7 +245,7 @@ async fn scan(source: &Location) -> Result<()> {
                 );
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
-            archives.push((path, len));
+            archives.push(ArchiveFile { path, len });
         }
 
         Ok(())
@@ -222,11 +257,11 @@ async fn scan(source: &Location) -> Result<()> {
     }
 
     for scheme in 0..groups.schemes.len() {
-        groups.end(scheme)?;
+        groups.flush(scheme)?;
     }
 
     forget_old(source, &archives, started_ns);
-    for (path, len) in archives {
+    for ArchiveFile { path, len } in archives {
         if length_of(&source.index, &path) != Some(len) {
             scan_archive(source, &path, len).await?;
         }
@@ -236,9 +271,9 @@ async fn scan(source: &Location) -> Result<()> {
 }
 
 /// Removes the results of earlier scans, except for archives that are unchanged.
-fn forget_old(source: &Location, archives: &[(String, u64)], started_ns: u128) {
+fn forget_old(source: &Location, archives: &[ArchiveFile], started_ns: u128) {
     let listed: HashMap<&str, u64> =
-        archives.iter().map(|(path, len)| (path.as_str(), *len)).collect();
+        archives.iter().map(|archive| (archive.path.as_str(), archive.len)).collect();
     let is_unchanged = |path: &str| {
         let indexed_len = length_of(&source.index, path);
         indexed_len.is_some() && indexed_len == listed.get(path).copied()
@@ -247,11 +282,11 @@ fn forget_old(source: &Location, archives: &[(String, u64)], started_ns: u128) {
     let this_scan = format!("/{started_ns}/");
     let is_old = |pack: &String| match pack.chars().next() {
         Some('=') => !pack.contains(&this_scan),
-        Some('@') => part_of(pack).is_none_or(|(_, path)| !is_unchanged(&path)),
+        Some('@') => part_of(pack).is_none_or(|part| !is_unchanged(&part.archive)),
         Some('#') => !is_unchanged(&pack[1..]),
         _ => false,
     };
-    let packs: Vec<String> = source.index.packs().into_iter().map(|(name, _)| name).collect();
+    let packs = source.index.pack_names();
     let old: Vec<&str> = packs.iter().filter(|pack| is_old(pack)).map(String::as_str).collect();
     source.index.forget(old);
 }
@@ -260,7 +295,7 @@ fn forget_old(source: &Location, archives: &[(String, u64)], started_ns: u128) {
 async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
     let mut base = 0;
     let mut rows = Vec::new();
-    let mut each = |id: Cid, offset: u64, len: u32| {
+    let mut visit_section = |id: Cid, offset: u64, len: u32| {
         if !Index::supports(&id) {
             return Ok(());
         }
@@ -276,7 +311,7 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
         Ok::<(), BackendError>(())
     };
 
-    if let Some(damage) = car::sections(&*source.files, path, len, &mut each).await? {
+    if let Some(damage) = car::sections(&*source.files, path, len, &mut visit_section).await? {
         let location = source.files.location();
         tracing::warn!(
             source = location,

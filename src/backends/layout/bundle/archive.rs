@@ -106,14 +106,16 @@ impl Bundle {
 
 /// Positions of the deleted blocks in a bundle.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Dead(pub(super) BTreeSet<u32>);
+pub(crate) struct Dead {
+    pub(super) positions: BTreeSet<u32>,
+}
 
 impl Dead {
     /// Encodes the set as a base64url bitmap, least significant bit first.
     pub fn text(&self) -> String {
-        let len = self.0.last().map_or(0, |last| *last as usize / 8 + 1);
+        let len = self.positions.last().map_or(0, |last| *last as usize / 8 + 1);
         let mut bits = vec![0u8; len];
-        for position in &self.0 {
+        for position in &self.positions {
             bits[*position as usize / 8] |= 1 << (position % 8);
         }
         Base::Base64Url.encode(bits)
@@ -129,12 +131,12 @@ impl Dead {
             return Err(damaged(format!("it lists more than {BLOCKS_MAX} blocks")));
         }
         let is_set = |position: &u32| bits[*position as usize / 8] & (1 << (position % 8)) != 0;
-        Ok(Self((0..bits.len() as u32 * 8).filter(is_set).collect()))
+        Ok(Self { positions: (0..bits.len() as u32 * 8).filter(is_set).collect() })
     }
 
     /// Returns whether no block is deleted.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.positions.is_empty()
     }
 }
 
@@ -195,10 +197,12 @@ mod tests {
         assert_eq!(found.len(), 5);
         assert!(blocks.iter().all(|block| found[&block.cid.to_string()] == block.data));
 
-        let (backend_id, _, rows) = label::parse(&found[LABEL], 2).unwrap();
+        let label::ParsedLabel { backend: backend_id, rows, .. } =
+            label::parse(&found[LABEL], label::Offsets::Implied).unwrap();
         assert_eq!(backend_id, folder_id("f"));
 
-        let listed: Vec<(Cid, usize)> = rows.iter().map(|row| (row.0, row.1 as usize)).collect();
+        let listed: Vec<(Cid, usize)> =
+            rows.iter().map(|row| (row.cid, row.len as usize)).collect();
         let wanted: Vec<(Cid, usize)> = blocks.iter().map(|b| (b.cid, b.data.len())).collect();
         assert_eq!(listed, wanted);
     }
@@ -225,11 +229,11 @@ mod tests {
     #[test]
     fn dead_list_encoding_is_compact() {
         for dead in [vec![], vec![0], vec![7, 8, 500], (0..512).collect()] {
-            let dead = Dead(dead.into_iter().collect());
+            let dead = Dead { positions: dead.into_iter().collect() };
             assert!(dead.text().len() <= 86);
             assert_eq!(Dead::parse(&dead.text()).unwrap(), dead);
         }
-        assert_eq!(Dead([0, 9].into()).text(), "AQI");
+        assert_eq!(Dead { positions: [0, 9].into() }.text(), "AQI");
         assert!(Dead::parse("?").is_err());
         assert!(Dead::parse(&"A".repeat(200)).is_err());
     }

@@ -28,8 +28,8 @@ use uuid::Uuid;
 
 use self::archive::{folder_id, parts};
 use super::pack::{
-    Index,
-    label::{self, Label, Row},
+    BlockLocation, Index,
+    label::{self, Label, Offsets, ParsedLabel, Row, SizedCid},
 };
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
@@ -45,6 +45,8 @@ use crate::types::{Block, Cid, cid};
 const CONCURRENCY: usize = 8;
 /// Maximum attempts for an operation that races with other writers.
 const ATTEMPTS_MAX: u32 = 8;
+/// Maximum number of blocks in a listing page, regardless of the requested limit.
+const PAGE_MAX: usize = 10_000;
 /// Maximum bundles per folder, about 500 million blocks.
 const BUNDLES_MAX: usize = 1_000_000;
 
@@ -152,6 +154,10 @@ impl<A: Account> BundleBackend<A> {
         BackendError::new(ErrorKind::NotFound, message)
     }
 
+    fn hash_mismatch(&self, id: &Cid) -> BackendError {
+        corrupt(format!("block {id} from {} does not match its hash", self.account.at()))
+    }
+
     fn refuse_writes(&self) -> Result<()> {
         self.account.options().refuse_writes(self.account.at())
     }
@@ -175,16 +181,16 @@ impl<A: Account> BundleBackend<A> {
         loop {
             let page = self.account.page(from.as_deref()).await?;
             let count = page.entries.len();
-            let (known, new): (Vec<_>, Vec<_>) =
+            let (indexed, new): (Vec<_>, Vec<_>) =
                 page.entries.into_iter().partition(|entry| self.is_known(entry));
-            listed.extend(known.iter().chain(&new).map(|entry| entry.root.to_string()));
+            listed.extend(indexed.iter().chain(&new).map(|entry| entry.root.to_string()));
             if listed.len() > BUNDLES_MAX {
                 let message = format!("{} has more than {BUNDLES_MAX} bundles", self.account.at());
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
 
             let has_caught_up = !is_full_scan && count > 0 && new.is_empty();
-            known.iter().for_each(|entry| self.record_entry(entry));
+            indexed.iter().for_each(|entry| self.record_entry(entry));
             let loads: Vec<_> = new.iter().map(|entry| self.load_bundle(entry)).collect();
             iter(loads).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             match page.next {
@@ -194,19 +200,7 @@ impl<A: Account> BundleBackend<A> {
         }
 
         if is_full_scan {
-            let unlisted = self.index.packs().into_iter().filter(|(key, _)| !listed.contains(key));
-            for (key, _) in unlisted {
-                // A listing may be stale or skip entries that move between pages, so confirm the
-                // removal.
-                let entry = self.entries.lock().get(&key).cloned();
-                if let Some(entry) = entry
-                    && self.account.fetch_entry(&entry).await?.is_some()
-                {
-                    continue;
-                }
-                self.forget(&key);
-            }
-
+            self.forget_removed(&listed).await?;
             if let Err(error) = self.index.keep() {
                 tracing::warn!(%error, "cannot save the bundle index");
             }
@@ -215,10 +209,21 @@ impl<A: Account> BundleBackend<A> {
         Ok(())
     }
 
+    /// Drops the indexed bundles that are not `listed` and no longer exist.
+    async fn forget_removed(&self, listed: &BTreeSet<String>) -> Result<()> {
+        for key in self.index.pack_names().into_iter().filter(|key| !listed.contains(key)) {
+            // A listing may be stale or skip entries that move between pages, so confirm the removal.
+            if self.current_entry(&key).await?.is_none() {
+                self.forget(&key);
+            }
+        }
+        Ok(())
+    }
+
     /// Records the current entry and dead set of an indexed bundle.
     fn record_entry(&self, entry: &Entry) {
         let key = entry.root.to_string();
-        self.index.add_dead(&key, entry.dead.0.iter().copied());
+        self.index.add_dead(&key, entry.dead.positions.iter().copied());
         self.entries.lock().insert(key, entry.clone());
     }
 
@@ -227,10 +232,11 @@ impl<A: Account> BundleBackend<A> {
         self.entries.lock().remove(key);
     }
 
-    fn add(&self, entry: &Entry, rows: &[(Cid, u64)]) -> Result<()> {
-        let row = |(id, len): &(Cid, u64)| Row { cid: *id, offset: 0, len: *len as u32 };
-        let bytes = rows.iter().map(|(_, len)| len).sum();
-        let rows = rows.iter().map(row).collect();
+    /// Adds a bundle and its `blocks` to the index.
+    fn index_bundle(&self, entry: &Entry, blocks: &[SizedCid]) -> Result<()> {
+        let bytes = blocks.iter().map(|block| u64::from(block.len)).sum();
+        let rows =
+            blocks.iter().map(|&SizedCid { cid, len }| Row { cid, offset: 0, len }).collect();
         let label = Label { backend: self.backend_id, created: 0, rows, end: 0 };
         let key = entry.root.to_string();
         self.index.add(&key, bytes, &label).map_err(|error| index_error(&error))?;
@@ -238,20 +244,20 @@ impl<A: Account> BundleBackend<A> {
         Ok(())
     }
 
-    /// Downloads a bundle's label and returns its `(CID, length)` rows in order.
-    async fn rows(&self, entry: &Entry) -> Result<Option<Vec<(Cid, u64)>>> {
+    /// Downloads a bundle's label and returns its blocks in order, or `None` if it is not served.
+    async fn read_label(&self, entry: &Entry) -> Result<Option<Vec<SizedCid>>> {
         let Some(bytes) = self.account.read(&entry.root, LABEL).await? else { return Ok(None) };
         let root = entry.root;
         if cid::verify(&entry.label, &bytes) != cid::Verdict::Match {
             return Err(corrupt(format!("the label of {root} does not match its hash")));
         }
 
-        let (backend_id, _, rows) = label::parse(&bytes, 2)
+        let ParsedLabel { backend, rows, .. } = label::parse(&bytes, Offsets::Implied)
             .map_err(|reason| corrupt(format!("cannot parse the label of {root}: {reason}")))?;
-        if backend_id != self.backend_id || rows.len() > archive::BLOCKS_MAX {
+        if backend != self.backend_id || rows.len() > archive::BLOCKS_MAX {
             return Err(corrupt(format!("the label of {root} belongs to another folder")));
         }
-        Ok(Some(rows.into_iter().map(|(id, len, _)| (id, len.into())).collect()))
+        Ok(Some(rows.into_iter().map(|Row { cid, len, .. }| SizedCid { cid, len }).collect()))
     }
 
     async fn load_bundle(&self, entry: &Entry) -> Result<()> {
@@ -260,8 +266,8 @@ impl<A: Account> BundleBackend<A> {
             return Ok(());
         }
 
-        match self.rows(entry).await {
-            Ok(Some(rows)) => self.add(entry, &rows),
+        match self.read_label(entry).await {
+            Ok(Some(blocks)) => self.index_bundle(entry, &blocks),
             Ok(None) => {
                 tracing::warn!(root = %entry.root, "bundle is listed but not served; skipping it");
                 Ok(())
@@ -278,13 +284,18 @@ impl<A: Account> BundleBackend<A> {
         self.entries.lock().get(key).cloned()
     }
 
+    /// Fetches the current state of a bundle. Returns `None` if it is unknown or no longer exists.
+    async fn current_entry(&self, key: &str) -> Result<Option<Entry>> {
+        match self.entry(key) {
+            Some(entry) => self.account.fetch_entry(&entry).await,
+            None => Ok(None),
+        }
+    }
+
     /// Refreshes the state of these bundles. Returns whether all of them still exist.
     async fn confirm_bundles(&self, keys: BTreeSet<String>) -> Result<bool> {
         let probes = keys.into_iter().map(|key| async move {
-            let current = match self.entry(&key) {
-                Some(entry) => self.account.fetch_entry(&entry).await?,
-                None => None,
-            };
+            let current = self.current_entry(&key).await?;
             match &current {
                 Some(entry) => self.record_entry(entry),
                 None => self.forget(&key),
@@ -296,35 +307,39 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Returns the length of each live block, after confirming that its bundle exists.
-    async fn find(&self, cids: &[Cid]) -> Result<Vec<Option<u64>>> {
+    async fn live_lengths(&self, cids: &[Cid]) -> Result<Vec<Option<u64>>> {
         for _ in 0..ATTEMPTS_MAX {
             let mut keys = BTreeSet::new();
             for id in cids {
-                keys.extend(self.lookup(id)?.map(|(key, _)| key));
+                keys.extend(self.lookup(id)?.map(|location| location.pack));
             }
             if !self.confirm_bundles(keys).await? {
                 continue;
             }
-            return cids.iter().map(|id| Ok(self.lookup(id)?.map(|(_, len)| len))).collect();
+            return cids
+                .iter()
+                .map(|id| Ok(self.lookup(id)?.map(|location| location.len.into())))
+                .collect();
         }
 
         Err(self.contended())
     }
 
-    /// Returns the key of the bundle in which a block is live, and the block's length.
-    fn lookup(&self, id: &Cid) -> Result<Option<(String, u64)>> {
-        let location = self.index.find(id).map_err(|error| index_error(&error))?;
-        Ok(location.map(|location| (location.pack, location.len.into())))
+    /// Returns the live location of a block. Its `pack` is the key of the bundle.
+    fn lookup(&self, id: &Cid) -> Result<Option<BlockLocation>> {
+        self.index.find(id).map_err(|error| index_error(&error))
     }
 
     /// Uploads blocks that have no live copy as one bundle.
     async fn commit(&self, blocks: &[Block]) -> Result<()> {
-        let rows: Vec<(Cid, u64)> =
-            blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
+        let bundled: Vec<_> = blocks
+            .iter()
+            .map(|block| SizedCid { cid: block.cid, len: block.data.len() as u32 })
+            .collect();
         for number in 0..ATTEMPTS_MAX {
             let bundle = Bundle::of(self.backend_id, number, blocks)?;
             let entry = self.account.store(&bundle).await?;
-            self.add(&entry, &rows)?;
+            self.index_bundle(&entry, &bundled)?;
             // Dead blocks mean that this is an older bundle with the same contents, so retry with
             // the next number.
             if entry.dead.is_empty() {
@@ -337,7 +352,7 @@ impl<A: Account> BundleBackend<A> {
 
     async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-        let stored_lens = self.find(&cids).await?;
+        let stored_lens = self.live_lengths(&cids).await?;
         let mut seen = HashSet::new();
         let missing = blocks
             .iter()
@@ -363,7 +378,7 @@ impl<A: Account> BundleBackend<A> {
     async fn read_block(&self, id: &Cid) -> Result<Bytes> {
         let mut has_refreshed = false;
         for _ in 0..ATTEMPTS_MAX {
-            let Some((key, len)) = self.lookup(id)? else {
+            let Some(BlockLocation { pack: key, len, .. }) = self.lookup(id)? else {
                 if has_refreshed {
                     return Err(self.not_found(id));
                 }
@@ -388,11 +403,8 @@ impl<A: Account> BundleBackend<A> {
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             };
-            if bytes.len() as u64 != len || cid::verify(id, &bytes) == cid::Verdict::Mismatch {
-                return Err(corrupt(format!(
-                    "block {id} from {} does not match its hash",
-                    self.account.at()
-                )));
+            if bytes.len() != len as usize || cid::verify(id, &bytes) == cid::Verdict::Mismatch {
+                return Err(self.hash_mismatch(id));
             }
             return Ok(bytes);
         }
@@ -410,17 +422,13 @@ impl<A: Account> BundleBackend<A> {
         }
 
         let changes = newly_dead.into_iter().map(|(key, positions)| async move {
-            let Some(entry) = self.entry(&key) else {
-                self.forget(&key);
-                return Ok(());
-            };
-            let Some(mut entry) = self.account.fetch_entry(&entry).await? else {
+            let Some(mut entry) = self.current_entry(&key).await? else {
                 self.forget(&key);
                 return Ok(());
             };
 
-            entry.dead.0.extend(positions);
-            if entry.dead.0.len() >= self.index.rows(&key) {
+            entry.dead.positions.extend(positions);
+            if entry.dead.positions.len() >= self.index.rows(&key) {
                 self.account.remove(&entry).await?;
                 self.forget(&key);
             } else {
@@ -435,51 +443,49 @@ impl<A: Account> BundleBackend<A> {
     /// Rewrites the live blocks of one bundle that is at least half dead. Returns whether more such
     /// bundles remain.
     async fn compact_one(&self) -> Result<bool> {
-        let is_due = |(key, entry): &(&String, &Entry)| {
-            !entry.dead.is_empty() && entry.dead.0.len() * 2 >= self.index.rows(key)
-        };
-        let (entry, has_more) = {
-            let entries = self.entries.lock();
-            let mut due = entries.iter().filter(is_due);
-            (due.next().map(|(_, entry)| entry.clone()), due.next().is_some())
-        };
+        let due = self.due_for_compaction();
+        let Some(entry) = due.first() else { return Ok(false) };
+        let has_more = due.len() > 1;
 
-        let Some(entry) = entry else { return Ok(false) };
         let _exclusive = self.changes.write().await;
         let key = entry.root.to_string();
-        let Some(entry) = self.account.fetch_entry(&entry).await? else {
+        let Some(entry) = self.account.fetch_entry(entry).await? else {
             self.forget(&key);
             return Ok(has_more);
         };
-        let Some(rows) = self.rows(&entry).await? else { return Ok(has_more) };
-        let is_live =
-            |(position, _): &(usize, &(Cid, u64))| !entry.dead.0.contains(&(*position as u32));
-        let live_cids: Vec<Cid> =
-            rows.iter().enumerate().filter(is_live).map(|(_, (id, _))| *id).collect();
+        let Some(bundled) = self.read_label(&entry).await? else { return Ok(has_more) };
 
-        let entry = &entry;
-        let this = self;
-        let reads = live_cids.into_iter().map(|id| async move {
-            let data = this.account.read(&entry.root, &id.to_string()).await?;
-            let block = Block { cid: id, data: data.ok_or_else(|| this.not_found(&id))? };
-            if block.is_intact() {
-                Ok(block)
-            } else {
-                Err(corrupt(format!(
-                    "block {id} from {} does not match its hash",
-                    self.account.at()
-                )))
+        let mut reads = Vec::new();
+        for (position, block) in (0..).zip(bundled) {
+            if !entry.dead.positions.contains(&position) {
+                reads.push(self.read_intact(&entry, block.cid));
             }
-        });
-
+        }
         let blocks: Vec<Block> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         for part in parts(blocks) {
             self.commit(&part).await?;
         }
 
-        self.account.remove(entry).await?;
+        self.account.remove(&entry).await?;
         self.forget(&key);
         Ok(has_more)
+    }
+
+    /// Returns up to two bundles that are at least half dead: enough to compact one, and to know
+    /// whether another follows.
+    fn due_for_compaction(&self) -> Vec<Entry> {
+        let entries = self.entries.lock();
+        let due = entries.iter().filter(|(key, entry)| {
+            !entry.dead.is_empty() && entry.dead.positions.len() * 2 >= self.index.rows(key)
+        });
+        due.take(2).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// Downloads a block from the bundle `entry`. Fails if it is missing or corrupt.
+    async fn read_intact(&self, entry: &Entry, cid: Cid) -> Result<Block> {
+        let data = self.account.read(&entry.root, &cid.to_string()).await?;
+        let block = Block { cid, data: data.ok_or_else(|| self.not_found(&cid))? };
+        if block.is_intact() { Ok(block) } else { Err(self.hash_mismatch(&cid)) }
     }
 }
 
@@ -522,13 +528,13 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.ready().await?;
-        let mut found = self.find(cids).await?;
-        if found.iter().any(Option::is_none) {
+        let mut lengths = self.live_lengths(cids).await?;
+        if lengths.iter().any(Option::is_none) {
             // The missing blocks may be in another writer's bundles.
             self.refresh(Refresh::NewBundles).await?;
-            found = self.find(cids).await?;
+            lengths = self.live_lengths(cids).await?;
         }
-        Ok(found.into_iter().map(|len| len.map_or(Presence::Absent, Presence::Present)).collect())
+        Ok(lengths.into_iter().map(|len| len.map_or(Presence::Absent, Presence::Present)).collect())
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
@@ -545,7 +551,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         self.ready().await?;
-        let limit = limit.clamp(1, 10_000);
+        let limit = limit.clamp(1, PAGE_MAX);
         let last: Option<Cid> = match from {
             None => {
                 self.refresh(Refresh::AllBundles).await?;

@@ -273,7 +273,7 @@ async fn repeated_put_reuses_bundle_without_dead_blocks() {
 
     // Upload the same four while the old bundle still exists with every block dead.
     account.contents.lock().bundles.push((
-        Entry { dead: Dead((0..4).collect()), ..entry.clone() },
+        Entry { dead: Dead { positions: (0..4).collect() }, ..entry.clone() },
         HashMap::from([(LABEL.to_owned(), bundle.label.data.clone())]),
     ));
     backend.put_many(&blocks).await.unwrap();

@@ -1,5 +1,11 @@
 //! [`PackBackend`]: the state of the pack layout, and how it finds, reads and deletes blocks.
 //!
+//! Small blocks are stored together in immutable *packs*, and large ones go to the inner backend.
+//! A local index maps each block to its pack. A deletion marks the block's position as dead in the
+//! *head*, which is replaced by compare-and-swap, and compaction reclaims the space later. Other
+//! writers may repack blocks at any time, so a lookup that finds a pack gone refreshes the index
+//! and tries again.
+//!
 //! `interface` builds the [`Backend`] trait from these steps.
 
 mod interface;
@@ -211,18 +217,21 @@ impl PackBackend {
     /// Returns the packs that still exist with their indexed length, and removes the others from
     /// the index.
     pub(super) async fn confirm_packs(&self, packs: BTreeSet<String>) -> Result<BTreeSet<String>> {
-        let requests: Vec<_> = packs
-            .into_iter()
-            .map(|name| async move { self.pack_store.length(&name).await.map(|len| (len, name)) })
-            .collect();
-        let found: Vec<(Option<u64>, String)> =
-            stream::iter(requests).buffered(CONCURRENCY).try_collect::<Vec<_>>().await?;
+        let requests: Vec<_> = packs.iter().map(|name| self.pack_store.length(name)).collect();
+        let lengths: Vec<Option<u64>> =
+            stream::iter(requests).buffered(CONCURRENCY).try_collect().await?;
 
-        let (existing, missing): (Vec<_>, Vec<_>) = found
-            .into_iter()
-            .partition(|(len, name)| len.is_some() && self.index.length(name) == *len);
-        self.forget(missing.iter().map(|(_, name)| name.as_str()));
-        Ok(existing.into_iter().map(|(_, name)| name).collect())
+        let mut existing = BTreeSet::new();
+        let mut missing = Vec::new();
+        for (name, len) in packs.into_iter().zip(lengths) {
+            if len.is_some() && self.index.length(&name) == len {
+                existing.insert(name);
+            } else {
+                missing.push(name);
+            }
+        }
+        self.forget(missing.iter().map(String::as_str));
+        Ok(existing)
     }
 
     /// Returns the live location of each block, after confirming that its pack exists.
@@ -237,12 +246,12 @@ impl PackBackend {
                 self.refresh_head().await?;
             }
 
-            let found = self.find_indexed(cids)?;
+            let locations = self.find_indexed(cids)?;
             let packs: BTreeSet<String> =
-                found.iter().flatten().map(|location| location.pack.clone()).collect();
+                locations.iter().flatten().map(|location| location.pack.clone()).collect();
             let count = packs.len();
             if self.confirm_packs(packs).await?.len() == count {
-                return Ok(found);
+                return Ok(locations);
             }
 
             // A pack has disappeared, but its blocks may have been repacked.
@@ -291,7 +300,8 @@ impl PackBackend {
     /// gone. Callers may take a successful put as a verification, so it must not rely on an
     /// unchecked copy.
     async fn copy_if_damaged(&self, block: &Block) -> Result<Option<Block>> {
-        match self.get_small(&block.cid, None).await {
+        let whole_block = None;
+        match self.get_small(&block.cid, whole_block).await {
             Ok(Some(data)) if data == block.data => Ok(None),
             Err(error) if error.kind != ErrorKind::Corrupt => Err(error),
             Ok(_) | Err(_) => Ok(Some(block.clone())),
@@ -349,10 +359,12 @@ impl PackBackend {
             return Ok(Some(Bytes::new()));
         }
         let format = PackFormat::of(&location.pack);
-        let read =
-            self.read_block(location, format.range(location.offset, location.len, &part)).await?;
-        let data = read.map(|read| format.data(read, id, location.len, &part)).transpose();
-        data.map_err(|reason| self.corrupt(&location.pack, &reason.to_string()))
+        let stored_range = format.range(location.offset, location.len, &part);
+        let Some(stored) = self.read_block(location, stored_range).await? else { return Ok(None) };
+        match format.data(stored, id, location.len, &part) {
+            Ok(data) => Ok(Some(data)),
+            Err(reason) => Err(self.corrupt(&location.pack, &reason.to_string())),
+        }
     }
 
     /// Reads a range of the block at `location`. Returns `None` if its pack is gone.
@@ -440,7 +452,7 @@ impl PackBackend {
         head.generation += 1;
         edit(&mut head);
         let text = encode(&head)?;
-        let mut known = self.cached_head.lock().await;
+        let mut cached_head = self.cached_head.lock().await;
         if !self.pack_store.swap(tag.as_ref(), text).await? {
             return Ok(false);
         }
@@ -448,8 +460,8 @@ impl PackBackend {
         replaced.retain(|name| !head.dead.contains(name));
 
         // The new head's tag is unknown until it is read back.
-        *known = Some(Arc::new(CachedHead { head, tag: None, dead, is_damaged: false }));
-        drop(known);
+        *cached_head = Some(Arc::new(CachedHead { head, tag: None, dead, is_damaged: false }));
+        drop(cached_head);
 
         // A reader of the old head that finds a list missing reloads the head.
         if let Err(error) = self.pack_store.delete(&replaced).await {

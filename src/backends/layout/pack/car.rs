@@ -11,7 +11,9 @@ use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
 use super::damage::salvage::rows_by_index;
-use super::label::{self, BLOCKS_MAX, Contents, Label, Read, Row, Sealed, lost};
+use super::label::{
+    self, BLOCKS_MAX, Contents, Label, Offsets, ParsedLabel, Read, Row, Sealed, SizedCid, lost,
+};
 use crate::content::car::{
     IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,
     varint_len,
@@ -23,17 +25,39 @@ use crate::types::{Block, Cid, cid};
 /// Size of the initial read, which covers the header and most labels.
 pub(super) const HEAD: u64 = 32 << 10;
 
-/// Computes the rows of `blocks` and the end offset of the data, given the lengths of the header
-/// and label.
-fn rows_of(blocks: &[(Cid, u32)], header_len: u64, label: &Cid, label_len: u64) -> (Vec<Row>, u64) {
-    let mut position = V2_DATA_OFFSET + header_len + section_len(label, label_len);
-    let mut rows = Vec::with_capacity(blocks.len());
-    for (id, len) in blocks {
-        let section = section_len(id, u64::from(*len));
-        rows.push(Row { cid: *id, offset: position + section - u64::from(*len), len: *len });
-        position += section;
+/// The maximum length of a `CARv1` header with a single root.
+const HEADER_MAX: u64 = 1024;
+/// Enough bytes of a section to hold its length and its CID.
+const SECTION_HEAD_MAX: u64 = 64;
+
+/// Consecutive sections of a CAR.
+pub(super) struct Sections {
+    pub rows: Vec<Row>,
+    /// The offset that follows the last section.
+    pub end: u64,
+}
+
+impl Sections {
+    /// Lays out the sections of `blocks`, after a header and a label of the given lengths.
+    fn lay_out(blocks: &[SizedCid], header_len: u64, label: &Cid, label_len: u64) -> Self {
+        let mut end = V2_DATA_OFFSET + header_len + section_len(label, label_len);
+        let mut rows = Vec::with_capacity(blocks.len());
+        for &SizedCid { cid, len } in blocks {
+            end += section_len(&cid, u64::from(len));
+            rows.push(Row { cid, offset: end - u64::from(len), len });
+        }
+        Self { rows, end }
     }
-    (rows, position)
+
+    fn intact_count(&self) -> usize {
+        self.rows.iter().filter(|row| **row != lost(row.offset)).count()
+    }
+}
+
+/// A decoded varint.
+struct Varint {
+    value: u64,
+    encoded_len: usize,
 }
 
 /// Everything in a CAR pack except the sections of its blocks.
@@ -52,16 +76,17 @@ pub(super) fn outline(
     backend: Uuid,
     id: Uuid,
     created: i64,
-    lens: &[(Cid, u32)],
+    blocks: &[SizedCid],
 ) -> Result<Outline> {
     let to_error = |error: &dyn std::fmt::Display| damaged(error.to_string());
-    let rows =
-        lens.iter().map(|(id, len)| vec![Ipld::Bytes(id.to_bytes()), Ipld::Integer((*len).into())]);
+    let rows = blocks
+        .iter()
+        .map(|block| vec![Ipld::Bytes(block.cid.to_bytes()), Ipld::Integer(block.len.into())]);
     let label = Block::raw(label::encode(backend, id, created, rows)?.into());
     let header = encode_header(&[label.cid]).map_err(|error| to_error(&error))?;
     let header_len = header.len() as u64;
     let label_len = label.data.len() as u64;
-    let (rows, end) = rows_of(lens, header_len, &label.cid, label_len);
+    let Sections { rows, end } = Sections::lay_out(blocks, header_len, &label.cid, label_len);
 
     let mut builder = IndexBuilder::default();
     builder.push(&label.cid, header_len);
@@ -100,45 +125,52 @@ pub(super) fn seal(
     Ok(Sealed { bytes: out.freeze(), label })
 }
 
-/// Decodes a leading varint and returns its value and encoded length.
-fn varint(bytes: &[u8]) -> Result<(u64, usize)> {
+/// Decodes the varint at the start of `bytes`.
+fn read_varint(bytes: &[u8]) -> Result<Varint> {
     let (value, rest) = unsigned_varint::decode::u64(bytes)
         .map_err(|error| damaged(format!("invalid length: {error}")))?;
-    Ok((value, bytes.len() - rest.len()))
+    Ok(Varint { value, encoded_len: bytes.len() - rest.len() })
 }
 
-/// Parses the label from the first bytes of a pack.
-pub(super) fn read_label(head: &[u8]) -> Result<Read> {
+/// Checks the `CARv2` header at the start of a pack, and returns the size of the data in it.
+fn read_data_size(head: &[u8]) -> Result<u64> {
     let data_offset = V2_DATA_OFFSET as usize;
     // The minimum is the pragma, the `CARv2` header and the length prefix of the `CARv1` header.
     if head.len() < data_offset + 10 {
         return Err(damaged("it is too short to be a pack"));
     }
 
-    let mut expected = Vec::new();
-    let field = |at: usize| head[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
-    let data_size = field(data_offset - 16);
+    let size_field = &head[data_offset - 16..data_offset - 8];
+    let data_size = size_field.try_into().map_or(0, u64::from_le_bytes);
     if data_size.checked_add(V2_DATA_OFFSET).is_none() {
         return Err(damaged("its data size overflows"));
     }
 
+    let mut expected = Vec::new();
     put_v2_header(&mut expected, data_size).map_err(damaged)?;
     if head[..data_offset] != expected[..] {
         return Err(damaged("it has no pack header"));
     }
+    Ok(data_size)
+}
 
-    let (map_len, prefix) = varint(&head[data_offset..])?;
-    let header_len = map_len.saturating_add(prefix as u64);
-    if header_len > 1024 {
+/// Parses the label from the first bytes of a pack.
+pub(super) fn read_label(head: &[u8]) -> Result<Read> {
+    let data_size = read_data_size(head)?;
+    let data_offset = V2_DATA_OFFSET as usize;
+    let prefix = read_varint(&head[data_offset..])?;
+    let header_len = prefix.value.saturating_add(prefix.encoded_len as u64);
+    if header_len > HEADER_MAX {
         return Err(damaged("its header is too long for a single root"));
     }
 
-    let section = data_offset as u64 + header_len;
-    let Some(rest) = head.get(section as usize..).filter(|rest| rest.len() >= 64) else {
-        return Ok(Read::More(section + 64));
-    };
-    let (len, prefix) = varint(rest)?;
-    let id = Cid::read_bytes(&rest[prefix..])
+    let section = V2_DATA_OFFSET + header_len;
+    if (head.len() as u64) < section + SECTION_HEAD_MAX {
+        return Ok(Read::More(section + SECTION_HEAD_MAX));
+    }
+    let rest = &head[section as usize..];
+    let Varint { value: len, encoded_len } = read_varint(rest)?;
+    let id = Cid::read_bytes(&rest[encoded_len..])
         .map_err(|error| damaged(format!("its label has an invalid CID: {error}")))?;
     let label_len = len
         .checked_sub(id.encoded_len() as u64)
@@ -160,9 +192,9 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
         return Err(damaged("its label does not match its hash"));
     }
 
-    let (backend, created, blocks) = label::parse(data, 2)?;
-    let blocks: Vec<(Cid, u32)> = blocks.into_iter().map(|(id, len, _)| (id, len)).collect();
-    let (rows, data_end) = rows_of(&blocks, header_len, &id, label_len);
+    let ParsedLabel { backend, created, rows } = label::parse(data, Offsets::Implied)?;
+    let blocks: Vec<_> = rows.iter().map(|row| SizedCid { cid: row.cid, len: row.len }).collect();
+    let Sections { rows, end: data_end } = Sections::lay_out(&blocks, header_len, &id, label_len);
     if data_end != V2_DATA_OFFSET + data_size {
         return Err(damaged("its length does not match its label"));
     }
@@ -180,28 +212,27 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
     let walked = scan_sections(bytes, start + header..end);
 
-    let intact = |rows: &[Row]| rows.iter().filter(|row| **row != lost(row.offset)).count();
-    let indexed = rows_by_index(bytes).filter(|(rows, _)| intact(rows) > intact(&walked.0));
-    let (mut rows, end) = indexed.unwrap_or(walked);
+    let Sections { mut rows, end } = match rows_by_index(bytes) {
+        Some(indexed) if indexed.intact_count() > walked.intact_count() => indexed,
+        _ => walked,
+    };
     // The first section is the label.
     rows.drain(..rows.len().min(1));
-    Label { backend, created: 0, rows, end: end as u64 }
+    Label { backend, created: 0, rows, end }
 }
 
-/// Returns a row for each section in `range`, and the offset at which the walk ended.
-pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> (Vec<Row>, usize) {
+/// Walks the sections in `range`, until one has an invalid length.
+pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> Sections {
     let mut rows = Vec::new();
     let mut position = range.start;
     while position < range.end && rows.len() <= BLOCKS_MAX {
-        let Ok((len, prefix)) = varint(&bytes[position..range.end]) else { break };
-        let section = usize::try_from(len).ok().and_then(|len| {
-            let body = bytes.get(position + prefix..(position + prefix).checked_add(len)?)?;
-            (!body.is_empty()).then_some(body)
-        });
-        let Some(body) = section else { break };
+        let Ok(prefix) = read_varint(&bytes[position..range.end]) else { break };
+        let Ok(len @ 1..) = usize::try_from(prefix.value) else { break };
+        let body_start = position + prefix.encoded_len;
+        let Some(body) = bytes[body_start..].get(..len) else { break };
         let mut rest = body;
         let parsed = Cid::read_bytes(&mut rest);
-        let offset = (position + prefix + body.len() - rest.len()) as u64;
+        let offset = (body_start + body.len() - rest.len()) as u64;
 
         // A corrupt block gets a placeholder that matches no real CID.
         rows.push(match parsed {
@@ -213,10 +244,10 @@ pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> (Vec<Row>, usi
             }
             _ => lost(offset),
         });
-        position += prefix + body.len();
+        position = body_start + body.len();
     }
 
-    (rows, position)
+    Sections { rows, end: position as u64 }
 }
 
 #[cfg(test)]

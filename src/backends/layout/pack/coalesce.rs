@@ -19,7 +19,7 @@ use crate::backends::error::BackendError;
 pub(crate) const MAX_REQUEST_BYTES: u64 = (4 << 20) + MAX_GAP;
 /// Ranges this close count as adjacent: a header separates the blocks of a pack.
 const MAX_GAP: u64 = 4 << 10;
-/// How long a read waits for its neighbours.
+/// The time for which a read waits for its neighbours.
 const BATCHING_DELAY: Duration = Duration::from_millis(1);
 
 /// A range request. Any of its readers may send it, so cancelling one does not affect the others.

@@ -1,5 +1,8 @@
 //! Group commit for packs. While the upload permits are in use, further puts queue up, and the next
 //! pack takes as many of them as fit.
+//!
+//! There is no background task. Every put queues its blocks and then waits for either its result or
+//! an upload permit. The put that gets the permit writes the queued batch for all of its callers.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -10,7 +13,7 @@ use tokio::sync::oneshot;
 use super::backend::PackBackend;
 use super::damage::file_blocks::FileBlocks;
 use super::format::PackFormat;
-use super::label::{BLOCKS_MAX, Contents, Sealed};
+use super::label::{BLOCKS_MAX, Contents, NamedPack, Sealed, SizedCid};
 use super::name::{now, pack_name};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -23,7 +26,7 @@ use crate::types::{Block, Cid};
 /// A queued put and the channel for its result.
 pub(super) struct QueuedPut {
     blocks: Vec<Block>,
-    done: oneshot::Sender<Result<(), BackendError>>,
+    result_sender: oneshot::Sender<Result<(), BackendError>>,
 }
 
 impl PackBackend {
@@ -59,8 +62,8 @@ impl PackBackend {
         }
 
         loop {
-            let (done, mut outcome) = oneshot::channel();
-            self.waiting.lock().push(QueuedPut { blocks: blocks.clone(), done });
+            let (result_sender, mut outcome) = oneshot::channel();
+            self.waiting.lock().push(QueuedPut { blocks: blocks.clone(), result_sender });
             let permit = tokio::select! {
                 biased;
                 result = &mut outcome => match result {
@@ -92,7 +95,7 @@ impl PackBackend {
         for put in waiting.drain(..) {
             let size: usize = put.blocks.iter().map(|block| block.data.len()).sum();
             let fits = bytes + size <= self.limits.pack && count + put.blocks.len() <= BLOCKS_MAX;
-            if put.done.is_closed() {
+            if put.result_sender.is_closed() {
                 continue;
             }
 
@@ -116,7 +119,7 @@ impl PackBackend {
         let result = self.store(&blocks).await;
         for put in batch {
             // Sending fails only if the caller was cancelled.
-            drop(put.done.send(result.as_ref().copied().map_err(BackendError::duplicate)));
+            drop(put.result_sender.send(result.as_ref().copied().map_err(BackendError::duplicate)));
         }
     }
 
@@ -126,7 +129,7 @@ impl PackBackend {
         if blocks.len() < self.limits.min_blocks {
             return self.put_unpacked(blocks).await;
         }
-        let (name, sealed) = self.seal(self.limits.form, blocks.to_vec()).await?;
+        let NamedPack { name, sealed } = self.seal(self.limits.form, blocks.to_vec()).await?;
         self.upload(&name, &sealed).await
     }
 
@@ -148,13 +151,9 @@ impl PackBackend {
     }
 
     /// Encodes and names a pack on the blocking pool, since compression is CPU-bound.
-    pub(super) async fn seal(
-        &self,
-        format: PackFormat,
-        blocks: Vec<Block>,
-    ) -> Result<(String, Sealed)> {
+    pub(super) async fn seal(&self, format: PackFormat, blocks: Vec<Block>) -> Result<NamedPack> {
         let encode = self.encoder(format);
-        build(move || encode(&Contents::of(&blocks))).await
+        build_in_background(move || encode(&Contents::of(&blocks))).await
     }
 
     /// Like [`Self::seal`], for the blocks of `files`. Reads each leaf from `source` as it is needed.
@@ -162,46 +161,20 @@ impl PackBackend {
         &self,
         source: Leaves,
         files: Vec<FileBlocks>,
-    ) -> Result<(String, Sealed)> {
+    ) -> Result<NamedPack> {
         let encode = self.encoder(self.limits.form);
-        build(move || {
-            // Each row, with its data if that is in memory.
-            let mut blocks: Vec<((Cid, u64), Option<&Bytes>)> = Vec::new();
-            for file in &files {
-                blocks.extend(file.leaves.iter().map(|row| (*row, None)));
-                for block in &file.trailer {
-                    check::block(block)?;
-                    blocks.push(((block.cid, block.data.len() as u64), Some(&block.data)));
-                }
-            }
-
-            let failure = Cell::new(None);
-            let read = |index: usize| match blocks[index] {
-                (_, Some(data)) => Ok(data.clone()),
-                (row, None) => source.read(row).map_err(|error| {
-                    failure.set(Some(error));
-                    failed("a leaf cannot be read")
-                }),
-            };
-            let rows = blocks.iter().map(|((cid, len), _)| (*cid, *len as u32)).collect();
-            let sealed = encode(&Contents { rows, read: Box::new(read) });
-            match failure.take() {
-                Some(read_error) => Err(read_error),
-                None => sealed,
-            }
-        })
-        .await
+        build_in_background(move || encode_files(&files, &source, &encode)).await
     }
 
-    fn encoder(
-        &self,
-        format: PackFormat,
-    ) -> impl Fn(&Contents<'_>) -> Result<(String, Sealed)> + use<> {
+    fn encoder(&self, format: PackFormat) -> impl Fn(&Contents<'_>) -> Result<NamedPack> + use<> {
         let id = self.id;
         let encoding = self.encoding.clone();
         move |contents| {
             let created = now();
-            let named = |sealed: Sealed| (pack_name(format, created, &sealed.bytes), sealed);
+            let named = |sealed: Sealed| NamedPack {
+                name: pack_name(format, created, &sealed.bytes),
+                sealed,
+            };
             let sealed = if encoding.is_plain() {
                 format.seal(id, created, contents).map(named)
             } else {
@@ -212,9 +185,54 @@ impl PackBackend {
     }
 }
 
-async fn build(
-    work: impl FnOnce() -> Result<(String, Sealed)> + Send + 'static,
-) -> Result<(String, Sealed)> {
+/// A block of a pack that is being built.
+struct PendingBlock<'a> {
+    cid: Cid,
+    len: u64,
+    /// The block's data, or `None` for a leaf that is read when the encoder needs it.
+    data: Option<&'a Bytes>,
+}
+
+/// Passes the blocks of `files` to `encode`. If a leaf cannot be read from `source`, returns that
+/// error instead of the encoder's.
+fn encode_files(
+    files: &[FileBlocks],
+    source: &Leaves,
+    encode: &impl Fn(&Contents<'_>) -> Result<NamedPack>,
+) -> Result<NamedPack> {
+    let mut blocks = Vec::new();
+    for file in files {
+        blocks.extend(file.leaves.iter().map(|&(cid, len)| PendingBlock { cid, len, data: None }));
+        for block in &file.trailer {
+            check::block(block)?;
+            let len = block.data.len() as u64;
+            blocks.push(PendingBlock { cid: block.cid, len, data: Some(&block.data) });
+        }
+    }
+
+    let read_error = Cell::new(None);
+    let read = |index: usize| {
+        let PendingBlock { cid, len, data } = blocks[index];
+        if let Some(data) = data {
+            return Ok(data.clone());
+        }
+        source.read((cid, len)).map_err(|error| {
+            read_error.set(Some(error));
+            failed("a leaf cannot be read")
+        })
+    };
+
+    let rows = blocks.iter().map(|block| SizedCid { cid: block.cid, len: block.len as u32 });
+    let pack = encode(&Contents { rows: rows.collect(), read: Box::new(read) });
+    match read_error.take() {
+        Some(error) => Err(error),
+        None => pack,
+    }
+}
+
+async fn build_in_background(
+    work: impl FnOnce() -> Result<NamedPack> + Send + 'static,
+) -> Result<NamedPack> {
     tokio::task::spawn_blocking(work).await.map_err(cannot_build)?
 }
 

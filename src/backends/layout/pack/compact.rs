@@ -8,14 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, Refresh, index_error};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
-use super::label::{BLOCKS_MAX, Label, Sealed};
+use super::label::{BLOCKS_MAX, DecodedPack, NamedPack};
 use super::name::{as_second, is_encoded, is_second, now};
 use crate::backends::backend::Backend;
 use crate::backends::error::{ErrorKind, Result};
@@ -30,7 +29,7 @@ const SMALL_PACK_DIVISOR: u64 = 8;
 const MERGE_MIN: usize = 16;
 /// Maximum number of packs merged at once.
 const MERGE_MAX: usize = 64;
-/// How long one step of a re-encryption continues.
+/// The duration of one step of a re-encryption.
 pub(super) const STEP_TIME: Duration = Duration::from_secs(3);
 
 /// The position of a block in a pack.
@@ -39,16 +38,30 @@ struct PackPosition {
     position: u32,
 }
 
-/// Where repacking takes a block from, and where it puts it.
+/// The old and the new position of a repacked block.
 struct Relocation {
     from: PackPosition,
     to: PackPosition,
 }
 
 /// A live block being repacked.
-struct Moved {
+struct LiveBlock {
     from: PackPosition,
     block: Block,
+}
+
+/// The position of a block in a new pack that has no name yet.
+#[derive(Clone, Copy)]
+struct Slot {
+    /// The index of the pack among the new ones.
+    part: usize,
+    position: u32,
+}
+
+/// The packs that replace a group, and the moves that they imply.
+struct Replacement {
+    packs: Vec<NamedPack>,
+    relocations: Vec<Relocation>,
 }
 
 /// Groups packs so that the live bytes of each group fill about one pack. Second copies get groups
@@ -273,7 +286,7 @@ impl PackBackend {
     }
 
     /// Returns a pack's content and label, or `None` if it is missing or cannot be decoded.
-    pub(super) async fn download(&self, name: &str, len: u64) -> Result<Option<(Bytes, Label)>> {
+    pub(super) async fn download(&self, name: &str, len: u64) -> Result<Option<DecodedPack>> {
         if is_encoded(name) {
             return match self.encoded(name, len).read_whole(self.id).await {
                 Err(error) if error.kind == ErrorKind::Corrupt => {
@@ -288,7 +301,7 @@ impl PackBackend {
             return Ok(None);
         };
         let label = PackFormat::of(name).label_or_scan(self.id, &bytes);
-        Ok(Some((bytes, label)))
+        Ok(Some(DecodedPack { bytes, label }))
     }
 
     /// Downloads a pack and verifies its live blocks. Returns `None` if the pack is missing or a
@@ -297,7 +310,7 @@ impl PackBackend {
         &self,
         name: &str,
         dead: Option<&BTreeSet<u32>>,
-    ) -> Result<Option<Vec<Moved>>> {
+    ) -> Result<Option<Vec<LiveBlock>>> {
         let is_dead = |position| dead.is_some_and(|dead| dead.contains(&position));
         let rows = self.index.rows(name) as u32;
         if rows > 0 && (0..rows).all(is_dead) {
@@ -306,14 +319,16 @@ impl PackBackend {
         }
 
         let Some(len) = self.index.length(name) else { return Ok(None) };
-        let Some((bytes, label)) = self.download(name, len).await? else { return Ok(None) };
+        let Some(DecodedPack { bytes, label }) = self.download(name, len).await? else {
+            return Ok(None);
+        };
         if label.rows.len() < rows as usize {
             tracing::warn!(pack = name, "a pack has lost blocks; not compacted");
             return Ok(None);
         }
 
         let format = PackFormat::of(name);
-        let mut moved = Vec::new();
+        let mut live_blocks = Vec::new();
         for (position, row) in (0u32..).zip(&label.rows) {
             if is_dead(position) {
                 continue;
@@ -325,10 +340,11 @@ impl PackBackend {
                 tracing::warn!(pack = name, cid = %row.cid, "corrupt block; pack not compacted");
                 return Ok(None);
             };
-            moved.push(Moved { from: PackPosition { pack: name.to_owned(), position }, block });
+            live_blocks
+                .push(LiveBlock { from: PackPosition { pack: name.to_owned(), position }, block });
         }
 
-        Ok(Some(moved))
+        Ok(Some(live_blocks))
     }
 
     /// Replaces the packs of `group` with new ones that hold their live blocks. Packs that cannot
@@ -340,11 +356,11 @@ impl PackBackend {
         }
 
         let mut old: Vec<String> = Vec::new();
-        let mut moved: Vec<Moved> = Vec::new();
+        let mut live_blocks: Vec<LiveBlock> = Vec::new();
         for name in group.iter().filter(|name| !head.retired.contains_key(*name)) {
             if let Some(blocks) = self.read_pack(name, dead.get(name)).await? {
                 old.push(name.clone());
-                moved.extend(blocks);
+                live_blocks.extend(blocks);
             }
         }
 
@@ -363,22 +379,22 @@ impl PackBackend {
             "a group mixes first and second copies"
         );
 
-        let (packs, relocations) = self.seal_all(format, moved, are_second).await?;
-        let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
-        if names.iter().any(|name| old.contains(name)) {
+        let Replacement { packs, relocations } =
+            self.seal_all(format, live_blocks, are_second).await?;
+        if packs.iter().any(|pack| old.contains(&pack.name)) {
             return Ok(Repacked::default());
         }
 
         // Mark the new packs retired before uploading, so that readers ignore them until the
         // switch.
         self.edit_head(|head| {
-            for name in &names {
-                head.retired.insert((*name).clone(), now().seconds);
+            for pack in &packs {
+                head.retired.insert(pack.name.clone(), now().seconds);
             }
         })
         .await?;
 
-        for (name, sealed) in &packs {
+        for NamedPack { name, sealed } in &packs {
             self.pack_store.put(name, sealed.bytes.clone()).await?;
         }
 
@@ -389,14 +405,12 @@ impl PackBackend {
     async fn activate(
         &self,
         old: &[String],
-        packs: &[(String, Sealed)],
+        packs: &[NamedPack],
         relocations: &[Relocation],
     ) -> Result<Repacked> {
-        let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
-
         for _ in 0..ATTEMPTS_MAX {
             let current = self.refresh_head().await?;
-            if !names.iter().all(|name| current.head.retired.contains_key(*name)) {
+            if !packs.iter().all(|pack| current.head.retired.contains_key(&pack.name)) {
                 // Another writer has cleaned them up as leftovers of a crash.
                 return Ok(Repacked::default());
             }
@@ -410,19 +424,19 @@ impl PackBackend {
             }
 
             // Index the new packs before activating them, so that live blocks can always be found.
-            for (name, sealed) in packs {
+            for NamedPack { name, sealed } in packs {
                 self.index_new_pack(name, sealed);
             }
 
             let replace_packs = |head: &mut Head| {
-                for name in &names {
-                    head.retired.remove(*name);
+                for pack in packs {
+                    head.retired.remove(&pack.name);
                 }
                 head.retired.extend(old.iter().map(|name| (name.clone(), now().seconds)));
             };
             if self.swap_head(current, newly_dead, replace_packs).await? {
                 self.replaced.lock().extend(old.iter().cloned());
-                return Ok(Repacked { retired: old.len(), written: names.len() });
+                return Ok(Repacked { retired: old.len(), written: packs.len() });
             }
         }
 
@@ -434,15 +448,15 @@ impl PackBackend {
     async fn seal_all(
         &self,
         format: PackFormat,
-        moved: Vec<Moved>,
+        live_blocks: Vec<LiveBlock>,
         are_second: bool,
-    ) -> Result<(Vec<(String, Sealed)>, Vec<Relocation>)> {
-        let mut position_of: BTreeMap<Vec<u8>, (usize, u32)> = BTreeMap::new();
+    ) -> Result<Replacement> {
+        let mut slots: BTreeMap<Vec<u8>, Slot> = BTreeMap::new();
         let mut parts: Vec<Vec<Block>> = Vec::new();
-        let mut moves: Vec<(PackPosition, (usize, u32))> = Vec::new();
+        let mut moves: Vec<(PackPosition, Slot)> = Vec::new();
         let mut bytes = 0;
-        for Moved { from, block } in moved {
-            if let Some(to) = position_of.get(&block.cid.to_bytes()) {
+        for LiveBlock { from, block } in live_blocks {
+            if let Some(to) = slots.get(&block.cid.to_bytes()) {
                 moves.push((from, *to));
                 continue;
             }
@@ -455,24 +469,27 @@ impl PackBackend {
 
             bytes += block.data.len();
             let number = parts.len() - 1;
-            let to = (number, parts[number].len() as u32);
-            position_of.insert(block.cid.to_bytes(), to);
+            let to = Slot { part: number, position: parts[number].len() as u32 };
+            slots.insert(block.cid.to_bytes(), to);
             moves.push((from, to));
             parts[number].push(block);
         }
 
         let mut packs = Vec::with_capacity(parts.len());
         for part in parts {
-            let (name, sealed) = self.seal(format, part).await?;
-            packs.push((if are_second { as_second(&name) } else { name }, sealed));
+            let mut pack = self.seal(format, part).await?;
+            if are_second {
+                pack.name = as_second(&pack.name);
+            }
+            packs.push(pack);
         }
 
         let mut relocations = Vec::with_capacity(moves.len());
-        for (from, (number, position)) in moves {
-            let to = PackPosition { pack: packs[number].0.clone(), position };
+        for (from, Slot { part, position }) in moves {
+            let to = PackPosition { pack: packs[part].name.clone(), position };
             relocations.push(Relocation { from, to });
         }
-        Ok((packs, relocations))
+        Ok(Replacement { packs, relocations })
     }
 
     /// Applies `edit` to the head, retrying on conflicts.

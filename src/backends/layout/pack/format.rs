@@ -40,25 +40,23 @@ impl PackFormat {
         pack.rsplit_once('.').and_then(|(_, end)| Self::named(end)).unwrap_or(Self::Car)
     }
 
-    /// Encodes distinct blocks, in order, as a pack. `name` holds its ID and creation time.
+    /// Encodes distinct blocks, in order, as the pack `id`. `created` is a Unix time in seconds.
     ///
     /// # Errors
     /// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
     pub(super) fn seal_as(
         self,
         backend: Uuid,
-        name: (Uuid, i64),
+        id: Uuid,
+        created: i64,
         contents: &Contents<'_>,
     ) -> Result<Sealed> {
-        let (id, created) = name;
         match self {
             Self::Car => car::seal(backend, id, created, contents),
-            Self::Parquet => parquet::seal(
-                backend,
-                id,
-                created,
-                &contents.blocks().collect::<Result<Vec<_>, _>>()?,
-            ),
+            Self::Parquet => {
+                let blocks = contents.blocks().collect::<Result<Vec<_>>>()?;
+                parquet::seal(backend, id, created, &blocks)
+            }
         }
     }
 
@@ -72,7 +70,7 @@ impl PackFormat {
         now: Timestamp,
         contents: &Contents<'_>,
     ) -> Result<Sealed> {
-        self.seal_as(backend, (Uuid::new_v4(), now.seconds), contents)
+        self.seal_as(backend, Uuid::new_v4(), now.seconds, contents)
     }
 
     /// Returns the read size that usually covers the label.

@@ -12,8 +12,8 @@ use super::label::{self, Read};
 /// Panics if a parser does, which is the failure that fuzzing detects.
 pub fn fuzz_pack(input: &[u8]) {
     // Parse the label directly too: inside a pack, its hash check rejects every mutation.
-    for columns in [2, 3] {
-        drop(label::parse(input, columns));
+    for offsets in [label::Offsets::Implied, label::Offsets::Stored] {
+        drop(label::parse(input, offsets));
     }
 
     let pack = Bytes::copy_from_slice(input);

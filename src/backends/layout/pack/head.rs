@@ -5,6 +5,7 @@
 //! uploaded again is live in its new pack.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use ::cid::multibase::Base;
 use serde::{Deserialize, Serialize};
@@ -148,28 +149,36 @@ pub(super) fn encode_dead(dead: &Positions) -> String {
     let mut text = format!("{TITLE}\n");
     for (pack, positions) in dead.iter().filter(|(_, positions)| !positions.is_empty()) {
         text.push_str(pack);
-        let mut separator = ' ';
-        let mut remaining = positions.iter().copied().peekable();
-        while let Some(first) = remaining.next() {
-            let mut last = first;
-            while remaining.next_if(|next| *next == last + 1).is_some() {
-                last += 1;
-            }
-
-            text.push(separator);
-            text.push_str(&first.to_string());
-            if last > first {
-                text.push('-');
-                text.push_str(&last.to_string());
-            }
-            separator = ',';
-        }
+        text.push(' ');
+        text.push_str(&encode_ranges(positions));
         text.push('\n');
     }
 
     text.push_str(END);
     text.push('\n');
     text
+}
+
+/// Formats positions as comma-separated numbers and ranges, such as `3,17-20`.
+fn encode_ranges(positions: &BTreeSet<u32>) -> String {
+    let mut ranges = Vec::new();
+    let mut remaining = positions.iter().copied().peekable();
+    while let Some(first) = remaining.next() {
+        let mut last = first;
+        while remaining.next_if(|next| *next == last + 1).is_some() {
+            last += 1;
+        }
+        ranges.push(if last > first { format!("{first}-{last}") } else { first.to_string() });
+    }
+    ranges.join(",")
+}
+
+/// Parses a position such as `3`, or a range such as `17-20`. All positions must be below `max`.
+fn parse_range(text: &str, max: u32) -> Option<RangeInclusive<u32>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let first: u32 = first.parse().ok()?;
+    let last: u32 = last.parse().ok()?;
+    (first <= last && last < max).then_some(first..=last)
 }
 
 /// Parses the dead list `name` and merges it into `dead`. Positions must be below `max`.
@@ -199,12 +208,7 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
         let (pack, ranges) = line.split_once(' ').ok_or_else(invalid)?;
         let positions = parsed.entry(pack.to_owned()).or_default();
         for range in ranges.split(',') {
-            let (first, last) = range.split_once('-').unwrap_or((range, range));
-            let (first, last): (u32, u32) = match (first.parse(), last.parse()) {
-                (Ok(first), Ok(last)) if first <= last && last < max => (first, last),
-                _ => return Err(invalid()),
-            };
-            positions.extend(first..=last);
+            positions.extend(parse_range(range, max).ok_or_else(invalid)?);
         }
     }
 

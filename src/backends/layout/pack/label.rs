@@ -54,23 +54,35 @@ pub(crate) struct Label {
     pub end: u64,
 }
 
+/// The CID and the length of a block whose data is not at hand.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SizedCid {
+    pub cid: Cid,
+    pub len: u32,
+}
+
+impl From<&Block> for SizedCid {
+    fn from(block: &Block) -> Self {
+        Self { cid: block.cid, len: block.data.len() as u32 }
+    }
+}
+
 /// The distinct blocks of a new pack, in order. Their data is read only when the encoder needs it,
 /// so that one leaf at a time is in memory, and is copied while it is in the processor's cache.
 pub(super) struct Contents<'c> {
-    /// The CID and the length of each block.
-    pub rows: Vec<(Cid, u32)>,
+    pub rows: Vec<SizedCid>,
     /// Returns the data of a row, which must have its length.
     pub read: Box<dyn Fn(usize) -> Result<Bytes> + 'c>,
 }
 
 impl<'c> Contents<'c> {
     pub fn of(blocks: &'c [Block]) -> Self {
-        let rows = blocks.iter().map(|block| (block.cid, block.data.len() as u32)).collect();
+        let rows = blocks.iter().map(SizedCid::from).collect();
         Self { rows, read: Box::new(|index| Ok(blocks[index].data.clone())) }
     }
 
     pub fn block(&self, index: usize) -> Result<Block> {
-        Ok(Block { cid: self.rows[index].0, data: (self.read)(index)? })
+        Ok(Block { cid: self.rows[index].cid, data: (self.read)(index)? })
     }
 
     pub fn blocks(&self) -> impl Iterator<Item = Result<Block>> {
@@ -81,6 +93,18 @@ impl<'c> Contents<'c> {
 /// An encoded pack with its label.
 #[derive(Debug, Clone)]
 pub(super) struct Sealed {
+    pub bytes: Bytes,
+    pub label: Label,
+}
+
+/// A sealed pack, with the name under which it is stored.
+pub(super) struct NamedPack {
+    pub name: String,
+    pub sealed: Sealed,
+}
+
+/// A whole pack as it was read, after any decryption and decompression.
+pub(super) struct DecodedPack {
     pub bytes: Bytes,
     pub label: Label,
 }
@@ -118,9 +142,25 @@ pub(crate) fn encode(
     serde_ipld_dagcbor::to_vec(&label).map_err(damaged)
 }
 
-/// Parses a label whose rows have `columns` fields. Returns the backend ID, the creation time and
-/// each block's `(CID, length, offset)`. The offset is 0 if the rows have none.
-pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid, u32, u64)>)> {
+/// Whether the rows of an encoded label include the offsets of their blocks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Offsets {
+    /// A row has a CID and a length, and the offsets follow from the lengths.
+    Implied,
+    /// A row has the offset as a third field.
+    Stored,
+}
+
+/// The fields of an encoded label.
+pub(crate) struct ParsedLabel {
+    pub backend: Uuid,
+    pub created: i64,
+    /// The blocks in order. Their offsets are 0 if the label stores none.
+    pub rows: Vec<Row>,
+}
+
+/// Parses a label.
+pub(crate) fn parse(data: &[u8], offsets: Offsets) -> Result<ParsedLabel> {
     let invalid = || damaged("its label is invalid");
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
         return Err(invalid());
@@ -135,33 +175,33 @@ pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid,
         _ => return Err(invalid()),
     }
 
-    let (Some(Ipld::Bytes(backend)), Some(Ipld::Integer(created)), Some(Ipld::List(list))) =
-        (map.get("backend"), map.get("created"), map.get("blocks"))
-    else {
-        return Err(invalid());
-    };
-    if list.len() > BLOCKS_MAX {
+    let Some(Ipld::Bytes(backend)) = map.get("backend") else { return Err(invalid()) };
+    let Some(Ipld::Integer(created)) = map.get("created") else { return Err(invalid()) };
+    let Some(Ipld::List(blocks)) = map.get("blocks") else { return Err(invalid()) };
+    if blocks.len() > BLOCKS_MAX {
         return Err(invalid());
     }
 
-    let mut blocks = Vec::with_capacity(list.len());
-    for row in list {
-        let Ipld::List(row) = row else { return Err(invalid()) };
-        let (id, len, offset) = match &row[..] {
-            [Ipld::Bytes(id), Ipld::Integer(len)] if columns == 2 => (id, len, 0),
-            [Ipld::Bytes(id), Ipld::Integer(len), Ipld::Integer(offset)] if columns == 3 => {
-                (id, len, *offset)
-            }
-            _ => return Err(invalid()),
-        };
-        let id = Cid::try_from(&id[..]).map_err(|_| invalid())?;
-        let len = u32::try_from(*len).map_err(|_| invalid())?;
-        if len as usize > Block::MAX_LEN {
-            return Err(invalid());
-        }
-        blocks.push((id, len, u64::try_from(offset).map_err(|_| invalid())?));
+    let mut rows = Vec::with_capacity(blocks.len());
+    for block in blocks {
+        rows.push(parse_row(block, offsets).ok_or_else(invalid)?);
     }
 
     let backend = Uuid::from_slice(backend).map_err(|_| invalid())?;
-    Ok((backend, i64::try_from(*created).map_err(|_| invalid())?, blocks))
+    let created = i64::try_from(*created).map_err(|_| invalid())?;
+    Ok(ParsedLabel { backend, created, rows })
+}
+
+fn parse_row(row: &Ipld, offsets: Offsets) -> Option<Row> {
+    let Ipld::List(fields) = row else { return None };
+    let [Ipld::Bytes(cid), Ipld::Integer(len), rest @ ..] = &fields[..] else { return None };
+    let offset = match (offsets, rest) {
+        (Offsets::Implied, []) => 0,
+        (Offsets::Stored, [Ipld::Integer(offset)]) => u64::try_from(*offset).ok()?,
+        _ => return None,
+    };
+
+    let cid = Cid::try_from(&cid[..]).ok()?;
+    let len = u32::try_from(*len).ok()?;
+    (len as usize <= Block::MAX_LEN).then_some(Row { cid, offset, len })
 }

@@ -1,5 +1,9 @@
 //! Uploads the leaves of large files as packs, without a request or a flush per leaf. A file that fits
 //! one pack gets its root into the same one, right behind its leaves.
+//!
+//! A call first reserves its leaves, so that concurrent uploads of one file do not store them
+//! twice. It then groups the missing leaves with their *trailer*, the small blocks that the caller
+//! would upload next, and builds a few packs at a time, reading each leaf only as it is encoded.
 
 use std::collections::{HashMap, HashSet};
 use std::slice;
@@ -13,7 +17,7 @@ use tokio::time::Instant;
 use super::backend::PackBackend;
 use super::damage::file_blocks::FileBlocks;
 use super::index::{BlockLocation, Index};
-use super::label::BLOCKS_MAX;
+use super::label::{BLOCKS_MAX, NamedPack};
 use super::limits::SIZES;
 use crate::backends::backend::{Backend, Presence};
 use crate::backends::error::Result;
@@ -27,7 +31,7 @@ use crate::types::{Block, Cid};
 const MIN_PACK_BYTES: u64 = 8 << 20;
 /// Maximum number of packs that are built or uploaded at once. Each is held in memory.
 const UPLOADS: usize = 4;
-/// How long a pack that this process uploaded to a remote store is assumed to exist.
+/// The time for which a pack that this process uploaded to a remote store is assumed to exist.
 const TRUSTED_FOR: Duration = Duration::from_mins(1);
 /// If more than this many blocks are not in the index, only one in [`SAMPLE_STEP`] of them is
 /// looked up as a separate object.
@@ -44,7 +48,14 @@ pub(super) struct LeafPacks {
     reserved: Mutex<HashSet<Cid>>,
     released: Notify,
     /// The packs that this process has uploaded recently, with the time of each upload.
-    fresh: Mutex<HashMap<String, Instant>>,
+    recent_uploads: Mutex<HashMap<String, Instant>>,
+}
+
+/// Whether an upload of leaves has stored their trailer too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trailer {
+    Stored,
+    LeftToCaller,
 }
 
 /// One call's claim on the leaves that it uploads. Dropping it lets other calls have them.
@@ -75,7 +86,7 @@ impl LeafPacks {
             uploads: Semaphore::new(UPLOADS),
             reserved: Mutex::default(),
             released: Notify::new(),
-            fresh: Mutex::default(),
+            recent_uploads: Mutex::default(),
         }
     }
 
@@ -85,32 +96,32 @@ impl LeafPacks {
     }
 
     /// Returns which blocks are in packs. Needs no request for fresh packs.
-    async fn packed(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
+    async fn packed_presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         backend.ready_for_lookups().await?;
         let is_fresh = |location: &BlockLocation| {
-            self.fresh
+            self.recent_uploads
                 .lock()
                 .get(&location.pack)
                 .is_some_and(|uploaded| uploaded.elapsed() < TRUSTED_FOR)
         };
-        let mut found = backend.find_indexed(cids)?;
-        if !found.iter().flatten().all(is_fresh) {
-            found = backend.locate(cids).await?;
+        let mut locations = backend.find_indexed(cids)?;
+        if !locations.iter().flatten().all(is_fresh) {
+            locations = backend.locate(cids).await?;
         }
 
         let presence = |location: Option<BlockLocation>| {
             location.map_or(Presence::Absent, |location| Presence::Present(location.len.into()))
         };
-        Ok(found.into_iter().map(presence).collect())
+        Ok(locations.into_iter().map(presence).collect())
     }
 
     /// See [`crate::backends::Backend::presence_for_upload`].
     pub async fn presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let mut found = self.packed(backend, cids).await?;
+        let mut presences = self.packed_presence(backend, cids).await?;
         let (unpacked, slots): (Vec<Cid>, Vec<_>) = cids
             .iter()
             .copied()
-            .zip(&mut found)
+            .zip(&mut presences)
             .filter(|(_, state)| **state == Presence::Absent)
             .unzip();
 
@@ -119,7 +130,7 @@ impl LeafPacks {
                 unpacked.chunks(SAMPLE_STEP).map(|run| run[run.len() / 2]).collect();
             let sampled = backend.inner.presence_for_upload(&sample).await?;
             if sampled.iter().all(|state| *state == Presence::Absent) {
-                return Ok(found);
+                return Ok(presences);
             }
         }
 
@@ -127,7 +138,7 @@ impl LeafPacks {
         for (slot, presence) in slots.into_iter().zip(responses) {
             *slot = presence;
         }
-        Ok(found)
+        Ok(presences)
     }
 
     /// Stores the leaves that are in no pack, and waits for those that another call is uploading.
@@ -139,19 +150,20 @@ impl LeafPacks {
                 let mut reserved = self.reserved.lock();
                 remaining.rows().iter().map(|(cid, _)| reserved.insert(*cid)).collect()
             };
-            if is_ours.contains(&true) {
-                let reservation =
-                    Reservation { packs: self, leaves: remaining.only(is_ours.iter().copied()) };
-                // A node must not be stored before the leaves that another call has.
-                let has_all_leaves = reservation.leaves.rows().len() == leaves.rows().len();
-                let trailer = if has_all_leaves { leaves.pending_trailer() } else { &[] };
-                if self.put_reserved(backend, &reservation.leaves, trailer).await? {
-                    leaves.note_trailer_stored();
-                }
-                remaining = remaining.only(is_ours.iter().map(|ours| !ours));
-            } else {
+            if !is_ours.contains(&true) {
                 released.await;
+                continue;
             }
+
+            let reservation =
+                Reservation { packs: self, leaves: remaining.only(is_ours.iter().copied()) };
+            // A node must not be stored before the leaves that another call has.
+            let has_all_leaves = reservation.leaves.rows().len() == leaves.rows().len();
+            let trailer = if has_all_leaves { leaves.pending_trailer() } else { &[] };
+            if self.put_reserved(backend, &reservation.leaves, trailer).await? == Trailer::Stored {
+                leaves.note_trailer_stored();
+            }
+            remaining = remaining.only(is_ours.iter().map(|ours| !ours));
         }
 
         Ok(())
@@ -164,33 +176,34 @@ impl LeafPacks {
         backend: &PackBackend,
         leaves: &Leaves,
         trailer: &[Block],
-    ) -> Result<bool> {
+    ) -> Result<Trailer> {
         let cids: Vec<Cid> = leaves.rows().iter().map(|(cid, _)| *cid).collect();
-        let found = self.packed(backend, &cids).await?;
-        let missing = leaves.only(
-            leaves
-                .rows()
-                .iter()
-                .zip(found)
-                .map(|((_, len), state)| state != Presence::Present(*len)),
-        );
+        let presences = self.packed_presence(backend, &cids).await?;
+        let rows = leaves.rows().iter().zip(presences);
+        let missing = leaves.only(rows.map(|((_, len), state)| state != Presence::Present(*len)));
         if !cids.iter().all(Index::supports) {
-            return missing.put_by_parts(backend).await.map(|()| false);
+            return missing.put_by_parts(backend).await.map(|()| Trailer::LeftToCaller);
         }
         if !Self::may_pack_trailer(backend, &missing, trailer)? {
-            return self.put_without_trailer(backend, &missing).await.map(|()| false);
+            return self
+                .put_without_trailer(backend, &missing)
+                .await
+                .map(|()| Trailer::LeftToCaller);
         }
 
         let files = FileBlocks::group(missing.rows(), trailer);
         if self.fit_one_pack(&files) {
-            return self.put_pack(backend, &missing, files).await.map(|()| true);
+            return self.put_pack(backend, &missing, files).await.map(|()| Trailer::Stored);
         }
 
         let (whole, rest): (Vec<_>, Vec<_>) = files
             .into_iter()
             .partition(|file| !file.leaves.is_empty() && self.fit_one_pack(slice::from_ref(file)));
         if whole.iter().all(|file| file.trailer.is_empty()) {
-            return self.put_without_trailer(backend, &missing).await.map(|()| false);
+            return self
+                .put_without_trailer(backend, &missing)
+                .await
+                .map(|()| Trailer::LeftToCaller);
         }
         self.put_packs(backend, &missing, self.divide_into_packs(whole)).await?;
 
@@ -202,7 +215,7 @@ impl LeafPacks {
         // The trailer's own order has each node behind its children.
         let blocks: Vec<Block> =
             trailer.iter().filter(|block| remaining.contains(&block.cid)).cloned().collect();
-        backend.put_many(&blocks).await.map(|()| true)
+        backend.put_many(&blocks).await.map(|()| Trailer::Stored)
     }
 
     /// Returns whether the blocks of `trailer` are new and small, so that they can join `leaves`.
@@ -284,13 +297,13 @@ impl LeafPacks {
             let permits = self.uploads.acquire_many(self.permits_per_pack(backend)).await;
             Some(permits.map_err(|_| backend.contended())?)
         };
-        let (name, sealed) = backend.seal_files(source.clone(), files).await?;
+        let NamedPack { name, sealed } = backend.seal_files(source.clone(), files).await?;
         backend.upload(&name, &sealed).await?;
 
         if !backend.is_directory() {
-            let mut fresh = self.fresh.lock();
-            fresh.retain(|_, uploaded| uploaded.elapsed() < TRUSTED_FOR);
-            fresh.insert(name, Instant::now());
+            let mut recent_uploads = self.recent_uploads.lock();
+            recent_uploads.retain(|_, uploaded| uploaded.elapsed() < TRUSTED_FOR);
+            recent_uploads.insert(name, Instant::now());
         }
         Ok(())
     }

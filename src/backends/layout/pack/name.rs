@@ -15,6 +15,8 @@ const CLOCK_SKEW_S: i64 = 3600;
 
 /// Width of the timestamp in a pack name, which counts milliseconds since the Unix epoch.
 const DIGITS: usize = 15;
+/// Width of the digest in a pack name: 256 bits in base32.
+const DIGEST_CHARS: usize = 52;
 
 /// The length of the start of a CAR pack or an encoded pack that the digest in its name covers. It
 /// includes the largest frame table, and the root CID in the first frame.
@@ -53,7 +55,8 @@ pub(super) fn encoded_name(created: Timestamp, key: Option<&str>, bytes: &[u8]) 
 
 /// Returns the ID of the key that a pack is encrypted with.
 pub(super) fn key_of(pack: &str) -> Option<&str> {
-    let key = pack.split_once('.')?.1.strip_suffix(ENCRYPTED)?;
+    let (_, extension) = pack.split_once('.')?;
+    let key = extension.strip_suffix(ENCRYPTED)?;
     (key.len() == 8 && key.bytes().all(|b| b.is_ascii_hexdigit())).then_some(key)
 }
 
@@ -64,15 +67,15 @@ pub(super) fn is_encoded(pack: &str) -> bool {
 
 /// Returns whether `name` has the form of a pack's name.
 pub(crate) fn is_pack(name: &str) -> bool {
-    let is_known = |end: &str| PackFormat::named(end).is_some() || is_encoded(name);
-    let ended = name.split_once('.').filter(|(_, end)| is_known(end));
-    let parts = ended.and_then(|(rest, _)| rest.split_once('-'));
-    parts.is_some_and(|(ms, digest)| {
-        ms.len() == DIGITS
-            && ms.bytes().all(|b| b.is_ascii_digit())
-            && digest.len() == 52
-            && digest.bytes().all(|b| b.is_ascii_lowercase() || (b'2'..=b'7').contains(&b))
-    })
+    let Some((stem, extension)) = name.split_once('.') else { return false };
+    let Some((ms, digest)) = stem.split_once('-') else { return false };
+    let is_base32 = |byte: u8| byte.is_ascii_lowercase() || (b'2'..=b'7').contains(&byte);
+
+    (PackFormat::named(extension).is_some() || is_encoded(name))
+        && ms.len() == DIGITS
+        && ms.bytes().all(|byte| byte.is_ascii_digit())
+        && digest.len() == DIGEST_CHARS
+        && digest.bytes().all(is_base32)
 }
 
 /// The text that replaces the start of the digest in the name of a pack of second copies.

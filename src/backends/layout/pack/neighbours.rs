@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::backend::{PackBackend, index_error};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
-use super::label::Row;
+use super::label::{DecodedPack, Row};
 use super::name::is_encoded;
 use crate::backends::error::BackendError;
 use crate::types::{Block, Cid};
@@ -37,7 +37,7 @@ impl PackBackend {
         };
 
         if len <= WHOLE_PACK_BYTES {
-            let Some((bytes, label)) = self.download(pack, len).await? else {
+            let Some(DecodedPack { bytes, label }) = self.download(pack, len).await? else {
                 return Ok(Vec::new());
             };
             let rows = wanted(&label.rows);

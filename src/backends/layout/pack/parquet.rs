@@ -22,7 +22,7 @@ use ::parquet::schema::types::ColumnPath;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::label::{self, BLOCKS_MAX, Label, Read, Row, Sealed, lost};
+use super::label::{self, BLOCKS_MAX, Label, Offsets, ParsedLabel, Read, Row, Sealed, lost};
 use super::parquet_page::Page;
 use crate::types::error::{Result, damaged};
 use crate::types::{Block, Cid, cid};
@@ -80,31 +80,10 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
     let schema = Arc::new(parse_message_type(SCHEMA).map_err(to_error)?);
     let properties = Arc::new(properties().map_err(to_error)?);
     let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties).map_err(to_error)?;
-    let text = |text: String| ByteArray::from(text.into_bytes());
-    let cids: Vec<ByteArray> = blocks.iter().map(|block| text(block.cid.to_string())).collect();
-    let codecs: Vec<ByteArray> =
-        blocks.iter().map(|block| text(codec_of(&block.cid).to_owned())).collect();
-
-    let mut group = writer.next_row_group().map_err(to_error)?;
-    for texts in [Some(&cids), Some(&codecs), None] {
-        let column = group.next_column().map_err(to_error)?;
-        let mut column = column.ok_or_else(|| damaged("the schema lacks the expected columns"))?;
-        let typed = column.typed::<ByteArrayType>();
-        if let Some(texts) = texts {
-            typed.write_batch(texts, None, None).map_err(to_error)?;
-        } else {
-            // The writer ends a page only between batches, so write one block per batch.
-            for block in blocks {
-                let value = ByteArray::from(block.data.clone());
-                typed.write_batch(&[value], None, None).map_err(to_error)?;
-            }
-        }
-        column.close().map_err(to_error)?;
-    }
-
-    group.close().map_err(to_error)?;
+    write_row_group(&mut writer, blocks)?;
     writer.flush().map_err(damaged)?;
-    let (pages, end) = pages_of(writer.inner(), blocks.len())?;
+    let pages = page_offsets(writer.inner(), blocks.len())?;
+    let end = writer.inner().len() as u64;
     let rows: Vec<Row> = blocks
         .iter()
         .zip(pages)
@@ -127,8 +106,37 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
     Ok(Sealed { bytes, label: Label { backend, created, rows, end } })
 }
 
-/// Returns the offset of each block's page in a partly written file, and the end of the last page.
-fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64)> {
+/// Writes the three columns of `blocks`.
+fn write_row_group(writer: &mut SerializedFileWriter<Vec<u8>>, blocks: &[Block]) -> Result<()> {
+    let to_error = |error: ParquetError| damaged(error.to_string());
+    let text = |text: String| ByteArray::from(text.into_bytes());
+    let cids: Vec<_> = blocks.iter().map(|block| text(block.cid.to_string())).collect();
+    let codecs: Vec<_> = blocks.iter().map(|block| text(codec_of(&block.cid).to_owned())).collect();
+    let data: Vec<_> = blocks.iter().map(|block| ByteArray::from(block.data.clone())).collect();
+
+    // The writer ends a page only between batches, so each block is a batch of its own.
+    let columns = [vec![&cids[..]], vec![&codecs[..]], data.chunks(1).collect()];
+    // The columns are required and not nested, so they have no definition or repetition levels.
+    let no_levels = None;
+
+    let mut group = writer.next_row_group().map_err(to_error)?;
+    for batches in columns {
+        let column = group.next_column().map_err(to_error)?;
+        let mut column = column.ok_or_else(|| damaged("the schema lacks the expected columns"))?;
+        let typed = column.typed::<ByteArrayType>();
+        for batch in batches {
+            typed.write_batch(batch, no_levels, no_levels).map_err(to_error)?;
+        }
+        column.close().map_err(to_error)?;
+    }
+
+    group.close().map_err(to_error)?;
+    Ok(())
+}
+
+/// Returns the offset of each block's page in a partly written file, which must end with the last
+/// of them.
+fn page_offsets(bytes: &[u8], blocks: usize) -> Result<Vec<u64>> {
     let mut position = MAGIC.len();
     let mut pages = Vec::with_capacity(blocks);
     // The `cid` and `codec` pages precede the block pages.
@@ -146,7 +154,7 @@ fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64)> {
     if position != bytes.len() {
         return Err(damaged("it has more pages than blocks"));
     }
-    Ok((pages, position as u64))
+    Ok(pages)
 }
 
 /// Parses the label from the last bytes of a pack of `len` bytes.
@@ -161,7 +169,7 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
         return Err(damaged("it has no pack footer"));
     }
 
-    let Some(metadata) = rest.len().checked_sub(metadata_len).map(|at| &rest[at..]) else {
+    let Some(metadata) = rest.len().checked_sub(metadata_len).map(|offset| &rest[offset..]) else {
         return Ok(Read::More((metadata_len + FOOTER) as u64));
     };
     let metadata = ParquetMetaDataReader::decode_metadata(metadata)
@@ -172,12 +180,14 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
     let label_location = label_location.ok_or_else(|| damaged("it has no label location"))?;
     let invalid = || damaged("its label location is invalid");
 
-    let mut words = label_location.split(' ');
-    let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(invalid);
+    let mut fields = label_location.split(' ');
+    let mut number =
+        || fields.next().and_then(|field| field.parse::<u64>().ok()).ok_or_else(invalid);
     let end = number()?;
     let label_len = number()?;
-    let id: Cid = words.next().and_then(|word| word.parse().ok()).ok_or_else(invalid)?;
-    let label_end = end.checked_add(label_len).filter(|at| *at < len).ok_or_else(invalid)?;
+    let id: Cid = fields.next().and_then(|field| field.parse().ok()).ok_or_else(invalid)?;
+    let label_end =
+        end.checked_add(label_len).filter(|offset| *offset < len).ok_or_else(invalid)?;
     if label_len > TEXTS_MAX as u64 {
         return Err(damaged("its label is too long"));
     }
@@ -191,13 +201,9 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
         return Err(damaged("its label does not match its hash"));
     }
 
-    let (backend, created, blocks) = label::parse(data, 3)?;
-    let mut rows = Vec::with_capacity(blocks.len());
-    for (cid, len, offset) in blocks {
-        if offset >= end {
-            return Err(damaged("its label lists a block beyond the end of the data"));
-        }
-        rows.push(Row { cid, offset, len });
+    let ParsedLabel { backend, created, rows } = label::parse(data, Offsets::Stored)?;
+    if rows.iter().any(|row| row.offset >= end) {
+        return Err(damaged("its label lists a block beyond the end of the data"));
     }
     Ok(Read::Whole(Label { backend, created, rows, end }))
 }
@@ -219,19 +225,19 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     for id in &cids {
         let Some(page) = page_at(position) else { break };
         let offset = position as u64;
-        let intact_row = id.parse().ok().and_then(|id: Cid| {
-            let data = page.value(Block::MAX_LEN).ok()?;
-            (cid::verify(&id, &data) == cid::Verdict::Match).then_some(Row {
-                cid: id,
-                offset,
-                len: data.len() as u32,
-            })
-        });
-        rows.push(intact_row.unwrap_or_else(|| lost(offset)));
+        rows.push(intact_row(id, &page, offset).unwrap_or_else(|| lost(offset)));
         position += page.len;
     }
 
     Label { backend, created: 0, rows, end: position as u64 }
+}
+
+/// Returns the row of the `page` at `offset`, if its data matches the CID `id`.
+fn intact_row(id: &str, page: &Page<'_>, offset: u64) -> Option<Row> {
+    let id: Cid = id.parse().ok()?;
+    let data = page.value(Block::MAX_LEN).ok()?;
+    let is_intact = cid::verify(&id, &data) == cid::Verdict::Match;
+    is_intact.then_some(Row { cid: id, offset, len: data.len() as u32 })
 }
 
 #[cfg(test)]
@@ -361,13 +367,13 @@ mod tests {
         let (_, Sealed { bytes, label }) = made(9);
         let len = bytes.len();
         let end = label.end as usize;
-        for at in end..len {
+        for offset in end..len {
             for bit in [0, 3, 7] {
                 let mut tail = bytes[end..].to_vec();
-                tail[at - end] ^= 1 << bit;
+                tail[offset - end] ^= 1 << bit;
                 match read_label(&tail, len as u64) {
                     Err(_) | Ok(Read::More(_)) => {}
-                    Ok(Read::Whole(other)) => assert_eq!(other, label, "byte {at}"),
+                    Ok(Read::Whole(other)) => assert_eq!(other, label, "byte {offset}"),
                 }
             }
         }
@@ -384,9 +390,9 @@ mod tests {
     fn modified_page_never_yields_a_different_block() {
         let (blocks, Sealed { bytes, label }) = made(4);
         let last = &label.rows[3];
-        for at in label.rows[2].offset as usize..label.end as usize {
+        for offset in label.rows[2].offset as usize..label.end as usize {
             let mut bad = bytes.to_vec();
-            bad[at] ^= 0x10;
+            bad[offset] ^= 0x10;
             let bad = Bytes::from(bad);
             for (row, block) in label.rows[2..].iter().zip(&blocks[2..]) {
                 for part in [0..u64::from(row.len), 1..u64::from(row.len)] {
@@ -395,14 +401,14 @@ mod tests {
                     // The caller verifies whole blocks.
                     let is_reported =
                         part.start == 0 && cid::verify(&row.cid, &found) != cid::Verdict::Match;
-                    assert!(found == wanted || is_reported, "byte {at}");
+                    assert!(found == wanted || is_reported, "byte {offset}");
                 }
             }
 
             let found = scan(Uuid::nil(), &bad).rows;
-            assert_eq!(found[..2], label.rows[..2], "byte {at}");
-            let hit = at < last.offset as usize;
-            assert!(found.get(2) == Some(&label.rows[2]) || hit, "byte {at}");
+            assert_eq!(found[..2], label.rows[..2], "byte {offset}");
+            let hit = offset < last.offset as usize;
+            assert!(found.get(2) == Some(&label.rows[2]) || hit, "byte {offset}");
         }
 
         // Without the `cid` page, the blocks cannot be identified.

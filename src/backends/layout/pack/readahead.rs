@@ -28,7 +28,7 @@ const EXTENTS_MAX: usize = 512;
 const SEQUENTIAL_GAP: u64 = 64 << 10;
 /// Number of scattered reads of one pack after which whole aligned chunks are fetched.
 const RANDOM_READS_THRESHOLD: usize = 4;
-/// How long cached data is trusted to reflect the backend.
+/// The time for which cached data is trusted to reflect the backend.
 const EXTENT_TTL: Duration = Duration::from_secs(10);
 /// A chunk is prefetched at most once in this period, and only so many chunks are. That bounds the
 /// waste for readers without locality.
@@ -45,10 +45,17 @@ struct Extent {
     /// reads again wants the backend's current data.
     served: HashSet<u64>,
     /// The fetched bytes, or `None` if the pack does not exist.
-    data: Data,
+    data: DataCell,
 }
 
-type Data = Arc<OnceCell<Option<Bytes>>>;
+/// The bytes of an extent, which the first reader fetches for all others.
+type DataCell = Arc<OnceCell<Option<Bytes>>>;
+
+/// A reader's reference to an extent, which stays valid after the extent is evicted.
+struct ExtentHandle {
+    range: Range<u64>,
+    data: DataCell,
+}
 
 /// A short-lived cache of pack ranges with adaptive readahead.
 ///
@@ -99,7 +106,7 @@ impl Readahead {
         wanted: Range<u64>,
         unit: &Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let (range, data) = self.extent_for(pack, &wanted, unit);
+        let ExtentHandle { range, data } = self.extent_for(pack, &wanted, unit);
         debug_assert!(
             range.start <= wanted.start && wanted.end <= range.end,
             "the extent does not cover the read"
@@ -118,7 +125,7 @@ impl Readahead {
     }
 
     /// Returns the cached extent that covers `wanted`, or registers a new one.
-    fn extent_for(&self, pack: &str, wanted: &Range<u64>, unit: &Range<u64>) -> (Range<u64>, Data) {
+    fn extent_for(&self, pack: &str, wanted: &Range<u64>, unit: &Range<u64>) -> ExtentHandle {
         let mut extents = self.extents.lock();
         let now = Instant::now();
         let stale =
@@ -133,28 +140,37 @@ impl Readahead {
         if let Some(extent) = extents.iter_mut().rev().find(covers) {
             is_repeated = !extent.served.insert(wanted.start);
             if !is_repeated {
-                return (extent.range.clone(), Arc::clone(&extent.data));
+                return ExtentHandle {
+                    range: extent.range.clone(),
+                    data: Arc::clone(&extent.data),
+                };
             }
         }
 
-        let of_pack = || extents.iter().rev().filter(|extent| extent.pack == pack);
-        let follows = |range: &Range<u64>| {
-            (range.start..range.end.saturating_add(SEQUENTIAL_GAP)).contains(&wanted.start)
-        };
-        let previous = of_pack().find(|extent| follows(&extent.range));
-        let readahead = previous.map(|extent| (extent.range.end - extent.range.start) * 2);
-        let range = match readahead {
-            _ if is_repeated => wanted.clone(),
-            Some(readahead) => wanted.start..wanted.end.max(wanted.start + readahead.min(READ_MAX)),
-            None if of_pack().count() >= RANDOM_READS_THRESHOLD => {
-                let start = wanted.start / READ_MAX * READ_MAX;
-                start..wanted.end.max(start + READ_MAX)
-            }
-            None => wanted.clone(),
-        };
+        let range =
+            if is_repeated { wanted.clone() } else { readahead_range(&extents, pack, wanted) };
         let range = range.start.min(unit.start)..range.end.max(unit.end);
-        (range.clone(), register(&mut extents, pack, range, HashSet::from([wanted.start])))
+        let data = register(&mut extents, pack, range.clone(), HashSet::from([wanted.start]));
+        ExtentHandle { range, data }
     }
+}
+
+/// Returns the range to fetch for a read that no extent covers, given the earlier reads of its pack.
+fn readahead_range(extents: &VecDeque<Extent>, pack: &str, wanted: &Range<u64>) -> Range<u64> {
+    let of_pack = || extents.iter().rev().filter(|extent| extent.pack == pack);
+    let follows = |range: &Range<u64>| {
+        (range.start..range.end.saturating_add(SEQUENTIAL_GAP)).contains(&wanted.start)
+    };
+
+    if let Some(previous) = of_pack().find(|extent| follows(&extent.range)) {
+        let doubled = (previous.range.end - previous.range.start) * 2;
+        return wanted.start..wanted.end.max(wanted.start + doubled.min(READ_MAX));
+    }
+    if of_pack().count() >= RANDOM_READS_THRESHOLD {
+        let start = wanted.start / READ_MAX * READ_MAX;
+        return start..wanted.end.max(start + READ_MAX);
+    }
+    wanted.clone()
 }
 
 /// Adds an extent that is fetched on first use, and evicts the oldest ones beyond the limits.
@@ -163,8 +179,8 @@ fn register(
     pack: &str,
     range: Range<u64>,
     served: HashSet<u64>,
-) -> Data {
-    let data = Data::default();
+) -> DataCell {
+    let data = DataCell::default();
     let since = Instant::now();
     extents.push_back(Extent {
         pack: pack.to_owned(),

@@ -31,6 +31,8 @@ use crate::types::error::{Error, ErrorCode, damaged};
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A head that fails its checksum in this many reads is damaged in the store, and not in transit.
 const HEAD_READS: usize = 3;
+/// Maximum number of reads for one label. Each read shows how many more bytes the next one needs.
+const LABEL_READS: usize = 3;
 
 /// The result of reading a pack's label from the store.
 pub(super) enum StoredLabel {
@@ -41,18 +43,29 @@ pub(super) enum StoredLabel {
     Missing,
 }
 
+/// The differences between the store's listing and the index.
+#[derive(Default)]
+struct Listing {
+    /// The listed packs that are not indexed, with their lengths, sorted by name. The index takes
+    /// over these names, of which there may be a million.
+    unknown: Vec<(Arc<str>, u64)>,
+    /// The indexed packs that a full listing omits, or shows with another length.
+    unconfirmed: BTreeSet<String>,
+}
+
 impl PackBackend {
     /// Loads the index on first use. A writer also creates the head if it is missing, because
     /// checking a missing head costs more than revalidating a cached one.
     pub(super) async fn ready(&self) -> Result<()> {
         let open = || async {
             self.refresh(Refresh::AllPacks).await?;
-            let known = self.cached_head.lock().await.clone();
-            let lacks_head = known.is_some_and(|known| known.tag.is_none());
+            let cached = self.cached_head.lock().await.clone();
+            let lacks_head = cached.is_some_and(|cached| cached.tag.is_none());
             if lacks_head && self.limits.block.is_some() && !self.capabilities().read_only {
                 let head = encode(&Head::new())?;
                 // If another writer wins the race, its head is read on the next refresh.
-                self.pack_store.swap(None, head).await?;
+                let no_head = None;
+                self.pack_store.swap(no_head, head).await?;
             }
             Ok(())
         };
@@ -77,14 +90,14 @@ impl PackBackend {
     /// A damaged head counts as an empty one, on which all readers and writers agree. Deleted blocks
     /// are then live again until the next garbage collection.
     pub(super) async fn refresh_head(&self) -> Result<Arc<CachedHead>> {
-        let mut known = self.cached_head.lock().await;
+        let mut cached = self.cached_head.lock().await;
         for attempt in 1..=ATTEMPTS_MAX {
-            let cached_tag = known.as_ref().and_then(|known| known.tag.as_ref());
+            let cached_tag = cached.as_ref().and_then(|cached| cached.tag.as_ref());
             let mut is_damaged = false;
             let (mut head, tag) = match self.pack_store.head(cached_tag).await? {
                 HeadState::None => (Head::new(), None),
-                HeadState::Same => match known.as_ref() {
-                    Some(known) => return Ok(Arc::clone(known)),
+                HeadState::Same => match cached.as_ref() {
+                    Some(cached) => return Ok(Arc::clone(cached)),
                     None => continue,
                 },
                 HeadState::Is(bytes, _) if bytes.len() > HEAD_MAX => {
@@ -98,29 +111,31 @@ impl PackBackend {
                     is_damaged = true;
                     (Head::new(), Some(tag))
                 }
-                HeadState::Is(bytes, tag) => {
-                    let head = Head::decode(&bytes).map_err(|reason| match reason.code {
-                        ErrorCode::Usage => BackendError::new(
-                            ErrorKind::Unavailable,
-                            format!("{} is encrypted; add encrypt=1 to its URL", self.location()),
-                        ),
-                        _ => self.unusable_head(reason.problem()),
-                    });
-                    (head?, Some(tag))
-                }
+                HeadState::Is(bytes, tag) => (self.decode_head(&bytes)?, Some(tag)),
             };
 
             let is_last = attempt == ATTEMPTS_MAX;
-            let Some(dead) = self.read_dead(&mut head, known.as_deref(), is_last).await? else {
+            let Some(dead) = self.read_dead(&mut head, cached.as_deref(), is_last).await? else {
                 continue;
             };
             let retired = head.retired.keys().cloned().collect();
-            let current = known.insert(Arc::new(CachedHead { head, tag, dead, is_damaged }));
+            let current = cached.insert(Arc::new(CachedHead { head, tag, dead, is_damaged }));
             self.index.set_dead(&current.dead, retired);
             return Ok(Arc::clone(current));
         }
 
         Err(self.contended())
+    }
+
+    /// Parses a head whose checksum is correct.
+    fn decode_head(&self, bytes: &[u8]) -> Result<Head> {
+        Head::decode(bytes).map_err(|reason| match reason.code {
+            ErrorCode::Usage => {
+                let message = format!("{} is encrypted; add encrypt=1 to its URL", self.location());
+                BackendError::new(ErrorKind::Unavailable, message)
+            }
+            _ => self.unusable_head(reason.problem()),
+        })
     }
 
     /// Returns the dead positions of `head`. It reads only the dead lists that are new since the
@@ -155,7 +170,8 @@ impl PackBackend {
     }
 
     async fn read_dead_list(&self, name: &str) -> Result<Option<Bytes>> {
-        match self.pack_store.read(name, None).await {
+        let whole_object = None;
+        match self.pack_store.read(name, whole_object).await {
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(None),
             list => list,
         }
@@ -177,30 +193,7 @@ impl PackBackend {
         }
 
         let is_full_scan = scope == Refresh::AllPacks;
-        let newest = if is_full_scan { None } else { self.index.newest() };
-        let mut after = newest.as_deref().map(before).unwrap_or_default();
-
-        // The index takes over these names, of which there may be a million.
-        let mut unknown: Vec<(Arc<str>, u64)> = Vec::new();
-        let mut unconfirmed = BTreeSet::new();
-        loop {
-            let page = self.pack_store.list(&after, self.pack_store.page()).await?;
-            progress::report();
-            let is_last = page.len() < self.pack_store.page();
-            if is_full_scan {
-                unconfirmed.extend(self.index.unconfirmed(&after, &page, is_last));
-            }
-
-            let last = page.last().map(|(name, _)| name.clone());
-            let is_new = |(name, _): &(String, u64)| is_pack(name) && !self.index.is_known(name);
-            unknown.extend(page.into_iter().filter(is_new).map(|(name, len)| (name.into(), len)));
-            match last {
-                Some(last) if !is_last => after = last,
-                _ => break,
-            }
-        }
-
-        unknown.sort_unstable();
+        let Listing { mut unknown, unconfirmed } = self.list_packs(scope).await?;
         self.load_stored_index(&current.head, &unknown).await?;
         unknown.retain(|(name, _)| !self.index.is_known(name));
         self.load_labels(unknown).await?;
@@ -216,19 +209,50 @@ impl PackBackend {
         Ok(())
     }
 
+    /// Compares the part `scope` of the store's listing with the index.
+    async fn list_packs(&self, scope: Refresh) -> Result<Listing> {
+        let is_full_scan = scope == Refresh::AllPacks;
+        let newest = if is_full_scan { None } else { self.index.newest() };
+        let mut after = newest.as_deref().map(before).unwrap_or_default();
+
+        let mut listing = Listing::default();
+        loop {
+            let page = self.pack_store.list(&after, self.pack_store.page()).await?;
+            progress::report();
+            let is_last = page.len() < self.pack_store.page();
+            if is_full_scan {
+                listing.unconfirmed.extend(self.index.unconfirmed(&after, &page, is_last));
+            }
+
+            let last = page.last().map(|(name, _)| name.clone());
+            for (name, len) in page {
+                if is_pack(&name) && !self.index.is_known(&name) {
+                    listing.unknown.push((name.into(), len));
+                }
+            }
+            match last {
+                Some(last) if !is_last => after = last,
+                _ => break,
+            }
+        }
+
+        listing.unknown.sort_unstable();
+        Ok(listing)
+    }
+
     async fn load_labels(&self, packs: Vec<(Arc<str>, u64)>) -> Result<()> {
         let total = packs.len();
         let load = |(name, len): (Arc<str>, u64)| async move { self.load_pack(&name, len).await };
         let mut loads = stream::iter(packs).map(load).buffer_unordered(CONCURRENCY);
         let mut reported_at = Instant::now();
-        let mut done = 0;
+        let mut loaded = 0;
         while loads.try_next().await?.is_some() {
             progress::report();
-            done += 1;
+            loaded += 1;
             if reported_at.elapsed() >= REPORT_INTERVAL {
                 reported_at = Instant::now();
                 let location = self.location();
-                tracing::warn!("{location} has packs without an index; read {done} of {total}");
+                tracing::warn!("{location} has packs without an index; read {loaded} of {total}");
             }
         }
 
@@ -274,8 +298,8 @@ impl PackBackend {
             ErrorCode::Damaged => read_around_damage(&*self.pack_store, name, 0..len).await?,
             _ => None,
         };
-        let found = whole.map(|bytes| format.label_or_scan(self.id, &bytes));
-        let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
+        let scanned = whole.map(|bytes| format.label_or_scan(self.id, &bytes));
+        let label = scanned.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
         tracing::warn!(pack = name, why = %reason, found, "cannot read the pack label");
         Ok(label)
@@ -285,7 +309,7 @@ impl PackBackend {
     pub(super) async fn read_plain_label(&self, name: &str, len: u64) -> Result<StoredLabel> {
         let format = PackFormat::of(name);
         let mut wanted = format.label_read_len().min(len);
-        for _ in 0..3 {
+        for _ in 0..LABEL_READS {
             let part = match self.pack_store.read(name, Some(format.part(wanted, len))).await {
                 Ok(Some(part)) => part,
                 Ok(None) => return Ok(StoredLabel::Missing),

@@ -50,14 +50,14 @@ impl UnpackedBytes {
 
     /// Derives the count from the backend's own `usage`, if that has a figure. The figure includes
     /// the `packed` bytes.
-    pub fn note_usage(&self, usage: &Usage, packed: u64) {
+    pub fn record_usage(&self, usage: &Usage, packed: u64) {
         if let Some(used) = usage.used_bytes {
             let bytes = used.saturating_sub(packed);
             *self.count.lock() = Count { bytes, is_listed: true, is_current: true };
         }
     }
 
-    pub fn note_deletion(&self) {
+    pub fn record_deletion(&self) {
         self.count.lock().is_current = false;
     }
 
@@ -72,7 +72,7 @@ impl UnpackedBytes {
     /// Lists the blocks of `backend`, unless the count is right or the backend has its own.
     pub async fn recount(&self, backend: &dyn Backend, packed: u64) -> Result<(), BackendError> {
         if !self.count.lock().is_current {
-            self.note_usage(&backend.usage().await?, packed);
+            self.record_usage(&backend.usage().await?, packed);
         }
 
         let before = *self.count.lock();

@@ -67,7 +67,7 @@ fn gcs_verdict(request: &Parts, body: &[u8], response: &[u8]) -> Option<bool> {
     Some(object["md5Hash"].as_str()? == md5(data))
 }
 
-/// What the responses of one store have shown about its support for upload checksums.
+/// One store's support for upload checksums, as far as its responses have shown it.
 #[derive(Debug, Default)]
 pub(crate) struct Checksums {
     /// Set once the store has confirmed the checksum of an upload.

@@ -31,13 +31,21 @@ const LAST_RENEWAL: &str = "tmp/lock-renewal";
 const CLOCK_SKEW: Duration = Duration::from_mins(16);
 const NEEDS_LOCK: &str = "lock= needs a bucket with Object Lock enabled";
 const CONCURRENCY: usize = 8;
+/// The pause before the second attempt to renew an object.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 fn unix_time(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
-fn now_s() -> u64 {
+fn unix_seconds_now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// Returns whether the listing shows that an object was last written before `time`.
+fn was_written_before(entry: &Entry, time: SystemTime) -> bool {
+    let written = entry.metadata().last_modified();
+    written.is_some_and(|written| SystemTime::from(written.into_inner()) < time)
 }
 
 /// The record of the last renewal, stored as JSON in [`LAST_RENEWAL`]. Times are Unix seconds.
@@ -94,7 +102,7 @@ pub(super) async fn read_record(operator: &Operator, location: &str) -> Result<O
     };
     let is_plausible = |record: &Renewed| {
         LOCK_PERIODS.contains(&Duration::from_secs(record.period))
-            && record.started <= now_s() + CLOCK_SKEW.as_secs()
+            && record.started <= unix_seconds_now() + CLOCK_SKEW.as_secs()
     };
     Ok(record.filter(is_plausible))
 }
@@ -120,7 +128,7 @@ impl ObjectLock {
     pub async fn test(&self) -> Result<()> {
         let key = format!("{SCRATCH}lock-test-{}", Uuid::new_v4());
         let fail = |error| explain(&self.location, "test Object Lock in", error);
-        let until = unix_time(now_s()) + CLOCK_SKEW + Duration::from_mins(4);
+        let until = unix_time(unix_seconds_now()) + CLOCK_SKEW + Duration::from_mins(4);
         let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
             let is_rejected = status_of(&error) == Some(400);
             // `explain` gives the hint itself if the store names Object Lock.
@@ -203,7 +211,7 @@ impl ObjectLock {
     /// Like [`Self::renew`], given the record of the last renewal.
     async fn renew_after(&self, last: Option<Renewed>) -> Result<Renewed> {
         self.test().await?;
-        let now = now_s();
+        let now = unix_seconds_now();
         let period = self.transport.lock.period.as_secs();
         let mut renewal = Renewed {
             started: now,
@@ -241,17 +249,12 @@ impl ObjectLock {
         let count = &AtomicU64::new(0);
         let renew = |entry: Entry| async move {
             let key = entry.path();
-            let written = entry.metadata().last_modified();
             if key.starts_with(SCRATCH) || key.ends_with('/') {
                 return Ok(());
             }
 
             count.fetch_add(1, Ordering::Relaxed);
-            let written = written.map(|time| SystemTime::from(time.into_inner()));
-            if let Some(written) = written
-                && let Some(since) = since
-                && written < since
-            {
+            if since.is_some_and(|since| was_written_before(&entry, since)) {
                 return Ok(());
             }
 
@@ -259,7 +262,7 @@ impl ObjectLock {
             if self.renew_object(key).await.is_ok() {
                 return Ok(());
             }
-            tokio::time::sleep(Duration::from_secs(2)).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             self.renew_object(key).await
         };
         entries.try_for_each_concurrent(CONCURRENCY, renew).await?;
@@ -268,7 +271,7 @@ impl ObjectLock {
 
     async fn renew_object(&self, key: &str) -> opendal::Result<()> {
         let transport = &self.transport;
-        let until = retain_until(unix_time(now_s()), transport.lock.period);
+        let until = retain_until(unix_time(unix_seconds_now()), transport.lock.period);
         let Err(error) = transport.set_retention(key, until).await else { return Ok(()) };
         match status_of(&error) {
             // The object was deleted after the listing.

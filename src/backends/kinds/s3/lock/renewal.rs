@@ -52,8 +52,13 @@ impl State {
 /// The [`Extension`] of an S3 backend with `lock=`, which keeps its locks renewed.
 pub(crate) struct Renewal {
     state: Arc<State>,
-    /// When the latest background task started, and the handle that aborts it.
-    last_check: Mutex<Option<(Instant, AbortHandle)>>,
+    last_check: Mutex<Option<Check>>,
+}
+
+/// A background task that renews the locks if they are due.
+struct Check {
+    started: Instant,
+    task: AbortHandle,
 }
 
 impl Renewal {
@@ -70,8 +75,8 @@ impl Renewal {
 
 impl Drop for Renewal {
     fn drop(&mut self) {
-        if let Some((_, task)) = self.last_check.get_mut() {
-            task.abort();
+        if let Some(check) = self.last_check.get_mut() {
+            check.task.abort();
         }
     }
 }
@@ -82,16 +87,16 @@ impl Extension for Renewal {
     /// every probe interval even while it is idle, so it serves as the timer.
     async fn space(&self, _: &OperationContext) -> opendal::Result<Space> {
         let mut last = self.last_check.lock();
-        let is_due = last
-            .as_ref()
-            .is_none_or(|(started, task)| task.is_finished() && started.elapsed() > CHECK_INTERVAL);
+        let is_due = last.as_ref().is_none_or(|check| {
+            check.task.is_finished() && check.started.elapsed() > CHECK_INTERVAL
+        });
         if is_due {
             let state = Arc::clone(&self.state);
             let task = tokio::spawn(with_request_rate(request_rate(), async move {
                 let failure = state.renew_if_due().await.err().map(|error| error.message);
                 state.lock.transport.inner.notices.set(Topic::LockRenewal, failure);
             }));
-            *last = Some((Instant::now(), task.abort_handle()));
+            *last = Some(Check { started: Instant::now(), task: task.abort_handle() });
         }
 
         Ok(Space::UNKNOWN)

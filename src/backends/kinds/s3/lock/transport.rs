@@ -39,7 +39,7 @@ pub(super) fn retain_until(time: SystemTime, period: Duration) -> SystemTime {
     time + period + period / 4
 }
 
-fn date(time: SystemTime) -> String {
+fn format_date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
@@ -86,12 +86,13 @@ impl LockingTransport {
 
     fn lock_headers(&self, until: SystemTime) -> Result<HeaderMap> {
         let mut headers = HeaderMap::new();
-        let until = HeaderValue::try_from(date(until)).map_err(unsent)?;
+        let until = HeaderValue::try_from(format_date(until)).map_err(unsent)?;
         headers.insert("x-amz-object-lock-retain-until-date", until);
         headers.insert("x-amz-object-lock-mode", HeaderValue::from_static(self.lock.mode));
         Ok(headers)
     }
 
+    /// Sends a request for the object `key`, and reads the whole response.
     async fn send(
         &self,
         method: Method,
@@ -99,14 +100,14 @@ impl LockingTransport {
         query: &str,
         headers: HeaderMap,
         body: String,
-    ) -> Result<(HeaderMap, Buffer)> {
+    ) -> Result<Response<Buffer>> {
         let url = format!("{}{}{query}", self.root, percent_encode_path(key));
         let request = Request::builder().method(method).uri(url).header(CONTENT_LENGTH, body.len());
         let mut request = request.body(Buffer::from(body)).map_err(unsent)?;
         request.headers_mut().extend(headers);
         in_time(Box::pin(async {
-            let (response, mut body) = self.fetch(request).await?.into_parts();
-            Ok((response.headers, body.to_buffer().await?))
+            let (parts, mut body) = self.fetch(request).await?.into_parts();
+            Ok(Response::from_parts(parts, body.to_buffer().await?))
         }))
         .await
     }
@@ -118,9 +119,10 @@ impl LockingTransport {
         text: &str,
         until: SystemTime,
     ) -> Result<Option<String>> {
-        let (headers, _) =
+        let response =
             self.send(Method::PUT, key, "", self.lock_headers(until)?, text.into()).await?;
-        Ok(headers.get("x-amz-version-id").and_then(|id| id.to_str().ok()).map(str::to_owned))
+        let version = response.headers().get("x-amz-version-id");
+        Ok(version.and_then(|id| id.to_str().ok()).map(str::to_owned))
     }
 
     pub(super) async fn set_retention(&self, key: &str, until: SystemTime) -> Result<()> {
@@ -128,16 +130,16 @@ impl LockingTransport {
             "<Retention xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Mode>{}</Mode>\
              <RetainUntilDate>{}</RetainUntilDate></Retention>",
             self.lock.mode,
-            date(until)
+            format_date(until)
         );
         self.send(Method::PUT, key, "?retention", HeaderMap::new(), body).await.map(drop)
     }
 
     /// Returns the end of an object's lock, if the response has one.
     pub(super) async fn retention(&self, key: &str) -> Result<Option<SystemTime>> {
-        let (_, body) =
+        let response =
             self.send(Method::GET, key, "?retention", HeaderMap::new(), String::new()).await?;
-        let until = element(&String::from_utf8_lossy(&body.to_vec()), "RetainUntilDate");
+        let until = element(&String::from_utf8_lossy(&response.body().to_vec()), "RetainUntilDate");
         Ok(until.and_then(|text| humantime::parse_rfc3339(&text).ok()))
     }
 
@@ -166,7 +168,8 @@ impl HttpTransport for LockingTransport {
             }
         }
 
-        self.signer.sign(&mut parts, None).await.map_err(unsent)?;
+        let expires_in = None;
+        self.signer.sign(&mut parts, expires_in).await.map_err(unsent)?;
         parts.headers.remove(HOST);
         self.inner.fetch(Request::from_parts(parts, body)).await
     }

@@ -1,5 +1,8 @@
 //! Implements [`Backend`] for [`PackBackend`]: routes each call to the packs, to the inner backend,
 //! or to both.
+//!
+//! A lookup tries the indexed packs first, then the inner backend, and finally the packs that other
+//! writers have added since the last refresh. Names and the journal always go to the inner backend.
 
 use std::any::Any;
 use std::ops::Range;
@@ -28,6 +31,33 @@ use crate::types::{Block, Cid, cid};
 /// Cursor prefixes. A listing covers packed blocks first, then the inner backend.
 const IN_PACKS: char = 'p';
 const IN_BLOCKS: char = 'b';
+/// Maximum number of blocks in a listing page, regardless of the requested limit.
+const PAGE_MAX: usize = 10_000;
+
+fn presence_at(location: Option<BlockLocation>) -> Presence {
+    location.map_or(Presence::Absent, |location| Presence::Present(location.len.into()))
+}
+
+fn absent_indices(presences: &[Presence]) -> Vec<usize> {
+    (0..presences.len()).filter(|index| presences[*index] == Presence::Absent).collect()
+}
+
+impl PackBackend {
+    /// Lists the packed blocks that follow `last`. Returns `None` if there are none.
+    fn list_packed(&self, last: Option<&Cid>, limit: usize) -> Result<Option<ListPage>> {
+        let blocks = self.index.page(last, limit).map_err(|error| index_error(&error))?;
+        let Some((id, _)) = blocks.last() else { return Ok(None) };
+        let next = if blocks.len() == limit { format!("{IN_PACKS}{id}") } else { IN_BLOCKS.into() };
+        Ok(Some(ListPage { blocks, next: Some(next) }))
+    }
+
+    /// Lists the inner backend from its own cursor `from`.
+    async fn list_unpacked(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
+        let mut page = self.inner.list(from, limit).await?;
+        page.next = page.next.map(|next| format!("{IN_BLOCKS}{next}"));
+        Ok(page)
+    }
+}
 
 #[async_trait]
 impl Backend for PackBackend {
@@ -150,39 +180,30 @@ impl Backend for PackBackend {
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.ready_for_lookups().await?;
-        let presence_at = |location: Option<BlockLocation>| {
-            location.map_or(Presence::Absent, |location| Presence::Present(location.len.into()))
-        };
-        let mut found: Vec<Presence> =
-            self.locate(cids).await?.into_iter().map(presence_at).collect();
-        let find_absent = |found: &[Presence]| -> Vec<usize> {
-            let find_absent =
-                found.iter().enumerate().filter(|(_, presence)| **presence == Presence::Absent);
-            find_absent.map(|(index, _)| index).collect()
-        };
-        let absent_indices = find_absent(&found);
-        if absent_indices.is_empty() {
-            return Ok(found);
+        let mut presences: Vec<_> = self.locate(cids).await?.into_iter().map(presence_at).collect();
+        let absent = absent_indices(&presences);
+        if absent.is_empty() {
+            return Ok(presences);
         }
 
-        let requests: Vec<Cid> = absent_indices.iter().map(|index| cids[*index]).collect();
-        for (index, response) in absent_indices.iter().zip(self.inner.presence(&requests).await?) {
-            found[*index] = response;
+        let unpacked: Vec<Cid> = absent.iter().map(|index| cids[*index]).collect();
+        for (index, presence) in absent.iter().zip(self.inner.presence(&unpacked).await?) {
+            presences[*index] = presence;
         }
 
-        let absent_indices = find_absent(&found);
-        if absent_indices.is_empty() {
-            return Ok(found);
+        let absent = absent_indices(&presences);
+        if absent.is_empty() {
+            return Ok(presences);
         }
 
         // The missing blocks may be in another writer's packs.
         self.ready().await?;
         self.refresh(Refresh::RecentPacks).await?;
-        let requests: Vec<Cid> = absent_indices.iter().map(|index| cids[*index]).collect();
-        for (index, location) in absent_indices.iter().zip(self.locate(&requests).await?) {
-            found[*index] = presence_at(location);
+        let missing: Vec<Cid> = absent.iter().map(|index| cids[*index]).collect();
+        for (index, location) in absent.iter().zip(self.locate(&missing).await?) {
+            presences[*index] = presence_at(location);
         }
-        Ok(found)
+        Ok(presences)
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
@@ -201,7 +222,7 @@ impl Backend for PackBackend {
         self.inner.delete_many(cids).await?;
         self.ready().await?;
         if cids.iter().any(|cid| self.pack_of(cid).is_none_or(|pack| is_second(&pack))) {
-            self.unpacked.note_deletion();
+            self.unpacked.record_deletion();
         }
         self.refresh(Refresh::RecentPacks).await?;
         self.mark_dead(cids).await
@@ -209,37 +230,28 @@ impl Backend for PackBackend {
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         self.ready().await?;
-        let limit = limit.clamp(1, 10_000);
-        let invalid_cursor = |text: &str| check::invalid_cursor(text);
-        let mut chars = from.unwrap_or_default().chars();
-        let section = chars.next();
-        let rest = chars.as_str();
-        if from.is_none() || section == Some(IN_PACKS) {
-            if from.is_none() {
-                self.refresh(Refresh::AllPacks).await?;
-            }
-
-            let last: Option<Cid> = match section {
-                None => None,
-                Some(_) => Some(rest.parse().map_err(|_| invalid_cursor(rest))?),
-            };
-            let blocks =
-                self.index.page(last.as_ref(), limit).map_err(|error| index_error(&error))?;
-            if blocks.len() == limit {
-                let next = blocks.last().map(|(id, _)| format!("{IN_PACKS}{id}"));
-                return Ok(ListPage { blocks, next });
-            }
-            if !blocks.is_empty() {
-                return Ok(ListPage { blocks, next: Some(IN_BLOCKS.into()) });
-            }
-        } else if section != Some(IN_BLOCKS) {
-            return Err(invalid_cursor(from.unwrap_or_default()));
+        let limit = limit.clamp(1, PAGE_MAX);
+        if from.is_none() {
+            self.refresh(Refresh::AllPacks).await?;
         }
 
-        let inner = Some(rest).filter(|rest| section == Some(IN_BLOCKS) && !rest.is_empty());
-        let mut page = self.inner.list(inner, limit).await?;
-        page.next = page.next.map(|next| format!("{IN_BLOCKS}{next}"));
-        Ok(page)
+        let last_packed: Option<Cid> = match from {
+            None => None,
+            Some(cursor) => {
+                if let Some(inner) = cursor.strip_prefix(IN_BLOCKS) {
+                    return self.list_unpacked((!inner.is_empty()).then_some(inner), limit).await;
+                }
+                let last =
+                    cursor.strip_prefix(IN_PACKS).ok_or_else(|| check::invalid_cursor(cursor))?;
+                Some(last.parse().map_err(|_| check::invalid_cursor(last))?)
+            }
+        };
+        if let Some(page) = self.list_packed(last_packed.as_ref(), limit)? {
+            return Ok(page);
+        }
+
+        let first_page = None;
+        self.list_unpacked(first_page, limit).await
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
@@ -257,7 +269,7 @@ impl Backend for PackBackend {
     async fn usage(&self) -> Result<Usage> {
         self.ready_for_lookups().await?;
         let usage = self.inner.usage().await?;
-        self.unpacked.note_usage(&usage, self.index.bytes());
+        self.unpacked.record_usage(&usage, self.index.bytes());
         self.unpacked.save();
         Ok(usage)
     }
@@ -289,22 +301,22 @@ impl Backend for PackBackend {
     }
 
     fn needs_maintenance(&self) -> bool {
-        let known = self.cached_head.try_lock().ok().and_then(|known| known.clone());
-        let is_due = |known: Arc<CachedHead>| {
-            known.is_damaged
-                || known.head.has_expired_packs()
-                || self.is_stored_index_due(&known.head)
+        let cached = self.cached_head.try_lock().ok().and_then(|cached| cached.clone());
+        let is_due = |cached: Arc<CachedHead>| {
+            cached.is_damaged
+                || cached.head.has_expired_packs()
+                || self.is_stored_index_due(&cached.head)
         };
         let is_resumed = self.resumed.as_ref().is_some_and(OnceCell::initialized);
         (self.opened.initialized() || is_resumed)
             && !self.capabilities().read_only
-            && known.is_some_and(is_due)
+            && cached.is_some_and(is_due)
     }
 
     async fn maintain(&self) -> Result<()> {
         let _compacting = self.compacting.lock().await;
         self.ready().await?;
-        if self.cached_head.lock().await.as_ref().is_some_and(|known| known.is_damaged) {
+        if self.cached_head.lock().await.as_ref().is_some_and(|cached| cached.is_damaged) {
             self.replace_damaged_head().await?;
         }
         self.delete_retired().await?;
@@ -337,8 +349,8 @@ impl Backend for PackBackend {
                 self.ready_for_lookups().await?;
             }
 
-            let found = self.index.find(cid).map_err(|error| index_error(&error))?;
-            if let Some(location) = found.filter(|location| location.len as usize <= BLOCK_MAX)
+            let indexed = self.index.find(cid).map_err(|error| index_error(&error))?;
+            if let Some(location) = indexed.filter(|location| location.len as usize <= BLOCK_MAX)
                 && let Some(len) = self.index.length(&location.pack)
             {
                 // The decoder cuts a range at the end of the content.
@@ -347,7 +359,8 @@ impl Backend for PackBackend {
             }
         }
 
-        self.get(cid, None).await
+        let whole_block = None;
+        self.get(cid, whole_block).await
     }
 
     fn confirms_checksums(&self) -> bool {

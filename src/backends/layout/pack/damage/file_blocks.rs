@@ -55,20 +55,23 @@ impl FileBlocks {
     }
 }
 
-/// A union-find structure. Each index points to an earlier one of its set, or to itself.
-struct DisjointSets(Vec<usize>);
+/// A union-find structure over indices.
+struct DisjointSets {
+    /// For each index, an earlier one of its set, or the index itself.
+    parents: Vec<usize>,
+}
 
 impl DisjointSets {
     fn new(len: usize) -> Self {
-        Self((0..len).collect())
+        Self { parents: (0..len).collect() }
     }
 
     /// Returns the lowest index in the set of `index`.
     fn first_of(&mut self, mut index: usize) -> usize {
-        while self.0[index] != index {
+        while self.parents[index] != index {
             // Skipping a step keeps the paths short.
-            self.0[index] = self.0[self.0[index]];
-            index = self.0[index];
+            self.parents[index] = self.parents[self.parents[index]];
+            index = self.parents[index];
         }
         index
     }
@@ -76,6 +79,6 @@ impl DisjointSets {
     fn join(&mut self, first: usize, second: usize) {
         let first = self.first_of(first);
         let second = self.first_of(second);
-        self.0[first.max(second)] = first.min(second);
+        self.parents[first.max(second)] = first.min(second);
     }
 }

@@ -5,8 +5,8 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::car::scan_sections;
-use crate::backends::layout::pack::label::{BLOCKS_MAX, Row, lost};
+use crate::backends::layout::pack::car::{Sections, scan_sections};
+use crate::backends::layout::pack::label::{BLOCKS_MAX, lost};
 use crate::backends::layout::pack::store::PackStore;
 use crate::content::car::{V2_DATA_OFFSET, read_index};
 use crate::runtime::progress;
@@ -56,9 +56,9 @@ pub(in crate::backends::layout::pack) async fn read_around_damage(
     Ok(Some(whole.into()))
 }
 
-/// Returns a row for each section that the index at the end of a CAR names, and where that index
+/// Returns the sections that the index at the end of a CAR names, which end where that index
 /// starts. Unlike a walk, this continues after a section whose length is lost.
-pub(in crate::backends::layout::pack) fn rows_by_index(bytes: &[u8]) -> Option<(Vec<Row>, usize)> {
+pub(in crate::backends::layout::pack) fn rows_by_index(bytes: &[u8]) -> Option<Sections> {
     // The header that has the position of the index may be lost too.
     let starts = (bytes.len().saturating_sub(INDEX_BYTES_MAX)..bytes.len()).rev();
     let (offsets, end) = starts
@@ -69,10 +69,10 @@ pub(in crate::backends::layout::pack) fn rows_by_index(bytes: &[u8]) -> Option<(
 
     let ends = offsets.iter().copied().skip(1).chain([end]);
     let rows = offsets.iter().zip(ends).map(|(&start, end)| {
-        let (rows, _) = scan_sections(&bytes[..end], start..end);
+        let rows = scan_sections(&bytes[..end], start..end).rows;
         rows.first().copied().unwrap_or_else(|| lost(start as u64))
     });
-    Some((rows.collect(), end))
+    Some(Sections { rows: rows.collect(), end: end as u64 })
 }
 
 /// Returns the sorted offsets in `index`, if it is an index of sections that start before `end`.

@@ -13,6 +13,7 @@ use crate::backends::kind_named;
 use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, Refresh, index_error};
 use crate::backends::layout::pack::head::Positions;
 use crate::backends::layout::pack::index::{BlockLocation, Index};
+use crate::backends::layout::pack::label::NamedPack;
 use crate::backends::layout::pack::name::{as_second, is_second};
 use crate::backends::layout::second_copies::{Copies, ScrubStep, SecondCopies};
 use crate::types::{Block, Cid};
@@ -81,9 +82,10 @@ impl PackBackend {
     }
 
     async fn inspect_indexed(&self, cid: &Cid) -> Result<Inspection> {
+        let whole_block = None;
         let mut inspection = Inspection::default();
         for location in self.index.find_all(cid).map_err(|error| index_error(&error))? {
-            match verify(cid, || self.read_at(cid, &location, None)).await? {
+            match verify(cid, || self.read_at(cid, &location, whole_block)).await? {
                 CopyState::Intact(data) => {
                     inspection.intact = Some(data);
                     inspection.has_second |= is_second(&location.pack);
@@ -97,7 +99,8 @@ impl PackBackend {
             return Ok(inspection);
         }
 
-        match verify(cid, || async { self.inner.get(cid, None).await.map(Some) }).await? {
+        let read_unpacked = || async { self.inner.get(cid, whole_block.cloned()).await.map(Some) };
+        match verify(cid, read_unpacked).await? {
             CopyState::Intact(data) => {
                 inspection.intact = Some(data);
                 inspection.has_first = true;
@@ -144,7 +147,7 @@ impl SecondCopies for PackBackend {
     async fn put_second_copies(&self, blocks: &[Block]) -> Result<()> {
         self.ready_for_lookups().await?;
         for part in self.split_into_packs(blocks.to_vec()) {
-            let (name, sealed) = self.seal(self.limits.form, part).await?;
+            let NamedPack { name, sealed } = self.seal(self.limits.form, part).await?;
             self.upload(&as_second(&name), &sealed).await?;
         }
         Ok(())

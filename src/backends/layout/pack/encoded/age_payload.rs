@@ -48,7 +48,7 @@ impl<'k, K: ?Sized> KeyRecorder<'k, K> {
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, start.last_chunk::<NONCE_BYTES>()?);
         let secret = salt.extract(&self.file_key.get()?);
         let key = secret.expand(&[b"payload"], &aead::CHACHA20_POLY1305).ok()?;
-        Some(ChunkCipher(aead::LessSafeKey::new(key.into())))
+        Some(ChunkCipher { key: aead::LessSafeKey::new(key.into()) })
     }
 }
 
@@ -73,20 +73,36 @@ impl age::Recipient for KeyRecorder<'_, Recipient> {
 }
 
 /// Encrypts and decrypts the chunks of one file with its payload key.
-pub(super) struct ChunkCipher(aead::LessSafeKey);
+pub(super) struct ChunkCipher {
+    key: aead::LessSafeKey,
+}
+
+/// The result of authenticating a file's header.
+pub(super) struct OpenedHeader {
+    pub cipher: ChunkCipher,
+    /// The offset of the first chunk.
+    payload_start: u64,
+}
+
+/// A file that was opened from the copy of its header.
+pub(super) struct OpenedSuffix {
+    pub payload: Payload,
+    /// The plaintext of the whole chunks in the suffix.
+    pub plaintext: Bytes,
+}
 
 impl ChunkCipher {
-    /// Authenticates the header in `prefix`. Returns the cipher, and the offset of the first chunk.
+    /// Authenticates the header in `prefix`, and derives the payload key.
     pub fn of_header(
         prefix: &[u8],
         identities: &[Identity],
-    ) -> Result<(Self, u64), age::DecryptError> {
+    ) -> Result<OpenedHeader, age::DecryptError> {
         let recorder = KeyRecorder::new(identities);
         let mut rest = prefix;
         age::Decryptor::new_buffered(&mut rest)?.decrypt(std::iter::once(&recorder as _))?;
         let start = &prefix[..prefix.len() - rest.len()];
         let cipher = recorder.cipher(start).ok_or(age::DecryptError::InvalidHeader)?;
-        Ok((cipher, start.len() as u64))
+        Ok(OpenedHeader { cipher, payload_start: start.len() as u64 })
     }
 
     fn nonce(number: u64, is_last: bool) -> aead::Nonce {
@@ -99,13 +115,14 @@ impl ChunkCipher {
     /// Encrypts a chunk in place, and returns its tag.
     pub fn seal(&self, number: u64, is_last: bool, chunk: &mut [u8]) -> io::Result<aead::Tag> {
         let nonce = Self::nonce(number, is_last);
-        let tag = self.0.seal_in_place_separate_tag(nonce, aead::Aad::empty(), chunk);
+        let tag = self.key.seal_in_place_separate_tag(nonce, aead::Aad::empty(), chunk);
         tag.map_err(|_| io::Error::other("cannot encrypt"))
     }
 
     /// Decrypts a stored chunk in place, and returns the length of its plaintext.
     pub fn open(&self, number: u64, is_last: bool, chunk: &mut [u8]) -> Result<usize> {
-        let opened = self.0.open_in_place(Self::nonce(number, is_last), aead::Aad::empty(), chunk);
+        let opened =
+            self.key.open_in_place(Self::nonce(number, is_last), aead::Aad::empty(), chunk);
         opened
             .map(|plain| plain.len())
             .map_err(|_| damaged(format!("chunk {number} fails authentication")))
@@ -171,7 +188,8 @@ impl NewFile {
         // allow forgeries, so this one must never be stored.
         let mut scratch = vec![0; header_start];
         scratch.extend_from_slice(&self.start);
-        let _unused_tag = self.cipher.seal(number as u64, true, &mut scratch)?;
+        let is_last = true;
+        let _unused_tag = self.cipher.seal(number as u64, is_last, &mut scratch)?;
         last_chunk[header_start..].copy_from_slice(&scratch[header_start..]);
         Ok(())
     }
@@ -214,18 +232,17 @@ pub(crate) struct Payload {
 impl Payload {
     /// Opens a file of `len` bytes from its `prefix`.
     pub fn open(prefix: &[u8], len: u64, identities: &[Identity]) -> Result<Self> {
-        let (cipher, start) = ChunkCipher::of_header(prefix, identities)
+        let OpenedHeader { cipher, payload_start } = ChunkCipher::of_header(prefix, identities)
             .map_err(|error| damaged(format!("its header cannot be decrypted: {error}")))?;
-        Ok(Self { cipher, stored: start..len })
+        Ok(Self { cipher, stored: payload_start..len })
     }
 
-    /// Opens a file of `len` bytes from the copy of the header in its `suffix`. Also returns the
-    /// plaintext of the whole chunks in `suffix`.
+    /// Opens a file of `len` bytes from the copy of the header in its `suffix`.
     pub(super) fn open_from_end(
         suffix: &[u8],
         len: u64,
         identities: &[Identity],
-    ) -> Result<(Self, Bytes)> {
+    ) -> Result<OpenedSuffix> {
         let mut starts = suffix.len().saturating_sub(HEADER_BYTES + TAG_BYTES)..suffix.len();
         let header_start =
             starts.rfind(|header_start| suffix[*header_start..].starts_with(FIRST_LINE));
@@ -239,7 +256,7 @@ impl Payload {
         let range = first.max(has_several.into()) * CHUNK..len;
         let skipped = (payload.stored_range(&range).start - suffix_start) as usize;
         let plaintext = payload.decrypt(&range, &suffix[skipped..])?;
-        Ok((payload, plaintext))
+        Ok(OpenedSuffix { payload, plaintext })
     }
 
     /// Returns the stored range of the chunks that hold `range`, cut at the end of the file.
@@ -249,12 +266,16 @@ impl Payload {
         offset_of(range.start / CHUNK)..offset_of(range.end.div_ceil(CHUNK))
     }
 
+    fn is_last_chunk(&self, number: u64) -> bool {
+        self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end
+    }
+
     /// Decrypts the stored chunk that holds `offset`, and returns its bytes from there on. Damage
     /// changes only the bytes that it hit, and the caller must detect it.
     pub fn decrypt_unauthenticated<'c>(&self, offset: u64, chunk: &'c mut [u8]) -> &'c [u8] {
         let number = offset / CHUNK;
         let len = chunk.len();
-        let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
+        let is_last = self.is_last_chunk(number);
 
         // A truncated file ends with a chunk that is not the last, which then reads as garbage.
         let data = &mut chunk[..len.saturating_sub(TAG_BYTES)];
@@ -270,7 +291,7 @@ impl Payload {
     pub fn decrypt(&self, range: &Range<u64>, chunks: &[u8]) -> Result<Bytes> {
         let mut out = Buffer::with_capacity(chunks.len());
         for (number, chunk) in (range.start / CHUNK..).zip(chunks.chunks(STORED_CHUNK as usize)) {
-            let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
+            let is_last = self.is_last_chunk(number);
             let chunk_start = out.len();
             out.extend_from_slice(chunk);
             let len = self.cipher.open(number, is_last, &mut out[chunk_start..])?;

@@ -83,7 +83,7 @@ pub(crate) struct Reader<R> {
 impl<R: BufRead> Reader<R> {
     pub fn new(mut input: R, identities: &[Identity]) -> Result<Self, age::DecryptError> {
         let header = read_header(&mut input)?.ok_or(age::DecryptError::InvalidHeader)?;
-        let (cipher, _) = ChunkCipher::of_header(&header, identities)?;
+        let cipher = ChunkCipher::of_header(&header, identities)?.cipher;
         Ok(Self { input, cipher, chunk: Cursor::default(), number: 0, has_ended: false })
     }
 

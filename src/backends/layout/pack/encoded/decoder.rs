@@ -14,13 +14,13 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::age_payload::{CHUNK, Identity, PREFIX_BYTES, Payload, STORED_CHUNK};
+use super::age_payload::{CHUNK, Identity, OpenedSuffix, PREFIX_BYTES, Payload, STORED_CHUNK};
 use super::encoding::Encoding;
 use super::frames::{Frame, Table, with_checksum};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::car;
 use crate::backends::layout::pack::damage::salvage::read_around_damage;
-use crate::backends::layout::pack::label::{Label, Read, lost};
+use crate::backends::layout::pack::label::{DecodedPack, Label, Read, lost};
 use crate::backends::layout::pack::name::{key_of, spare_name};
 use crate::backends::layout::pack::store::PackStore;
 use crate::runtime::buffers;
@@ -28,11 +28,19 @@ use crate::types::error::{Result, damaged};
 
 /// Maximum number of cached frame tables. Each takes a few kilobytes.
 const CACHED_TABLES: usize = 512;
-/// How long a cached table is reused. The time is short, so that verification notices a damaged
-/// header.
+/// The lifetime of a cached table. It is short, so that verification notices a damaged header.
 const TABLE_TTL: Duration = Duration::from_secs(10);
 /// The size of a read at the end of a pack that covers the copies of the header and the table.
 const SUFFIX_BYTES: u64 = 2 * STORED_CHUNK;
+
+/// The extent of consecutive frames.
+#[derive(Default)]
+struct Span {
+    /// The range of the CAR that the frames hold.
+    content: Range<u64>,
+    /// The range of the zstd stream that they occupy.
+    stream: Range<u64>,
+}
 
 /// The frame table of a pack, and its payload key if it is encrypted.
 struct OpenPack {
@@ -48,7 +56,7 @@ impl OpenPack {
         let payload = keys.map(|keys| Payload::open(prefix, len, keys)).transpose()?;
         let Table { frames, has_copy } = match &payload {
             Some(payload) => {
-                let chunk = part(prefix, &payload.stored_range(&(0..CHUNK)));
+                let chunk = clamped_slice(prefix, &payload.stored_range(&(0..CHUNK)));
                 Table::parse(&payload.decrypt(&(0..CHUNK), chunk)?)
             }
             None => Table::parse(prefix),
@@ -58,10 +66,14 @@ impl OpenPack {
 
     /// Uses the copies of the header and the table in the pack's `suffix`.
     fn from_end(suffix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self> {
-        let opened = keys.map(|keys| Payload::open_from_end(suffix, len, keys)).transpose()?;
-        let (payload, plaintext) = opened.unzip();
-        let Table { frames, has_copy } = Table::find_copy(plaintext.as_deref().unwrap_or(suffix))?;
-        Ok(Self { frames, has_copy, payload, len })
+        let Some(keys) = keys else {
+            let Table { frames, has_copy } = Table::find_copy(suffix)?;
+            return Ok(Self { frames, has_copy, payload: None, len });
+        };
+
+        let OpenedSuffix { payload, plaintext } = Payload::open_from_end(suffix, len, keys)?;
+        let Table { frames, has_copy } = Table::find_copy(&plaintext)?;
+        Ok(Self { frames, has_copy, payload: Some(payload), len })
     }
 
     /// Returns whether several frames of blocks depend on a table that has neither a checksum nor
@@ -77,17 +89,19 @@ impl OpenPack {
         first..self.frames.partition_point(|frame| frame.content.start < range.end).max(first)
     }
 
-    /// Returns the ranges of the CAR and of the zstd stream that consecutive frames span.
-    fn spans(&self, numbers: &Range<usize>) -> (Range<u64>, Range<u64>) {
+    /// Returns the extent of consecutive frames, which is empty if there are none.
+    fn span(&self, numbers: &Range<usize>) -> Span {
         let frames = &self.frames[numbers.clone()];
-        let (Some(first), Some(last)) = (frames.first(), frames.last()) else {
-            return (0..0, 0..0);
-        };
-        (first.content.start..last.content.end, first.stream.start..last.stream.end)
+        let Some(first) = frames.first() else { return Span::default() };
+        let last = &frames[frames.len() - 1];
+        Span {
+            content: first.content.start..last.content.end,
+            stream: first.stream.start..last.stream.end,
+        }
     }
 
     fn stored_range(&self, numbers: &Range<usize>) -> Range<u64> {
-        let (_, stream) = self.spans(numbers);
+        let stream = self.span(numbers).stream;
         match &self.payload {
             Some(payload) => payload.stored_range(&stream),
             None => stream.start.min(self.len)..stream.end.min(self.len),
@@ -96,7 +110,7 @@ impl OpenPack {
 
     /// Decodes frames from the bytes at [`Self::stored_range`].
     fn decode(&self, numbers: &Range<usize>, stored: &[u8]) -> Result<Bytes> {
-        let (content, stream) = self.spans(numbers);
+        let Span { content, stream } = self.span(numbers);
         let decrypted = self.payload.as_ref().map(|payload| payload.decrypt(&stream, stored));
         let decrypted = decrypted.transpose()?;
         let mut frames = decrypted.as_deref().unwrap_or(stored);
@@ -116,12 +130,12 @@ impl OpenPack {
     /// Decodes frames one by one from the bytes at the offset `start`. Damaged ones become zeros, which
     /// match no block's hash.
     fn decode_intact(&self, numbers: Range<usize>, stored: &[u8], start: u64) -> Vec<u8> {
-        let mut content = Vec::with_capacity(len_of(&self.spans(&numbers).0));
+        let mut content = Vec::with_capacity(len_of(&self.span(&numbers).content));
         for number in numbers {
             let single = number..number + 1;
             let range = self.stored_range(&single);
             let range = range.start.saturating_sub(start)..range.end.saturating_sub(start);
-            match self.decode(&single, part(stored, &range)) {
+            match self.decode(&single, clamped_slice(stored, &range)) {
                 Ok(decoded) => content.extend_from_slice(&decoded),
                 Err(_) => content.resize(content.len() + len_of(&self.frames[number].content), 0),
             }
@@ -131,22 +145,22 @@ impl OpenPack {
     }
 
     /// Decodes what is intact of a whole pack.
-    fn salvage(&self, backend: Uuid, stored: &[u8]) -> (Bytes, Label) {
+    fn salvage(&self, backend: Uuid, stored: &[u8]) -> DecodedPack {
         let content = self.decode_intact(0..self.frames.len(), stored, 0);
         if let Ok(Read::Whole(label)) = car::read_label(&content) {
-            return (content.into(), label);
+            return DecodedPack { bytes: content.into(), label };
         }
 
         let mut rows = Vec::new();
         for frame in self.frames.iter().filter(|frame| frame.blocks > 0) {
             let Range { start, end } = frame.content;
-            let mut found = car::scan_sections(&content, start as usize..end as usize).0;
-            found.resize(frame.blocks as usize, lost(start));
-            rows.append(&mut found);
+            let mut frame_rows = car::scan_sections(&content, start as usize..end as usize).rows;
+            frame_rows.resize(frame.blocks as usize, lost(start));
+            rows.append(&mut frame_rows);
         }
 
         let end = content.len() as u64;
-        (content.into(), Label { backend, created: 0, rows, end })
+        DecodedPack { bytes: content.into(), label: Label { backend, created: 0, rows, end } }
     }
 }
 
@@ -155,7 +169,7 @@ fn len_of(range: &Range<u64>) -> usize {
 }
 
 /// Returns as much of `range` as `bytes` has.
-fn part<'b>(bytes: &'b [u8], range: &Range<u64>) -> &'b [u8] {
+fn clamped_slice<'b>(bytes: &'b [u8], range: &Range<u64>) -> &'b [u8] {
     &bytes[(range.start as usize).min(bytes.len())..(range.end as usize).min(bytes.len())]
 }
 
@@ -171,14 +185,45 @@ pub(in crate::backends::layout::pack) struct EncodedPack<'p> {
     pub len: u64,
 }
 
-type CachedTable = Arc<OnceCell<Option<Arc<OpenPack>>>>;
+/// The result of opening a pack, which concurrent readers share. It is `None` for a missing pack.
+type TableCell = Arc<OnceCell<Option<Arc<OpenPack>>>>;
+
+#[derive(PartialEq, Eq, Hash)]
+struct TableKey {
+    name: String,
+    /// The stored length of the pack.
+    len: u64,
+}
+
+#[derive(Clone)]
+struct CachedTable {
+    created_at: Instant,
+    cell: TableCell,
+}
 
 /// The frame tables that were read recently.
-pub(in crate::backends::layout::pack) struct Tables(Cache<(String, u64), (Instant, CachedTable)>);
+pub(in crate::backends::layout::pack) struct Tables {
+    cache: Cache<TableKey, CachedTable>,
+}
+
+impl Tables {
+    /// Returns the cell for a pack's table, or a new one if it has none or that has expired.
+    fn cell(&self, key: TableKey) -> TableCell {
+        if let Some(cached) = self.cache.get(&key)
+            && cached.created_at.elapsed() < TABLE_TTL
+        {
+            return cached.cell;
+        }
+
+        let cell = TableCell::default();
+        self.cache.insert(key, CachedTable { created_at: Instant::now(), cell: Arc::clone(&cell) });
+        cell
+    }
+}
 
 impl Default for Tables {
     fn default() -> Self {
-        Self(Cache::new(CACHED_TABLES))
+        Self { cache: Cache::new(CACHED_TABLES) }
     }
 }
 
@@ -272,17 +317,8 @@ impl EncodedPack<'_> {
     }
 
     /// Opens the pack, or reuses the result of a recent opening.
-    async fn cached(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
-        let key = (self.name.to_owned(), self.len);
-        let known = self.tables.0.get(&key).filter(|(since, _)| since.elapsed() < TABLE_TTL);
-        let cell = if let Some((_, cell)) = known {
-            cell
-        } else {
-            let cell = CachedTable::default();
-            self.tables.0.insert(key, (Instant::now(), Arc::clone(&cell)));
-            cell
-        };
-
+    async fn open_cached(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
+        let cell = self.tables.cell(TableKey { name: self.name.to_owned(), len: self.len });
         let read = || async {
             match self.prefix().await? {
                 Some(prefix) => self.open(&prefix).await.map(Some),
@@ -294,38 +330,42 @@ impl EncodedPack<'_> {
 
     /// Widens a range of the CAR to the frames that reading it decodes anyway.
     pub async fn widen(&self, range: &Range<u64>) -> Result<Option<Range<u64>>, BackendError> {
-        Ok(self.cached().await?.map(|pack| pack.spans(&pack.covering(range)).0))
+        Ok(self.open_cached().await?.map(|pack| pack.span(&pack.covering(range)).content))
     }
 
     /// Reads a range of the CAR, cut at its end.
     pub async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
-        let Some(pack) = self.cached().await? else { return Ok(None) };
+        let Some(pack) = self.open_cached().await? else { return Ok(None) };
         let numbers = pack.covering(&range);
         let Some(stored) = self.fetch(pack.stored_range(&numbers)).await? else { return Ok(None) };
-        let base = pack.spans(&numbers).0.start;
+        let base = pack.span(&numbers).content.start;
         let content = self.run(move || pack.decode(&numbers, &stored)).await?;
-        Ok(Some(content.slice_ref(part(&content, &(range.start - base..range.end - base)))))
+        Ok(Some(
+            content.slice_ref(clamped_slice(&content, &(range.start - base..range.end - base))),
+        ))
     }
 
     /// Like [`Self::read`], with zeros in place of damaged frames.
     pub async fn read_intact(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
-        let Some(pack) = self.cached().await? else { return Ok(None) };
+        let Some(pack) = self.open_cached().await? else { return Ok(None) };
         let numbers = pack.covering(&range);
         let stored_range = pack.stored_range(&numbers);
         let start = stored_range.start;
         let Some(stored) = self.fetch_readable(stored_range).await? else { return Ok(None) };
 
-        let base = pack.spans(&numbers).0.start;
+        let base = pack.span(&numbers).content.start;
         let decode = move || {
             let whole = pack.decode(&numbers, &stored);
             Ok(whole.unwrap_or_else(|_| pack.decode_intact(numbers, &stored, start).into()))
         };
         let content = self.run(decode).await?;
-        Ok(Some(content.slice_ref(part(&content, &(range.start - base..range.end - base)))))
+        Ok(Some(
+            content.slice_ref(clamped_slice(&content, &(range.start - base..range.end - base))),
+        ))
     }
 
     /// Reads the whole CAR and its label. Blocks in damaged frames fail their hash check.
-    pub async fn read_whole(&self, backend: Uuid) -> Result<Option<(Bytes, Label)>, BackendError> {
+    pub async fn read_whole(&self, backend: Uuid) -> Result<Option<DecodedPack>, BackendError> {
         let Some(stored) = self.fetch_readable(0..self.len).await? else { return Ok(None) };
         let pack = self.open(&stored).await?;
         self.run(move || Ok(Some(pack.salvage(backend, &stored)))).await
@@ -339,7 +379,7 @@ impl EncodedPack<'_> {
     ) -> Result<Option<Label>, BackendError> {
         let range = pack.stored_range(&(0..1));
         let stored = if range.end <= prefix.len() as u64 {
-            Some(prefix.slice_ref(part(prefix, &range)))
+            Some(prefix.slice_ref(clamped_slice(prefix, &range)))
         } else {
             self.fetch(range).await?
         };
@@ -367,14 +407,14 @@ impl EncodedPack<'_> {
             if self.intact_spare().await?.is_some_and(|spare| spare.frames != pack.frames) {
                 return Err(self.corrupt("its frame table differs from the spare one"));
             }
-            let table = part(&prefix, &(0..pack.frames[0].stream.start));
+            let table = clamped_slice(&prefix, &(0..pack.frames[0].stream.start));
             return Ok(Some(with_checksum(table).into()));
         }
 
         if has_copy || self.len <= SUFFIX_BYTES {
             return Ok(None);
         }
-        Ok(first_chunk.map(|chunk| prefix.slice_ref(part(&prefix, &(0..chunk.end)))))
+        Ok(first_chunk.map(|chunk| prefix.slice_ref(clamped_slice(&prefix, &(0..chunk.end)))))
     }
 
     /// Reads the label, without the blocks that a truncation has removed.
@@ -383,12 +423,12 @@ impl EncodedPack<'_> {
         let pack = self.open(&prefix).await?;
         let starts_in_file = |number: &usize| !pack.stored_range(&(*number..number + 1)).is_empty();
         let stored_frames = (0..pack.frames.len()).take_while(starts_in_file).count();
-        let end = pack.spans(&(0..stored_frames)).0.end;
+        let end = pack.span(&(0..stored_frames)).content.end;
 
         let label = match self.stored_label(pack, &prefix).await {
             Err(error) if error.kind == ErrorKind::Corrupt => {
                 tracing::warn!(pack = self.name, "cannot read the pack label; scanning its frames");
-                self.read_whole(backend).await?.map(|(_, label)| label)
+                self.read_whole(backend).await?.map(|decoded| decoded.label)
             }
             label => label?,
         };

@@ -1,4 +1,4 @@
-//! How new packs are compressed and encrypted.
+//! The compression and encryption of new packs.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::frames;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::backends::layout::pack::car;
-use crate::backends::layout::pack::label::{Contents, Sealed};
+use crate::backends::layout::pack::label::{Contents, NamedPack, Sealed};
 use crate::backends::layout::pack::name::{encoded_name, key_of};
 use crate::runtime::buffers::Buffer;
 use crate::types::Timestamp;
@@ -50,7 +50,8 @@ impl Encoding {
 
     /// Returns a test for the packs that must be rewritten with the current key.
     pub fn outdated(&self) -> impl Fn(&str) -> bool + use<> {
-        let current = self.encryption.as_ref().map(|encryption| encryption.recipient().0);
+        let current = self.encryption.as_ref().map(|encryption| encryption.recipient());
+        let current = current.map(|(key_id, _)| key_id);
         move |pack| current.is_some() && key_of(pack) != current.as_deref()
     }
 
@@ -60,7 +61,7 @@ impl Encoding {
         backend: Uuid,
         created: Timestamp,
         contents: &Contents<'_>,
-    ) -> Result<(String, Sealed)> {
+    ) -> Result<NamedPack> {
         let outline = car::outline(backend, Uuid::new_v4(), created.seconds, &contents.rows)?;
         // Enough for incompressible data with its padding, so that the buffer is never moved.
         let len = outline.label.end as usize + outline.index.len();
@@ -73,7 +74,7 @@ impl Encoding {
         };
         written.map_err(damaged)?;
         let name = encoded_name(created, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
-        Ok((name, Sealed { bytes: bytes.freeze(), label: outline.label }))
+        Ok(NamedPack { name, sealed: Sealed { bytes: bytes.freeze(), label: outline.label } })
     }
 
     /// Appends the age file of a pack to `out`.

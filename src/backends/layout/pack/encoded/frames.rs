@@ -19,10 +19,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use zstd::bulk::Compressor;
 
 use crate::backends::layout::pack::car::Outline;
-use crate::backends::layout::pack::label::{BLOCKS_MAX, Contents};
+use crate::backends::layout::pack::label::{BLOCKS_MAX, Contents, SizedCid};
 use crate::content::car::{put_section, section_len};
 use crate::runtime::buffers::Buffer;
-use crate::types::Cid;
+
 use crate::types::error::{Result, damaged};
 
 const FRAME_MAGIC: u32 = 0xFD2F_B528;
@@ -71,16 +71,19 @@ impl Frame {
 }
 
 /// Encodes zstd frames. Without compression, a frame's length depends only on that of its content.
-pub(crate) struct FrameWriter(Option<Compressor<'static>>);
+pub(crate) struct FrameWriter {
+    compressor: Option<Compressor<'static>>,
+}
 
 impl FrameWriter {
     pub fn new(compress: bool) -> io::Result<Self> {
-        Ok(Self(compress.then(|| Compressor::new(LEVEL)).transpose()?))
+        let compressor = if compress { Some(Compressor::new(LEVEL)?) } else { None };
+        Ok(Self { compressor })
     }
 
     /// Appends a frame with `data` to `out`.
     pub fn append(&mut self, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        if let Some(compressor) = &mut self.0
+        if let Some(compressor) = &mut self.compressor
             && may_shrink(compressor, data)?
         {
             out.reserve(zstd::zstd_safe::compress_bound(data.len()));
@@ -90,19 +93,24 @@ impl FrameWriter {
             compressor.compress_to_buffer(data, &mut frame)?;
             return Ok(());
         }
-        out.extend(FRAME_MAGIC.to_le_bytes());
-
-        // A single segment with a 32-bit size, in raw blocks (RFC 8878, section 3.1.1).
-        out.push(0xA0);
-        out.extend(u32::try_from(data.len()).map_err(io::Error::other)?.to_le_bytes());
-        for start in (0..data.len().max(1)).step_by(MAX_RAW_BLOCK) {
-            let end = data.len().min(start + MAX_RAW_BLOCK);
-            let header = ((end - start) as u32) << 3 | u32::from(end == data.len());
-            out.extend_from_slice(&header.to_le_bytes()[..3]);
-            out.extend_from_slice(&data[start..end]);
-        }
-        Ok(())
+        append_raw_frame(data, out)
     }
+}
+
+/// Appends a frame that holds `data` without compression.
+fn append_raw_frame(data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+    out.extend(FRAME_MAGIC.to_le_bytes());
+
+    // A single segment with a 32-bit size, in raw blocks (RFC 8878, section 3.1.1).
+    out.push(0xA0);
+    out.extend(u32::try_from(data.len()).map_err(io::Error::other)?.to_le_bytes());
+    for start in (0..data.len().max(1)).step_by(MAX_RAW_BLOCK) {
+        let end = data.len().min(start + MAX_RAW_BLOCK);
+        let header = ((end - start) as u32) << 3 | u32::from(end == data.len());
+        out.extend_from_slice(&header.to_le_bytes()[..3]);
+        out.extend_from_slice(&data[start..end]);
+    }
+    Ok(())
 }
 
 /// Returns false if an even sample of large `data` does not compress, as with most media files.
@@ -158,13 +166,13 @@ pub(super) fn with_checksum(table: &[u8]) -> Vec<u8> {
 }
 
 /// Groups the rows of a pack into frames.
-fn groups(rows: &[(Cid, u32)]) -> Vec<Range<usize>> {
+fn group_into_frames(rows: &[SizedCid]) -> Vec<Range<usize>> {
     let mut groups = Vec::new();
     let mut start = 0;
     while start < rows.len() {
         let mut bytes = 0;
-        let fits = |(cid, len): &&(Cid, u32)| {
-            bytes += section_len(cid, u64::from(*len));
+        let fits = |row: &&SizedCid| {
+            bytes += section_len(&row.cid, row.len.into());
             bytes <= FRAME_BYTES
         };
         let end = start + rows[start..].iter().take_while(fits).count().max(1);
@@ -184,7 +192,7 @@ pub(super) fn encode(
     out: &mut Vec<u8>,
 ) -> io::Result<Option<Vec<u8>>> {
     let has_copy = outline.label.end > COPIED_FROM_BYTES;
-    let groups = groups(&contents.rows);
+    let groups = group_into_frames(&contents.rows);
     let mut writer = FrameWriter::new(compress)?;
     let rows = (groups.len() + 2) * ROW_BYTES;
 
@@ -210,7 +218,7 @@ pub(super) fn encode(
     };
 
     append(&outline.start, 0)?;
-    let longest = contents.rows.iter().map(|(cid, len)| section_len(cid, u64::from(*len))).max();
+    let longest = contents.rows.iter().map(|row| section_len(&row.cid, row.len.into())).max();
     let mut sections = Buffer::with_capacity(longest.unwrap_or(0) as usize);
     for group in groups {
         sections.clear();
@@ -261,6 +269,7 @@ impl Table {
     }
 }
 
+/// Parses the rows of the table at the `start` of a stream, and checks them against the limits.
 fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
     let invalid = || damaged("its frame table is invalid");
     if start.try_get_u32_le().ok() != Some(TABLE_MAGIC) {

@@ -17,7 +17,7 @@ use crate::types::{Block, Cid};
 const LISTING_PAGE: usize = 512;
 const CONCURRENT_READS: usize = 16;
 
-/// Which unencrypted blocks remain after one step of moving them into packs.
+/// The unencrypted blocks that remain after one step of moving them into packs.
 enum UnencryptedBlocks {
     /// Every block is in a pack.
     None,
@@ -60,7 +60,7 @@ impl PackBackend {
         }
 
         self.delete_retired().await?;
-        let has_outdated = self.index.packs().iter().any(|(name, _)| is_outdated(name));
+        let has_outdated = self.index.pack_names().iter().any(|name| is_outdated(name));
         if matches!(unpacked, UnencryptedBlocks::None) && !has_outdated {
             encryption.blocks_converted(&key).await?;
         }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::runs::{Entry, Key, Run};
-use super::{Bits, Index};
+use super::{Bitmap, Index};
 
 /// The total size of a pack's blocks and the size of its dead ones, before any compression.
 #[derive(Debug, Clone, Copy, Default)]
@@ -16,7 +16,7 @@ pub(in crate::backends::layout::pack) struct PackBytes {
 
 struct PartlyDeadPack {
     name: Arc<str>,
-    dead: Bits,
+    dead: Bitmap,
     bytes: PackBytes,
 }
 

@@ -40,6 +40,9 @@ const RATIO: u64 = 2;
 /// A flush rewrites the manifest once this many rows per pack are new, so that loading is linear.
 const UNSAVED_ROWS_PER_PACK: u64 = 4;
 
+/// Sorted rows from memory or from a run.
+type RowSource<'a> = Box<dyn Iterator<Item = io::Result<Entry>> + 'a>;
+
 /// Location of a live block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BlockLocation {
@@ -51,19 +54,21 @@ pub(crate) struct BlockLocation {
 
 /// A bitmap of positions in a pack.
 #[derive(Debug, Clone, Default)]
-struct Bits(Vec<u64>);
+struct Bitmap {
+    words: Vec<u64>,
+}
 
-impl Bits {
+impl Bitmap {
     fn set(&mut self, position: u32) {
         let word = position as usize / 64;
-        if self.0.len() <= word {
-            self.0.resize(word + 1, 0);
+        if self.words.len() <= word {
+            self.words.resize(word + 1, 0);
         }
-        self.0[word] |= 1 << (position % 64);
+        self.words[word] |= 1 << (position % 64);
     }
 
     fn has(&self, position: u16) -> bool {
-        let word = self.0.get(usize::from(position) / 64);
+        let word = self.words.get(usize::from(position) / 64);
         word.is_some_and(|word| word & (1 << (position % 64)) != 0)
     }
 }
@@ -73,7 +78,7 @@ impl Bits {
 struct State {
     packs: PackTable,
     /// The number that the next pack gets.
-    next: u32,
+    next_number: u32,
     /// Total size of all packs.
     bytes: u64,
     /// Rows not yet flushed to a run.
@@ -85,7 +90,7 @@ struct State {
     /// Rows that were flushed since then.
     unsaved_rows: u64,
     /// Dead positions by pack, including packs that are not indexed yet.
-    dead: HashMap<String, Bits>,
+    dead: HashMap<String, Bitmap>,
     /// Packs that lookups ignore.
     retired: BTreeSet<String>,
 }
@@ -106,6 +111,7 @@ impl State {
         (!dead && !self.retired.contains(name)).then_some(name)
     }
 
+    /// Returns all rows of a block, including dead ones.
     fn rows(&self, key: &Key) -> io::Result<Vec<Entry>> {
         let first = Entry { key: *key, pack: 0, position: 0, offset: 0, len: 0 };
         let mut rows: Vec<Entry> =
@@ -127,9 +133,9 @@ impl State {
     }
 
     /// Iterates over all rows from `key` onwards, including dead ones.
-    fn from(&self, key: Key) -> Merged<Box<dyn Iterator<Item = io::Result<Entry>> + '_>> {
+    fn rows_from(&self, key: Key) -> Merged<RowSource<'_>> {
         let first = Entry { key, pack: 0, position: 0, offset: 0, len: 0 };
-        let mut sources: Vec<Box<dyn Iterator<Item = io::Result<Entry>> + '_>> =
+        let mut sources: Vec<RowSource<'_>> =
             vec![Box::new(self.fresh.range(first..).map(|row| Ok(*row)))];
         for run in &self.runs {
             sources.push(Box::new(run.from(key)));
@@ -190,18 +196,13 @@ impl Index {
             return Ok(());
         }
 
-        let number = state.next;
-        let entry = |(position, row): (u16, &Option<KeyedRow>)| {
-            row.map(|KeyedRow { key, offset, len }| Entry {
-                key,
-                pack: number,
-                position,
-                offset,
-                len,
-            })
-        };
-
-        let entries: Vec<Entry> = (0..=u16::MAX).zip(rows).filter_map(entry).collect();
+        let number = state.next_number;
+        let mut entries = Vec::with_capacity(rows.len());
+        for (position, row) in (0..=u16::MAX).zip(rows) {
+            if let Some(KeyedRow { key, offset, len }) = *row {
+                entries.push(Entry { key, pack: number, position, offset, len });
+            }
+        }
         let indexed = IndexedPack {
             name,
             number,
@@ -214,7 +215,7 @@ impl Index {
 
         state.packs.insert(indexed);
         state.bytes += bytes;
-        state.next += 1;
+        state.next_number += 1;
         state.fresh.extend(entries);
         if state.fresh.len() >= FRESH_ROWS {
             self.flush(&mut state)?;
@@ -236,7 +237,7 @@ impl Index {
 
         let name = format!("{}.run", Uuid::new_v4().simple());
         let run = {
-            let mut sources: Vec<Box<dyn Iterator<Item = io::Result<Entry>> + '_>> =
+            let mut sources: Vec<RowSource<'_>> =
                 vec![Box::new(state.fresh.iter().map(|row| Ok(*row)))];
             for run in &state.runs[kept_runs..] {
                 sources.push(Box::new(run.from(Key::FIRST)));
@@ -356,20 +357,20 @@ impl Index {
     pub fn page(&self, after: Option<&Cid>, limit: usize) -> io::Result<Vec<(Cid, u64)>> {
         let from = after.and_then(Key::of);
         let state = self.state.read();
-        let mut page: Vec<(Key, u64)> = Vec::new();
-        for row in state.from(from.unwrap_or(Key::FIRST)) {
+        let mut page: Vec<Entry> = Vec::new();
+        for row in state.rows_from(from.unwrap_or(Key::FIRST)) {
             let row = row?;
-            let is_repeated = page.last().is_some_and(|(key, _)| *key == row.key);
+            let is_repeated = page.last().is_some_and(|last| last.key == row.key);
             if from == Some(row.key) || is_repeated || state.live_pack(&row).is_none() {
                 continue;
             }
             if page.len() == limit {
                 break;
             }
-            page.push((row.key, row.len.into()));
+            page.push(row);
         }
 
-        Ok(page.into_iter().map(|(key, len)| (key.cid(), len)).collect())
+        Ok(page.into_iter().map(|row| (row.key.cid(), row.len.into())).collect())
     }
 
     /// Returns the number of blocks in a pack, including dead ones.
@@ -440,9 +441,9 @@ impl Index {
         live.take(limit).map(|pack| (pack.name.to_string(), pack.bytes)).collect()
     }
 
-    /// Returns each indexed pack with its size.
-    pub fn packs(&self) -> Vec<(String, u64)> {
-        self.state.read().packs.iter().map(|pack| (pack.name.to_string(), pack.bytes)).collect()
+    /// Returns the names of all indexed packs, in order.
+    pub fn pack_names(&self) -> Vec<String> {
+        self.state.read().packs.iter().map(|pack| pack.name.to_string()).collect()
     }
 }
 
@@ -453,6 +454,7 @@ fn remove_run(path: &Path) {
     }
 }
 
+/// Loads the saved index, and checks that its runs hold the rows of every pack in the manifest.
 fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     let dir = directory.path();
@@ -471,7 +473,7 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
     }
 
     for indexed in &manifest.packs {
-        state.next = state.next.max(indexed.number + 1);
+        state.next_number = state.next_number.max(indexed.number + 1);
         state.bytes += indexed.bytes;
     }
     state.packs =
@@ -482,7 +484,7 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
     for run in &state.runs {
         for row in reporting(run.from(Key::FIRST)) {
             let pack = row?.pack;
-            state.next = state.next.max(pack.saturating_add(1));
+            state.next_number = state.next_number.max(pack.saturating_add(1));
             *rows_by_pack.entry(pack).or_default() += 1;
         }
     }
@@ -584,7 +586,8 @@ mod tests {
         copy_indexes(temp.path(), copies.path()).unwrap();
         let copy = Index::open(Some(&copies.path().join("index")), Uuid::nil()).unwrap();
         copy.set_dead(&dead, retired.clone());
-        assert_eq!(copy.packs(), index.packs());
+        assert_eq!(copy.live_packs_after("", usize::MAX), index.live_packs_after("", usize::MAX));
+        assert_eq!(copy.pack_names(), index.pack_names());
         assert!(copy.find(&block(149_999).cid).unwrap().is_some());
         drop(index);
 
@@ -595,6 +598,6 @@ mod tests {
         assert!(again.is_known("029.car") && !again.is_known("004.car"));
         drop(again);
         let other = Index::open(Some(&dir), Uuid::max()).unwrap();
-        assert_eq!(other.packs(), []);
+        assert_eq!(other.pack_count(), 0);
     }
 }

@@ -67,7 +67,7 @@ pub(super) fn encode(packs: &[PackRows]) -> Block {
         out.extend_from_slice(&pack.bytes.to_le_bytes());
         out.extend_from_slice(&(pack.rows.len() as u32).to_le_bytes());
         for row in &pack.rows {
-            out.extend_from_slice(&row.key.0);
+            out.extend_from_slice(&row.key.bytes);
             out.extend_from_slice(&row.offset.to_le_bytes());
             out.extend_from_slice(&row.len.to_le_bytes());
         }
@@ -103,7 +103,7 @@ pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>> {
 
         let mut rows = Vec::with_capacity(count);
         for _ in 0..count {
-            let key = Key(take(&mut rest)?);
+            let key = Key { bytes: take(&mut rest)? };
             let offset = u32::from_le_bytes(take(&mut rest)?);
             let len = u32::from_le_bytes(take(&mut rest)?);
             if len as usize > Block::MAX_LEN {

@@ -28,13 +28,15 @@ const ROWS: usize = (PAGE - TAIL) / ROW;
 
 /// A block's lookup key: its digest, followed by one byte for the kind of CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Key(pub [u8; 33]);
+pub(super) struct Key {
+    pub bytes: [u8; 33],
+}
 
 impl Ord for Key {
     /// Compares bytewise. The first eight bytes almost always decide, which avoids a `memcmp` call.
     fn cmp(&self, other: &Self) -> Ordering {
-        let first = |key: &Self| key.0.first_chunk().copied().map(u64::from_be_bytes);
-        first(self).cmp(&first(other)).then_with(|| self.0.cmp(&other.0))
+        let first = |key: &Self| key.bytes.first_chunk().copied().map(u64::from_be_bytes);
+        first(self).cmp(&first(other)).then_with(|| self.bytes.cmp(&other.bytes))
     }
 }
 
@@ -46,7 +48,7 @@ impl PartialOrd for Key {
 
 impl Key {
     pub const LEN: usize = 33;
-    pub const FIRST: Self = Self([0; 33]);
+    pub const FIRST: Self = Self { bytes: [0; Self::LEN] };
 
     /// Returns the key for a CID, or `None` unless it is a 256-bit hash of a raw block or dag-pb
     /// node. The last byte is 0 for a `CIDv0`, and otherwise numbers the hash function and codec.
@@ -63,15 +65,16 @@ impl Key {
             _ => return None,
         };
 
-        let mut key = [kind; 33];
-        key[..32].copy_from_slice(&digest);
-        Some(Self(key))
+        let mut bytes = [kind; Self::LEN];
+        bytes[..32].copy_from_slice(&digest);
+        Some(Self { bytes })
     }
 
+    /// Returns the CID that the key stands for. This is the inverse of [`Self::of`].
     pub fn cid(self) -> Cid {
         let mut digest = [0; 32];
-        digest.copy_from_slice(&self.0[..32]);
-        let Some(kind) = self.0[32].checked_sub(1) else { return cid::v0(&digest) };
+        digest.copy_from_slice(&self.bytes[..32]);
+        let Some(kind) = self.bytes[32].checked_sub(1) else { return cid::v0(&digest) };
         let other = usize::from(kind / 2).checked_sub(1).and_then(|n| OTHER_256_BIT_CODES.get(n));
         let hash = multihash::Multihash::wrap(other.copied().unwrap_or(cid::SHA2_256), &digest);
         Cid::new_v1(if kind % 2 == 0 { cid::RAW } else { cid::DAG_PB }, hash.unwrap_or_default())
@@ -91,7 +94,7 @@ pub(super) struct Entry {
 
 impl Entry {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.key.0);
+        out.extend_from_slice(&self.key.bytes);
         out.extend_from_slice(&self.pack.to_le_bytes());
         out.extend_from_slice(&self.position.to_le_bytes());
         out.extend_from_slice(&self.offset.to_le_bytes());
@@ -105,7 +108,7 @@ impl Entry {
             u32::from_le_bytes([row[offset], row[offset + 1], row[offset + 2], row[offset + 3]])
         };
         Self {
-            key: Key(key),
+            key: Key { bytes: key },
             pack: number(33),
             position: u16::from_le_bytes([row[37], row[38]]),
             offset: number(39),
@@ -119,13 +122,25 @@ fn damaged(path: &Path) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, format!("{} is damaged", path.display()))
 }
 
+/// Completes a `page` of encoded rows with its padding and tail, writes it, and clears it.
+fn write_page(page: &mut Vec<u8>, out: &mut impl Write) -> std::io::Result<()> {
+    let rows = (page.len() / ROW) as u16;
+    page.resize(PAGE - TAIL, 0);
+    page.extend_from_slice(&rows.to_le_bytes());
+    let hash = xxh3_64(page);
+    page.extend_from_slice(&hash.to_le_bytes());
+    out.write_all(page)?;
+    page.clear();
+    Ok(())
+}
+
 /// An open run file.
 #[derive(Debug)]
 pub(super) struct Run {
     path: PathBuf,
     file: File,
     /// The first key of each page.
-    fence: Vec<Key>,
+    first_keys: Vec<Key>,
     pub rows: u64,
     /// The highest pack number in its rows.
     pub newest_pack: u32,
@@ -140,42 +155,31 @@ impl Run {
         let parent = path.parent().unwrap_or(Path::new("."));
         let temporary = tempfile::NamedTempFile::new_in(parent)?;
         let mut out = BufWriter::with_capacity(1 << 20, temporary.as_file());
-        let mut fence = Vec::new();
+        let mut first_keys = Vec::new();
         let mut count = 0u64;
         let mut page = Vec::with_capacity(PAGE);
-        let mut in_page = 0u16;
+
         let mut last = None;
         let mut newest_pack = 0;
-        let mut end_page = |page: &mut Vec<u8>, in_page: &mut u16| -> std::io::Result<()> {
-            page.resize(PAGE - TAIL, 0);
-            page.extend_from_slice(&in_page.to_le_bytes());
-            let hash = xxh3_64(page);
-            page.extend_from_slice(&hash.to_le_bytes());
-            out.write_all(page)?;
-            page.clear();
-            *in_page = 0;
-            Ok(())
-        };
 
         for row in rows {
             let row = row?;
             debug_assert!(last < Some(row), "the rows are not sorted");
             last = Some(row);
             newest_pack = newest_pack.max(row.pack);
-            if in_page == 0 {
-                fence.push(row.key);
+            if page.is_empty() {
+                first_keys.push(row.key);
             }
 
             row.encode(&mut page);
-            in_page += 1;
             count += 1;
-            if usize::from(in_page) == ROWS {
-                end_page(&mut page, &mut in_page)?;
+            if page.len() == ROWS * ROW {
+                write_page(&mut page, &mut out)?;
             }
         }
 
-        if in_page > 0 {
-            end_page(&mut page, &mut in_page)?;
+        if !page.is_empty() {
+            write_page(&mut page, &mut out)?;
         }
         out.flush()?;
         drop(out);
@@ -184,7 +188,7 @@ impl Run {
         temporary.as_file().sync_data()?;
         let file = temporary.persist(path).map_err(|error| error.error)?;
         // The temporary file was opened read-write, so its handle can be reused.
-        Ok(Self { path: path.to_owned(), file, fence, rows: count, newest_pack })
+        Ok(Self { path: path.to_owned(), file, first_keys, rows: count, newest_pack })
     }
 
     /// Opens a run, verifying every page and collecting its first key.
@@ -196,11 +200,11 @@ impl Run {
         }
 
         let mut run =
-            Self { path: path.to_owned(), file, fence: Vec::new(), rows: 0, newest_pack: 0 };
+            Self { path: path.to_owned(), file, first_keys: Vec::new(), rows: 0, newest_pack: 0 };
         for number in reporting(0..(len / PAGE as u64) as usize) {
             let page = run.page(number)?;
             let first = page.first().ok_or_else(|| damaged(path))?;
-            run.fence.push(first.key);
+            run.first_keys.push(first.key);
             run.rows += page.len() as u64;
             run.newest_pack = page.iter().map(|row| row.pack).fold(run.newest_pack, u32::max);
         }
@@ -211,6 +215,7 @@ impl Run {
         &self.path
     }
 
+    /// Reads and verifies one page.
     fn page(&self, number: usize) -> std::io::Result<Vec<Entry>> {
         let mut bytes = [0; PAGE];
         self.file.read_exact_at(&mut bytes, number as u64 * PAGE as u64)?;
@@ -230,7 +235,7 @@ impl Run {
 
     /// Returns the page at which a search for `key` must start.
     fn page_of(&self, key: &Key) -> usize {
-        self.fence.partition_point(|first| first < key).saturating_sub(1)
+        self.first_keys.partition_point(|first| first < key).saturating_sub(1)
     }
 
     /// Appends all rows with `key` to `found`.
@@ -271,14 +276,14 @@ impl Iterator for Rows<'_> {
                 return Some(Ok(row));
             }
 
-            if self.next >= self.run.fence.len() {
+            if self.next >= self.run.first_keys.len() {
                 return None;
             }
 
             match self.run.page(self.next) {
                 Ok(page) => self.page = page.into_iter(),
                 Err(error) => {
-                    self.next = self.run.fence.len();
+                    self.next = self.run.first_keys.len();
                     return Some(Err(error));
                 }
             }
@@ -290,21 +295,30 @@ impl Iterator for Rows<'_> {
 /// A k-way merge of sorted row iterators.
 pub(super) struct Merged<I: Iterator<Item = std::io::Result<Entry>>> {
     sources: Vec<I>,
-    heads: BinaryHeap<Reverse<(Entry, usize)>>,
-    failed: Option<std::io::Error>,
+    heads: BinaryHeap<Reverse<SourceHead>>,
+    /// An error of a source, which the next call returns and which ends the merge.
+    error: Option<std::io::Error>,
+}
+
+/// The next row of one source of a merge.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SourceHead {
+    row: Entry,
+    /// The index of the source.
+    source: usize,
 }
 
 impl<I: Iterator<Item = std::io::Result<Entry>>> Merged<I> {
     pub fn new(sources: Vec<I>) -> Self {
-        let mut merged = Self { sources, heads: BinaryHeap::new(), failed: None };
-        (0..merged.sources.len()).for_each(|source| merged.pull(source));
+        let mut merged = Self { sources, heads: BinaryHeap::new(), error: None };
+        (0..merged.sources.len()).for_each(|source| merged.advance(source));
         merged
     }
 
-    fn pull(&mut self, source: usize) {
+    fn advance(&mut self, source: usize) {
         match self.sources[source].next() {
-            Some(Ok(row)) => self.heads.push(Reverse((row, source))),
-            Some(Err(error)) => self.failed = Some(error),
+            Some(Ok(row)) => self.heads.push(Reverse(SourceHead { row, source })),
+            Some(Err(error)) => self.error = Some(error),
             None => {}
         }
     }
@@ -314,12 +328,12 @@ impl<I: Iterator<Item = std::io::Result<Entry>>> Iterator for Merged<I> {
     type Item = std::io::Result<Entry>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Some(error) = self.failed.take() {
+        if let Some(error) = self.error.take() {
             self.heads.clear();
             return Some(Err(error));
         }
-        let Reverse((row, source)) = self.heads.pop()?;
-        self.pull(source);
+        let Reverse(SourceHead { row, source }) = self.heads.pop()?;
+        self.advance(source);
         Some(Ok(row))
     }
 }

@@ -16,6 +16,7 @@ use crate::backends::error::{ErrorKind, Result};
 use crate::backends::layout::pack::backend::{PackBackend, index_error};
 use crate::backends::layout::pack::format::PackFormat;
 use crate::backends::layout::pack::head::{Head, IndexObject};
+use crate::backends::layout::pack::label::{DecodedPack, NamedPack};
 use crate::backends::layout::pack::name::{index_name, now};
 use crate::runtime::progress;
 
@@ -38,6 +39,15 @@ struct Plan {
     dropped: Vec<String>,
     /// Enough packs are outside the kept objects to write a new one.
     has_new_packs: bool,
+}
+
+/// Returns the packs that a downloaded index object describes, or the reason why it is unusable.
+fn decode_index_object(pack: &DecodedPack, stored: &IndexObject) -> Result<Vec<PackRows>, String> {
+    let row = pack.label.rows.first();
+    match row.and_then(|row| PackFormat::Car.block(&pack.bytes, 0, row)) {
+        Some(block) if block.cid.to_string() == stored.cid => Ok(object::decode(&block.data)?),
+        _ => Err("it does not match its CID".to_owned()),
+    }
 }
 
 impl Plan {
@@ -83,11 +93,7 @@ impl PackBackend {
     /// Returns an object's packs, or `None` if it is missing or damaged.
     async fn read_index_object(&self, stored: &IndexObject) -> Result<Option<Vec<PackRows>>> {
         let decoded = match self.download(&stored.name, stored.bytes).await {
-            Ok(Some((bytes, label))) => (label.rows.first())
-                .and_then(|row| PackFormat::Car.block(&bytes, 0, row))
-                .filter(|block| block.cid.to_string() == stored.cid)
-                .ok_or_else(|| "it does not match its CID".to_owned())
-                .and_then(|block| Ok(object::decode(&block.data)?)),
+            Ok(Some(pack)) => decode_index_object(&pack, stored),
             Ok(None) => Err("it is missing or damaged".to_owned()),
             Err(error) => match error.kind {
                 ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Throttled => {
@@ -129,10 +135,10 @@ impl PackBackend {
         while let Some((id, packs)) = reads.next().await {
             let packs = packs?.unwrap_or_default();
             for pack in &packs {
-                let found = unknown.binary_search_by(|(name, _)| (**name).cmp(&pack.name));
-                if let Some((name, bytes)) = found.ok().and_then(|index| unknown.get(index))
-                    && *bytes == pack.bytes
-                {
+                let position = unknown.binary_search_by(|(name, _)| (**name).cmp(&pack.name));
+                let Ok(position) = position else { continue };
+                let (name, bytes) = &unknown[position];
+                if *bytes == pack.bytes {
                     self.index
                         .add_stored(Arc::clone(name), pack)
                         .map_err(|error| index_error(&error))?;
@@ -188,10 +194,11 @@ impl PackBackend {
         Ok(true)
     }
 
+    /// Uploads an index object for `packs`, and activates it in place of the `replaced` ones.
     async fn add_index_object(&self, packs: &[PackRows], replaced: &[String]) -> Result<()> {
         let block = object::encode(packs);
         let cid = block.cid.to_string();
-        let (name, sealed) = self.seal(PackFormat::Car, vec![block]).await?;
+        let NamedPack { name, sealed } = self.seal(PackFormat::Car, vec![block]).await?;
         let bytes = sealed.bytes.len() as u64;
         let new = IndexObject { name: index_name(&name), bytes, cid, packs: packs.len() as u64 };
         self.pack_store.refuse_beyond_capacity(bytes).await?;

@@ -44,7 +44,7 @@ fn parquet_packs_match_golden_files() {
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
     let form = PackFormat::Parquet;
-    let sealed = form.seal_as(backend, (id, 1_794_000_000), &Contents::of(&blocks)).unwrap();
+    let sealed = form.seal_as(backend, id, 1_794_000_000, &Contents::of(&blocks)).unwrap();
 
     // The bytes are not compared, because they vary between zstd versions.
     let pack = Bytes::from(read_golden("shared-pack-1.parquet", &sealed.bytes));
@@ -75,7 +75,7 @@ fn packs_heads_and_dead_lists_match_golden_files() {
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
     let sealed =
-        PackFormat::Car.seal_as(backend, (id, 1_794_000_000), &Contents::of(&blocks)).unwrap();
+        PackFormat::Car.seal_as(backend, id, 1_794_000_000, &Contents::of(&blocks)).unwrap();
     let pack = assert_matches_golden("shared-pack-1.car", &sealed.bytes);
 
     let len = pack.len() as u64;
