@@ -9,7 +9,8 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::task::JoinHandle;
 
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
@@ -44,6 +45,39 @@ fn forward_chunks(mut pipe: PipeReader, sender: &mpsc::Sender<std::io::Result<By
         if sender.blocking_send(chunk).is_err() || is_last {
             return;
         }
+    }
+}
+
+/// A request that is writing to the pipe.
+struct RunningRequest {
+    task: JoinHandle<crate::types::error::Result<serde_json::Value>>,
+    /// Counts the download against the limit on transfers until it ends.
+    permit: OwnedSemaphorePermit,
+}
+
+/// The state of a response body that is being streamed.
+struct Download {
+    chunks: mpsc::Receiver<std::io::Result<Bytes>>,
+    /// `None` once the request's failure has been sent.
+    request: Option<RunningRequest>,
+}
+
+impl Download {
+    /// Returns the next item of the body and the new state, as [`unfold`] expects. The last item is
+    /// an error if the request has failed.
+    async fn next_chunk(mut self) -> Option<(std::io::Result<Bytes>, Self)> {
+        if let Some(chunk) = self.chunks.recv().await {
+            return Some((chunk, self));
+        }
+
+        let RunningRequest { task, permit: _permit } = self.request.take()?;
+        let error = match task.await {
+            Ok(Ok(_)) => return None,
+            Ok(Err(failure)) => failure.to_string(),
+            Err(join_error) => join_error.to_string(),
+        };
+        tracing::warn!(%error, "a download failed; aborting the HTTP response");
+        Some((Err(std::io::Error::other(error)), self))
     }
 }
 
@@ -82,7 +116,8 @@ pub(crate) async fn download<R: IntoMessage>(
     let (sender, mut receiver) = mpsc::channel::<std::io::Result<Bytes>>(BUFFERED_CHUNKS);
     tokio::task::spawn_blocking(move || forward_chunks(reader, &sender));
 
-    let file = disposition_text(true, file_name);
+    let is_attachment = true;
+    let file = disposition_text(is_attachment, file_name);
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(media_type)),
         (CONTENT_DISPOSITION, HeaderValue::from_str(&file).map_err(|error| failed(&error))?),
@@ -95,20 +130,10 @@ pub(crate) async fn download<R: IntoMessage>(
     }
 
     let first = first.ok().flatten();
-    let rest = unfold((receiver, Some((writing, permit))), |(mut receiver, writing)| async move {
-        if let Some(chunk) = receiver.recv().await {
-            return Some((chunk, (receiver, writing)));
-        }
-
-        let (writing, _permit) = writing?;
-        let error = match writing.await {
-            Ok(Ok(_)) => return None,
-            Ok(Err(failure)) => failure.to_string(),
-            Err(join_error) => join_error.to_string(),
-        };
-        tracing::warn!(%error, "a download failed; aborting the HTTP response");
-        Some((Err(std::io::Error::other(error)), (receiver, None)))
-    });
+    let rest = unfold(
+        Download { chunks: receiver, request: Some(RunningRequest { task: writing, permit }) },
+        Download::next_chunk,
+    );
     let body = futures_util::StreamExt::chain(futures_util::stream::iter(first), rest);
     Ok((StatusCode::OK, headers, Body::from_stream(body)).into_response())
 }

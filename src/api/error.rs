@@ -1,4 +1,8 @@
 //! API errors as RFC 9457 problem details (`application/problem+json`).
+//!
+//! Every failed request is answered with a [`Problem`]. Its [`ProblemCode`] is stable, so clients
+//! can match on it, and decides the HTTP status and the default hint. An [`Error`] of the volume
+//! converts to the problem that corresponds to its [`ErrorCode`].
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};

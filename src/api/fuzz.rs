@@ -55,7 +55,7 @@ fn start_server() -> Server {
 }
 
 /// Generates values that are meaningful to the API or random bytes, with equal probability.
-fn words() -> impl Strategy<Value = Vec<u8>> {
+fn arbitrary_value() -> impl Strategy<Value = Vec<u8>> {
     const KNOWN: &[&str] = &[
         "",
         "/",
@@ -100,7 +100,7 @@ fn path() -> impl Strategy<Value = String> {
     let pages =
         ["/", "/files", "/file", "/pins/{cid}", "/backends/{id}", "/trends", "/sign-in", "/{x}"];
     let all: Vec<String> = known.into_iter().chain(pages.map(str::to_owned)).collect();
-    (proptest::sample::select(all), words()).prop_map(|(path, word)| {
+    (proptest::sample::select(all), arbitrary_value()).prop_map(|(path, word)| {
         let word = percent_encode(&word, NON_ALPHANUMERIC).to_string();
         let parts = path.split('/').map(|part| if part.starts_with('{') { &word } else { part });
         parts.collect::<Vec<_>>().join("/")
@@ -113,7 +113,7 @@ fn query() -> impl Strategy<Value = String> {
         "metric", "points", "job", "replace", "force", "meta", "span", "x",
     ];
 
-    let pair = (proptest::sample::select(NAMES), words());
+    let pair = (proptest::sample::select(NAMES), arbitrary_value());
     proptest::collection::vec(pair, 0..4).prop_map(|pairs| {
         let text = |(name, word): (&str, Vec<u8>)| {
             format!("{name}={}", percent_encode(&word, NON_ALPHANUMERIC))
@@ -140,7 +140,7 @@ fn headers() -> impl Strategy<Value = Vec<(&'static str, Vec<u8>)>> {
         "content-length",
     ];
 
-    proptest::collection::vec((proptest::sample::select(NAMES), words()), 0..5)
+    proptest::collection::vec((proptest::sample::select(NAMES), arbitrary_value()), 0..5)
 }
 
 #[test]
@@ -151,12 +151,12 @@ fn arbitrary_requests_cause_no_server_error() {
         path in path(),
         query in query(),
         headers in headers(),
-        is_known in any::<bool>(),
-        body in words(),
+        is_authenticated in any::<bool>(),
+        body in arbitrary_value(),
     )| {
         let mut request = Request::builder().method(method).uri(format!("{path}?{query}"));
         request = request.header("host", "localhost");
-        if is_known {
+        if is_authenticated {
             request = request.header("authorization", &server.token);
         }
         for (name, value) in &headers {
@@ -164,8 +164,8 @@ fn arbitrary_requests_cause_no_server_error() {
         }
         // Malformed HTTP never reaches the router.
         let Ok(request) = request.body(Body::from(body)) else { return Ok(()) };
-        let answer = server.runtime.block_on(server.app.clone().oneshot(request));
-        let Ok(answer) = answer;
-        prop_assert_ne!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
+        let response = server.runtime.block_on(server.app.clone().oneshot(request));
+        let Ok(response) = response;
+        prop_assert_ne!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
     });
 }

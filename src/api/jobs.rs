@@ -18,6 +18,7 @@ use utoipa::ToSchema;
 
 use super::auth::Caller;
 use super::error::{Problem, ProblemCode};
+use super::provider::NO_CLIENT;
 use crate::protocol::handler::{Handler, ProgressReport};
 use crate::protocol::request::Message;
 use crate::types::cid::sha256;
@@ -28,7 +29,7 @@ use crate::types::{Timestamp, hex};
 const MAX_RETAINED: usize = 256;
 /// Maximum number of concurrently running jobs.
 const MAX_RUNNING: usize = 8;
-/// How long a request waits for the result before it returns the job instead.
+/// Time that a request waits for the result before it returns the job instead.
 const SYNC_WAIT: Duration = Duration::from_secs(5);
 /// Maximum length of an idempotency key, in bytes.
 const MAX_KEY_BYTES: usize = 255;
@@ -90,11 +91,35 @@ pub(super) struct IdempotencyKey<'k> {
 /// `None` while the job is running.
 type JobResult = Option<Result<Value>>;
 
+/// An idempotency key and its owner. Two callers can use the same key without a conflict.
+#[derive(PartialEq, Eq)]
+struct ScopedKey {
+    caller: String,
+    key: String,
+}
+
+impl ScopedKey {
+    /// Fails if `key` is empty or longer than [`MAX_KEY_BYTES`].
+    fn new(caller: &Caller, key: &str) -> Result<Self, Problem> {
+        if key.is_empty() || key.len() > MAX_KEY_BYTES {
+            let text = format!("Idempotency-Key must have 1 to {MAX_KEY_BYTES} characters");
+            return Err(Problem::new(ProblemCode::Usage, text));
+        }
+        Ok(Self { caller: caller.name.clone(), key: key.to_owned() })
+    }
+}
+
 struct JobEntry {
     job: Job,
-    /// Caller name and idempotency key. A retry must also match `request_hash`.
-    key: Option<(String, String)>,
+    key: Option<ScopedKey>,
+    /// A retry with the same key must also match this hash.
     request_hash: String,
+    ended: watch::Receiver<JobResult>,
+}
+
+/// A job that has been started, and the means to wait for it.
+struct JobHandle {
+    id: String,
     ended: watch::Receiver<JobResult>,
 }
 
@@ -124,6 +149,32 @@ fn update_job(entries: &Mutex<VecDeque<JobEntry>>, id: &str, update: impl FnOnce
     }
 }
 
+/// Hashes the text that a retry must repeat: the key's fingerprint, or else the whole message.
+fn request_hash(message: &Message, key: Option<IdempotencyKey<'_>>) -> String {
+    let text = match key.and_then(|key| key.fingerprint) {
+        Some(fingerprint) => fingerprint.to_owned(),
+        None => message.to_wire().to_string(),
+    };
+    hex(&sha256(text.as_bytes()))
+}
+
+/// Makes room for another job, by evicting the oldest finished one if necessary. Fails if too many
+/// are running.
+fn reserve_slot(entries: &mut VecDeque<JobEntry>) -> Result<(), Problem> {
+    let is_running = |entry: &JobEntry| entry.job.state == JobState::Running;
+    if entries.iter().filter(|entry| is_running(entry)).count() >= MAX_RUNNING {
+        let text = format!("{MAX_RUNNING} jobs are already running");
+        return Err(Problem::new(ProblemCode::TooMany, text).hint("GET /api/jobs shows them"));
+    }
+
+    if entries.len() >= MAX_RETAINED
+        && let Some(oldest) = entries.iter().position(|entry| !is_running(entry))
+    {
+        entries.remove(oldest);
+    }
+    Ok(())
+}
+
 /// Runs the request of the job `id`, and records its progress and its result there.
 fn execute(
     handler: &dyn Handler,
@@ -131,7 +182,7 @@ fn execute(
     entries: &Mutex<VecDeque<JobEntry>>,
     id: &str,
 ) -> Result<Value> {
-    let result = handler.call(message, 0, &mut |report| {
+    let result = handler.call(message, NO_CLIENT, &mut |report| {
         let ProgressReport { what, done, total } = report;
         update_job(entries, id, |job| job.progress = Some(JobProgress { what, done, total }));
     });
@@ -202,21 +253,14 @@ impl Jobs {
         description: &str,
         message: Message,
         key: Option<IdempotencyKey<'_>>,
-    ) -> Result<(String, watch::Receiver<JobResult>), Problem> {
-        let fingerprint = key.and_then(|key| key.fingerprint);
-        let text = fingerprint.map_or_else(|| message.to_wire().to_string(), str::to_owned);
-        let key = key.map(|key| key.key);
-        let request_hash = hex(&sha256(text.as_bytes()));
-        if key.is_some_and(|key| key.is_empty() || key.len() > MAX_KEY_BYTES) {
-            let text = format!("Idempotency-Key must have 1 to {MAX_KEY_BYTES} characters");
-            return Err(Problem::new(ProblemCode::Usage, text));
-        }
+    ) -> Result<JobHandle, Problem> {
+        let request_hash = request_hash(&message, key);
+        let key = key.map(|key| ScopedKey::new(caller, key.key)).transpose()?;
 
-        let key = key.map(|key| (caller.name.clone(), key.to_owned()));
         let mut entries = self.entries.lock();
-        if let Some(known) = entries.iter().find(|entry| key.is_some() && entry.key == key) {
-            if known.request_hash == request_hash {
-                return Ok((known.job.id.clone(), known.ended.clone()));
+        if let Some(earlier) = entries.iter().find(|entry| key.is_some() && entry.key == key) {
+            if earlier.request_hash == request_hash {
+                return Ok(JobHandle { id: earlier.job.id.clone(), ended: earlier.ended.clone() });
             }
             let text = "the Idempotency-Key was already used for a different request";
             return Err(
@@ -224,18 +268,7 @@ impl Jobs {
             );
         }
 
-        let running = entries.iter().filter(|entry| entry.job.state == JobState::Running).count();
-        if running >= MAX_RUNNING {
-            let text = format!("{MAX_RUNNING} jobs are already running");
-            return Err(Problem::new(ProblemCode::TooMany, text).hint("GET /api/jobs shows them"));
-        }
-
-        if entries.len() >= MAX_RETAINED
-            && let Some(oldest) = entries.iter().position(|e| e.job.state != JobState::Running)
-        {
-            entries.remove(oldest);
-        }
-
+        reserve_slot(&mut entries)?;
         let id = uuid::Uuid::now_v7().simple().to_string();
         let (sender, ended) = watch::channel(None);
         let job = Job {
@@ -262,7 +295,7 @@ impl Jobs {
             sender.send_replace(Some(result));
         });
 
-        Ok((id, ended))
+        Ok(JobHandle { id, ended })
     }
 
     /// Starts a job for the dashboard, waits up to [`SYNC_WAIT`], and returns the job.
@@ -273,7 +306,8 @@ impl Jobs {
         description: &str,
         message: Message,
     ) -> Result<Job, Problem> {
-        let (id, mut ended) = self.begin(handler, caller, description, message, None)?;
+        let JobHandle { id, mut ended } =
+            self.begin(handler, caller, description, message, None)?;
         // The job's state reports the outcome whether or not the wait times out.
         drop(tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await);
         self.get(&id)
@@ -292,7 +326,7 @@ impl Jobs {
         message: Message,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<ChangeOutcome, Problem> {
-        let (id, mut ended) = self.begin(handler, caller, description, message, key)?;
+        let JobHandle { id, mut ended } = self.begin(handler, caller, description, message, key)?;
         let waited = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
         match waited.map(|ended| ended.map(|ended| ended.clone())) {
             Ok(Ok(Some(result))) => Ok(ChangeOutcome::Done(result?)),
@@ -375,7 +409,7 @@ mod tests {
         let counts = Arc::new(Counts::default());
         let handler = Arc::clone(&counts) as Arc<dyn Handler>;
         let jobs = Jobs::default();
-        let (id, mut ended) = jobs
+        let JobHandle { id, mut ended } = jobs
             .begin(&handler, &caller("ann"), "fetch", Command::Fetch.into_message().unwrap(), None)
             .unwrap();
         while jobs.get(&id).unwrap().progress.is_none() {

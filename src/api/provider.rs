@@ -1,4 +1,8 @@
 //! State shared by all HTTP handlers: the command handler, authentication and concurrency limits.
+//!
+//! The API has no logic of its own for the volume. A route builds a request and gives it to the
+//! [`Provider`], which runs it on a blocking thread through the same [`Handler`] as the command
+//! line. Reads are bounded by a semaphore and a deadline, and changes run as [`Jobs`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,10 +36,12 @@ const MAX_REQUESTS: usize = 256;
 pub(super) const MAX_FOLLOWERS: usize = 128;
 /// Maximum number of concurrent file and archive transfers. Each uses one or two threads.
 const MAX_TRANSFERS: usize = 8;
-/// How long a request waits for a command. A started command keeps running after the timeout.
+/// Time that a request waits for a command. A started command keeps running after the timeout.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Capacity of the cache of per-user file routers.
 const MAX_CACHED_USERS: usize = 64;
+/// The `client` argument of a [`Handler`] for a request that no local process has sent.
+pub(super) const NO_CLIENT: i32 = 0;
 
 /// HTTP settings that describe how clients reach this daemon.
 #[derive(Debug, Clone, Default)]
@@ -72,6 +78,7 @@ impl Files {
         Self { make: Box::new(make), all, others, users: Cache::new(MAX_CACHED_USERS) }
     }
 
+    /// Returns the router that serves the files which `access` permits.
     pub(super) fn of(&self, access: Access) -> Router {
         match &access {
             Access::All => self.all.clone(),
@@ -108,7 +115,7 @@ pub struct Provider {
     pub(super) status: ResponseCache,
 }
 
-fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
+fn decode_json<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
     serde_json::from_value(value).map_err(|error| {
         let text = format!("cannot decode the response: {error}");
         Problem::new(ProblemCode::Failed, text)
@@ -157,12 +164,12 @@ impl Provider {
     /// # Errors
     /// Returns the command's failure, or `timeout` if it takes too long.
     pub async fn value(&self, command: Command) -> Result<Value, Problem> {
-        self.run(move |handler| Ok(handler.handle(command, 0, &mut |_| {})?)).await
+        self.run_blocking(move |handler| Ok(handler.handle(command, NO_CLIENT, &mut |_| {})?)).await
     }
 
     /// Runs a request with the permissions of the volume's owner.
     pub(super) async fn call<R: Request>(&self, request: R) -> Result<R::Response, Problem> {
-        Ok(decode(self.send(request.into_message()?).await?)?)
+        Ok(decode(self.call_message(request.into_message()?).await?)?)
     }
 
     /// Runs a request with the permissions of the user that the caller is bound to, if any.
@@ -172,15 +179,16 @@ impl Provider {
         request: R,
     ) -> Result<R::Response, Problem> {
         let message = request.into_message()?.with_user(caller.user.clone());
-        Ok(decode(self.send(message).await?)?)
+        Ok(decode(self.call_message(message).await?)?)
     }
 
-    async fn send(&self, message: Message) -> Result<Value, Problem> {
+    async fn call_message(&self, message: Message) -> Result<Value, Problem> {
         let message = message.sent_over_http();
-        self.run(move |handler| handler.call(&message, 0, &mut |_| {})).await
+        self.run_blocking(move |handler| handler.call(&message, NO_CLIENT, &mut |_| {})).await
     }
 
-    async fn run(
+    /// Runs `request` on a blocking thread once a permit is free, and waits until the [`DEADLINE`].
+    async fn run_blocking(
         &self,
         request: impl FnOnce(&dyn Handler) -> Result<Value> + Send + 'static,
     ) -> Result<Value, Problem> {
@@ -210,7 +218,7 @@ impl Provider {
     /// # Errors
     /// Fails like [`Provider::value`], or if the response does not match `T`.
     pub async fn get<T: DeserializeOwned>(&self, command: Command) -> Result<T, Problem> {
-        typed(self.value(command).await?)
+        decode_json(self.value(command).await?)
     }
 
     /// Acquires a permit for a file or archive transfer. Fails at once if none is available.

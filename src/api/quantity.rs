@@ -37,7 +37,8 @@ impl Quantity {
     /// Returns the value as a size in bytes. `field` names it in the error.
     pub fn bytes(&self, field: &str) -> Result<u64, Problem> {
         let size = self.to_string().parse::<ByteSize>();
-        within_int64(field, size.map_err(|error| usage(format!("{field}: {error}")))?.0)
+        let ByteSize(bytes) = size.map_err(|error| usage(format!("{field}: {error}")))?;
+        within_int64(field, bytes)
     }
 
     /// Returns the value as a duration in seconds. `field` names it in the error.

@@ -1,4 +1,8 @@
 //! Receives uploads, either as a raw request body or as a multipart form (RFC 7578).
+//!
+//! The body arrives asynchronously, but the volume is written with blocking calls. A bounded channel
+//! connects the two, so a slow disk slows the client down. The end of the body is sent explicitly,
+//! which lets the writer discard an upload whose connection has broken.
 
 use std::time::Duration;
 
@@ -78,6 +82,52 @@ fn name_of(field: &Field<'_>) -> Option<Vec<u8>> {
     Some(name.as_bytes().to_vec()).filter(|name| !name.is_empty())
 }
 
+/// Returns the string that separates the parts of a multipart form.
+fn boundary(headers: &HeaderMap) -> Result<String, Problem> {
+    let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    multer::parse_boundary(content_type.unwrap_or_default()).map_err(|_| {
+        let text = "Content-Type must be multipart/form-data with a boundary";
+        Problem::new(ProblemCode::MediaType, text).hint("curl -F file=@NAME; or PUT a single file")
+    })
+}
+
+/// A part of a form that holds a file.
+struct FilePart {
+    name: Name,
+    part: Field<'static>,
+}
+
+/// Waits for the next file of a form, or returns `None` at its end. Fails on any other field.
+async fn next_file(parts: &mut Multipart<'static>) -> Result<Option<FilePart>, Problem> {
+    loop {
+        let part = match tokio::time::timeout(IDLE_TIMEOUT, parts.next_field()).await {
+            Ok(Ok(Some(part))) => part,
+            Ok(Ok(None)) => return Ok(None),
+            Ok(Err(error)) => return Err(usage(format!("invalid form: {error}"))),
+            Err(_) => return Err(truncated_body().into()),
+        };
+        if part.file_name().is_none() {
+            let field = printable(part.name().unwrap_or_default());
+            return Err(usage(format!("unknown field `{field}`: the form accepts only files"))
+                .hint("give each part a `filename`, and send options in the query string"));
+        }
+
+        // A browser sends an empty file name for an input in which no file was chosen.
+        let Some(name) = name_of(&part) else { continue };
+        let name = Name::new(name).map_err(|error| usage(format!("bad `filename`: {error}")))?;
+        return Ok(Some(FilePart { name, part }));
+    }
+}
+
+/// Appends the names of the files that were `added` before `problem` ended the upload.
+fn with_added(added: &[Info], mut problem: Problem) -> Problem {
+    let names: Vec<&str> = added.iter().map(|info| info.path.as_str()).collect();
+    if !names.is_empty() {
+        problem.detail = format!("{}; already added: {}", problem.detail, names.join(", "));
+    }
+    problem
+}
+
 /// Writes the files of a multipart form to a directory, in order and each atomically. Returns the
 /// `cairn info` response for each.
 ///
@@ -92,52 +142,19 @@ pub(super) async fn form(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Vec<Info>, Problem> {
-    let content_type = headers
-        .get(CONTENT_TYPE)
-        .and_then(|content_type| content_type.to_str().ok())
-        .unwrap_or_default();
-    let boundary = multer::parse_boundary(content_type).map_err(|_| {
-        let text = "Content-Type must be multipart/form-data with a boundary";
-        Problem::new(ProblemCode::MediaType, text).hint("curl -F file=@NAME; or PUT a single file")
-    })?;
-
-    let mut parts = Multipart::new(body.into_data_stream(), boundary);
+    let mut parts = Multipart::new(body.into_data_stream(), boundary(headers)?);
     let mut added: Vec<Info> = Vec::new();
-    let with_added = |added: &[Info], mut problem: Problem| {
-        let names: Vec<&str> = added.iter().map(|info| info.path.as_str()).collect();
-        if !names.is_empty() {
-            problem.detail = format!("{}; already added: {}", problem.detail, names.join(", "));
-        }
-        problem
-    };
-
     loop {
-        let part = match tokio::time::timeout(IDLE_TIMEOUT, parts.next_field()).await {
-            Ok(Ok(Some(part))) => part,
-            Ok(Ok(None)) => break,
-            Ok(Err(error)) => {
-                let problem = Problem::new(ProblemCode::Usage, format!("invalid form: {error}"));
-                return Err(with_added(&added, problem));
-            }
-            Err(_) => return Err(with_added(&added, truncated_body().into())),
+        let FilePart { name, part } = match next_file(&mut parts).await {
+            Ok(Some(file)) => file,
+            Ok(None) => break,
+            Err(problem) => return Err(with_added(&added, problem)),
         };
-        if part.file_name().is_none() {
-            let field = printable(part.name().unwrap_or_default());
-            let problem = usage(format!("unknown field `{field}`: the form accepts only files"))
-                .hint("give each part a `filename`, and send options in the query string");
-            return Err(with_added(&added, problem));
-        }
 
-        // A browser sends an empty file name for an input in which no file was chosen.
-        let Some(name) = name_of(&part) else { continue };
         let mut path = directory.to_vec();
         if !path.is_empty() && !path.ends_with(b"/") {
             path.push(b'/');
         }
-
-        let name = Name::new(name).map_err(|error| {
-            with_added(&added, Problem::new(ProblemCode::Usage, format!("bad `filename`: {error}")))
-        })?;
         path.extend(name.as_bytes());
 
         let handler = provider.handler();

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::error::Problem;
 use crate::protocol::handler::Seen;
 
-/// How long a response is reused while no client changes anything. Background changes, such as a
+/// Time for which a response is reused while no client changes anything. Background changes, such as a
 /// backend outage, are not detected faster than this anyway.
 const TTL: Duration = Duration::from_millis(100);
 

@@ -116,13 +116,31 @@ fn resembles_dry_run(name: &str) -> bool {
     letters.starts_with("dry") || strsim::damerau_levenshtein(&letters, "dryrun") <= 1
 }
 
-/// Decodes one `name=value` of a query.
-fn decode(pair: &str) -> (Cow<'_, str>, Cow<'_, str>) {
-    form_urlencoded::parse(pair.as_bytes()).next().unwrap_or_default()
+/// One decoded `name=value` of a query.
+struct Parameter<'a> {
+    name: Cow<'a, str>,
+    value: Cow<'a, str>,
+}
+
+impl<'a> Parameter<'a> {
+    fn decode(pair: &'a str) -> Self {
+        let (name, value) = form_urlencoded::parse(pair.as_bytes()).next().unwrap_or_default();
+        Self { name, value }
+    }
+}
+
+/// A piece of input that its route does not declare.
+#[derive(Clone, Copy)]
+struct UnknownInput<'a> {
+    /// The noun for it in a message, such as "field".
+    kind: &'static str,
+    name: &'a str,
+    /// Whether its value is false. Ignoring `dry_run=false` does no harm.
+    is_false: bool,
 }
 
 impl DeclaredInput {
-    fn of(method: &Method, path: &str, operation: &Operation, schemas: &Schemas) -> Self {
+    fn new(method: &Method, path: &str, operation: &Operation, schemas: &Schemas) -> Self {
         let parameters =
             operation.parameters.iter().flatten().filter_map(|parameter| match parameter {
                 RefOr::T(parameter) if parameter.parameter_in == ParameterIn::Query => {
@@ -141,17 +159,19 @@ impl DeclaredInput {
             body,
             fields: body_fields(operation, schemas),
             is_change: !method.is_safe(),
-            is_destructive: DESTRUCTIVE.iter().any(|route| route.0 == method && route.1 == path),
+            is_destructive: DESTRUCTIVE.contains(&(method.clone(), path)),
             is_file: path.starts_with(FILES_PREFIX),
         }
     }
 
-    /// Fails if the unknown input `name` must not be ignored. `kind` says what it is, for the message.
-    fn check_ignorable(&self, kind: &str, name: &str, is_false: bool) -> Result<(), Problem> {
-        let has = |names: &[String]| self.is_change && names.iter().any(|known| known == name);
-        let reason = if has(&self.fields) {
+    /// Fails if `input` must not be ignored.
+    fn check_ignorable(&self, input: UnknownInput<'_>) -> Result<(), Problem> {
+        let UnknownInput { name, is_false, .. } = input;
+        let is_option_in =
+            |names: &[String]| self.is_change && names.iter().any(|declared| declared == name);
+        let reason = if is_option_in(&self.fields) {
             "it belongs in the JSON body"
-        } else if has(&self.parameters) {
+        } else if is_option_in(&self.parameters) {
             "it belongs in the query"
         } else if self.is_destructive {
             "this route can delete data, so it ignores nothing"
@@ -160,10 +180,12 @@ impl DeclaredInput {
         } else {
             return Ok(());
         };
-        Err(self.refusal(kind, name, reason))
+        Err(self.refusal(input, reason))
     }
 
-    fn refusal(&self, kind: &str, name: &str, reason: &str) -> Problem {
+    /// Returns the error for `input`, which also lists the input that the route accepts.
+    fn refusal(&self, input: UnknownInput<'_>, reason: &str) -> Problem {
+        let UnknownInput { kind, name, .. } = input;
         let parameters = match self.parameters.as_slice() {
             [] => "no query parameters".to_owned(),
             names => format!("the query parameters {}", names.join(", ")),
@@ -179,24 +201,29 @@ impl DeclaredInput {
     fn filter_query(&self, uri: &mut Uri, ignored: &mut Vec<String>) -> Result<(), Problem> {
         let Some(query) = uri.query() else { return Ok(()) };
         let is_download = self.is_file && !self.is_change;
-        let is_replace = |pair| decode(pair) == ("replace".into(), "true".into());
-        let replaces = self.is_file && self.is_change && query.split('&').any(is_replace);
+        let asks_to_replace = query
+            .split('&')
+            .map(Parameter::decode)
+            .any(|parameter| parameter.name == "replace" && parameter.value == "true");
+        let replaces = self.is_file && self.is_change && asks_to_replace;
 
         // The pairs stay encoded, because a path need not be UTF-8.
         let mut kept: Vec<&str> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = decode(pair);
-            if !self.parameters.iter().any(|known| *known == name) {
+            let Parameter { name, value } = Parameter::decode(pair);
+            if !self.parameters.iter().any(|declared| *declared == name) {
+                let is_false = value == "false" || value == "0";
+                let input = UnknownInput { kind: "query parameter", name: &name, is_false };
                 if replaces {
                     let reason = "a request that replaces a file ignores nothing";
-                    return Err(self.refusal("query parameter", &name, reason));
+                    return Err(self.refusal(input, reason));
                 }
-                self.check_ignorable("query parameter", &name, value == "false" || value == "0")?;
+                self.check_ignorable(input)?;
                 ignored.push(name.into_owned());
                 continue;
             }
 
-            match kept.iter_mut().find(|earlier| decode(earlier).0 == name) {
+            match kept.iter_mut().find(|earlier| Parameter::decode(earlier).name == name) {
                 None => kept.push(pair),
                 Some(earlier) if *earlier == pair || is_download => *earlier = pair,
                 Some(_) => {
@@ -220,7 +247,7 @@ impl DeclaredInput {
         body: Body,
         ignored: &mut Vec<String>,
     ) -> Result<Body, Problem> {
-        let known: &[String] = match self.body {
+        let declared: &[String] = match self.body {
             DeclaredBody::Absent if !body.is_end_stream() => &[],
             DeclaredBody::Open => &self.fields,
             DeclaredBody::Absent | DeclaredBody::Checked => return Ok(body),
@@ -238,7 +265,7 @@ impl DeclaredInput {
             // A form, or broken JSON, may ask for a dry run too.
             let mut words = text.split(|c: char| !c.is_alphanumeric() && !"_-".contains(c));
             let name = words.find(|word| resembles_dry_run(word)).unwrap_or(WHOLE_BODY);
-            self.check_ignorable("input", name, false)?;
+            self.check_ignorable(UnknownInput { kind: "input", name, is_false: false })?;
 
             let media_type = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
             let is_json = media_type.is_some_and(|name| name.starts_with(b"application/json"));
@@ -250,12 +277,12 @@ impl DeclaredInput {
             return Ok(Body::empty());
         };
 
-        for (name, value) in fields.iter().filter(|(name, _)| !known.contains(name)) {
-            self.check_ignorable("field", name, *value == false)?;
+        for (name, value) in fields.iter().filter(|(name, _)| !declared.contains(name)) {
+            self.check_ignorable(UnknownInput { kind: "field", name, is_false: *value == false })?;
             ignored.push(name.clone());
         }
 
-        fields.retain(|name, _| known.contains(name));
+        fields.retain(|name, _| declared.contains(name));
         parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         Ok(Value::Object(fields).to_string().into())
     }
@@ -339,7 +366,7 @@ pub(super) fn filtered((schemas, paths, handlers): DocumentedRoute) -> Documente
             (Method::OPTIONS, &item.options),
         ] {
             let Some(operation) = operation else { continue };
-            let input = DeclaredInput::of(&method, path, operation, &schemas);
+            let input = DeclaredInput::new(&method, path, operation, &schemas);
             declared.insert(method, input);
         }
     }

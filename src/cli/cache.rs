@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use super::args::target::MountOrVolume;
-use super::client::Target;
+use super::client::{Target, TargetPath};
 use super::output::Output;
 use super::table::Table;
 use crate::protocol::operations::maintenance::{DropFromCache, ListKept, WarmCache};
@@ -44,15 +44,23 @@ pub(super) enum CacheVerb {
 
 pub(super) fn cache(verb: CacheVerb, output: &Output) -> Result<()> {
     match verb {
-        CacheVerb::Warm(arguments) => warm(arguments, false, output),
-        CacheVerb::Keep(arguments) => warm(arguments, true, output),
+        CacheVerb::Warm(arguments) => warm(arguments, Eviction::Allowed, output),
+        CacheVerb::Keep(arguments) => warm(arguments, Eviction::Never, output),
         CacheVerb::Drop(arguments) => evict(arguments, output),
         CacheVerb::Ls { target } => list(target, output),
     }
 }
 
-fn warm(arguments: CachePath, keep: bool, output: &Output) -> Result<()> {
-    let (target, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
+/// Whether downloaded files may be evicted later.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Eviction {
+    Allowed,
+    Never,
+}
+
+fn warm(arguments: CachePath, eviction: Eviction, output: &Output) -> Result<()> {
+    let keep = eviction == Eviction::Never;
+    let TargetPath { target, path } = Target::of_path_in(&arguments.path, arguments.volume)?;
     let cached = target.call(&WarmCache { path, keep }, output)?;
     let state = if keep { "is kept on this disk" } else { "is on this disk" };
     let files = counted(cached.files, "file", "files");
@@ -62,7 +70,7 @@ fn warm(arguments: CachePath, keep: bool, output: &Output) -> Result<()> {
 }
 
 fn evict(arguments: CachePath, output: &Output) -> Result<()> {
-    let (target, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
+    let TargetPath { target, path } = Target::of_path_in(&arguments.path, arguments.volume)?;
     let dropped = target.call(&DropFromCache { path }, output)?;
     let text = format!("Evicted {} of {}.", ByteSize(dropped.evicted_bytes), dropped.path);
     output.sentence(&dropped, &text);

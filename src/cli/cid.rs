@@ -1,4 +1,8 @@
 //! `cairn cid`: queries the volume for paths in a mount, and hashes other paths from disk.
+//!
+//! A mount already knows the CID of every path, so no data is read there. For any other path, or
+//! with options that change the CID, the tree is walked and hashed in this process. The walk keeps
+//! its own stack, so a deep tree cannot overflow the call stack.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -7,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use serde::Serialize;
 
-use super::client::{Target, mount_containing};
+use super::client::{MountedPath, Target, TargetPath, mount_containing};
 use super::output::{Output, Progress};
 use crate::content::{
     DirectoryEntry, Link, Profile, UnknownProfile, build_directory, escape_name, import_file,
@@ -29,7 +33,7 @@ pub(super) fn cid(
     paths: &[PathBuf],
     profile: Option<&str>,
     no_hidden: bool,
-    volume: Option<PathBuf>,
+    volume: Option<&Path>,
     output: &Output,
 ) -> Result<()> {
     let requested: Option<Profile> = profile
@@ -42,24 +46,12 @@ pub(super) fn cid(
     for path in paths {
         // The volume's CID uses the volume's profile and includes hidden files.
         let uses_volume_cid = requested.is_none() && !no_hidden;
-        let (known, on_disk) = match &volume {
-            None => (if uses_volume_cid { cid_in_mount(path)? } else { None }, path.clone()),
-            Some(_) => match Target::of_path_in(path, volume.clone())? {
-                (target, inner) if uses_volume_cid => {
-                    (Some(target.call(&GetCid { path: inner }, output)?.cid), path.clone())
-                }
-                (target, inner) => {
-                    let text = "--profile and --no-hidden read the files; mount the volume first";
-                    let root = target.mountpoint().ok_or(usage(text))?;
-                    (None, root.join(std::ffi::OsStr::from_bytes(&inner)))
-                }
-            },
-        };
-
-        let profile = requested.unwrap_or(Profile::UNIXFS_V1_2025);
-        let cid = match known {
-            Some(cid) => cid,
-            None => hash_argument(path, &on_disk, &profile, no_hidden, output)?,
+        let cid = match locate(path, volume, uses_volume_cid, output)? {
+            Source::Volume(cid) => cid,
+            Source::Disk(on_disk) => {
+                let profile = requested.unwrap_or(Profile::UNIXFS_V1_2025);
+                hash_argument(path, &on_disk, &profile, no_hidden, output)?
+            }
         };
         lines.push(format!("{cid}  {}", printable(&path.display().to_string())));
         rows.push(CidRow { path: path.display().to_string(), cid });
@@ -67,6 +59,38 @@ pub(super) fn cid(
 
     output.lines(&rows, &lines);
     Ok(())
+}
+
+/// The source of an argument's CID.
+enum Source {
+    /// The volume has reported this CID.
+    Volume(String),
+    /// The files at this path must be hashed.
+    Disk(PathBuf),
+}
+
+/// Asks the volume for the CID of `path` if that is possible and wanted, or else finds its files.
+fn locate(
+    path: &Path,
+    volume: Option<&Path>,
+    uses_volume_cid: bool,
+    output: &Output,
+) -> Result<Source> {
+    let Some(volume) = volume else {
+        if uses_volume_cid && let Some(cid) = cid_in_mount(path)? {
+            return Ok(Source::Volume(cid));
+        }
+        return Ok(Source::Disk(path.to_owned()));
+    };
+
+    let TargetPath { target, path: inner } = Target::of_path_in(path, Some(volume.to_owned()))?;
+    if uses_volume_cid {
+        return Ok(Source::Volume(target.call(&GetCid { path: inner }, output)?.cid));
+    }
+
+    let text = "--profile and --no-hidden read the files; mount the volume first";
+    let root = target.mountpoint().ok_or(usage(text))?;
+    Ok(Source::Disk(root.join(std::ffi::OsStr::from_bytes(&inner))))
 }
 
 /// Computes the CID of the argument `typed`, which is at `on_disk`, with a progress display.
@@ -77,8 +101,8 @@ fn hash_argument(
     no_hidden: bool,
     output: &Output,
 ) -> Result<String> {
-    let mut hashed = Hashed::new(on_disk, output);
-    let Some(link) = cid_on_disk(on_disk, profile, no_hidden, &mut hashed)? else {
+    let mut progress = HashProgress::new(on_disk, output);
+    let Some(link) = cid_on_disk(on_disk, profile, no_hidden, &mut progress)? else {
         return Err(usage(format!(
             "{} is a device, pipe or socket, which UnixFS cannot represent",
             typed.display()
@@ -92,7 +116,9 @@ fn hash_argument(
 /// Prefers the extended attribute, which is available to anyone who can read the file. Falls back
 /// to the daemon for symlinks, on which the kernel does not support `user.` attributes.
 fn cid_in_mount(path: &Path) -> Result<Option<String>> {
-    let Some((volume, inner)) = mount_containing(path)? else { return Ok(None) };
+    let Some(MountedPath { volume, path: inner }) = mount_containing(path)? else {
+        return Ok(None);
+    };
     let mut value = [0; 256];
     let needs_daemon = |errno| match errno {
         Errno::NODATA | Errno::PERM | Errno::OPNOTSUPP => true,
@@ -114,12 +140,12 @@ fn cid_in_mount(path: &Path) -> Result<Option<String>> {
 }
 
 /// Counts and shows the bytes hashed for one argument.
-struct Hashed {
+struct HashProgress {
     display: Progress,
     report: ProgressReport,
 }
 
-impl Hashed {
+impl HashProgress {
     fn new(path: &Path, output: &Output) -> Self {
         // The size of a directory is unknown without a second walk.
         let file = std::fs::symlink_metadata(path).ok().filter(std::fs::Metadata::is_file);
@@ -146,14 +172,16 @@ fn failure(path: &Path, error: impl std::fmt::Display) -> Error {
     failed(format!("{}: {error}", path.display()))
 }
 
-fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option<Link>> {
+/// Hashes a file or a symlink. Returns `None` for any other kind of entry.
+fn hash_leaf(path: &Path, profile: &Profile, progress: &mut HashProgress) -> Result<Option<Link>> {
     let meta = std::fs::symlink_metadata(path).map_err(|e| match e.kind() {
         std::io::ErrorKind::NotFound => not_found(format!("{}: {e}", path.display())),
         _ => failure(path, e),
     })?;
     if meta.is_symlink() {
         let target = std::fs::read_link(path).map_err(|e| failure(path, e))?;
-        return Ok(Some(symlink(profile, target.as_os_str().as_bytes()).0));
+        let (link, _block) = symlink(profile, target.as_os_str().as_bytes());
+        return Ok(Some(link));
     }
     if !meta.is_file() {
         return Ok(None);
@@ -161,13 +189,13 @@ fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option
 
     let mut file = File::open(path).map_err(|e| failure(path, e))?;
     let link = import_file(profile, &mut file, &mut |_, block| {
-        hashed.add(block.len());
+        progress.add(block.len());
         Ok(())
     });
     link.map(Some).map_err(|e| failure(path, e))
 }
 
-fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame> {
+fn open_directory(path: &Path, name: String, no_hidden: bool) -> Result<Frame> {
     let mut pending = Vec::new();
     for entry in std::fs::read_dir(path).map_err(|e| failure(path, e))? {
         let entry = entry.map_err(|e| failure(path, e))?;
@@ -183,32 +211,32 @@ fn cid_on_disk(
     path: &Path,
     profile: &Profile,
     no_hidden: bool,
-    hashed: &mut Hashed,
+    progress: &mut HashProgress,
 ) -> Result<Option<Link>> {
     let is_directory =
         |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
     if !is_directory(path) {
-        return leaf_of(path, profile, hashed);
+        return hash_leaf(path, profile, progress);
     }
 
-    let mut stack = vec![frame(path, String::new(), no_hidden)?];
+    let mut stack = vec![open_directory(path, String::new(), no_hidden)?];
     loop {
         let Some(top) = stack.last_mut() else { return Ok(None) };
         if let Some(child) = top.pending.pop() {
             let name = escape_name(child.file_name().unwrap_or_default().as_bytes());
             if is_directory(&child) {
-                stack.push(frame(&child, name, no_hidden)?);
-            } else if let Some(link) = leaf_of(&child, profile, hashed)? {
+                stack.push(open_directory(&child, name, no_hidden)?);
+            } else if let Some(link) = hash_leaf(&child, profile, progress)? {
                 top.built.push(DirectoryEntry { name, link });
             }
             continue;
         }
 
-        let Some(done) = stack.pop() else { return Ok(None) };
-        let link = build_directory(profile, done.built, &mut |_, _| Ok(()))
+        let Some(directory) = stack.pop() else { return Ok(None) };
+        let link = build_directory(profile, directory.built, &mut |_, _| Ok(()))
             .map_err(|e| failure(path, e))?;
         match stack.last_mut() {
-            Some(parent) => parent.built.push(DirectoryEntry { name: done.name, link }),
+            Some(parent) => parent.built.push(DirectoryEntry { name: directory.name, link }),
             None => return Ok(Some(link)),
         }
     }

@@ -144,9 +144,16 @@ pub(super) fn from_root(path: &Path) -> PathBuf {
         .collect()
 }
 
-/// Returns the directory of the mounted volume that contains `path` and the path relative to its
-/// root, or `None` if `path` is not in a mount. The volume may be another user's.
-pub(super) fn mount_containing(path: &Path) -> Result<Option<(PathBuf, Vec<u8>)>> {
+/// A path that lies in a mount.
+pub(super) struct MountedPath {
+    /// The directory of the mounted volume, which may be another user's.
+    pub volume: PathBuf,
+    /// The path relative to the volume root. It is empty for the root.
+    pub path: Vec<u8>,
+}
+
+/// Finds the mount that contains `path`, or returns `None` if there is none.
+pub(super) fn mount_containing(path: &Path) -> Result<Option<MountedPath>> {
     let absolute = std::path::absolute(path).map_err(failed)?;
     // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
     let resolved = match (absolute.parent(), absolute.file_name()) {
@@ -158,7 +165,7 @@ pub(super) fn mount_containing(path: &Path) -> Result<Option<(PathBuf, Vec<u8>)>
 
 /// Like [`mount_containing`], but takes an absolute path as it is written, and follows no link in
 /// it.
-pub(super) fn mount_containing_literal(absolute: &Path) -> Option<(PathBuf, Vec<u8>)> {
+pub(super) fn mount_containing_literal(absolute: &Path) -> Option<MountedPath> {
     let holders = mounts().into_iter().filter_map(|mount| {
         let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
         Some((below, mount))
@@ -169,13 +176,13 @@ pub(super) fn mount_containing_literal(absolute: &Path) -> Option<(PathBuf, Vec<
         holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()))?;
     let is_top = below.as_os_str().is_empty();
     let inner = if is_top { mount.root } else { mount.root.join(below) };
-    Some((mount.volume, inner.into_os_string().into_vec()))
+    Some(MountedPath { volume: mount.volume, path: inner.into_os_string().into_vec() })
 }
 
 fn volume_of_working_directory() -> Option<PathBuf> {
     // A deleted working directory is in no mount.
-    let (volume, _) = mount_containing(Path::new(".")).ok()??;
-    Some(volume)
+    let mounted = mount_containing(Path::new(".")).ok()??;
+    Some(mounted.volume)
 }
 
 /// Returns why a directory shows no volume. It reads no identity, which may be another user's.
@@ -183,13 +190,28 @@ fn missing_identity(dir: &Path) -> Option<Error> {
     if Identity::exists(dir) { None } else { Identity::load(dir).err().map(Error::from) }
 }
 
+/// The timeout of a [`Target::for_monitoring`].
 const MONITORING_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The volume that receives a command.
 pub(super) struct Target {
     volume: PathBuf,
-    /// How long a request waits for a daemon that is hung.
+    /// Time that a request waits for a daemon that is hung.
     timeout: Duration,
+}
+
+/// A resolved path argument: the volume that it belongs to, and its position there.
+pub(super) struct TargetPath {
+    pub target: Target,
+    /// The path relative to the volume root. It is empty for the root.
+    pub path: Vec<u8>,
+}
+
+impl TargetPath {
+    /// Returns the root directory of `target`.
+    pub fn root(target: Target) -> Self {
+        Self { target, path: Vec::new() }
+    }
 }
 
 impl Target {
@@ -204,13 +226,13 @@ impl Target {
 
     /// Returns the volume that contains `path`, and the path relative to the volume root. A volume
     /// directory stands for the root. Commands use [`Target::of_path_in`], which honours `--volume`.
-    pub fn of_path(path: &Path) -> Result<(Self, Vec<u8>)> {
+    pub fn of_path(path: &Path) -> Result<TargetPath> {
         let path = expand_home(path.to_owned()).map_err(usage)?;
         if let Some(found) = Self::try_of_path(&path)? {
             return Ok(found);
         }
         if Identity::exists(&path) {
-            return Ok((Self::of_directory(&path)?, Vec::new()));
+            return Ok(TargetPath::root(Self::of_directory(&path)?));
         }
 
         // A symlink outside any mount can only be meant as its target.
@@ -220,7 +242,8 @@ impl Target {
             return Ok(found);
         }
 
-        Err(not_permitted(&path).or_else(|| not_mounted(&path)).unwrap_or_else(|| {
+        let explained = not_permitted(&path).or_else(|| not_mounted(&path));
+        Err(explained.unwrap_or_else(|| {
             volume_not_found(&format!("{} is not in a cairn mount", path.display()))
         }))
     }
@@ -230,7 +253,7 @@ impl Target {
     /// With a volume, `path` starts at that volume's root, so the volume need not be mounted. A
     /// path that leads into a mount and names nothing from the root is still accepted, if the
     /// mount is of the same volume.
-    pub fn of_path_in(path: &Path, volume: Option<PathBuf>) -> Result<(Self, Vec<u8>)> {
+    pub fn of_path_in(path: &Path, volume: Option<PathBuf>) -> Result<TargetPath> {
         if volume.is_none() {
             return Self::of_path(path);
         }
@@ -245,22 +268,34 @@ impl Target {
             (_, found) => found,
         };
         match in_mount {
-            Some((holder, inner)) => Ok((target.agreeing_with(&holder, path)?, inner)),
-            None => Ok((target, inner.into_os_string().into_vec())),
+            Some(mounted) => {
+                let target = target.agreeing_with(&mounted.volume, path)?;
+                Ok(TargetPath { target, path: mounted.path })
+            }
+            None => Ok(TargetPath { target, path: inner.into_os_string().into_vec() }),
+        }
+    }
+
+    /// Like [`Self::of_path_in`], for an optional argument whose default is the volume's root.
+    pub fn of_path_or_root(path: Option<&Path>, volume: Option<PathBuf>) -> Result<TargetPath> {
+        match path {
+            Some(path) => Self::of_path_in(path, volume),
+            None => Ok(TargetPath::root(Self::of_volume(volume)?)),
         }
     }
 
     /// Like [`Self::of_path_in`], for a path at which the command creates or replaces files.
-    pub fn of_destination(path: &Path, volume: Option<PathBuf>) -> Result<(Self, Vec<u8>)> {
-        let (target, inner) = Self::of_path_in(path, volume)?;
-        refuse_planted_links(path, &target.volume, &inner)?;
-        Ok((target, inner))
+    pub fn of_destination(path: &Path, volume: Option<PathBuf>) -> Result<TargetPath> {
+        let destination = Self::of_path_in(path, volume)?;
+        refuse_planted_links(path, &destination.target.volume, &destination.path)?;
+        Ok(destination)
     }
 
     /// Like [`mount_containing`], and selects that volume.
-    pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>> {
-        let Some((dir, inner)) = mount_containing(path)? else { return Ok(None) };
-        Ok(Some((Self::new(enter_volume(&dir)?), inner)))
+    pub fn try_of_path(path: &Path) -> Result<Option<TargetPath>> {
+        let Some(mounted) = mount_containing(path)? else { return Ok(None) };
+        let target = Self::new(enter_volume(&mounted.volume)?);
+        Ok(Some(TargetPath { target, path: mounted.path }))
     }
 
     /// Selects the volume that `--volume` names, or the implied one for `None`.
@@ -270,16 +305,18 @@ impl Target {
             return Self::implied();
         };
         let named = expand_home(named).map_err(usage)?;
-        match mount_containing(&named)? {
-            Some((dir, inner)) if inner.is_empty() => return Self::of_directory(&dir),
-            _ if Identity::exists(&named) => {}
-            _ => {
-                if let Ok(resolved) = named.canonicalize()
-                    && let Some((mounted, _)) = Self::try_of_path(&resolved)?
-                {
-                    return Ok(mounted);
-                }
-            }
+        if let Some(mounted) = mount_containing(&named)?
+            && mounted.path.is_empty()
+        {
+            return Self::of_directory(&mounted.volume);
+        }
+
+        // The name may be a path in a mount, or a symlink to one.
+        if !Identity::exists(&named)
+            && let Ok(resolved) = named.canonicalize()
+            && let Some(found) = Self::try_of_path(&resolved)?
+        {
+            return Ok(found.target);
         }
 
         Self::of_directory(&named)
@@ -289,7 +326,7 @@ impl Target {
     /// must name the same one.
     pub fn of_volume_or_path(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<Self> {
         let Some(path) = path else { return Self::of_volume(volume) };
-        let (holder, _) = Self::of_path(&path)?;
+        let holder = Self::of_path(&path)?.target;
         match volume {
             Some(_) => Self::of_volume(volume)?.agreeing_with(&holder.volume, &path),
             None => Ok(holder),

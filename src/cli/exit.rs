@@ -1,4 +1,4 @@
-//! How a command ends: the exit code for each kind of failure, and the signals that stop it.
+//! The exit code for each kind of failure, and the signals that stop a command.
 
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
 //! `cairn policy`: shows, sets, defines and explains replication policies.
+//!
+//! A policy is text such as `min=2,target=3`. The volume has one, a path may override parts of it
+//! for everything below, and a named policy can stand in for such a text. The volume parses and
+//! stores policies; this module resolves the arguments and formats the responses.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -6,9 +10,9 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
-use super::client::Target;
+use super::client::{Target, TargetPath};
 use super::output::Output;
-use super::pins::select::is_volume_directory;
+use super::pins::select::{Scope, is_volume_directory};
 use super::pins::text::{copies, files};
 use super::table::Table;
 use crate::protocol::operations::policy::{
@@ -20,6 +24,7 @@ use crate::types::error::{Result, usage};
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, Timestamp, grouped, printable};
 
+/// Runs a subcommand of `cairn policy`.
 pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
     match verb {
         PolicyVerb::Show { of, target } => show(of, target, output)?,
@@ -45,7 +50,7 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
             output.lines(&response, &[format!("Removed the policy {}.", response.name)]);
         }
         PolicyVerb::Explain { path, volume } => {
-            let (target, path) = Target::of_path_in(&path, volume)?;
+            let TargetPath { target, path } = Target::of_path_in(&path, volume)?;
             let response = target.call(&ExplainPolicy { path }, output)?;
             output.lines(&response, &explanation_lines(&response));
         }
@@ -89,15 +94,15 @@ fn show(path_or_name: Option<PathBuf>, selection: MountOrVolume, output: &Output
     };
 
     let path = if name.is_some() { None } else { path_or_name };
-    let (target, path) = match path {
+    let Scope { target, path } = match path {
         Some(dir) if is_volume_directory(&dir) => {
-            (Target::of_volume_or_path(Some(dir), volume)?, None)
+            Scope::whole_volume(Target::of_volume_or_path(Some(dir), volume)?)
         }
         Some(path) => {
-            let (target, path) = Target::of_path_in(&path, volume)?;
-            (target, Some(path))
+            let TargetPath { target, path } = Target::of_path_in(&path, volume)?;
+            Scope { target, path: Some(path) }
         }
-        None => (Target::of_volume(volume)?, None),
+        None => Scope::whole_volume(Target::of_volume(volume)?),
     };
     output.text(&target.call(&ShowPolicy { path, name }, output)?, "policy");
     Ok(())
@@ -108,13 +113,19 @@ fn rooted(path: &str) -> String {
     format!("/{}", path.trim_start_matches('/'))
 }
 
-/// Returns the arguments as (TEXT, PATH), swapping them if only the first is an existing path.
-fn in_order(text: OsString, path: Option<OsString>) -> (OsString, Option<PathBuf>) {
+/// The positional arguments of `cairn policy set`.
+struct SetArguments {
+    text: OsString,
+    path: Option<PathBuf>,
+}
+
+/// Assigns the arguments, swapping them if only the first is an existing path.
+fn in_order(text: OsString, path: Option<OsString>) -> SetArguments {
     match path {
         Some(path) if Path::new(&text).exists() && !Path::new(&path).exists() => {
-            (path, Some(text.into()))
+            SetArguments { text: path, path: Some(text.into()) }
         }
-        path => (text, path.map(PathBuf::from)),
+        path => SetArguments { text, path: path.map(PathBuf::from) },
     }
 }
 
@@ -125,24 +136,29 @@ fn set(
     volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<()> {
-    let (text, path) = in_order(text, path);
+    let SetArguments { text, path } = in_order(text, path);
     let text = text
         .into_string()
         .map_err(|text| usage(format!("{} is not a valid policy", text.display())))?;
-    let (target, path) = match path {
+    let Scope { target, path } = match path {
         // A volume directory stands for the volume's own policy, unlike the root of its mount.
         Some(dir) if is_volume_directory(&dir) => {
-            (Target::of_volume_or_path(Some(dir), volume)?, None)
+            Scope::whole_volume(Target::of_volume_or_path(Some(dir), volume)?)
         }
         Some(path) => {
-            let (target, path) = Target::of_path_in(&path, volume)?;
-            (target, Some(path).filter(|path| !(dry_run && path.is_empty())))
+            let TargetPath { target, path } = Target::of_path_in(&path, volume)?;
+            Scope { target, path: Some(path).filter(|path| !(dry_run && path.is_empty())) }
         }
-        None => (Target::of_volume(volume)?, None),
+        None => Scope::whole_volume(Target::of_volume(volume)?),
     };
 
     let change = target.call(&SetPolicy { path, text, dry_run }, output)?;
-    match &change {
+    print_change(&change, &target, output);
+    Ok(())
+}
+
+fn print_change(change: &PolicyChange, target: &Target, output: &Output) {
+    match change {
         PolicyChange::Preview(preview) => {
             output.lines(preview, &preview_lines(preview));
             output.note("this was a dry run: nothing was changed");
@@ -173,8 +189,6 @@ fn set(
             }
         }
     }
-
-    Ok(())
 }
 
 /// Formats the text output of `cairn policy set --dry-run`.
@@ -215,6 +229,13 @@ fn note_unknown(backends: &[String], output: &Output) {
 
 /// Formats the text output of `cairn policy explain`.
 fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
+    let sections =
+        [summary_lines(explanation), rule_lines(explanation), placement_lines(explanation)];
+    sections.join(&String::new())
+}
+
+/// Formats the state of the path, its effective policy and its cost.
+fn summary_lines(explanation: &PolicyExplanation) -> Vec<String> {
     let mut lines = vec![format!("Path:     {}", rooted(&explanation.path))];
     if let Some(content) = &explanation.content {
         lines.push(format!("CID:      {}", content.cid));
@@ -251,7 +272,12 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
         lines.push(format!("Warning:  the policy names an unknown backend `{}`", printable(id)));
     }
 
-    lines.extend([String::new(), "Rules, where later ones override earlier ones:".into()]);
+    lines
+}
+
+/// Formats the rules that apply to the path and, if there are several, the source of each setting.
+fn rule_lines(explanation: &PolicyExplanation) -> Vec<String> {
+    let mut lines = vec!["Rules, where later ones override earlier ones:".to_owned()];
     for rule in &explanation.rules {
         lines.push(format!("  {}  (from {})", printable(&rule.text), printable(&rule.from)));
         let Some(rule) = &rule.on_path else { continue };
@@ -272,14 +298,17 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
         lines.extend(table.lines());
     }
 
-    lines.push(String::new());
+    lines
+}
+
+/// Formats the table of locations.
+fn placement_lines(explanation: &PolicyExplanation) -> Vec<String> {
     let is_new = explanation.content.is_none();
     let mut table = Table::new(&["LOCATION", if is_new { "FOR A NEW FILE" } else { "COPY" }]);
     for location in &explanation.places {
         table.row(vec![printable(&location.id), describe_placement(location)]);
     }
-    lines.extend(table.lines());
-    lines
+    table.lines()
 }
 
 /// Describes a location's replica and the work planned for it.
@@ -414,7 +443,8 @@ mod tests {
         std::fs::create_dir(&there).unwrap();
         std::fs::create_dir(&other).unwrap();
         let order = |a: &Path, b: &Path| {
-            let (text, path) = in_order(a.as_os_str().to_owned(), Some(b.as_os_str().to_owned()));
+            let SetArguments { text, path } =
+                in_order(a.as_os_str().to_owned(), Some(b.as_os_str().to_owned()));
             (PathBuf::from(text), path.unwrap())
         };
 

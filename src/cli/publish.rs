@@ -9,7 +9,7 @@ use clap::Args;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
-use super::client::Target;
+use super::client::{Target, TargetPath};
 use super::output::{Output, shown};
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
 use crate::protocol::operations::archive::Export;
@@ -96,7 +96,8 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec> 
 }
 
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
-    let (target, inner) = Target::of_path_in(&request.path, request.volume.clone())?;
+    let TargetPath { target, path: inner } =
+        Target::of_path_in(&request.path, request.volume.clone())?;
     let spec = find_kubo(&target, &request.to, output)?;
 
     // The name depends only on the volume and path, so publishing again replaces the pin.

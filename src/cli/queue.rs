@@ -1,4 +1,7 @@
 //! `cairn queue`: inspects and controls the replication queue.
+//!
+//! The queue has an entry for each pin that lacks copies. Listing, pausing and resuming apply to a
+//! whole volume or backend, whereas retrying and cancelling take a selection of files.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,8 +13,8 @@ use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
 use super::pins::select::{
-    PinSelection, RequiredPinSelection, call_in_batches, is_root, resolve_exact_selectors,
-    resolve_scope, resolve_selectors,
+    PinSelection, RequiredPinSelection, Scope, Selection, call_in_batches, is_root,
+    resolve_exact_selectors, resolve_scope, resolve_selectors,
 };
 use super::pins::text::{files, path_cell};
 use super::table::Table;
@@ -91,70 +94,78 @@ pub(super) enum QueueVerb {
     },
 }
 
+/// Runs a subcommand of `cairn queue`.
 pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
-    let resolve = |MountOrVolume { mountpoint, volume }| -> Result<Target> {
-        let (target, path) = resolve_scope(mountpoint, volume)?;
-        if path.is_some() {
-            output.note("this applies to the queue of the whole volume, not only to that path");
-        }
-        Ok(target)
-    };
-
     match verb {
         QueueVerb::Ls { target, limit, after } => {
-            let listing = fetch_pages(&resolve(target)?, ListQueue { limit, after }, output)?;
+            let listing =
+                fetch_pages(&resolve_volume(target, output)?, ListQueue { limit, after }, output)?;
             print_listing(&listing, output);
         }
         QueueVerb::Pause { target, backend } => {
-            let response = resolve(target)?.call(&PauseQueue { backend }, output)?;
-            let (to, resume) = destination(&response);
+            let response = resolve_volume(target, output)?.call(&PauseQueue { backend }, output)?;
+            let to = describe_backends(&response);
+            let resume = resume_command(&response);
             let text = format!("Paused uploads to {to}. Run {resume} to continue.");
             output.sentence(&response, &text);
         }
         QueueVerb::Resume { target, backend } => {
-            let response = resolve(target)?.call(&ResumeQueue { backend }, output)?;
+            let response =
+                resolve_volume(target, output)?.call(&ResumeQueue { backend }, output)?;
             let text = match (describe_pauses(&response.paused), &response.backend) {
-                (None, _) => format!("Resumed uploads to {}.", destination(&response).0),
+                (None, _) => format!("Resumed uploads to {}.", describe_backends(&response)),
                 (Some(pauses), Some(id)) => format!("Lifted the pause on {id}, but {pauses}."),
                 (Some(pauses), None) => format!("Resumed the queue, but {pauses}."),
             };
             output.sentence(&response, &text);
         }
-        QueueVerb::Retry { named } => {
-            let (target, mut selectors) = resolve_selectors(&named.of, named.volume)?;
-            if selectors.iter().any(is_root) {
-                selectors.clear();
-            }
-
-            let merge =
-                |total: &mut PinsRetried, batch: PinsRetried| total.contents += batch.contents;
-            let total =
-                call_in_batches(&target, selectors, output, |of| RetryQueued { of }, merge)?;
-            let text = match total.contents {
-                0 => "There is nothing to retry.".to_owned(),
-                count => format!("Retrying the replication of {} now.", files(count)),
-            };
-            output.sentence(&total, &text);
-        }
-        QueueVerb::Cancel { named } => {
-            let (target, selectors) = resolve_exact_selectors(named)?;
-            let merge = |total: &mut PinsCancelled, batch: PinsCancelled| {
-                total.contents += batch.contents;
-                total.cancelled += batch.cancelled;
-            };
-            let total =
-                call_in_batches(&target, selectors, output, |of| CancelQueued { of }, merge)?;
-            let text = match total.cancelled {
-                0 => "There is nothing to cancel: no selected file is queued.".to_owned(),
-                count => format!(
-                    "Suspended the replication of {} for a day. `cairn queue retry` resumes it.",
-                    files(count)
-                ),
-            };
-            output.sentence(&total, &text);
-        }
+        QueueVerb::Retry { named } => retry(named, output)?,
+        QueueVerb::Cancel { named } => cancel(named, output)?,
     }
 
+    Ok(())
+}
+
+/// Selects the volume, and points out that a path in it does not narrow the command.
+fn resolve_volume(named: MountOrVolume, output: &Output) -> Result<Target> {
+    let Scope { target, path } = resolve_scope(named.mountpoint, named.volume)?;
+    if path.is_some() {
+        output.note("this applies to the queue of the whole volume, not only to that path");
+    }
+    Ok(target)
+}
+
+fn retry(named: PinSelection, output: &Output) -> Result<()> {
+    let Selection { target, mut selectors } = resolve_selectors(&named.of, named.volume)?;
+    if selectors.iter().any(is_root) {
+        selectors.clear();
+    }
+
+    let merge = |total: &mut PinsRetried, batch: PinsRetried| total.contents += batch.contents;
+    let total = call_in_batches(&target, selectors, output, |of| RetryQueued { of }, merge)?;
+    let text = match total.contents {
+        0 => "There is nothing to retry.".to_owned(),
+        count => format!("Retrying the replication of {} now.", files(count)),
+    };
+    output.sentence(&total, &text);
+    Ok(())
+}
+
+fn cancel(named: RequiredPinSelection, output: &Output) -> Result<()> {
+    let Selection { target, selectors } = resolve_exact_selectors(named)?;
+    let merge = |total: &mut PinsCancelled, batch: PinsCancelled| {
+        total.contents += batch.contents;
+        total.cancelled += batch.cancelled;
+    };
+    let total = call_in_batches(&target, selectors, output, |of| CancelQueued { of }, merge)?;
+    let text = match total.cancelled {
+        0 => "There is nothing to cancel: no selected file is queued.".to_owned(),
+        count => format!(
+            "Suspended the replication of {} for a day. `cairn queue retry` resumes it.",
+            files(count)
+        ),
+    };
+    output.sentence(&total, &text);
     Ok(())
 }
 
@@ -173,13 +184,19 @@ fn fetch_pages(target: &Target, mut request: ListQueue, output: &Output) -> Resu
     }
 }
 
-/// Returns the backends that a pause or resume applied to, and the command that resumes them.
-fn destination(response: &QueuePauses) -> (String, Suggestion) {
+/// Names the backends that a pause or resume applied to.
+fn describe_backends(response: &QueuePauses) -> String {
     match &response.backend {
-        Some(id) => {
-            (format!("backend \"{id}\""), Suggestion::cairn("queue resume --backend").arg(id))
-        }
-        None => ("all backends".to_owned(), Suggestion::cairn("queue resume")),
+        Some(id) => format!("backend \"{id}\""),
+        None => "all backends".to_owned(),
+    }
+}
+
+/// Returns the command that ends a pause.
+fn resume_command(response: &QueuePauses) -> Suggestion {
+    match &response.backend {
+        Some(id) => Suggestion::cairn("queue resume --backend").arg(id),
+        None => Suggestion::cairn("queue resume"),
     }
 }
 

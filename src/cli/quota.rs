@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::client::Target;
+use super::client::{Target, TargetPath};
 use super::output::{Output, or_dash};
 use super::table::Table;
 use crate::protocol::operations::quota::{
@@ -14,33 +14,30 @@ use crate::types::error::Result;
 use crate::types::input::number::parse_count;
 use crate::types::{ByteSize, grouped};
 
-fn target(selection: QuotaPath) -> Result<(Target, Vec<u8>)> {
-    match selection.path {
-        Some(path) => Target::of_path_in(&path, selection.volume),
-        None => Ok((Target::of_volume(selection.volume)?, Vec::new())),
-    }
+fn resolve(selection: QuotaPath) -> Result<TargetPath> {
+    Target::of_path_or_root(selection.path.as_deref(), selection.volume)
 }
 
 pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<()> {
     match verb {
         QuotaVerb::Set { target: selection, size, inodes } => {
-            let (target, path) = target(selection)?;
-            let bytes = size.map(|size| size.0);
+            let TargetPath { target, path } = resolve(selection)?;
+            let bytes = size.map(|ByteSize(bytes)| bytes);
             let quota = target.call(&SetQuota { path, bytes, inodes }, output)?;
             let mut lines = vec![format!("Set the quota of {}.", quota.path)];
             lines.extend(table(std::slice::from_ref(&quota)));
             output.lines(&quota, &lines);
         }
         QuotaVerb::Show { target: selection } => {
-            let (target, path) = target(selection)?;
+            let TargetPath { target, path } = resolve(selection)?;
             print_quotas(&target.call(&ShowQuotas { path }, output)?, output);
         }
         QuotaVerb::Ls { target: selection } => {
-            let (target, path) = target(selection)?;
+            let TargetPath { target, path } = resolve(selection)?;
             print_quotas(&target.call(&ListQuotas { path }, output)?, output);
         }
         QuotaVerb::Remove { target: selection } => {
-            let (target, path) = target(selection)?;
+            let TargetPath { target, path } = resolve(selection)?;
             let removed = target.call(&RemoveQuota { path }, output)?;
             output.sentence(&removed, &format!("Removed the quota of {}.", removed.path));
         }

@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::{fs, io};
 
 use tempfile::TempDir;
@@ -47,10 +47,10 @@ pub(super) fn copy_out(
     let from = mount.entry(OsStr::from_bytes(&path));
     let staging = Staging::beside(to).map_err(cannot_copy)?;
 
-    let mut copy = Command::new("cp");
-    copy.args(["-a", "-T", "--"]).arg(for_child(&from)).arg(for_child(&staging.copy()));
-    let result = copy.output().map_err(|error| failed(format!("cannot run cp: {error}")))?;
+    let result = run_cp(&from, &staging.copy())?;
     let status = result.status;
+
+    // The messages of `cp` name the paths of descriptors, which mean nothing to the user.
     let complaints = String::from_utf8_lossy(&result.stderr)
         .replace(&*for_child(&staging.copy()).to_string_lossy(), &shown)
         .replace(
@@ -73,6 +73,24 @@ pub(super) fn copy_out(
     })?;
     let restored = RestoredPath { path: shown, files: copied.files, bytes: copied.bytes, ..report };
 
+    check_partial_copy(restored, copied.truncated, status, to)
+}
+
+/// Runs `cp -a`, and captures its output.
+fn run_cp(from: &Path, to: &Path) -> Result<std::process::Output> {
+    let mut copy = Command::new("cp");
+    copy.args(["-a", "-T", "--"]).arg(for_child(from)).arg(for_child(to));
+    copy.output().map_err(|error| failed(format!("cannot run cp: {error}")))
+}
+
+/// Returns the report of a copy that was expected to lack files, or for which `cp` has failed. Fails
+/// unless the files that the volume has lost explain the `truncated` ones.
+fn check_partial_copy(
+    restored: RestoredPath,
+    truncated: u64,
+    status: ExitStatus,
+    to: &Path,
+) -> Result<RestoredPath> {
     if status.success() {
         // The page cache still had the files, or a backend has returned since the check.
         return Ok(RestoredPath {
@@ -82,7 +100,7 @@ pub(super) fn copy_out(
             ..restored
         });
     }
-    if restored.lost_files > 0 && copied.truncated <= restored.lost_files {
+    if restored.lost_files > 0 && truncated <= restored.lost_files {
         return Ok(restored);
     }
     // `cp` has named each file that it could not copy.
@@ -114,9 +132,8 @@ struct Staging {
 impl Staging {
     fn beside(to: &Path) -> io::Result<Self> {
         let to = std::path::absolute(to)?;
-        let (Some(parent), Some(name)) = (to.parent(), to.file_name()) else {
-            return Err(io::ErrorKind::InvalidInput.into());
-        };
+        let parent = to.parent().ok_or(io::ErrorKind::InvalidInput)?;
+        let name = to.file_name().ok_or(io::ErrorKind::InvalidInput)?;
         let parent = Directory::open(parent)?;
 
         let mut builder = tempfile::Builder::new();

@@ -1,4 +1,8 @@
 //! `cairn versions`, `cairn diff` and `cairn restore`: go back to an earlier state.
+//!
+//! The volume keeps earlier states of its tree as restore points and snapshots. The commands select
+//! one by its name or by a time. A restore within the volume is done by the volume; one to a path
+//! outside is copied out by this process.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,7 +11,7 @@ use clap::Args;
 
 use super::args::path::expand_home;
 use super::args::time::check_time_zone;
-use super::client::{Target, is_same_directory, mount_containing};
+use super::client::{Target, TargetPath, is_same_directory, mount_containing};
 use super::output::{Output, or_dash};
 use super::restore_outside::copy_out;
 use super::table::Table;
@@ -81,13 +85,6 @@ pub(super) struct Restore {
     volume: Option<PathBuf>,
 }
 
-fn locate(path: Option<&Path>, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>)> {
-    match path {
-        Some(path) => Target::of_path_in(path, volume),
-        None => Ok((Target::of_volume(volume)?, Vec::new())),
-    }
-}
-
 fn describe(moment: &Moment) -> String {
     format!("{} ({})", exact_local_time(&moment.time), moment.name)
 }
@@ -111,7 +108,8 @@ fn version_row(version: &PathVersion) -> Vec<String> {
 }
 
 pub(super) fn versions(arguments: Versions, output: &Output) -> Result<()> {
-    let (target, path) = locate(arguments.path.as_deref(), arguments.volume)?;
+    let TargetPath { target, path } =
+        Target::of_path_or_root(arguments.path.as_deref(), arguments.volume)?;
     let listing = target.call(&ListVersions { path }, output)?;
     let mut table = Table::new(&["AT", "TIME", "MODIFIED", "SIZE", "CONTENT"]).right_align(&[3]);
     for version in &listing.versions {
@@ -164,7 +162,7 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
     }
 
     check_time_zone(Some(&from)).and(check_time_zone(Some(&to)))?;
-    let (target, path) = locate(path.as_deref(), volume)?;
+    let TargetPath { target, path } = Target::of_path_or_root(path.as_deref(), volume)?;
     let request = CompareTrees { from, to, path, limit };
     let comparison = match target.call(&request, output) {
         Err(failure) if failure.code == ErrorCode::NotFound => {
@@ -209,23 +207,21 @@ pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
         format!("Restored {path} as of {from}: {files}, {}.", ByteSize(restored.bytes))
     }];
 
-    let counts = [
-        (restored.replaced, "Replaced", "existing file", "existing files", ""),
-        (restored.removed, "Deleted", "newer name", "newer names", ""),
-        (restored.kept, "Kept", "newer name", "newer names", "; --delete removes them"),
-        (
-            restored.blocked,
-            "Kept",
-            "directory",
-            "directories",
-            " in place of a file; --delete replaces them",
-        ),
-    ];
-
-    for (count, verb, singular, plural, remark) in
-        counts.into_iter().filter(|(count, ..)| *count > 0)
-    {
-        lines.push(format!("{verb} {}{remark}.", counted(count, singular, plural)));
+    if restored.replaced > 0 {
+        let files = counted(restored.replaced, "existing file", "existing files");
+        lines.push(format!("Replaced {files}."));
+    }
+    if restored.removed > 0 {
+        let names = counted(restored.removed, "newer name", "newer names");
+        lines.push(format!("Deleted {names}."));
+    }
+    if restored.kept > 0 {
+        let names = counted(restored.kept, "newer name", "newer names");
+        lines.push(format!("Kept {names}; --delete removes them."));
+    }
+    if restored.blocked > 0 {
+        let directories = counted(restored.blocked, "directory", "directories");
+        lines.push(format!("Kept {directories} in place of a file; --delete replaces them."));
     }
     lines
 }
@@ -256,7 +252,7 @@ pub(super) fn destination(
     volume: Option<PathBuf>,
 ) -> Result<Option<Vec<u8>>> {
     let Some(to) = to else { return Ok(None) };
-    let (target, to) = Target::of_destination(to, volume)?;
+    let TargetPath { target, path: to } = Target::of_destination(to, volume)?;
     if target.volume() != source.volume() {
         return Err(usage("the destination must be in the same volume; copy it from there"));
     }
@@ -266,14 +262,13 @@ pub(super) fn destination(
 pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let Restore { path: typed, at, to, delete, volume } = arguments;
     check_time_zone(at.as_deref())?;
-    let (target, path) = Target::of_destination(&typed, volume.clone())?;
+    let TargetPath { target, path } = Target::of_destination(&typed, volume.clone())?;
     if volume.is_none()
         && let Some(to) = to.as_deref()
     {
         let to = expand_home(to.to_owned()).map_err(usage)?;
-        if mount_containing(&to)?
-            .is_none_or(|(holder, _)| !is_same_directory(&holder, target.volume()))
-        {
+        let mounted = mount_containing(&to)?;
+        if mounted.is_none_or(|mounted| !is_same_directory(&mounted.volume, target.volume())) {
             let restored = copy_out(&target, &LocateVersion { path, at }, &to, output)?;
             output.lines(&restored, &restored_lines(&restored));
             return restore_outcome(&restored);

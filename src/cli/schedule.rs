@@ -1,6 +1,10 @@
 //! `cairn schedule`: scheduled snapshots, backups, verifications and drills.
+//!
+//! Schedules are stored in `cairn.toml` and run by the daemon, which has neither this process's
+//! working directory nor its environment. `add` therefore makes every path absolute, and refuses a
+//! passphrase that comes from a variable.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -107,22 +111,65 @@ pub(super) struct Add {
     keep: KeepArguments,
 }
 
-fn text_of(bytes: Vec<u8>) -> Result<String> {
+fn utf8_path(bytes: Vec<u8>) -> Result<String> {
     String::from_utf8(bytes).map_err(|_| usage("a path in cairn.toml must be valid UTF-8"))
 }
 
+/// Returns the absolute form of `path` as text for `cairn.toml`.
+fn absolute_text(path: &Path) -> Result<String> {
+    let path = std::path::absolute(path).map_err(usage)?;
+    utf8_path(path.into_os_string().into_encoded_bytes())
+}
+
+/// Like [`absolute_text`], for an optional argument.
 fn absolute(path: Option<PathBuf>) -> Result<Option<String>> {
-    let path = path.map(std::path::absolute).transpose().map_err(usage)?;
-    path.map(|path| text_of(path.into_os_string().into_encoded_bytes())).transpose()
+    path.map(|path| absolute_text(&path)).transpose()
 }
 
 /// Formats a duration without `m`, which retention would read as months.
-fn unambiguous(age: Duration) -> String {
+fn format_retention_age(age: Duration) -> String {
     let text = humantime::format_duration(age).to_string();
     let terms = text
         .split(' ')
         .map(|term| term.strip_suffix('m').map_or(term.into(), |n| format!("{n}min")));
     terms.collect::<Vec<String>>().join(" ")
+}
+
+/// Validates the backup target of a schedule, warns of its risks, and returns it as `cairn.toml`
+/// stores it. `has_keys` says whether the schedule encrypts.
+fn check_location(
+    text: &str,
+    task: ScheduleTask,
+    has_keys: bool,
+    volume: &Target,
+    output: &Output,
+) -> Result<String> {
+    if !has_keys && super::owner::was_set(PASSPHRASE_VARIABLE) {
+        return Err(usage(format!(
+            "a schedule cannot use {PASSPHRASE_VARIABLE}, so its backups would not be encrypted"
+        ))
+        .with_hint("pass --passphrase-file FILE, or unset the variable"));
+    }
+
+    if task == ScheduleTask::Backup {
+        Location::refuse_encrypt_setting(text, has_keys)?;
+        if !has_keys {
+            let remedy = "pass --passphrase-file or --encrypt-to";
+            super::key::plaintext::warn_of_plaintext_backup(volume.volume(), remedy, output);
+        }
+        super::backup::command::warn_of_shared_disk(&Location::parse(text)?, volume, output);
+    }
+
+    match Location::parse(text)? {
+        Location::Directory(path) => absolute_text(&path),
+        Location::Backend(url) => {
+            let spec = BackendSpec::parse(&url, &[]).map_err(usage)?;
+            if !has_keys && let Some(warning) = public_warning(&spec) {
+                output.note(&warning);
+            }
+            Ok(url)
+        }
+    }
 }
 
 fn add(arguments: Add, output: &Output) -> Result<()> {
@@ -134,41 +181,16 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     // Each run reads the file again. This only warns of its lines.
     arguments.exclusions.patterns_of_file(source, output)?;
     let path = match (arguments.path, mountpoint) {
-        (Some(path), _) => Target::of_path_in(&path, Some(target.volume().to_owned()))?.1,
-        (None, Some(dir)) => Target::of_path(&dir)?.1,
+        (Some(path), _) => Target::of_path_in(&path, Some(target.volume().to_owned()))?.path,
+        (None, Some(dir)) => Target::of_path(&dir)?.path,
         (None, None) => Vec::new(),
     };
 
     let has_keys = !arguments.encrypt_to.is_empty()
         || arguments.identity.is_some()
         || arguments.passphrase_file.is_some();
-    if !has_keys && arguments.to.is_some() && super::owner::was_set(PASSPHRASE_VARIABLE) {
-        return Err(usage(format!(
-            "a schedule cannot use {PASSPHRASE_VARIABLE}, so its backups would not be encrypted"
-        ))
-        .with_hint("pass --passphrase-file FILE, or unset the variable"));
-    }
-
-    if arguments.task == ScheduleTask::Backup
-        && let Some(text) = arguments.to.as_deref()
-    {
-        Location::refuse_encrypt_setting(text, has_keys)?;
-        if !has_keys {
-            let remedy = "pass --passphrase-file or --encrypt-to";
-            super::key::plaintext::warn_of_plaintext_backup(target.volume(), remedy, output);
-        }
-        super::backup::command::warn_of_shared_disk(&Location::parse(text)?, &target, output);
-    }
-
-    let location = match arguments.to.as_deref().map(Location::parse).transpose()? {
-        Some(Location::Directory(path)) => absolute(Some(path))?,
-        Some(Location::Backend(url)) => {
-            let spec = BackendSpec::parse(&url, &[]).map_err(usage)?;
-            if !has_keys && let Some(warning) = public_warning(&spec) {
-                output.note(&warning);
-            }
-            Some(url)
-        }
+    let location = match &arguments.to {
+        Some(text) => Some(check_location(text, arguments.task, has_keys, &target, output)?),
         None => None,
     };
 
@@ -179,7 +201,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         task: arguments.task,
         every: arguments.every,
         at: arguments.at,
-        path: if path.is_empty() { None } else { Some(text_of([b"/", &path[..]].concat())?) },
+        path: if path.is_empty() { None } else { Some(utf8_path([b"/", &path[..]].concat())?) },
         target: location,
         compress: arguments.compress.map(Into::into),
         exclude,
@@ -196,7 +218,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         keep_weekly: count(rules.weekly),
         keep_monthly: count(rules.monthly),
         keep_yearly: count(rules.yearly),
-        keep_within: rules.within.map(unambiguous),
+        keep_within: rules.within.map(format_retention_age),
     };
 
     let added = target.call(&SetSchedule { schedule, replace: arguments.replace }, output)?;
@@ -274,11 +296,12 @@ fn history(status: &ScheduleStatus) -> Vec<String> {
 }
 
 pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
-    let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    let select_volume =
+        |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ScheduleVerb::Add(arguments) => add(*arguments, output)?,
         ScheduleVerb::Ls { target } => {
-            let list = find(target)?.call(&ListSchedules {}, output)?;
+            let list = select_volume(target)?.call(&ListSchedules {}, output)?;
             if list.schedules.is_empty() {
                 output.lines(&list, &[]);
                 output.note("no schedules; add one with `cairn schedule add`");
@@ -287,7 +310,7 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             }
         }
         ScheduleVerb::History(Named { name, target }) => {
-            let schedules = find(target)?.call(&ListSchedules {}, output)?.schedules;
+            let schedules = select_volume(target)?.call(&ListSchedules {}, output)?.schedules;
             let Some(status) = schedules.iter().find(|status| status.schedule.name == name.trim())
             else {
                 let name = printable(&name);
@@ -298,7 +321,7 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             output.lines(status, &history(status));
         }
         ScheduleVerb::Run(Named { name, target }) => {
-            let run = find(target)?.call(&RunSchedule { name }, output)?;
+            let run = select_volume(target)?.call(&RunSchedule { name }, output)?;
             let detail = printable_once(&run.detail);
             let size = ByteSize(run.bytes);
             let text = match run.result {
@@ -308,7 +331,7 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             output.sentence(&run, &text);
         }
         ScheduleVerb::Rm(Named { name, target }) => {
-            let response = find(target)?.call(&RemoveSchedule { name }, output)?;
+            let response = select_volume(target)?.call(&RemoveSchedule { name }, output)?;
             output.sentence(&response, &format!("Removed schedule \"{}\".", response.removed));
             if response.snapshots > 0 {
                 let snapshots = counted(response.snapshots, "snapshot stays", "snapshots stay");

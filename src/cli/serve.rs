@@ -1,5 +1,9 @@
 //! `cairn serve` and `cairn gateway`. The first serves a block store to other Cairn volumes, or a
 //! volume's API and dashboard. The second serves a volume's files over HTTP.
+//!
+//! A block store is served by this process. The API and the gateway need the volume, so they run in
+//! its daemon for as long as this command stays connected. If there is no daemon, this process opens
+//! the volume itself.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,7 +23,7 @@ use crate::daemon::cluster::join::refuse_outside_cluster;
 use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
 use crate::protocol::operations::daemon::{DashboardUrl, ServeGateway, ServeHttp, ServerStopped};
-use crate::types::error::{Error, ErrorCode, Result};
+use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::input::address::parse_listen_address;
 use crate::types::{printable, readable_url};
 
@@ -92,7 +96,8 @@ struct ServedStore<'s> {
     store: &'s str,
 }
 
-fn failed(error: BackendError) -> Error {
+/// Converts an error of the store. An invalid or unsupported request is the user's mistake.
+fn store_error(error: BackendError) -> Error {
     let code = match error.kind {
         ErrorKind::Invalid | ErrorKind::Unsupported => ErrorCode::Usage,
         _ => ErrorCode::Failed,
@@ -104,7 +109,7 @@ fn failed(error: BackendError) -> Error {
 pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
     let usage = |text: String| Error::new(ErrorCode::Usage, text);
     let store = match (arguments.http, arguments.store) {
-        (Some(listen), _) => return http(listen, arguments.target, output),
+        (Some(listen), _) => return serve_http(listen, arguments.target, output),
         (None, _) if arguments.target.volume.is_some() => {
             return Err(usage("--store serves a block store, not a volume; omit --volume".into()));
         }
@@ -115,13 +120,14 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
         store
     } else {
         let path = expand_home(store.into())?;
-        let path = std::path::absolute(path).map_err(crate::types::error::failed)?;
+        let path = std::path::absolute(path).map_err(failed)?;
         let url = Url::from_file_path(&path);
         url.map_err(|()| usage(format!("{} is not a valid path", path.display())))?.into()
     };
 
     let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(error.to_string()))?;
-    let store = open_in(&spec, true, None).map_err(failed)?;
+    let create = true;
+    let store = open_in(&spec, create, None).map_err(store_error)?;
     let store = wrap::standard(store, DEADLINE, &spec.settings());
     let AccessOptions { tokens, cert, key, insecure } = arguments.access;
     let tls = cert.zip(key);
@@ -144,12 +150,12 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
             output.note(note);
         }
     })
-    .map_err(failed)
+    .map_err(store_error)
 }
 
 /// Serves a volume's API and dashboard until interrupted. Uses the running daemon, or acts as the
 /// daemon if there is none.
-fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()> {
+fn serve_http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()> {
     super::mount::allocator::reexec_with_settings();
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let announce = |listening: &DashboardUrl| {
@@ -201,7 +207,7 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
     }
 
     // Send absolute paths: the daemon has a different working directory.
-    let absolute = |path: PathBuf| std::path::absolute(path).map_err(crate::types::error::failed);
+    let absolute = |path: PathBuf| std::path::absolute(path).map_err(failed);
     let request = ServeGateway {
         listen: arguments.listen.to_string(),
         tokens: tokens.map(absolute).transpose()?,

@@ -1,4 +1,7 @@
 //! `cairn snapshot`: creates, lists, holds, removes and restores snapshots.
+//!
+//! A snapshot is a named, read-only state of a directory that shares its data with the current
+//! files. Each subcommand is one request to the volume, so it also works while that is not mounted.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -6,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
-use super::client::{Target, mount_containing};
+use super::client::{Target, TargetPath, mount_containing};
 use super::output::{Output, shell_word, shown};
 use super::table::Table;
 use crate::protocol::operations::snapshot::{
@@ -94,7 +97,7 @@ pub(super) enum SnapshotVerb {
 }
 
 /// Describes the size of a tree: `3 files, 1.2 MiB`.
-fn amount(files: u64, bytes: u64) -> String {
+fn describe_size(files: u64, bytes: u64) -> String {
     format!("{}, {}", counted(files, "file", "files"), ByteSize(bytes))
 }
 
@@ -119,7 +122,7 @@ fn is_directory_argument(word: &str) -> Result<bool> {
 
     let path = Path::new(word);
     let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let is_mountpoint = mount_containing(&resolved)?.is_some_and(|(_, inner)| inner.is_empty());
+    let is_mountpoint = mount_containing(&resolved)?.is_some_and(|mounted| mounted.path.is_empty());
     if !is_mountpoint && !Identity::exists(path) {
         return Ok(false);
     }
@@ -141,25 +144,30 @@ fn create(
     volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<()> {
-    if let (Some(word), None, None, None) = (&name, &mountpoint, &path, &volume)
+    let selects_nothing = mountpoint.is_none() && path.is_none() && volume.is_none();
+    if selects_nothing
+        && let Some(word) = &name
         && is_directory_argument(word)?
     {
         mountpoint = name.take().map(PathBuf::from);
     }
 
-    let (target, path) = match (path, mountpoint) {
+    let TargetPath { target, path } = match (path, mountpoint) {
         (Some(path), _) => Target::of_path_in(&path, volume)?,
         (None, Some(dir)) => {
-            (Target::of_volume_or_path(Some(dir.clone()), volume)?, Target::of_path(&dir)?.1)
+            let target = Target::of_volume_or_path(Some(dir.clone()), volume)?;
+            TargetPath { target, path: Target::of_path(&dir)?.path }
         }
-        (None, None) => (Target::of_volume(volume)?, Vec::new()),
+        (None, None) => TargetPath::root(Target::of_volume(volume)?),
     };
 
     let created = target.call(&CreateSnapshot { name, path }, output)?;
     let Snapshot { name, path, files, bytes, .. } = &created;
     let source = if path == "/" { "the whole volume" } else { path };
-    let mut lines =
-        vec![format!("Created snapshot \"{name}\" of {source} ({}).", amount(*files, *bytes))];
+    let mut lines = vec![format!(
+        "Created snapshot \"{name}\" of {source} ({}).",
+        describe_size(*files, *bytes)
+    )];
     let location = |root: PathBuf| format!("Read it at {}/.snapshots/{name}", shown(&root));
     lines.extend(target.mountpoint().map(location));
     output.lines(&created, &lines);
@@ -167,13 +175,14 @@ fn create(
 }
 
 pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
-    let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    let select_volume =
+        |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         SnapshotVerb::Create { name, mountpoint, path, volume } => {
             create(name, mountpoint, path, volume, output)?;
         }
         SnapshotVerb::Ls { target } => {
-            let list = find(target)?.call(&ListSnapshots {}, output)?;
+            let list = select_volume(target)?.call(&ListSnapshots {}, output)?;
             if list.snapshots.is_empty() {
                 output.lines(&list, &[]);
                 output.note("no snapshots; create one with `cairn snapshot create`");
@@ -182,40 +191,41 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
             }
         }
         SnapshotVerb::Show { name, target } => {
-            let details = find(target)?.call(&ShowSnapshot { name }, output)?;
+            let details = select_volume(target)?.call(&ShowSnapshot { name }, output)?;
             let Snapshot { name, created, path, files, directories, bytes, .. } = &details.snapshot;
             let directories = counted(*directories, "directory", "directories");
             let lines = [
                 format!("Snapshot \"{name}\" of {path}, created {}.", local_time(created)),
-                format!("It holds {directories}, {}.", amount(*files, *bytes)),
+                format!("It holds {directories}, {}.", describe_size(*files, *bytes)),
                 format!("Removing it would free at least {}.", ByteSize(details.exclusive_bytes)),
             ];
             output.lines(&details, &lines);
         }
         SnapshotVerb::Rm { name, target } => {
-            let removed = find(target)?.call(&RemoveSnapshot { name }, output)?;
+            let removed = select_volume(target)?.call(&RemoveSnapshot { name }, output)?;
             output.sentence(&removed, &format!("Removed snapshot \"{}\".", removed.removed));
         }
         SnapshotVerb::Hold { name, target } => {
-            let held = find(target)?.call(&HoldSnapshot { name, held: true }, output)?;
+            let held = select_volume(target)?.call(&HoldSnapshot { name, held: true }, output)?;
             output.sentence(&held, &format!("Snapshot \"{}\" is held.", held.name));
             if held.incomplete {
                 output.note("it is incomplete: a full disk has dropped some of its files");
             }
         }
         SnapshotVerb::Release { name, target } => {
-            let released = find(target)?.call(&HoldSnapshot { name, held: false }, output)?;
+            let released =
+                select_volume(target)?.call(&HoldSnapshot { name, held: false }, output)?;
             output.sentence(&released, &format!("Snapshot \"{}\" is released.", released.name));
         }
         SnapshotVerb::Restore { name, path, to: destination, volume } => {
-            let (target, to) = Target::of_destination(&destination, volume)?;
+            let TargetPath { target, path: to } = Target::of_destination(&destination, volume)?;
             let path = path.unwrap_or_default().as_os_str().as_bytes().to_vec();
             let source = printable(&name);
             let restored = target.call(&RestoreSnapshot { name, path, to }, output)?;
             let text = format!(
                 "Restored {} from snapshot \"{source}\" ({}).",
                 shown(&destination),
-                amount(restored.files, restored.bytes)
+                describe_size(restored.files, restored.bytes)
             );
             output.sentence(&restored, &text);
         }

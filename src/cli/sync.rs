@@ -1,19 +1,16 @@
 //! `cairn sync`: waits until a path has the replicas that its policy requires.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 use crate::protocol::operations::files::SyncPath;
 use crate::replication::WriteResult;
 use crate::types::error::{Error, ErrorCode, Result};
 use crate::volume::file_names::printable_once;
 
-pub(crate) fn sync(path: Option<PathBuf>, volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let (target, path) = match path {
-        Some(path) => Target::of_path_in(&path, volume)?,
-        None => (Target::of_volume(volume)?, Vec::new()),
-    };
+pub(crate) fn sync(path: Option<&Path>, volume: Option<PathBuf>, output: &Output) -> Result<()> {
+    let TargetPath { target, path } = Target::of_path_or_root(path, volume)?;
     let synced = target.call(&SyncPath { path }, output)?;
     if let Some(text) = &synced.waits {
         output.printed_json(&synced);

@@ -1,4 +1,7 @@
 //! Declares the subcommands and dispatches each to its implementation.
+//!
+//! The doc comments on [`Verb`] are the help text. A subcommand with many options declares them in
+//! its own module. [`run`] sets up logging and the output format, which all of them share.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +20,7 @@ use super::cache::CacheVerb;
 use super::car::inspect::CarVerb;
 use super::http::TokenVerb;
 use super::key::command::KeyVerb;
+use super::mount::command::LogOptions;
 use super::output::Output;
 use super::pins::PinVerb;
 use super::policy::PolicyVerb;
@@ -369,111 +373,128 @@ pub(super) enum Verb {
 
 /// Runs a command. `tree` builds the command tree, for the commands that describe it.
 pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<()> {
-    let level = arguments.log_level.as_deref();
-    let usage = |text: String| Error::new(ErrorCode::Usage, text);
+    let logging =
+        LogOptions { level: arguments.log_level.as_deref(), format: arguments.log_format };
+    // A mount sets up its own logging, from the volume's settings.
     if !matches!(arguments.verb, Verb::Mount(_)) {
-        let default_filter = match arguments.verb {
-            Verb::Serve(_) => "info",
-            // The report has each warning, with its fix.
-            Verb::Doctor(_) => "error",
-            // The silenced storage engine modules log an error when a compaction is deferred to the
-            // mount.
-            Verb::Recover(_) | Verb::Inventory(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
-                "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
-                 fjall::worker_pool=off"
-            }
-            _ => "warn",
-        };
-        init_logging(level.unwrap_or(default_filter), arguments.log_format.unwrap_or_default())
-            .map_err(usage)?;
-
-        // A server's log and a log that was configured explicitly stay complete.
-        let is_server = matches!(arguments.verb, Verb::Serve(_) | Verb::Gateway(_));
-        if !is_server && level.is_none() && arguments.log_format.is_none() {
-            collapse_repeats();
-        }
+        start_logging(&arguments.verb, logging)?;
     }
 
     let output = Output::new(arguments.json);
-    let result = match arguments.verb {
-        Verb::Adopt(request) => super::adopt::command::adopt(&request, &output),
-        Verb::Leave(request) => super::adopt::leave::leave(&request, &output),
-        Verb::Init(init) => super::volume::setup::init(&init, &output),
-        Verb::Mount(request) => {
-            super::mount::command::mount(&request, level, arguments.log_format, &output)
+    dispatch(arguments.verb, logging, tree, &output).map_err(|failure| output.failure(&failure))
+}
+
+fn usage(text: String) -> Error {
+    Error::new(ErrorCode::Usage, text)
+}
+
+/// Starts logging with the options of the command line, or else with the defaults for `verb`.
+fn start_logging(verb: &Verb, logging: LogOptions<'_>) -> Result<()> {
+    let default_filter = match verb {
+        Verb::Serve(_) => "info",
+        // The report has each warning, with its fix.
+        Verb::Doctor(_) => "error",
+        // The silenced storage engine modules log an error when a compaction is deferred to the
+        // mount.
+        Verb::Recover(_) | Verb::Inventory(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
+            "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
+             fjall::worker_pool=off"
         }
+        _ => "warn",
+    };
+    let LogOptions { level, format } = logging;
+    init_logging(level.unwrap_or(default_filter), format.unwrap_or_default()).map_err(usage)?;
+
+    // A server's log and a log that was configured explicitly stay complete.
+    let is_server = matches!(verb, Verb::Serve(_) | Verb::Gateway(_));
+    if !is_server && level.is_none() && format.is_none() {
+        collapse_repeats();
+    }
+    Ok(())
+}
+
+fn dispatch(
+    verb: Verb,
+    logging: LogOptions<'_>,
+    tree: fn() -> clap::Command,
+    output: &Output,
+) -> Result<()> {
+    match verb {
+        Verb::Adopt(request) => super::adopt::command::adopt(&request, output),
+        Verb::Leave(request) => super::adopt::leave::leave(&request, output),
+        Verb::Init(init) => super::volume::setup::init(&init, output),
+        Verb::Mount(request) => super::mount::command::mount(&request, logging, output),
         Verb::Umount { target, timeout, force, volume } => {
-            super::mount::unmount::umount(target, volume, timeout, force, &output)
+            super::mount::unmount::umount(target, volume, timeout, force, output)
         }
         Verb::Status { target, all: true, .. } if target.volume.is_some() => {
             Err(usage("--all and --volume exclude each other".to_owned()))
         }
         Verb::Status { check, all: true, .. } => {
-            super::status::folders::status_of_all(check, &output)
+            super::status::folders::status_of_all(check, output)
         }
         Verb::Status { target, check, verbose, all: false } => {
-            super::status::command::status(target, check, verbose, &output)
+            super::status::command::status(target, check, verbose, output)
         }
-        Verb::Info { path, volume } => super::status::info::info(&path, volume, &output),
+        Verb::Info { path, volume } => super::status::info::info(&path, volume, output),
         Verb::Cid { paths, profile, no_hidden, volume } => {
-            super::cid::cid(&paths, profile.as_deref(), no_hidden, volume, &output)
+            super::cid::cid(&paths, profile.as_deref(), no_hidden, volume.as_deref(), output)
         }
-        Verb::Sync { path, volume } => super::sync::sync(path, volume, &output),
-        Verb::Backend { verb } => super::backend::command::backend(verb, &output),
-        Verb::Key { verb, volume } => super::key::command::key(verb, volume, &output),
-        Verb::Heal(request) => super::backend::heal::heal(request, &output),
-        Verb::Trim { target, wait } => super::backend::heal::trim(target, wait, &output),
-        Verb::Migrate(request) => super::backend::migrate::migrate(request, &output),
-        Verb::Doctor(request) => super::doctor::command::doctor(request, &output),
-        Verb::Query(request) => super::query::sql::query(request, &output),
-        Verb::Inventory(request) => super::query::inventory::inventory(&request, &output),
-        Verb::SimulateLoss(request) => super::backend::loss::simulate(request, &output),
-        Verb::Policy { verb } => super::policy::policy(verb, &output),
-        Verb::Pin { verb } => super::pins::pin(verb, &output),
-        Verb::Queue { verb } => super::queue::queue(verb, &output),
-        Verb::Snapshot { verb } => super::snapshot::snapshot(verb, &output),
-        Verb::Cache { verb } => super::cache::cache(verb, &output),
-        Verb::Quota { verb } => super::quota::quota(verb, &output),
-        Verb::Backup { verb } => super::backup::command::backup(verb, &output),
-        Verb::Schedule { verb } => super::schedule::schedule(verb, &output),
-        Verb::Versions(request) => super::restore_points::versions(request, &output),
-        Verb::Diff(request) => super::restore_points::diff(request, &output),
-        Verb::Restore(request) => super::restore_points::restore(request, &output),
-        Verb::Export(arguments) => super::car::export::export(arguments, &output),
-        Verb::Import(arguments) => super::car::import::import(arguments, &output),
-        Verb::Publish(request) => super::publish::publish(&request, &output),
-        Verb::Car { verb } => super::car::inspect::car(&verb, &output),
+        Verb::Sync { path, volume } => super::sync::sync(path.as_deref(), volume, output),
+        Verb::Backend { verb } => super::backend::command::backend(verb, output),
+        Verb::Key { verb, volume } => super::key::command::key(verb, volume, output),
+        Verb::Heal(request) => super::backend::heal::heal(request, output),
+        Verb::Trim { target, wait } => super::backend::heal::trim(target, wait, output),
+        Verb::Migrate(request) => super::backend::migrate::migrate(request, output),
+        Verb::Doctor(request) => super::doctor::command::doctor(request, output),
+        Verb::Query(request) => super::query::sql::query(request, output),
+        Verb::Inventory(request) => super::query::inventory::inventory(&request, output),
+        Verb::SimulateLoss(request) => super::backend::loss::simulate(request, output),
+        Verb::Policy { verb } => super::policy::policy(verb, output),
+        Verb::Pin { verb } => super::pins::pin(verb, output),
+        Verb::Queue { verb } => super::queue::queue(verb, output),
+        Verb::Snapshot { verb } => super::snapshot::snapshot(verb, output),
+        Verb::Cache { verb } => super::cache::cache(verb, output),
+        Verb::Quota { verb } => super::quota::quota(verb, output),
+        Verb::Backup { verb } => super::backup::command::backup(verb, output),
+        Verb::Schedule { verb } => super::schedule::schedule(verb, output),
+        Verb::Versions(request) => super::restore_points::versions(request, output),
+        Verb::Diff(request) => super::restore_points::diff(request, output),
+        Verb::Restore(request) => super::restore_points::restore(request, output),
+        Verb::Export(arguments) => super::car::export::export(arguments, output),
+        Verb::Import(arguments) => super::car::import::import(arguments, output),
+        Verb::Publish(request) => super::publish::publish(&request, output),
+        Verb::Car { verb } => super::car::inspect::car(&verb, output),
         Verb::Checkpoint { now, base, target } => {
-            super::volume::checkpoint::checkpoint(target, now, base, &output)
+            super::volume::checkpoint::checkpoint(target, now, base, output)
         }
-        Verb::Recover(request) => super::volume::recover::recover(&request, &output),
-        Verb::Cluster { verb } => super::volume::cluster::cluster(verb, &output),
-        Verb::Conflict { verb } => super::volume::conflict::conflict(verb, &output),
+        Verb::Recover(request) => super::volume::recover::recover(&request, output),
+        Verb::Cluster { verb } => super::volume::cluster::cluster(verb, output),
+        Verb::Conflict { verb } => super::volume::conflict::conflict(verb, output),
         Verb::Fsck { target, repair, deep } => {
-            super::volume::fsck::fsck(target, repair, deep, &output)
+            super::volume::fsck::fsck(target, repair, deep, output)
         }
-        Verb::Config { verb, volume } => super::volume::setup::config(verb, volume, &output),
-        Verb::Gc(arguments) => super::volume::gc::gc(arguments, &output),
-        Verb::Serve(arguments) => super::serve::run(arguments, &output),
-        Verb::Gateway(arguments) => super::serve::gateway(arguments, &output),
-        Verb::Trash { verb } => super::volume::gc::trash(verb, &output),
-        Verb::Open { target } => super::http::open(target, &output),
-        Verb::Token { verb } => super::http::token(verb, &output),
-        Verb::Events(arguments) => super::status::events::events(arguments, &output),
-        Verb::History(arguments) => super::status::history::history(arguments, &output),
+        Verb::Config { verb, volume } => super::volume::setup::config(verb, volume, output),
+        Verb::Gc(arguments) => super::volume::gc::gc(arguments, output),
+        Verb::Serve(arguments) => super::serve::run(arguments, output),
+        Verb::Gateway(arguments) => super::serve::gateway(arguments, output),
+        Verb::Trash { verb } => super::volume::gc::trash(verb, output),
+        Verb::Open { target } => super::http::open(target, output),
+        Verb::Token { verb } => super::http::token(verb, output),
+        Verb::Events(arguments) => super::status::events::events(arguments, output),
+        Verb::History(arguments) => super::status::history::history(arguments, output),
         Verb::Hooks { verb: HooksVerb::Test { volume } } => {
-            super::status::events::test_hooks(volume, &output)
+            super::status::events::test_hooks(volume, output)
         }
-        Verb::Stats { volume } => super::status::stats::stats(volume, &output),
+        Verb::Stats { volume } => super::status::stats::stats(volume, output),
         Verb::Completions { shell } => {
             super::help::generate::completions(tree(), shell);
             Ok(())
         }
         Verb::Man { dir } => super::help::generate::man_pages(tree(), &dir),
         Verb::Version => {
-            super::help::generate::version(&output);
+            super::help::generate::version(output);
             Ok(())
         }
-    };
-    result.map_err(|failure| output.failure(&failure))
+    }
 }

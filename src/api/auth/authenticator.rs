@@ -1,4 +1,8 @@
 //! Creates, verifies and revokes the tokens and sessions of a volume.
+//!
+//! A client proves its identity with a token, which is stored in the volume directory, or with a
+//! browser session, which exists only in memory. A session starts from a token or from a single-use
+//! sign-in code. Of every secret, only the digest is kept.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::caller::{Caller, TOKEN_PREFIX};
-use super::sessions::SessionTable;
+use super::sessions::{SessionOwner, SessionTable};
 use crate::node::auth::credentials::token_digest;
 use crate::protocol::auth::Role;
 use crate::runtime::Clock;
@@ -36,7 +40,7 @@ pub struct Auth {
 }
 
 /// Generates a secret. The `kind` prefix makes it recognizable to people and secret scanners.
-fn secret(kind: &str) -> Result<Secret> {
+fn generate_secret(kind: &str) -> Result<Secret> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
         .map_err(|error| failed(format!("cannot get random bytes: {error}")))?;
@@ -85,7 +89,7 @@ impl Auth {
         expires: Option<Timestamp>,
         user: Option<String>,
     ) -> Result<(Token, Secret)> {
-        let secret = secret("token")?;
+        let secret = generate_secret("token")?;
         let token = Token {
             name: name.to_owned(),
             role,
@@ -137,22 +141,32 @@ impl Auth {
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
     pub fn offer(&self) -> Result<Secret, Failure> {
-        let secret = secret("once")?;
+        let secret = generate_secret("once")?;
         let name = "the owner (cairn open)".to_owned();
         let owner = Caller { name, role: Role::Admin, user: None };
         let now = self.clock.now();
         let until = self.until(SIGN_IN);
-        self.sign_ins.lock().add(token_digest(secret.expose()), owner, None, now, until);
+        self.sign_ins.lock().add(
+            token_digest(secret.expose()),
+            SessionOwner { caller: owner, token: None },
+            now,
+            until,
+        );
         Ok(secret)
     }
 
     /// Starts a session, and returns its secret. `token` is the digest of the token that the client
     /// signed in with. The session ends when that token becomes invalid.
     pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
-        let secret = secret("session")?;
+        let secret = generate_secret("session")?;
         let now = self.clock.now();
         let until = self.until(SESSION);
-        self.sessions.lock().add(token_digest(secret.expose()), caller, token, now, until);
+        self.sessions.lock().add(
+            token_digest(secret.expose()),
+            SessionOwner { caller, token },
+            now,
+            until,
+        );
         Ok(secret)
     }
 
@@ -177,10 +191,10 @@ impl Auth {
     /// Fails if the token file cannot be read.
     pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
         let entry = self.sessions.lock().find(&token_digest(session), self.clock.now());
-        match entry {
-            Some((_, Some(token))) => Ok(self.caller_for_digest(&token)?),
-            Some((caller, None)) => Ok(Some(caller)),
-            None => Ok(None),
+        let Some(SessionOwner { caller, token }) = entry else { return Ok(None) };
+        match token {
+            Some(token) => Ok(self.caller_for_digest(&token)?),
+            None => Ok(Some(caller)),
         }
     }
 

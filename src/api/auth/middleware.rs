@@ -60,11 +60,11 @@ fn request_authority(headers: &HeaderMap, uri: &Uri) -> Option<Authority> {
 /// Returns whether `host` is an IP address, `localhost` or a configured name. Other names are
 /// rejected to prevent DNS rebinding, in which a foreign site points its own name at this machine
 /// to read the responses.
-fn is_known_host(host: &str, known: &[String]) -> bool {
+fn is_known_host(host: &str, allowed_names: &[String]) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     bare.parse::<IpAddr>().is_ok()
         || host.eq_ignore_ascii_case("localhost")
-        || known.iter().any(|known| known.eq_ignore_ascii_case(host))
+        || allowed_names.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
 /// Returns whether the `Origin` header matches this server. All browsers send it with mutating
@@ -85,22 +85,39 @@ fn is_same_origin(headers: &HeaderMap, server: &Authority) -> bool {
 /// Returns the session secret from the cookie named `cookie`.
 pub(crate) fn session_cookie<'h>(headers: &'h HeaderMap, cookie: &str) -> Option<&'h str> {
     let values = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(';')).find_map(|part| {
-        part.trim().split_once('=').filter(|(name, _)| *name == cookie).map(|(_, value)| value)
-    })
+    values
+        .flat_map(|value| value.split(';'))
+        .filter_map(|pair| pair.trim().split_once('='))
+        .find_map(|(name, value)| (name == cookie).then_some(value))
 }
 
-/// Authenticates the request. Returns the caller and whether it used a browser session.
+/// The result of a successful authentication.
+struct Authenticated {
+    caller: Caller,
+    /// Whether the caller sent a session cookie. Browsers attach cookies to cross-site requests
+    /// too, so such a request needs an origin check before it may change anything.
+    is_browser: bool,
+}
+
+/// Identifies the caller by its `Authorization` header or, if it sent none, by its session cookie.
+/// Returns `None` if the credential is missing, invalid or expired.
 fn authenticate(
     provider: &Provider,
     headers: &HeaderMap,
-) -> Result<Option<(Caller, bool)>, Problem> {
+) -> Result<Option<Authenticated>, Problem> {
     if headers.contains_key(AUTHORIZATION) {
         let Some(token) = bearer_token(headers) else { return Ok(None) };
-        return Ok(provider.auth.of_token(token)?.map(|caller| (caller, false)));
+        let caller = provider.auth.of_token(token)?;
+        return Ok(caller.map(|caller| Authenticated { caller, is_browser: false }));
     }
+
     let Some(session) = session_cookie(headers, &provider.site.cookie) else { return Ok(None) };
-    Ok(provider.auth.of_session(session)?.map(|caller| (caller, true)))
+    let caller = provider.auth.of_session(session)?;
+    Ok(caller.map(|caller| Authenticated { caller, is_browser: true }))
+}
+
+fn cross_origin() -> Problem {
+    Problem::new(ProblemCode::CrossOrigin, "cross-origin write request rejected")
 }
 
 /// Returns whether a read must show every write that was acknowledged before it, even on a follower.
@@ -133,8 +150,7 @@ async fn authorize(
 
     let is_mutation =
         !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE);
-    let cross_origin =
-        || Problem::new(ProblemCode::CrossOrigin, "cross-origin write request rejected");
+
     if is_public(&path) {
         // Other public routes reject mutating methods themselves.
         if is_mutation && path.starts_with("/sign-") && !is_same_origin(headers, &server) {
@@ -143,7 +159,7 @@ async fn authorize(
         return Ok(next.run(request).await);
     }
 
-    let Some((caller, is_browser)) = authenticate(provider, headers)? else {
+    let Some(Authenticated { caller, is_browser }) = authenticate(provider, headers)? else {
         let text = "authentication required: the token or session is missing, invalid or expired";
         return Err(Problem::new(ProblemCode::Unauthenticated, text));
     };
@@ -166,13 +182,25 @@ async fn authorize(
         return Err(cross_origin());
     }
 
+    run_mutation(provider, caller, &path, request, next).await
+}
+
+/// Runs a mutating request and records its outcome in the audit log. A request that is outside the
+/// routes of the caller's token is recorded too, but not run.
+async fn run_mutation(
+    provider: &Arc<Provider>,
+    caller: Caller,
+    path: &str,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
     // Viewers can never mutate, even if a route omits its own role check.
     caller.need(Role::Operator)?;
-    let allowed = check_route(&caller, request.method(), &path);
+    let allowed = check_route(&caller, request.method(), path);
     let mut query = request.uri().query().unwrap_or_default().split('&');
-    let note = if query.any(|part| part == "dry_run=true") { " (dry run)" } else { "" };
+    let suffix = if query.any(|part| part == "dry_run=true") { " (dry run)" } else { "" };
     let caller_name = caller.name.clone();
-    let operation = format!("{} {path}{note}", request.method());
+    let operation = format!("{} {path}{suffix}", request.method());
     request.extensions_mut().insert(caller);
 
     let provider = Arc::clone(provider);

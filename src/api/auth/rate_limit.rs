@@ -12,12 +12,28 @@ const BURST_S: u64 = 10;
 /// Number of tracked callers at which idle ones are evicted.
 const MAX_CALLERS: usize = 1024;
 
+/// The state of one caller's bucket after its last accepted request.
+struct CallerBucket {
+    bucket: TokenBucket,
+    /// The time up to which the bucket has been refilled.
+    updated: Instant,
+}
+
+impl CallerBucket {
+    /// Returns the bucket as it is at `now`.
+    fn refilled(&self, now: Instant) -> TokenBucket {
+        let mut bucket = self.bucket;
+        bucket.refill(now.saturating_duration_since(self.updated));
+        bucket
+    }
+}
+
 /// One token bucket per caller.
 pub(crate) struct RateLimiter {
     /// Sustained requests per second per caller; 0 disables the limit.
     per_second: u64,
-    /// Each caller's bucket, and the time up to which it has been refilled.
-    buckets: Mutex<HashMap<String, (TokenBucket, Instant)>>,
+    /// The buckets by caller name.
+    buckets: Mutex<HashMap<String, CallerBucket>>,
 }
 
 impl RateLimiter {
@@ -31,25 +47,22 @@ impl RateLimiter {
             return Ok(());
         }
 
-        let refilled = |(mut bucket, since): (TokenBucket, Instant)| {
-            bucket.refill(now.saturating_duration_since(since));
-            bucket
-        };
-
         let mut buckets = self.buckets.lock();
         if buckets.len() >= MAX_CALLERS && !buckets.contains_key(caller) {
-            buckets.retain(|_, entry| !refilled(*entry).is_full());
+            buckets.retain(|_, entry| !entry.refilled(now).is_full());
         }
 
-        let full = || TokenBucket::new(self.per_second, self.per_second * BURST_S);
-        let mut bucket = buckets.get(caller).map_or_else(full, |entry| refilled(*entry));
+        let mut bucket = match buckets.get(caller) {
+            Some(entry) => entry.refilled(now),
+            None => TokenBucket::new(self.per_second, self.per_second * BURST_S),
+        };
         let wait = bucket.time_until(1);
         if !wait.is_zero() {
             return Err(wait);
         }
 
         bucket.take(1);
-        buckets.insert(caller.to_owned(), (bucket, now));
+        buckets.insert(caller.to_owned(), CallerBucket { bucket, updated: now });
         Ok(())
     }
 }

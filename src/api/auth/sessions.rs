@@ -4,12 +4,18 @@ use super::caller::Caller;
 use crate::node::auth::credentials::digests_match;
 use crate::types::Timestamp;
 
+/// The client that a session or a sign-in code stands for.
+#[derive(Clone)]
+pub(super) struct SessionOwner {
+    pub caller: Caller,
+    /// Digest of the token that started the session, if any.
+    pub token: Option<String>,
+}
+
 /// A temporary credential, identified by the digest of its secret.
 struct Session {
     sha256: String,
-    caller: Caller,
-    /// Digest of the token that started the session, if any.
-    token: Option<String>,
+    owner: SessionOwner,
     expires: Timestamp,
 }
 
@@ -26,19 +32,12 @@ impl SessionTable {
     }
 
     /// Adds a session, evicting the oldest if the table is full.
-    pub fn add(
-        &mut self,
-        sha256: String,
-        caller: Caller,
-        token: Option<String>,
-        now: Timestamp,
-        expires: Timestamp,
-    ) {
+    pub fn add(&mut self, sha256: String, owner: SessionOwner, now: Timestamp, expires: Timestamp) {
         self.sessions.retain(|session| session.expires > now);
         if self.sessions.len() >= self.capacity {
             self.sessions.remove(0);
         }
-        self.sessions.push(Session { sha256, caller, token, expires });
+        self.sessions.push(Session { sha256, owner, expires });
         debug_assert!(self.sessions.len() <= self.capacity, "the table outgrew its capacity");
     }
 
@@ -48,15 +47,15 @@ impl SessionTable {
             .position(|session| digests_match(&session.sha256, sha256) && session.expires > now)
     }
 
-    /// Returns the caller and token digest of an unexpired session.
-    pub fn find(&self, sha256: &str, now: Timestamp) -> Option<(Caller, Option<String>)> {
-        let session = &self.sessions[self.position(sha256, now)?];
-        Some((session.caller.clone(), session.token.clone()))
+    /// Returns the owner of an unexpired session.
+    pub fn find(&self, sha256: &str, now: Timestamp) -> Option<SessionOwner> {
+        let index = self.position(sha256, now)?;
+        Some(self.sessions[index].owner.clone())
     }
 
     /// Removes an unexpired session and returns its caller.
     pub fn take(&mut self, sha256: &str, now: Timestamp) -> Option<Caller> {
         let index = self.position(sha256, now)?;
-        Some(self.sessions.remove(index).caller)
+        Some(self.sessions.remove(index).owner.caller)
     }
 }

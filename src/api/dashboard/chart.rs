@@ -101,8 +101,8 @@ fn class(number: usize) -> String {
 
 /// Returns the least-squares slope per second, or `None` if the points span less than an hour.
 pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
-    let first = points.first()?.0;
-    let last = points.last()?.0;
+    let &(first, _) = points.first()?;
+    let &(last, _) = points.last()?;
     if last - first < 3600 {
         return None;
     }

@@ -1,6 +1,10 @@
 //! Shared page components: formatted values, state badges and table cells.
+//!
+//! Pages are built from these functions so that a size, a time or a state looks the same
+//! everywhere. A function that returns [`Markup`] has already escaped its arguments; one that
+//! returns a `String` yields plain text, which is escaped when a page includes it.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use maud::{Markup, Render, html};
 
@@ -36,43 +40,80 @@ pub(super) fn format_duration(seconds: u64) -> String {
 }
 
 /// Renders an RFC 3339 time in UTC. `live.js` converts it to the browser's time zone.
-pub(super) fn moment(at: &str) -> Markup {
-    html! { time datetime=(at) data-local { (moment_text(at)) } }
+pub(super) fn moment(timestamp: &str) -> Markup {
+    html! { time datetime=(timestamp) data-local { (moment_text(timestamp)) } }
 }
 
-pub(super) fn moment_text(at: &str) -> String {
-    format!("{} UTC", at.get(..19).unwrap_or(at).replace('T', " "))
+/// Formats an RFC 3339 time in UTC as plain text, to the second.
+pub(super) fn moment_text(timestamp: &str) -> String {
+    format!("{} UTC", timestamp.get(..19).unwrap_or(timestamp).replace('T', " "))
 }
 
 /// Like [`moment`], for a Unix time.
 pub(super) fn unix_moment(seconds: i64) -> Markup {
-    let at = Timestamp { seconds, nanoseconds: 0 }.to_system();
-    moment(&humantime::format_rfc3339_seconds(at).to_string())
+    let timestamp = Timestamp { seconds, nanoseconds: 0 }.to_system();
+    moment(&humantime::format_rfc3339_seconds(timestamp).to_string())
 }
 
 /// Renders the age of an RFC 3339 time.
-pub(super) fn ago(at: &str) -> Markup {
-    let past = humantime::parse_rfc3339_weak(at).ok();
-    let past = past.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-    html! { time datetime=(at) title=(moment_text(at)) { (format_duration(past.as_secs())) " ago" } }
+pub(super) fn ago(timestamp: &str) -> Markup {
+    let age = match humantime::parse_rfc3339_weak(timestamp) {
+        Ok(time) => SystemTime::now().duration_since(time).unwrap_or_default(),
+        Err(_) => Duration::ZERO,
+    };
+    let age = format_duration(age.as_secs());
+    html! { time datetime=(timestamp) title=(moment_text(timestamp)) { (age) " ago" } }
 }
 
 /// Renders a state label.
-pub(super) fn badge(class: &str, word: &str) -> Markup {
-    html! { span class={ "badge " (class) } { (word) } }
+pub(super) fn badge(class: &str, label: &str) -> Markup {
+    html! { span class={ "badge " (class) } { (label) } }
+}
+
+/// The appearance of a state. It renders as a [`badge`].
+#[derive(Clone, Copy)]
+pub(super) struct BadgeStyle {
+    /// The CSS class that gives the badge its colour.
+    pub class: &'static str,
+    pub label: &'static str,
+}
+
+impl BadgeStyle {
+    pub const fn plain(label: &'static str) -> Self {
+        Self { class: "plain", label }
+    }
+
+    const fn good(label: &'static str) -> Self {
+        Self { class: "good", label }
+    }
+
+    const fn warn(label: &'static str) -> Self {
+        Self { class: "warn", label }
+    }
+
+    const fn bad(label: &'static str) -> Self {
+        Self { class: "bad", label }
+    }
+}
+
+impl Render for BadgeStyle {
+    fn render(&self) -> Markup {
+        badge(self.class, self.label)
+    }
 }
 
 /// Renders an abbreviated CID, with the full value in its `title`.
 pub(super) fn cid(cid: &str) -> Markup {
-    let short = match (cid.get(..8), cid.len().checked_sub(6).and_then(|start| cid.get(start..))) {
-        (Some(first), Some(last)) if cid.len() > 20 => format!("{first}…{last}"),
+    let tail = cid.len().checked_sub(6).and_then(|start| cid.get(start..));
+    let short = match (cid.get(..8), tail) {
+        (Some(head), Some(tail)) if cid.len() > 20 => format!("{head}…{tail}"),
         _ => cid.to_owned(),
     };
     html! { code.cid title=(cid) { (short) } }
 }
 
 /// Renders text, with backticked spans as code.
-pub(super) fn words(text: &str) -> Markup {
+pub(super) fn inline_code(text: &str) -> Markup {
     html! {
         @for (number, part) in text.split('`').enumerate() {
             @if number % 2 == 1 { code { (part) } } @else { (part) }
@@ -94,7 +135,7 @@ pub(super) fn capital(text: &str) -> String {
 pub(super) fn sentence(text: &str) -> Markup {
     let one_line = text_on_one_line(text);
     // A leading backticked command keeps its case.
-    html! { (words(&capital(&one_line))) @if !text.ends_with(['.', '?']) { "." } }
+    html! { (inline_code(&capital(&one_line))) @if !text.ends_with(['.', '?']) { "." } }
 }
 
 /// Renders a path from a response as a link to its page. A path with escapes or replacement
@@ -172,11 +213,13 @@ pub(super) fn detail(text: &str) -> Markup {
     html! {
         @if let Some(start) = start {
             details {
-                summary { @if let Some(advice) = advice { "…" (words(advice)) } @else { (start) "…" } }
-                (words(text))
+                summary {
+                    @if let Some(advice) = advice { "…" (inline_code(advice)) } @else { (start) "…" }
+                }
+                (inline_code(text))
             }
         } @else {
-            (words(text))
+            (inline_code(text))
         }
     }
 }
@@ -253,27 +296,27 @@ pub(super) fn confirm_or_cancel(action: &str, label: &str, back: &str) -> Markup
 }
 
 /// Returns the CSS class and label for a volume state.
-pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
+pub(super) fn volume_style(state: VolumeState) -> BadgeStyle {
     match state {
-        VolumeState::Ok => ("good", "OK"),
-        VolumeState::Degraded => ("warn", "Degraded"),
-        VolumeState::AtRisk => ("bad", "At risk"),
+        VolumeState::Ok => BadgeStyle::good("OK"),
+        VolumeState::Degraded => BadgeStyle::warn("Degraded"),
+        VolumeState::AtRisk => BadgeStyle::bad("At risk"),
     }
 }
 
 /// Returns the CSS class and label for a backend. States set by the user take precedence over its
 /// health, unless it is down.
-pub(super) fn backend_style(backend: &Location) -> (&'static str, &'static str) {
+pub(super) fn backend_style(backend: &Location) -> BadgeStyle {
     match backend.state {
-        BackendState::Down if Removable::of(&backend.url).is_some() => ("plain", "offline"),
-        BackendState::Down => ("bad", "unreachable"),
-        _ if backend.is(|details| details.draining) => ("warn", "draining"),
-        _ if backend.is(|details| details.paused) => ("warn", "paused"),
-        BackendState::ReadOnly => ("warn", "read-only"),
-        _ if backend.is(|details| details.read_only) => ("warn", "read-only"),
-        BackendState::Full => ("bad", "full"),
-        BackendState::Degraded => ("warn", "degraded"),
-        BackendState::Up => ("good", "up"),
+        BackendState::Down if Removable::of(&backend.url).is_some() => BadgeStyle::plain("offline"),
+        BackendState::Down => BadgeStyle::bad("unreachable"),
+        _ if backend.is(|details| details.draining) => BadgeStyle::warn("draining"),
+        _ if backend.is(|details| details.paused) => BadgeStyle::warn("paused"),
+        BackendState::ReadOnly => BadgeStyle::warn("read-only"),
+        _ if backend.is(|details| details.read_only) => BadgeStyle::warn("read-only"),
+        BackendState::Full => BadgeStyle::bad("full"),
+        BackendState::Degraded => BadgeStyle::warn("degraded"),
+        BackendState::Up => BadgeStyle::good("up"),
     }
 }
 
@@ -297,22 +340,22 @@ pub(super) fn privacy_badges(locations: &[Location], id: &str) -> Markup {
 }
 
 /// Returns the CSS class and label for a pin state.
-pub(super) fn pin_style(state: PinState) -> (&'static str, &'static str) {
+pub(super) fn pin_style(state: PinState) -> BadgeStyle {
     match state {
-        PinState::BelowMin => ("bad", "below minimum"),
-        PinState::BelowTarget => ("warn", "below target"),
-        PinState::AtTarget => ("good", "at target"),
-        PinState::OverMax => ("warn", "above maximum"),
+        PinState::BelowMin => BadgeStyle::bad("below minimum"),
+        PinState::BelowTarget => BadgeStyle::warn("below target"),
+        PinState::AtTarget => BadgeStyle::good("at target"),
+        PinState::OverMax => BadgeStyle::warn("above maximum"),
     }
 }
 
 /// Returns the CSS class and label for an event severity.
-pub(super) fn event_style(severity: Severity) -> (&'static str, &'static str) {
+pub(super) fn event_style(severity: Severity) -> BadgeStyle {
     match severity {
-        Severity::Info => ("plain", "info"),
-        Severity::Notice => ("plain", "notice"),
-        Severity::Warning => ("warn", "warning"),
-        Severity::Alarm => ("bad", "alarm"),
+        Severity::Info => BadgeStyle::plain("info"),
+        Severity::Notice => BadgeStyle::plain("notice"),
+        Severity::Warning => BadgeStyle::warn("warning"),
+        Severity::Alarm => BadgeStyle::bad("alarm"),
     }
 }
 
@@ -347,7 +390,7 @@ pub(super) fn shares(parts: &[Share<'_>]) -> Markup {
 }
 
 /// Renders a backend's used space, with a meter if its capacity is known.
-pub(super) fn used(backend: &Location) -> Markup {
+pub(super) fn used_space(backend: &Location) -> Markup {
     html! {
         (bytes(backend.used_bytes))
         @if let Some(capacity) = backend.capacity_bytes.filter(|capacity| *capacity > 0) {

@@ -10,9 +10,11 @@ use crate::replication::{BackendState, CopyStatus};
 
 /// The IDs of the unreachable backends. A copy on such a backend keeps its recorded state, and
 /// counts toward its policy during the grace period, but cannot be read.
-pub(super) struct Outages(Vec<String>);
+pub(super) struct Outages {
+    ids: Vec<String>,
+}
 
-/// How the state of a copy is shown.
+/// The appearance of a copy's state.
 struct Style {
     class: &'static str,
     symbol: &'static str,
@@ -28,33 +30,33 @@ fn is_stored(copy: &Copy) -> bool {
 impl Outages {
     pub fn of(backends: &[Location]) -> Self {
         let down = backends.iter().filter(|backend| backend.state == BackendState::Down);
-        Self(down.map(|backend| backend.id.clone()).collect())
+        Self { ids: down.map(|backend| backend.id.clone()).collect() }
     }
 
     pub fn ids(&self) -> &[String] {
-        &self.0
+        &self.ids
     }
 
     /// Returns whether the copy is stored on an unreachable backend.
     fn affects(&self, copy: &Copy) -> bool {
-        is_stored(copy) && copy.backend.as_ref().is_some_and(|id| self.0.contains(id))
+        is_stored(copy) && copy.backend.as_ref().is_some_and(|id| self.ids.contains(id))
     }
 
     fn style(&self, copy: &Copy) -> Style {
-        let (class, symbol, label) = match copy.state {
-            _ if self.affects(copy) => ("warn", "!", "unreachable"),
-            CopyStatus::Verified => ("good", "✓", "verified"),
-            CopyStatus::Claimed => ("plain", "✓", "not verified yet"),
-            CopyStatus::Wanted => ("plain", "…", "planned"),
-            CopyStatus::Queued => ("plain", "…", "queued"),
-            CopyStatus::Sending => ("plain", "…", "uploading"),
-            CopyStatus::Stale => ("warn", "?", "verification overdue"),
-            CopyStatus::Corrupt => ("bad", "✕", "corrupt"),
-            CopyStatus::Lost => ("bad", "✕", "lost"),
-            CopyStatus::Draining => ("warn", "→", "draining"),
-            CopyStatus::Blocked => ("warn", "!", "blocked"),
-        };
-        Style { class, symbol, label }
+        let style = |class, symbol, label| Style { class, symbol, label };
+        match copy.state {
+            _ if self.affects(copy) => style("warn", "!", "unreachable"),
+            CopyStatus::Verified => style("good", "✓", "verified"),
+            CopyStatus::Claimed => style("plain", "✓", "not verified yet"),
+            CopyStatus::Wanted => style("plain", "…", "planned"),
+            CopyStatus::Queued => style("plain", "…", "queued"),
+            CopyStatus::Sending => style("plain", "…", "uploading"),
+            CopyStatus::Stale => style("warn", "?", "verification overdue"),
+            CopyStatus::Corrupt => style("bad", "✕", "corrupt"),
+            CopyStatus::Lost => style("bad", "✕", "lost"),
+            CopyStatus::Draining => style("warn", "→", "draining"),
+            CopyStatus::Blocked => style("warn", "!", "blocked"),
+        }
     }
 
     /// Renders one badge per copy.
@@ -76,7 +78,7 @@ impl Outages {
 
     /// Renders the number of reachable copies against the target.
     pub fn count(&self, pin: &Pin) -> Markup {
-        let mut class = pin.pin.map_or("plain", |state| pin_style(state).0);
+        let mut class = pin.pin.map_or("plain", |state| pin_style(state).class);
         let mut have = pin.have;
         if pin.copies.iter().any(|copy| self.affects(copy)) {
             let reachable = pin.copies.iter().filter(|copy| is_stored(copy) && !self.affects(copy));
@@ -90,7 +92,11 @@ impl Outages {
 
         html! {
             span class=(class) {
-                @if have > pin.target { (have) " (target " (pin.target) ")" } @else { (have) " of " (pin.target) }
+                @if have > pin.target {
+                    (have) " (target " (pin.target) ")"
+                } @else {
+                    (have) " of " (pin.target)
+                }
             }
         }
     }
@@ -114,7 +120,7 @@ impl Outages {
                             th scope="row" { (copy.backend.as_deref().unwrap_or("no backend")) }
                             (cell("State", badge(class, label)))
                             (cell("Last checked", copy.at.as_deref().map(moment).unwrap_or_default()))
-                            (cell("Verification", copy.method.map(method).unwrap_or_default()))
+                            (cell("Verification", copy.method.map(method_label).unwrap_or_default()))
                             @if has_reasons { (cell("Reason", &copy.reason)) }
                         }
                     }
@@ -124,7 +130,7 @@ impl Outages {
     }
 }
 
-fn method(method: VerifyMethod) -> &'static str {
+fn method_label(method: VerifyMethod) -> &'static str {
     match method {
         VerifyMethod::None => "none yet",
         VerifyMethod::Written => "hashed on write",

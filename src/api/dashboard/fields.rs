@@ -16,8 +16,13 @@ use crate::api::error::{Problem, ProblemCode};
 #[derive(Default)]
 pub(super) struct Fields {
     values: Vec<(String, String)>,
-    /// Error messages by field name.
-    errors: Vec<(String, String)>,
+    errors: Vec<FieldError>,
+}
+
+/// The reason that a field's value was rejected.
+struct FieldError {
+    name: String,
+    message: String,
 }
 
 impl<S: Send + Sync> FromRequest<S> for Fields {
@@ -40,7 +45,7 @@ impl Fields {
 
     /// Returns the first value of `name` as it was typed.
     pub fn raw(&self, name: &str) -> Option<&str> {
-        self.values.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.values.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns the first value of `name`, trimmed, or an empty string if it is absent.
@@ -55,7 +60,7 @@ impl Fields {
 
     /// Returns all values of `name`.
     pub fn values_of(&self, name: &str) -> Vec<String> {
-        let named = self.values.iter().filter(|(known, _)| known == name);
+        let named = self.values.iter().filter(|(key, _)| key == name);
         named.map(|(_, value)| value.clone()).collect()
     }
 
@@ -87,17 +92,17 @@ impl Fields {
 
     /// Drops a value, so that the form does not show it again.
     pub fn remove(&mut self, name: &str) {
-        self.values.retain(|(known, _)| known != name);
+        self.values.retain(|(key, _)| key != name);
     }
 
     /// Marks a field as invalid.
     pub fn reject(&mut self, name: &str, message: impl Into<String>) {
-        self.errors.push((name.to_owned(), message.into()));
+        self.errors.push(FieldError { name: name.to_owned(), message: message.into() });
     }
 
     /// Returns the error of a field.
     pub fn error(&self, name: &str) -> Option<&str> {
-        self.errors.iter().find(|(known, _)| known == name).map(|(_, message)| message.as_str())
+        self.errors.iter().find(|error| error.name == name).map(|error| error.message.as_str())
     }
 
     /// Returns whether any of `names` is marked, so that a folded section must be open.
@@ -107,7 +112,7 @@ impl Fields {
 
     /// Returns the name of the first marked field.
     pub fn first_invalid(&self) -> Option<&str> {
-        self.errors.first().map(|(name, _)| name.as_str())
+        self.errors.first().map(|error| error.name.as_str())
     }
 
     pub fn is_valid(&self) -> bool {

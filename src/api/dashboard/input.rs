@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::components::{sentence, words};
+use super::components::{inline_code, sentence};
 use super::fields::Fields;
 use crate::backends::Setting;
 
@@ -122,7 +122,7 @@ impl<'a> Input<'a> {
             @if let Some(error) = fields.error(self.name) {
                 p.error id={ (self.name) "-error" } role="alert" { (sentence(error)) }
             }
-            p.help id={ (self.name) "-help" } { (words(self.help)) }
+            p.help id={ (self.name) "-help" } { (inline_code(self.help)) }
         }
     }
 }

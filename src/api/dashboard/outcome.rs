@@ -7,7 +7,9 @@ use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
 use super::action::Action;
-use super::components::{bytes, capital, counted, format_duration, progress, sentence, words};
+use super::components::{
+    bytes, capital, counted, format_duration, inline_code, progress, sentence,
+};
 use super::reports;
 use crate::api::jobs::{Job, JobState};
 use crate::archive::backup::check::Verified;
@@ -36,6 +38,13 @@ use crate::protocol::operations::status::cluster::{Left, Promoted};
 use crate::replication::{BackendState, CheckpointStatus};
 use crate::types::{grouped, path_in_url};
 
+/// The content of the box that reports a job.
+struct Notice {
+    /// The CSS class that gives the box its colour.
+    class: &'static str,
+    body: Markup,
+}
+
 /// The result of a finished job, and its warnings.
 struct Outcome {
     body: Markup,
@@ -57,6 +66,23 @@ impl From<String> for Outcome {
 }
 
 impl Outcome {
+    /// Renders the body and its warnings, in the colour of the most serious finding.
+    fn into_notice(self) -> Notice {
+        let class = if self.is_alarming {
+            "bad"
+        } else if self.warnings.is_empty() {
+            "good"
+        } else {
+            "warn"
+        };
+
+        let body = html! {
+            (self.body)
+            @for warning in &self.warnings { p { strong { "Warning: " } (inline_code(warning)) } }
+        };
+        Notice { class, body }
+    }
+
     fn warn(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
         self.warnings.extend(warnings);
         self
@@ -75,25 +101,13 @@ impl Outcome {
 
 /// Renders a job as a notice, which refreshes while the job is running.
 pub(super) fn notice(job: &Job) -> Markup {
-    let (class, body) = match job.state {
-        JobState::Running => ("warn", running(job)),
-        JobState::Failed => ("bad", failure(job)),
-        JobState::Done => {
-            let unknown = || format!("Finished: {}.", job.what).into();
-            let Outcome { body, is_alarming, warnings } = describe(job).unwrap_or_else(unknown);
-            let class = if is_alarming {
-                "bad"
-            } else if warnings.is_empty() {
-                "good"
-            } else {
-                "warn"
-            };
-
-            let warnings = html! {
-                @for warning in &warnings { p { strong { "Warning: " } (words(warning)) } }
-            };
-            (class, html! { (body) (warnings) })
-        }
+    let Notice { class, body } = match job.state {
+        JobState::Running => Notice { class: "warn", body: running(job) },
+        JobState::Failed => Notice { class: "bad", body: failure(job) },
+        JobState::Done => match describe(job) {
+            Some(outcome) => outcome.into_notice(),
+            None => Outcome::from(format!("Finished: {}.", job.what)).into_notice(),
+        },
     };
 
     html! {
@@ -134,117 +148,98 @@ fn outcome_of<R: DeserializeOwned, O: Into<Outcome>>(
 /// or if its response cannot be decoded.
 fn describe(job: &Job) -> Option<Outcome> {
     match Action::from_label(&job.what)? {
-        Action::CreateFolder => outcome_of(job, |response: &EditedFiles| {
-            format!("Created the folder {}.", response.path)
-        }),
-        Action::Rename => outcome_of(job, |response: &EditedFiles| {
-            format!("Renamed {} to {}.", response.path, response.to.as_deref().unwrap_or_default())
-        }),
-        Action::PromoteNode => outcome_of(job, |response: &Promoted| {
-            format!("Node {} is the leader, in epoch {}.", response.leader, response.epoch)
-        }),
-        Action::RemoveNode => outcome_of(job, |response: &Left| {
-            format!("Node {} has left the cluster.", response.node)
-        }),
+        Action::CreateFolder => outcome_of(job, created_folder),
+        Action::Rename => outcome_of(job, renamed),
+        Action::PromoteNode => outcome_of(job, promoted_node),
+        Action::RemoveNode => outcome_of(job, removed_node),
         Action::Delete => outcome_of(job, deleted),
         Action::Replicate => outcome_of(job, replicated),
         Action::Verify => outcome_of(job, verified),
-        Action::Retry => outcome_of(job, |response: &PinsRetried| match response.contents {
-            0 => "Nothing was waiting for a retry.".to_owned(),
-            count => format!("Retrying {} now.", pins(count)),
-        }),
-        Action::Postpone => outcome_of(job, |response: &PinsCancelled| match response.cancelled {
-            0 => "Nothing was postponed: no selected pin is waiting for copies.".to_owned(),
-            count => format!("Postponed the replication of {} for a day.", pins(count)),
-        }),
+        Action::Retry => outcome_of(job, retried),
+        Action::Postpone => outcome_of(job, postponed),
         Action::Unpin => outcome_of(job, unpinned),
         Action::CountFiles => outcome_of(job, reports::map),
-        Action::Pause => {
-            outcome_of(job, |response: &QueuePauses| format!("Paused {}.", scope(response)))
-        }
-        Action::Resume => {
-            outcome_of(job, |response: &QueuePauses| format!("Resumed {}.", scope(response)))
-        }
+        Action::Pause => outcome_of(job, |pauses| format!("Paused {}.", pause_scope(pauses))),
+        Action::Resume => outcome_of(job, |pauses| format!("Resumed {}.", pause_scope(pauses))),
         Action::Heal => outcome_of(job, healed),
         Action::Checkpoint => outcome_of(job, checkpointed),
         Action::TestBackend => outcome_of(job, tested),
         Action::AddBackend => outcome_of(job, added),
-        Action::SetBackend => outcome_of(job, |response: &ChangedBackend| {
-            let text = match response.changed.len() {
-                0 => format!("The settings of {} are unchanged.", response.id),
-                _ => format!("Saved the settings of {}.", response.id),
-            };
-            Outcome::from(text).warn(response.warning.clone())
-        }),
+        Action::SetBackend => outcome_of(job, changed_backend),
         Action::RecoverBackend => outcome_of(job, recovered),
         Action::EjectBackend => outcome_of(job, ejected),
-        Action::SetReadOnly => outcome_of(job, |response: &ReadOnlyState| {
-            format!(
-                "{} is now {}.",
-                response.id,
-                if response.read_only { "read-only" } else { "writable" }
-            )
-        }),
+        Action::SetReadOnly => outcome_of(job, changed_read_only),
         Action::Drain => outcome_of(job, drained),
         Action::RemoveBackend => outcome_of(job, removed),
-        Action::SimulateLoss => outcome_of(job, |report: &LossReport| Outcome {
-            is_alarming: report.lost.contents + report.uncertain.contents > 0,
-            ..Outcome::from(reports::loss(report))
-        }),
+        Action::SimulateLoss => outcome_of(job, simulated_loss),
         Action::Rebalance => outcome_of(job, rebalanced),
         Action::SetPolicy | Action::PreviewPolicy => outcome_of(job, policy_set),
-        Action::DefinePolicy => outcome_of(job, |response: &DefinedPolicy| {
-            Outcome::from(format!("Saved the policy {}.", response.name))
-                .warn(unknown_backends(&response.unknown_backends))
-        }),
-        Action::RemovePolicy => outcome_of(job, |response: &RemovedPolicy| {
-            format!("Removed the policy {}.", response.name)
-        }),
-        Action::SetSettings => outcome_of(job, |response: &ChangedSettings| {
-            let later = response.at_next_mount.iter();
-            Outcome::from("Saved the settings.".to_owned())
-                .warn(later.map(|key| format!("`{key}` takes effect at the next mount.")))
-                .warn(response.warning.clone())
-        }),
-        Action::CreateSnapshot => outcome_of(job, |response: &Snapshot| {
-            format!("Created the snapshot {} with {}.", response.name, files(response.files))
-        }),
-        Action::RestoreSnapshot => outcome_of(job, |response: &RestoredTree| {
-            restored(response.files, response.bytes, &response.path)
-        }),
-        Action::RemoveSnapshot => outcome_of(job, |response: &RemovedSnapshot| {
-            format!("Deleted the snapshot {}.", response.removed)
-        }),
-        Action::HoldSnapshot => outcome_of(job, |response: &Snapshot| {
-            format!("{} is {}.", response.name, if response.held { "held" } else { "released" })
-        }),
+        Action::DefinePolicy => outcome_of(job, defined_policy),
+        Action::RemovePolicy => outcome_of(job, removed_policy),
+        Action::SetSettings => outcome_of(job, changed_settings),
+        Action::CreateSnapshot => outcome_of(job, created_snapshot),
+        Action::RestoreSnapshot => outcome_of(job, restored_snapshot),
+        Action::RemoveSnapshot => outcome_of(job, removed_snapshot),
+        Action::HoldSnapshot => outcome_of(job, held_snapshot),
         Action::RestoreVersion => outcome_of(job, restored_version),
-        Action::RestoreTrash => {
-            outcome_of(job, |response: &RestoredFile| restored(1, response.size, &response.path))
-        }
+        Action::RestoreTrash => outcome_of(job, restored_file),
         Action::RestoreTrashPath => outcome_of(job, restored_from_trash),
-        Action::SetSchedule => outcome_of(job, |response: &ScheduleStatus| {
-            format!("Saved the schedule {}.", response.schedule.name)
-        }),
-        Action::RunSchedule => outcome_of(job, |response: &ScheduleRun| match response.result {
-            RunResult::Skipped => format!("Nothing has changed since {}.", response.detail),
-            _ => format!("The run has finished: {} ({}).", response.detail, bytes(response.bytes)),
-        }),
-        Action::RemoveSchedule => outcome_of(job, |response: &RemovedSchedule| {
-            format!("Deleted the schedule {}.", response.removed)
-        }),
+        Action::SetSchedule => outcome_of(job, saved_schedule),
+        Action::RunSchedule => outcome_of(job, ran_schedule),
+        Action::RemoveSchedule => outcome_of(job, removed_schedule),
         Action::CreateBackup => outcome_of(job, backed_up),
         Action::VerifyBackups => outcome_of(job, verified_backups),
         Action::DrillBackup => outcome_of(job, drilled),
-        Action::HoldBackup => outcome_of(job, |response: &ChangedBackup| {
-            format!("{} is {}.", response.id, response.state.as_str())
-        }),
+        Action::HoldBackup => outcome_of(job, held_backup),
         Action::RestoreBackup => outcome_of(job, restored_backup),
     }
 }
 
+fn promoted_node(response: &Promoted) -> String {
+    format!("Node {} is the leader, in epoch {}.", response.leader, response.epoch)
+}
+
+fn removed_node(response: &Left) -> String {
+    format!("Node {} has left the cluster.", response.node)
+}
+
+fn created_snapshot(response: &Snapshot) -> String {
+    format!("Created the snapshot {} with {}.", response.name, files(response.files))
+}
+
+fn restored_snapshot(response: &RestoredTree) -> String {
+    restored(response.files, response.bytes, &response.path)
+}
+
+fn removed_snapshot(response: &RemovedSnapshot) -> String {
+    format!("Deleted the snapshot {}.", response.removed)
+}
+
+fn held_snapshot(response: &Snapshot) -> String {
+    format!("{} is {}.", response.name, if response.held { "held" } else { "released" })
+}
+
+fn saved_schedule(response: &ScheduleStatus) -> String {
+    format!("Saved the schedule {}.", response.schedule.name)
+}
+
+fn ran_schedule(response: &ScheduleRun) -> String {
+    match response.result {
+        RunResult::Skipped => format!("Nothing has changed since {}.", response.detail),
+        _ => format!("The run has finished: {} ({}).", response.detail, bytes(response.bytes)),
+    }
+}
+
+fn removed_schedule(response: &RemovedSchedule) -> String {
+    format!("Deleted the schedule {}.", response.removed)
+}
+
 fn restored(count: u64, size: u64, path: &str) -> String {
     format!("Restored {} ({}) to /{}.", files(count), bytes(size), path.trim_start_matches('/'))
+}
+
+fn restored_file(response: &RestoredFile) -> String {
+    restored(1, response.size, &response.path)
 }
 
 fn restored_from_trash(response: &RestoredFiles) -> Outcome {
@@ -260,9 +255,12 @@ fn restored_version(response: &RestoredPath) -> Outcome {
     let text = html! {
         p.whole {
             (restored(response.files, response.bytes, &response.path))
-            @if response.removed > 0 { " Deleted " (counted(response.removed, "newer entry", "newer entries")) "." }
+            @if response.removed > 0 {
+                " Deleted " (counted(response.removed, "newer entry", "newer entries")) "."
+            }
             @if let Some(name) = undo {
-                " The previous files are in " a href={ "/past?at=" (path_in_url(name.as_bytes())) } { (name) } "."
+                " The previous files are in "
+                a href={ "/past?at=" (path_in_url(name.as_bytes())) } { (name) } "."
             }
         }
     };
@@ -308,6 +306,10 @@ fn drilled(response: &Restored) -> Outcome {
     .with_problems("Not restored:", &response.failed)
 }
 
+fn held_backup(response: &ChangedBackup) -> String {
+    format!("{} is {}.", response.id, response.state.as_str())
+}
+
 fn restored_backup(response: &ImportedBackup) -> Outcome {
     let text = restored(response.files, response.bytes, &response.path);
     Outcome::from(text)
@@ -325,6 +327,14 @@ fn files(count: u64) -> String {
 
 fn copies(count: u64) -> String {
     counted(count, "copy", "copies")
+}
+
+fn created_folder(response: &EditedFiles) -> String {
+    format!("Created the folder {}.", response.path)
+}
+
+fn renamed(response: &EditedFiles) -> String {
+    format!("Renamed {} to {}.", response.path, response.to.as_deref().unwrap_or_default())
 }
 
 fn deleted(response: &EditedFiles) -> String {
@@ -356,6 +366,20 @@ fn verified(response: &PinsVerified) -> Outcome {
         .warn((response.repaired > 0).then(repaired))
 }
 
+fn retried(response: &PinsRetried) -> String {
+    match response.contents {
+        0 => "Nothing was waiting for a retry.".to_owned(),
+        count => format!("Retrying {} now.", pins(count)),
+    }
+}
+
+fn postponed(response: &PinsCancelled) -> String {
+    match response.cancelled {
+        0 => "Nothing was postponed: no selected pin is waiting for copies.".to_owned(),
+        count => format!("Postponed the replication of {} for a day.", pins(count)),
+    }
+}
+
 fn unpinned(response: &PinsUnpinned) -> String {
     let subject = match response.unpinned.as_slice() {
         [only] => only.path.clone(),
@@ -365,11 +389,11 @@ fn unpinned(response: &PinsUnpinned) -> String {
 }
 
 /// Names what a pause applies to: all replication, or that to one backend.
-fn scope(response: &QueuePauses) -> String {
-    response
-        .backend
-        .as_ref()
-        .map_or_else(|| "replication".into(), |id| format!("replication to {id}"))
+fn pause_scope(response: &QueuePauses) -> String {
+    match &response.backend {
+        Some(id) => format!("replication to {id}"),
+        None => "replication".to_owned(),
+    }
 }
 
 fn healed(response: &HealReport) -> Outcome {
@@ -424,6 +448,24 @@ fn added(response: &AddedBackend) -> Outcome {
         )
     });
     Outcome::from(text).warn(shared).warn(response.warning.clone())
+}
+
+fn changed_backend(response: &ChangedBackend) -> Outcome {
+    let text = match response.changed.len() {
+        0 => format!("The settings of {} are unchanged.", response.id),
+        _ => format!("Saved the settings of {}.", response.id),
+    };
+    Outcome::from(text).warn(response.warning.clone())
+}
+
+fn changed_read_only(response: &ReadOnlyState) -> String {
+    let mode = if response.read_only { "read-only" } else { "writable" };
+    format!("{} is now {mode}.", response.id)
+}
+
+fn simulated_loss(report: &LossReport) -> Outcome {
+    let is_alarming = report.lost.contents + report.uncertain.contents > 0;
+    Outcome { is_alarming, ..Outcome::from(reports::loss(report)) }
 }
 
 fn recovered(response: &RecoveredBackend) -> Outcome {
@@ -503,6 +545,22 @@ fn policy_set(response: &PolicyChange) -> Outcome {
                 .warn(change.warning.clone())
         }
     }
+}
+
+fn defined_policy(response: &DefinedPolicy) -> Outcome {
+    Outcome::from(format!("Saved the policy {}.", response.name))
+        .warn(unknown_backends(&response.unknown_backends))
+}
+
+fn removed_policy(response: &RemovedPolicy) -> String {
+    format!("Removed the policy {}.", response.name)
+}
+
+fn changed_settings(response: &ChangedSettings) -> Outcome {
+    let deferred = response.at_next_mount.iter();
+    Outcome::from("Saved the settings.".to_owned())
+        .warn(deferred.map(|key| format!("`{key}` takes effect at the next mount.")))
+        .warn(response.warning.clone())
 }
 
 fn unknown_backends(ids: &[String]) -> impl Iterator<Item = String> {

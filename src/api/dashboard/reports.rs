@@ -8,29 +8,47 @@ use crate::protocol::operations::pins::PinMap;
 use crate::protocol::operations::policy::PolicyPreview;
 use crate::types::{grouped, path_in_url};
 
-/// Renders `cairn pin map` as a heat map. A cell's intensity is its share of the row's files.
-pub(super) fn map(report: &PinMap) -> Markup {
-    const COLUMNS: [(&str, &str); 6] = [
-        ("#Below minimum", "bad"),
-        ("#Below target", "warn"),
-        ("#Verified today", "good"),
-        ("#Within a week", "good"),
-        ("#Within a month", "good"),
-        ("#Older", "warn"),
-    ];
+/// A column of counts in the heat map.
+struct HeatColumn {
+    heading: &'static str,
+    /// The CSS class that gives its cells their colour.
+    class: &'static str,
+}
 
-    let strength = |part: u64, total: u64| match part * 10 / total.max(1) {
+const HEAT_COLUMNS: [HeatColumn; 6] = [
+    HeatColumn { heading: "#Below minimum", class: "bad" },
+    HeatColumn { heading: "#Below target", class: "warn" },
+    HeatColumn { heading: "#Verified today", class: "good" },
+    HeatColumn { heading: "#Within a week", class: "good" },
+    HeatColumn { heading: "#Within a month", class: "good" },
+    HeatColumn { heading: "#Older", class: "warn" },
+];
+
+/// Returns the CSS class for a cell that counts `part` of `total` files.
+fn intensity(part: u64, total: u64) -> &'static str {
+    match part * 10 / total.max(1) {
         _ if part == 0 => "",
         0..=2 => "faint",
         3..=7 => "half",
         _ => "full",
-    };
+    }
+}
 
+/// Formats the size of an upload: `3 copies, 1.2 MiB`.
+fn upload_size(copies: u64, size: u64) -> String {
+    format!("{}, {}", counted(copies, "copy", "copies"), bytes(size))
+}
+
+/// Renders `cairn pin map` as a heat map. A cell's intensity is its share of the row's files.
+pub(super) fn map(report: &PinMap) -> Markup {
     let path = report.path.trim_end_matches('/');
-    let headings: Vec<&str> =
-        ["Name", "#Files"].into_iter().chain(COLUMNS.iter().map(|column| column.0)).collect();
+    let mut headings = vec!["Name", "#Files"];
+    headings.extend(HEAT_COLUMNS.iter().map(|column| column.heading));
     html! {
-        p { "Counted " (counted(report.files, "file", "files")) " by number of copies and time of last verification." }
+        p {
+            "Counted " (counted(report.files, "file", "files"))
+            " by number of copies and time of last verification."
+        }
         table.heat {
             (head(&headings))
             tbody {
@@ -44,8 +62,9 @@ pub(super) fn map(report: &PinMap) -> Markup {
                             @else { (name) }
                         }
                         td.number data-column="Files" { div { (grouped(files)) } }
-                        @for (&count, (title, class)) in row.counts.iter().zip(COLUMNS) {
-                            td class={ "number " (class) " " (strength(count, files)) } data-column=(title.trim_start_matches('#')) {
+                        @for (&count, column) in row.counts.iter().zip(&HEAT_COLUMNS) {
+                            td class={ "number " (column.class) " " (intensity(count, files)) }
+                                data-column=(column.heading.trim_start_matches('#')) {
                                 div { (grouped(count)) }
                             }
                         }
@@ -82,7 +101,9 @@ pub(super) fn loss(report: &LossReport) -> Markup {
         p {
             "Without " strong { (ids) } ", "
             @if report.lost.contents > 0 {
-                strong.bad { (counted(report.lost.contents, "pin", "pins")) " would be lost permanently." }
+                strong.bad {
+                    (counted(report.lost.contents, "pin", "pins")) " would be lost permanently."
+                }
             } @else if report.uncertain.contents > 0 {
                 (counted(report.uncertain.contents, "pin", "pins")) " would have no verified copy."
             } @else if report.lost_versions > 0 {
@@ -94,14 +115,19 @@ pub(super) fn loss(report: &LossReport) -> Markup {
         dl.said {
             (fact("Permanently lost", tally(&report.lost)))
             @if report.lost_versions > 0 {
-                (fact("Lost from restore points", counted(report.lost_versions, "earlier version", "earlier versions")))
+                @let versions = counted(report.lost_versions, "earlier version", "earlier versions");
+                (fact("Lost from restore points", versions))
             }
             (fact("Below minimum", tally(&report.below_min)))
             (fact("Below target", tally(&report.below_target)))
-            (fact("To upload", format!("{}, {}", counted(heal.copies, "copy", "copies"), bytes(heal.bytes))))
+            (fact("To upload", upload_size(heal.copies, heal.bytes)))
             (fact("Time to repair", time))
-            @if heal.unplaced_copies > 0 { (fact("No backend available for", counted(heal.unplaced_copies, "copy", "copies"))) }
-            @if report.cost.once != "0" { (fact("One-time cost", price(Some(report.cost.once.as_str())))) }
+            @if heal.unplaced_copies > 0 {
+                (fact("No backend available for", counted(heal.unplaced_copies, "copy", "copies")))
+            }
+            @if report.cost.once != "0" {
+                (fact("One-time cost", price(Some(report.cost.once.as_str()))))
+            }
         }
         @if !report.paths.is_empty() {
             details {
@@ -127,7 +153,7 @@ pub(super) fn preview(report: &PolicyPreview) -> Markup {
             (fact("Below target", change(before.below_target, after.below_target)))
             (fact("At target", change(before.at_target, after.at_target)))
             (fact("Above maximum", change(before.over_max, after.over_max)))
-            (fact("To upload", format!("{}, {}", counted(report.copies_to_make, "copy", "copies"), bytes(report.bytes_to_send))))
+            (fact("To upload", upload_size(report.copies_to_make, report.bytes_to_send)))
             (fact("To release", counted(report.copies_to_give_up, "copy", "copies")))
         }
     }

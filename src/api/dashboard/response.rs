@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 
-use super::components::{capital, sentence, words};
+use super::components::{capital, inline_code, sentence};
 use super::view::{Layout, Visitor};
 use crate::api::error::{Problem, ProblemCode};
 use crate::types::error::Error;
@@ -48,7 +48,7 @@ impl IntoResponse for ErrorPage {
         };
 
         let body = html! {
-            h1 { (words(&capital(&problem.detail))) }
+            h1 { (inline_code(&capital(&problem.detail))) }
             p { (sentence(hint)) }
             p { a href="/" { "Go to the overview" } }
         };

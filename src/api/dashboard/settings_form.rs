@@ -1,4 +1,8 @@
 //! The form for the `[replication]` and `[capacity]` settings.
+//!
+//! `cairn.toml` stores seconds and bytes, whereas the form shows values like `15m` and `64MiB`. The
+//! [`Kind`] of each setting converts between the two without rounding, so a field that the user has
+//! not edited can be recognized and left out of the request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +20,7 @@ use crate::types::input::duration::{format_duration, parse_seconds};
 use crate::types::input::number::parse_count;
 use crate::types::input::size::parse_rate;
 
-/// How a setting is read, formatted and parsed.
+/// The unit of a setting, with the function that reads its current value.
 #[derive(Clone, Copy)]
 enum Kind {
     /// Stored in seconds and shown like `15m`.
@@ -32,8 +36,12 @@ enum Kind {
     Mode(fn(&VolumeSettings) -> bool),
 }
 
-/// A control, whose name is the setting's `section.key`, and its kind.
-type Setting = (Input<'static>, Kind);
+/// One setting of the form.
+struct Setting {
+    /// The control, whose name is the setting's `section.key`.
+    input: Input<'static>,
+    kind: Kind,
+}
 
 const fn setting(
     key: &'static str,
@@ -41,7 +49,7 @@ const fn setting(
     help: &'static str,
     kind: Kind,
 ) -> Setting {
-    (Input::new(key, label, help), kind)
+    Setting { input: Input::new(key, label, help), kind }
 }
 
 const BASIC: &[Setting] = &[
@@ -49,25 +57,25 @@ const BASIC: &[Setting] = &[
         "replication.automatic",
         "Repair",
         "How lost or damaged copies are replaced.",
-        Kind::Mode(|s| s.replication.automatic),
+        Kind::Mode(|volume| volume.replication.automatic),
     ),
     setting(
         "replication.grace_s",
         "Outage grace period",
         "Downtime after which a backend's copies are replaced.",
-        Kind::Time(|s| s.replication.grace_s),
+        Kind::Time(|volume| volume.replication.grace_s),
     ),
     setting(
         "capacity.alarm_bytes",
         "Volume size alarm",
         "Total size of all files that raises an alarm.",
-        Kind::Size(|s| s.capacity.alarm_bytes),
+        Kind::Size(|volume| volume.capacity.alarm_bytes),
     ),
     setting(
         "capacity.local_alarm_bytes",
         "Local store alarm",
         "Size of the local store that raises an alarm.",
-        Kind::Size(|s| s.capacity.local_alarm_bytes),
+        Kind::Size(|volume| volume.capacity.local_alarm_bytes),
     ),
 ];
 
@@ -76,67 +84,67 @@ const ADVANCED: &[Setting] = &[
         "replication.check_interval_s",
         "Policy check interval",
         "How often all files are checked against their policies.",
-        Kind::Time(|s| s.replication.check_interval_s),
+        Kind::Time(|volume| volume.replication.check_interval_s),
     ),
     setting(
         "replication.probe_interval_s",
         "Health check interval",
         "How often a reachable backend is probed.",
-        Kind::Time(|s| s.replication.probe_interval_s),
+        Kind::Time(|volume| volume.replication.probe_interval_s),
     ),
     setting(
         "replication.retry_interval_s",
         "Reconnect interval",
         "How often an unreachable backend is probed.",
-        Kind::Time(|s| s.replication.retry_interval_s),
+        Kind::Time(|volume| volume.replication.retry_interval_s),
     ),
     setting(
         "replication.scrub_days",
         "Scrub period in days",
         "Every copy is verified once in this period.",
-        Kind::Text(|s| s.replication.scrub_days.to_string()),
+        Kind::Text(|volume| volume.replication.scrub_days.to_string()),
     ),
     setting(
         "replication.scrub_bytes_per_second",
         "Scrub rate limit",
         "Maximum read rate for verification.",
-        Kind::Rate(|s| s.replication.scrub_bytes_per_second),
+        Kind::Rate(|volume| volume.replication.scrub_bytes_per_second),
     ),
     setting(
         "replication.sample_contents",
         "Daily spot checks",
         "Extra copies verified on each backend per day.",
-        Kind::Count(|s| s.replication.sample_contents),
+        Kind::Count(|volume| volume.replication.sample_contents),
     ),
     setting(
         "replication.proof_age_s",
         "Verification stays valid for",
         "A copy is released only if the others were verified this recently.",
-        Kind::Time(|s| s.replication.proof_age_s),
+        Kind::Time(|volume| volume.replication.proof_age_s),
     ),
     setting(
         "replication.dedup_proof_s",
         "Deduplication trust period",
         "Data that is written again relies on a verification this recent.",
-        Kind::Time(|s| s.replication.dedup_proof_s),
+        Kind::Time(|volume| volume.replication.dedup_proof_s),
     ),
     setting(
         "replication.collect_interval_s",
         "Garbage collection interval",
         "How often unused data is deleted from a backend.",
-        Kind::Time(|s| s.replication.collect_interval_s),
+        Kind::Time(|volume| volume.replication.collect_interval_s),
     ),
     setting(
         "replication.collect_grace_s",
         "Garbage retention",
         "How long unused data stays on a backend.",
-        Kind::Time(|s| s.replication.collect_grace_s),
+        Kind::Time(|volume| volume.replication.collect_grace_s),
     ),
     setting(
         "capacity.cost_ceiling",
         "Monthly cost ceiling",
         "Limit for the cost of all copies. Leave empty for none.",
-        Kind::Text(|s| s.capacity.cost_ceiling.clone()),
+        Kind::Text(|volume| volume.capacity.cost_ceiling.clone()),
     ),
 ];
 
@@ -174,7 +182,10 @@ impl Kind {
                 duration if duration.subsec_nanos() == 0 => Ok(duration.as_secs().to_string()),
                 _ => Err(usage(format!("`{text}` is not a whole number of seconds"))),
             },
-            Self::Size(_) => text.parse::<ByteSize>().map(|size| size.0.to_string()).map_err(usage),
+            Self::Size(_) => {
+                let ByteSize(bytes) = text.parse::<ByteSize>().map_err(usage)?;
+                Ok(bytes.to_string())
+            }
             Self::Rate(_) => parse_rate(text).map(|rate| rate.to_string()),
             Self::Count(_) => parse_count(text).map(|count| count.to_string()),
         }
@@ -183,23 +194,34 @@ impl Kind {
 
 /// Formats a size in the largest unit that divides it exactly.
 fn exact_size(bytes: u64) -> String {
-    let units =
-        [("TiB", 1 << 40), ("TB", 1_000_000_000_000), ("GiB", 1 << 30), ("GB", 1_000_000_000)];
-    let units = units.into_iter().chain([("MiB", 1 << 20), ("MB", 1_000_000), ("KiB", 1 << 10)]);
-    let whole = units.into_iter().find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit));
-    whole.map_or_else(|| bytes.to_string(), |(name, unit)| format!("{}{name}", bytes / unit))
+    const UNITS: [(&str, u64); 7] = [
+        ("TiB", 1 << 40),
+        ("TB", 1_000_000_000_000),
+        ("GiB", 1 << 30),
+        ("GB", 1_000_000_000),
+        ("MiB", 1 << 20),
+        ("MB", 1_000_000),
+        ("KiB", 1 << 10),
+    ];
+
+    for (name, unit) in UNITS {
+        if bytes > 0 && bytes.is_multiple_of(unit) {
+            return format!("{}{name}", bytes / unit);
+        }
+    }
+    bytes.to_string()
 }
 
 /// Returns the form's values for the current settings.
 pub(super) fn values(current: &VolumeSettings) -> Fields {
-    Fields::of(settings().map(|(input, kind)| (input.name, kind.text(current))))
+    Fields::of(settings().map(|Setting { input, kind }| (input.name, kind.text(current))))
 }
 
 pub(super) fn form(fields: &Fields) -> Markup {
     let controls = |settings: &[Setting]| {
         html! {
             div.grid {
-                @for (input, kind) in settings {
+                @for Setting { input, kind } in settings {
                     @if matches!(kind, Kind::Mode(_)) {
                         (input.select(fields, &[("true", "Automatic"), ("false", "Manual")]))
                     } @else {
@@ -214,7 +236,7 @@ pub(super) fn form(fields: &Fields) -> Markup {
         p.quiet { "Enter durations like 90s, 15m or 7d, and sizes like 500 GB or 1.5 TiB." }
         form method="post" action="/policies" {
             (controls(BASIC))
-            details open[fields.has_error_in(ADVANCED.iter().map(|(input, _)| input.name))] {
+            details open[fields.has_error_in(ADVANCED.iter().map(|setting| setting.input.name))] {
                 summary { "Advanced settings" }
                 (controls(ADVANCED))
             }
@@ -226,7 +248,7 @@ pub(super) fn form(fields: &Fields) -> Markup {
 /// Returns the request that applies the changed values, and marks the invalid ones.
 pub(super) fn parse_form(fields: &mut Fields, current: &VolumeSettings) -> SetSettings {
     let mut values = BTreeMap::new();
-    for (input, kind) in settings() {
+    for Setting { input, kind } in settings() {
         let Some(text) = fields.raw(input.name).map(str::trim) else { continue };
         if text == kind.text(current) {
             continue;
@@ -270,7 +292,7 @@ mod tests {
         assert_eq!(fields.value("replication.grace_s"), "15m");
         assert_eq!(fields.value("capacity.alarm_bytes"), "50GB");
 
-        for (input, kind) in settings() {
+        for Setting { input, kind } in settings() {
             let (section, name) = input.name.split_once('.').unwrap();
             let known = &stored[section][name];
             let known = known.as_str().map_or_else(|| known.to_string(), str::to_owned);

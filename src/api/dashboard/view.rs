@@ -98,6 +98,10 @@ const CLUSTER: &str = "Cluster";
 /// Maximum number of job results shown on one page.
 const MAX_NOTICES: usize = 64;
 
+/// Value and label of each choice for the refresh interval, in seconds.
+const REFRESH_CHOICES: [(&str, &str); 4] =
+    [("5", "every 5 s"), ("30", "every 30 s"), ("300", "every 5 min"), ("0", "never")];
+
 /// The context of one page request, which axum extracts for each handler of the dashboard.
 pub(super) struct View {
     pub provider: Arc<Provider>,
@@ -273,13 +277,15 @@ fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
     html! {
         nav aria-label="Sections" {
             @for tab in TABS.iter().filter(|tab| is_allowed(tab.path())) {
-                a href=(tab.path()) aria-current=[tab.has_page(title).then_some("true")] { (tab.name) }
+                @let current = tab.has_page(title).then_some("true");
+                a href=(tab.path()) aria-current=[current] { (tab.name) }
             }
         }
         @if siblings.len() > 1 {
             nav.pages aria-label="Pages" {
                 @for page in siblings {
-                    a href=(page.path) aria-current=[(page.title == title).then_some("page")] { (page.title) }
+                    @let current = (page.title == title).then_some("page");
+                    a href=(page.path) aria-current=[current] { (page.title) }
                 }
             }
         }
@@ -295,8 +301,8 @@ fn footer() -> Markup {
             label #refresh hidden {
                 "Refresh "
                 select {
-                    @for (seconds, words) in [("5", "every 5 s"), ("30", "every 30 s"), ("300", "every 5 min"), ("0", "never")] {
-                        option value=(seconds) selected[seconds == "30"] { (words) }
+                    @for (seconds, label) in REFRESH_CHOICES {
+                        option value=(seconds) selected[seconds == "30"] { (label) }
                     }
                 }
             }

@@ -1,4 +1,8 @@
 //! Routes that list, add, configure, test and remove backends.
+//!
+//! Reads are answered directly. A change is submitted as a job through [`ChangeRequest`], so its
+//! route responds with the result, or with 202 and the job if that takes long. Fields marked "IPFS
+//! Kit" exist for the clients of that API.
 
 use std::collections::BTreeMap;
 
@@ -57,12 +61,13 @@ pub(super) async fn add_or_change(
 ) -> Result<Response, Problem> {
     change.need(Role::Admin)?;
     let backend = backend.validate(Some(id.clone()))?;
-    let (description, request) = if backend.url.is_none() && !backend.settings.is_empty() {
-        ("configure a backend", SetBackend { id, values: backend.settings }.into_message()?)
+    if backend.url.is_none() && !backend.settings.is_empty() {
+        let request = SetBackend { id, values: backend.settings };
+        change.submit_with_success(&provider, Role::Admin, "configure a backend", request).await
     } else {
-        ("add a backend", AddBackend { url: backend.into_url()? }.into_message()?)
-    };
-    change.submit_with_success(&provider, Role::Admin, description, request).await
+        let request = AddBackend { url: backend.into_url()? };
+        change.submit_with_success(&provider, Role::Admin, "add a backend", request).await
+    }
 }
 
 /// The backend to test.
@@ -256,10 +261,9 @@ pub(super) async fn export(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
     PathParam(id): PathParam,
-    JsonBody(BackendExportRequest { version, export_format, action }): JsonBody<
-        BackendExportRequest,
-    >,
+    JsonBody(body): JsonBody<BackendExportRequest>,
 ) -> Result<Response, Problem> {
+    let BackendExportRequest { version, export_format, action } = body;
     caller.need_all_files()?;
     super::car::check_version(version)?;
     check_action(action.as_deref(), &["export"])?;

@@ -1,4 +1,8 @@
 //! Routes that list, download, upload and remove files.
+//!
+//! Downloads are delegated to the gateway's file router for the caller's level of access, which
+//! handles ranges and CAR archives. Uploads stream into the volume and appear atomically. A client
+//! can make a replacement or a deletion conditional with `If-Match`.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
@@ -84,7 +88,7 @@ struct FileRouterError {
 }
 
 /// Converts an error response of the file router to a [`Problem`].
-async fn problem(response: Response) -> Problem {
+async fn into_problem(response: Response) -> Problem {
     let status = response.status();
     let code = match status {
         StatusCode::BAD_REQUEST | StatusCode::NOT_ACCEPTABLE => ProblemCode::Usage,
@@ -127,33 +131,54 @@ pub(super) struct DownloadParams {
 
 impl DownloadParams {
     /// Returns the given parameters that have no effect on a response of this kind.
-    fn unused(&self, served: Served) -> UnusedParameters {
+    fn unused(&self, kind: ResourceKind) -> UnusedParameters {
         let format = self.format.as_deref();
-        let is_car = served != Served::Info && format == Some("car");
-        let is_listing = served == Served::Listing && matches!(format, None | Some("json"));
+        let is_car = kind != ResourceKind::Info && format == Some("car");
+        let is_listing = kind == ResourceKind::Listing && matches!(format, None | Some("json"));
 
         // A byte range implies `dag-scope=entity`.
         let uses_scope = self.entity_bytes.is_none() || self.dag_scope.as_deref() == Some("entity");
         let uses_dups = matches!(self.car_dups.as_deref(), Some("y" | "n"));
-        let parameters = [
-            ("format", &self.format, served != Served::Info || format == Some("json")),
-            ("after", &self.after, is_listing),
-            ("dag-scope", &self.dag_scope, is_car && uses_scope),
-            ("entity-bytes", &self.entity_bytes, is_car),
-            ("car-dups", &self.car_dups, is_car && uses_dups),
-        ];
-        let unused = parameters.iter().filter(|(_, value, is_used)| value.is_some() && !is_used);
-        UnusedParameters(unused.map(|(name, ..)| *name).collect())
+        let mut unused = Vec::new();
+        if format.is_some() && kind == ResourceKind::Info && format != Some("json") {
+            unused.push("format");
+        }
+        if self.after.is_some() && !is_listing {
+            unused.push("after");
+        }
+        if self.dag_scope.is_some() && !(is_car && uses_scope) {
+            unused.push("dag-scope");
+        }
+        if self.entity_bytes.is_some() && !is_car {
+            unused.push("entity-bytes");
+        }
+        if self.car_dups.is_some() && !(is_car && uses_dups) {
+            unused.push("car-dups");
+        }
+        UnusedParameters(unused)
     }
 }
 
 /// The kind of resource that a download path names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Served {
+enum ResourceKind {
     Content,
     Listing,
     /// `PATH/info`.
     Info,
+}
+
+/// Returns `PATH` if the request names `PATH/info`.
+fn info_subject(uri: &Uri) -> Option<Vec<u8>> {
+    let encoded = uri.path().strip_prefix("/api/files/")?.strip_suffix("/info")?;
+    Some(percent_decode_str(encoded).collect())
+}
+
+/// Returns `uri` without the `/api` prefix, which the file router does not have.
+fn file_router_uri(uri: &Uri) -> Result<Uri, Problem> {
+    let full = uri.path_and_query().map_or("/", |full| full.as_str());
+    let stripped = full.strip_prefix("/api").unwrap_or(full);
+    stripped.parse().map_err(|error| usage(format!("{stripped}: {error}")))
 }
 
 /// Download a file (`Range` is supported) or list a directory. Listings have up to 1,000 entries,
@@ -169,16 +194,8 @@ pub(super) async fn get(
 ) -> Result<Response, Problem> {
     caller.need(Role::Operator)?;
     let files = provider.files.of(caller.access());
-    let encoded_path = request.uri().path().strip_prefix("/api/files/");
-    let info_path = encoded_path.and_then(|path| path.strip_suffix("/info"));
-    let info_path: Option<Vec<u8>> = info_path.map(|path| percent_decode_str(path).collect());
-
-    let rest = request.uri().path_and_query().map_or("/", |rest| rest.as_str());
-    let rest = rest.strip_prefix("/api").unwrap_or(rest).to_owned();
-    let uri: Uri = rest
-        .parse()
-        .map_err(|error| Problem::new(ProblemCode::Usage, format!("{rest}: {error}")))?;
-    *request.uri_mut() = uri;
+    let info_path = info_subject(request.uri());
+    *request.uri_mut() = file_router_uri(request.uri())?;
 
     // Request JSON directory listings; `format=` still selects blocks.
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
@@ -189,18 +206,18 @@ pub(super) async fn get(
         && let Some(path) = info_path
     {
         let info = provider.call_as(&caller, GetInfo { path }).await?;
-        return Ok((Extension(params.unused(Served::Info)), Json(info)).into_response());
+        return Ok((Extension(params.unused(ResourceKind::Info)), Json(info)).into_response());
     }
 
-    let refused = response.status().is_client_error() || response.status().is_server_error();
-    if refused && response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
-        return Err(problem(response).await);
+    let is_error = response.status().is_client_error() || response.status().is_server_error();
+    if is_error && response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
+        return Err(into_problem(response).await);
     }
 
     // Only a file has an entity tag.
     let has_tag = response.headers().contains_key(ETAG);
-    let served = if has_tag { Served::Content } else { Served::Listing };
-    Ok((Extension(params.unused(served)), response).into_response())
+    let kind = if has_tag { ResourceKind::Content } else { ResourceKind::Listing };
+    Ok((Extension(params.unused(kind)), response).into_response())
 }
 
 /// List the root directory.

@@ -1,4 +1,7 @@
 //! The route for maintenance operations such as heal, scrub and migrate.
+//!
+//! One route serves them all. The `operation` field of the body selects an [`Operation`], which
+//! decides the role that the caller needs and the request that runs as a job.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -100,50 +103,67 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Returns the required role, the job description and the request.
-    fn into_request(self) -> Result<(Role, &'static str, Message), Problem> {
+    /// Returns the lowest role that may run the operation.
+    fn role(&self) -> Role {
+        match self {
+            Self::Rebalance { .. } | Self::Migrate { .. } => Role::Admin,
+            Self::Heal { .. }
+            | Self::Scrub { .. }
+            | Self::Trim { .. }
+            | Self::Pause { .. }
+            | Self::Resume { .. }
+            | Self::Checkpoint {}
+            | Self::SimulateLoss { .. }
+            | Self::Map { .. } => Role::Operator,
+        }
+    }
+
+    /// Returns the description of the operation's job.
+    fn description(&self) -> &'static str {
+        match self {
+            Self::Heal { .. } => "heal",
+            Self::Scrub { .. } => "scrub",
+            Self::Trim { .. } => "trim",
+            Self::Pause { .. } => "pause",
+            Self::Resume { .. } => "resume",
+            Self::Checkpoint {} => "checkpoint",
+            Self::SimulateLoss { .. } => "simulate loss",
+            Self::Map { .. } => "map",
+            Self::Rebalance { .. } => "rebalance",
+            Self::Migrate { .. } => "migrate",
+        }
+    }
+
+    /// Validates the fields and converts them to the request of the operation.
+    fn into_request(self) -> Result<Message, Problem> {
         let bytes = |path: Option<String>| path.map(String::into_bytes);
-        let (role, description, message) = match self {
+        let message = match self {
             Self::Heal { backend, path, wait } => {
-                (Role::Operator, "heal", Heal { backend, path: bytes(path), wait }.into_message())
+                Heal { backend, path: bytes(path), wait }.into_message()
             }
             Self::Scrub { backend, path, audit, older_than_s } => {
                 let of = vec![What::Path(bytes(path).unwrap_or_default())];
                 let older_s = older_than_s.map(|age| age.seconds("older_than_s")).transpose()?;
-                let request = VerifyPins { of, backend, audit, older_s, wait: true };
-                (Role::Operator, "scrub", request.into_message())
+                VerifyPins { of, backend, audit, older_s, wait: true }.into_message()
             }
-            Self::Trim { wait } => (Role::Operator, "trim", Trim { wait }.into_message()),
-            Self::Pause { backend } => {
-                (Role::Operator, "pause", PauseQueue { backend }.into_message())
-            }
-            Self::Resume { backend } => {
-                (Role::Operator, "resume", ResumeQueue { backend }.into_message())
-            }
-            Self::Checkpoint {} => {
-                let request = WriteCheckpoint { base: false, now: true };
-                (Role::Operator, "checkpoint", request.into_message())
-            }
-            Self::SimulateLoss { backends } => {
-                (Role::Operator, "simulate loss", SimulateLoss { ids: backends }.into_message())
-            }
-            Self::Map { path } => {
-                let request = MapPins { path: bytes(path).unwrap_or_default() };
-                (Role::Operator, "map", request.into_message())
-            }
+            Self::Trim { wait } => Trim { wait }.into_message(),
+            Self::Pause { backend } => PauseQueue { backend }.into_message(),
+            Self::Resume { backend } => ResumeQueue { backend }.into_message(),
+            Self::Checkpoint {} => WriteCheckpoint { base: false, now: true }.into_message(),
+            Self::SimulateLoss { backends } => SimulateLoss { ids: backends }.into_message(),
+            Self::Map { path } => MapPins { path: bytes(path).unwrap_or_default() }.into_message(),
             Self::Rebalance { dry_run: true, stop: true }
             | Self::Migrate { dry_run: true, stop: true, .. } => {
                 return Err(usage("dry_run and stop are mutually exclusive"));
             }
             Self::Rebalance { dry_run, stop } => {
-                (Role::Admin, "rebalance", Rebalance { wait: false, dry_run, stop }.into_message())
+                Rebalance { wait: false, dry_run, stop }.into_message()
             }
             Self::Migrate { from, to, path, dry_run, stop } => {
-                let request = Migrate { from, to, path: bytes(path), wait: false, dry_run, stop };
-                (Role::Admin, "migrate", request.into_message())
+                Migrate { from, to, path: bytes(path), wait: false, dry_run, stop }.into_message()
             }
         };
-        Ok((role, description, message?))
+        Ok(message?)
     }
 }
 
@@ -155,7 +175,9 @@ pub(super) async fn operate(
     change: ChangeRequest,
     JsonBody(operation): JsonBody<Operation>,
 ) -> Result<Response, Problem> {
-    let (role, description, request) = operation.into_request()?;
+    let role = operation.role();
+    let description = operation.description();
+    let request = operation.into_request()?;
     change.submit(&provider, role, description, request).await
 }
 
@@ -173,7 +195,7 @@ mod tests {
     fn heal_forwards_its_scope() {
         for (backend, path) in [(None, None), (Some("b"), None), (Some("b"), Some("docs"))] {
             let heal = parse(json!({ "operation": "heal", "backend": backend, "path": path }));
-            let (.., message) = heal.into_request().unwrap();
+            let message = heal.into_request().unwrap();
             assert_eq!(message.name(), "heal");
             let Heal { backend: sent_backend, path: sent_path, .. } = message.decode().unwrap();
             assert_eq!(sent_backend.as_deref(), backend);

@@ -1,4 +1,7 @@
 //! Routes that verify, replicate, register and unpin content, and retry or cancel queued work.
+//!
+//! Most operations have two routes: one takes a selection of CIDs and paths in its body, and the
+//! other a single CID in its URL. Both build the same request and submit it as a job.
 
 use std::sync::Arc;
 
@@ -41,6 +44,7 @@ pub(super) struct Pins {
 }
 
 impl Pins {
+    /// Converts the selection to its form in a request. Fails if it is too long.
     fn selectors(self) -> Result<Vec<What>, Problem> {
         if self.cids.len() + self.paths.len() > MAX_PINS_PER_REQUEST {
             let text = format!("specify at most {MAX_PINS_PER_REQUEST} pins, or a directory");
@@ -50,6 +54,7 @@ impl Pins {
         Ok(self.cids.into_iter().map(What::Cid).chain(paths).collect())
     }
 
+    /// Like [`Pins::selectors`], but fails if the selection is empty.
     fn required_selectors(self) -> Result<Vec<What>, Problem> {
         let selectors = self.selectors()?;
         if selectors.is_empty() {
@@ -137,16 +142,14 @@ pub(super) struct ReplicationResult {
 }
 
 impl ReplicateOptions {
-    /// Returns the job description and the request.
-    fn into_request(self, of: Vec<What>) -> Result<(&'static str, Message), Problem> {
-        const DESCRIPTION: &str = "replicate pins";
-
+    /// Returns the request that replicates the pins which `selectors` name.
+    fn into_request(self, selectors: Vec<What>) -> Result<Message, Problem> {
         let Self { to, target_backends, force, wait, backend_name, action } = self;
         check_action(action.as_deref(), &["replicate"])?;
         let mut backends = match (to, target_backends, backend_name) {
             (to, None, None) if !force => {
-                let request = ReplicatePins { of, to, wait: wait.unwrap_or(false) };
-                return Ok((DESCRIPTION, request.into_message()?));
+                let request = ReplicatePins { of: selectors, to, wait: wait.unwrap_or(false) };
+                return Ok(request.into_message()?);
             }
             (single, None, None) | (None, None, single) => Vec::from_iter(single),
             (None, Some(several), None) => several,
@@ -159,7 +162,7 @@ impl ReplicateOptions {
         if force && !wait {
             return Err(usage("force cannot be combined with `\"wait\": false`"));
         }
-        Ok((DESCRIPTION, ReplicateToBackends { of, backends, verify: force, wait }.into_message()?))
+        Ok(ReplicateToBackends { of: selectors, backends, verify: force, wait }.into_message()?)
     }
 }
 
@@ -172,9 +175,8 @@ pub(super) async fn replicate(
 ) -> Result<Response, Problem> {
     let ReplicateRequest { cids, paths, to, target_backends, force, wait } = body;
     let options = ReplicateOptions { to, target_backends, force, wait, ..Default::default() };
-    let (description, request) =
-        options.into_request(Pins { cids, paths }.required_selectors()?)?;
-    change.submit_with_success(&provider, Role::Operator, description, request).await
+    let request = options.into_request(Pins { cids, paths }.required_selectors()?)?;
+    change.submit_with_success(&provider, Role::Operator, "replicate pins", request).await
 }
 
 /// Create the missing copies of one pin now, or add copies on given backends (operator).
@@ -185,8 +187,8 @@ pub(super) async fn replicate_one(
     PathParam(cid): PathParam,
     JsonBody(options): JsonBody<ReplicateOptions>,
 ) -> Result<Response, Problem> {
-    let (description, request) = options.into_request(vec![What::Cid(cid)])?;
-    change.submit_with_success(&provider, Role::Operator, description, request).await
+    let request = options.into_request(vec![What::Cid(cid)])?;
+    change.submit_with_success(&provider, Role::Operator, "replicate pins", request).await
 }
 
 /// The pins to unpin, and options.
@@ -259,7 +261,7 @@ pub(super) struct UnpinParams {
 }
 
 /// Returns a flag that the query string, the body or both may set.
-fn flag(name: &str, query: Option<bool>, body: Option<bool>) -> Result<bool, Problem> {
+fn merge_flag(name: &str, query: Option<bool>, body: Option<bool>) -> Result<bool, Problem> {
     if query.is_some() && body.is_some() && query != body {
         return Err(usage(format!("`{name}` has different values in the query and the body")));
     }
@@ -277,8 +279,8 @@ pub(super) async fn unpin_one(
 ) -> Result<Response, Problem> {
     let request = Unpin {
         of: vec![What::Cid(cid)],
-        files: flag("files", query.files, body.files)?,
-        dry_run: flag("dry_run", query.dry_run, body.dry_run)?,
+        files: merge_flag("files", query.files, body.files)?,
+        dry_run: merge_flag("dry_run", query.dry_run, body.dry_run)?,
     };
     submit_unpin(&provider, change, request).await
 }
@@ -328,7 +330,7 @@ pub(super) struct RegisteredPin {
 }
 
 /// Returns the target number of copies that `cid` has, or would have as a new pin.
-async fn target_of(provider: &Provider, cid: &str) -> Result<u64, Problem> {
+async fn target_copies(provider: &Provider, cid: &str) -> Result<u64, Problem> {
     let stored = match provider.call(GetPinStatus { of: vec![What::Cid(cid.to_owned())] }).await {
         Ok(status) => status.into_pins().pop(),
         Err(problem) if problem.code == ProblemCode::NotFound => None,
@@ -356,7 +358,7 @@ pub(super) async fn register(
     }
 
     if let Some(wanted) = options.target_replicas {
-        let target = target_of(&provider, &cid).await?;
+        let target = target_copies(&provider, &cid).await?;
         if wanted != target {
             return Err(usage(format!(
                 "target_replicas is {wanted}, but the policy's target is {target}; Cairn sets \

@@ -69,7 +69,8 @@ fn parse_list<T: DeserializeOwned>(text: Option<&str>, noun: &str) -> Result<Vec
 }
 
 impl Filter {
-    fn read(self) -> Result<RequestFilter, Problem> {
+    /// Validates the parameters, and applies the defaults of the specification.
+    fn parse(self) -> Result<RequestFilter, Problem> {
         let cids: Vec<String> = parse_list(self.cid.as_deref(), "CID")?;
         let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
         if cids.len() > MAX_CIDS || !(1..=MAX_PAGE_SIZE).contains(&limit) {
@@ -108,6 +109,7 @@ impl Filter {
     }
 }
 
+/// Runs a request. A failure has the error format that the specification requires.
 async fn send<R: Request>(provider: &Provider, request: R) -> Result<Json<R::Response>, Problem> {
     provider.call(request).await.map(Json).map_err(Problem::for_pins)
 }
@@ -118,11 +120,13 @@ pub(super) async fn list(
     State(provider): ProviderState,
     filter: Result<QueryParams<Filter>, Problem>,
 ) -> Result<Json<PinRequests>, Problem> {
-    let filter = filter.and_then(|QueryParams(filter)| filter.read()).map_err(Problem::for_pins)?;
+    let filter =
+        filter.and_then(|QueryParams(filter)| filter.parse()).map_err(Problem::for_pins)?;
     send(&provider, ListPinRequests { filter }).await
 }
 
-async fn add_to(
+/// Stores a pin request, in place of the one with the ID `replaces` if that is given.
+async fn add_or_replace(
     provider: &Provider,
     caller: &Caller,
     pin: Result<JsonBody<WantedPin>, Problem>,
@@ -142,7 +146,7 @@ pub(super) async fn add(
     Extension(caller): Extension<Caller>,
     pin: Result<JsonBody<WantedPin>, Problem>,
 ) -> Result<(StatusCode, Json<PinRequest>), Problem> {
-    add_to(&provider, &caller, pin, None).await
+    add_or_replace(&provider, &caller, pin, None).await
 }
 
 /// Get the status of a pin request.
@@ -162,7 +166,7 @@ pub(super) async fn replace(
     PathParam(id): PathParam,
     pin: Result<JsonBody<WantedPin>, Problem>,
 ) -> Result<(StatusCode, Json<PinRequest>), Problem> {
-    add_to(&provider, &caller, pin, Some(id)).await
+    add_or_replace(&provider, &caller, pin, Some(id)).await
 }
 
 /// Remove a pin request and its content, unless the content was modified since (admin).

@@ -1,11 +1,15 @@
 //! Registers the routes and builds their `OpenAPI` document.
+//!
+//! Each handler describes itself with `#[utoipa::path]`. The router and the document are both built
+//! from one list of those handlers, so no route can be served without being documented. The parts
+//! that `utoipa` cannot derive are corrected in the generated document.
 
 use std::sync::{Arc, LazyLock};
 
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Components, ContentBuilder, Ref, ResponseBuilder};
+use utoipa::openapi::{Components, ContentBuilder, PathItem, Ref, ResponseBuilder};
 use utoipa::{OpenApi, ToSchema as _};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -33,7 +37,14 @@ use crate::api::unknown_input::{DocumentedRoute, filtered};
 struct Document;
 
 fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
-    let documented: Vec<DocumentedRoute> = vec![
+    let groups =
+        [status_routes(), file_routes(), node_routes(), replication_routes(), maintenance_routes()];
+    let empty = OpenApiRouter::with_openapi(Document::openapi());
+    groups.into_iter().flatten().map(filtered).fold(empty, OpenApiRouter::routes)
+}
+
+fn status_routes() -> Vec<DocumentedRoute> {
+    vec![
         routes!(super::health::healthz),
         routes!(super::health::readyz),
         routes!(super::health::metrics),
@@ -48,6 +59,11 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
         routes!(super::events::events),
         routes!(super::events::follow),
         routes!(super::history::history),
+    ]
+}
+
+fn file_routes() -> Vec<DocumentedRoute> {
+    vec![
         routes!(super::files::info),
         routes!(super::files::tree),
         routes!(super::files::root, super::files::add_to_root),
@@ -61,12 +77,22 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
             crate::api::tus::routes::send,
             crate::api::tus::routes::forget
         ),
+    ]
+}
+
+fn node_routes() -> Vec<DocumentedRoute> {
+    vec![
         routes!(super::nodes::list),
         routes!(super::nodes::check),
         routes!(super::nodes::recover),
         routes!(super::nodes::cluster),
         routes!(super::nodes::promote),
         routes!(super::nodes::leave),
+    ]
+}
+
+fn replication_routes() -> Vec<DocumentedRoute> {
+    vec![
         routes!(super::psa::list, super::psa::add),
         routes!(super::psa::show, super::psa::replace, super::psa::remove),
         routes!(super::operations::operate),
@@ -98,6 +124,11 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
         routes!(super::policies::policies, super::policies::set, super::policies::remove),
         routes!(super::policies::explain),
         routes!(super::settings::settings, super::settings::change_settings),
+    ]
+}
+
+fn maintenance_routes() -> Vec<DocumentedRoute> {
+    vec![
         routes!(super::jobs::list),
         routes!(super::jobs::show, super::jobs::forget),
         routes!(snapshots::list, snapshots::create),
@@ -121,31 +152,19 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
         routes!(fsck::check),
         routes!(tokens::list, tokens::create),
         routes!(tokens::revoke),
-    ];
-    let empty = OpenApiRouter::with_openapi(Document::openapi());
-    documented.into_iter().map(filtered).fold(empty, OpenApiRouter::routes)
+    ]
 }
 
 /// Returns the router for all API routes.
 pub(crate) fn router() -> Router<Arc<Provider>> {
-    documented_routes().split_for_parts().0
+    let (router, _document) = documented_routes().split_for_parts();
+    router
 }
 
 /// The `OpenAPI` document, including the security schemes and the default error response.
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let mut document = documented_routes().into_openapi();
-    let components = document.components.get_or_insert_with(Components::new);
-    let cookie = ApiKey::Cookie(ApiKeyValue::new("cairn_VOLUME"));
-    components
-        .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    components.add_security_scheme("session", SecurityScheme::ApiKey(cookie));
-
-    let problem = Ref::from_schema_name(Problem::name());
-    let problem = ContentBuilder::new().schema(Some(problem)).build();
-    let problem = ResponseBuilder::new()
-        .description("What went wrong, and what to do")
-        .content("application/problem+json", problem)
-        .build();
+    add_security_schemes(document.components.get_or_insert_with(Components::new));
 
     // `OpenAPI` has no syntax for wildcard path parameters.
     let paths = std::mem::take(&mut document.paths.paths);
@@ -155,24 +174,7 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
         .extend(paths.into_iter().map(|(path, item)| (path.replace("{*", "{"), item)));
 
     for (path, item) in &mut document.paths.paths {
-        let operations = [
-            ("get", &mut item.get),
-            ("put", &mut item.put),
-            ("post", &mut item.post),
-            ("delete", &mut item.delete),
-            ("patch", &mut item.patch),
-            ("head", &mut item.head),
-            ("options", &mut item.options),
-        ];
-
-        for (method, operation) in operations {
-            let Some(operation) = operation else { continue };
-            // Derive the operation ID from the path because handler names are not unique.
-            let words = path.split(|c: char| !c.is_ascii_alphanumeric());
-            let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
-            operation.operation_id = Some(format!("{method}_{}", words.join("_")));
-            operation.responses.responses.insert("default".to_owned(), problem.clone().into());
-        }
+        complete_operations(path, item);
     }
 
     // Strings and numbers always serialize.
@@ -187,6 +189,42 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     });
     document
 });
+
+fn add_security_schemes(components: &mut Components) {
+    let bearer = Http::new(HttpAuthScheme::Bearer);
+    let cookie = ApiKey::Cookie(ApiKeyValue::new("cairn_VOLUME"));
+    components.add_security_scheme("token", SecurityScheme::Http(bearer));
+    components.add_security_scheme("session", SecurityScheme::ApiKey(cookie));
+}
+
+/// Gives each operation on `path` its ID and the default error response.
+fn complete_operations(path: &str, item: &mut PathItem) {
+    let schema = Ref::from_schema_name(Problem::name());
+    let content = ContentBuilder::new().schema(Some(schema)).build();
+    let problem = ResponseBuilder::new()
+        .description("What went wrong, and what to do")
+        .content("application/problem+json", content)
+        .build();
+
+    // Derive the operation ID from the path because handler names are not unique.
+    let segments = path.split(|c: char| !c.is_ascii_alphanumeric());
+    let segments: Vec<&str> = segments.filter(|segment| !segment.is_empty()).collect();
+
+    let operations = [
+        ("get", &mut item.get),
+        ("put", &mut item.put),
+        ("post", &mut item.post),
+        ("delete", &mut item.delete),
+        ("patch", &mut item.patch),
+        ("head", &mut item.head),
+        ("options", &mut item.options),
+    ];
+    for (method, operation) in operations {
+        let Some(operation) = operation else { continue };
+        operation.operation_id = Some(format!("{method}_{}", segments.join("_")));
+        operation.responses.responses.insert("default".to_owned(), problem.clone().into());
+    }
+}
 
 /// Returns the members of a JSON object.
 fn members(object: Option<&mut Value>) -> impl Iterator<Item = (&String, &mut Value)> {

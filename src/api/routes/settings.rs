@@ -1,4 +1,8 @@
 //! Routes that show and change the policy and the runtime settings of the volume.
+//!
+//! A setting has a name in Cairn and may have another in IPFS Kit, and a client may send back the
+//! whole response of `GET` with one value edited. A request is therefore compared with the current
+//! settings and merged in a [`SettingsPatch`], which yields one [`SetSettings`] request.
 
 use axum::Json;
 use axum::extract::State;
@@ -142,12 +146,12 @@ pub(super) struct Settings {
 fn add_section(
     patch: &mut SettingsPatch,
     section: &str,
-    given: &impl Serialize,
+    requested: &impl Serialize,
     current: &impl Serialize,
 ) -> Result<(), Problem> {
-    let given = encode(given)?;
+    let requested = encode(requested)?;
     let current = encode(current)?;
-    for (name, value) in given.as_object().into_iter().flatten() {
+    for (name, value) in requested.as_object().into_iter().flatten() {
         if !value.is_null() && *value != current[name] {
             let key = format!("{section}.{name}");
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -168,7 +172,7 @@ fn with_values(current: &Policy, values: Map<String, Value>) -> Result<Policy, P
 
 impl Settings {
     /// Returns the changes to `current`. `backends` has the IDs of the volume's locations.
-    fn changes(
+    fn into_request(
         self,
         current: &VolumeSettings,
         backends: &[String],
@@ -279,7 +283,7 @@ pub(super) async fn change_settings(
     let locations = provider.call(ListBackends {}).await?;
     let backends: Vec<String> = locations.into_iter().map(|location| location.id).collect();
     let change = change.identified_by(&settings);
-    let request = settings.changes(&current, &backends)?;
+    let request = settings.into_request(&current, &backends)?;
     let respond = |cairn: ChangedSettings| {
         Ok(UpdatedSettings { ipfs_kit: IpfsKitView::of(&cairn.settings), cairn })
     };

@@ -1,12 +1,16 @@
 //! Routes for tus 1.0.0 (tus.io/protocols/resumable-upload), with the creation,
 //! creation-with-upload, expiration and termination extensions that its clients use.
+//!
+//! A client creates an upload with `POST` and sends its chunks with `PATCH`. After an interruption
+//! it asks with `HEAD` for the offset at which to resume. The chunks are staged on disk, and the
+//! last one creates the file in the volume.
 
 use std::sync::Arc;
 
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, LOCATION};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, LOCATION};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -20,7 +24,7 @@ use crate::api::provider::Provider;
 use crate::api::receive::receive;
 use crate::api::routes::files::expected;
 use crate::api::routes::types::ProviderState;
-use crate::protocol::handler::Expected;
+use crate::protocol::handler::{Expected, Written};
 
 const VERSION: &str = "1.0.0";
 const RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
@@ -65,7 +69,8 @@ fn check_version(headers: &HeaderMap) -> Result<(), Problem> {
         .hint("use a tus 1.0 client, or upload the whole file with PUT /api/files/PATH"))
 }
 
-fn number(headers: &HeaderMap, name: &HeaderName) -> Result<u64, Problem> {
+/// Parses a required header that holds a number of bytes.
+fn byte_count(headers: &HeaderMap, name: &HeaderName) -> Result<u64, Problem> {
     let value = headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok());
     value.ok_or_else(|| usage(format!("the {name} header is missing or is not a byte count")))
 }
@@ -78,19 +83,33 @@ fn metadata(headers: &HeaderMap, name: &str) -> Option<Vec<u8>> {
     Base::Base64Pad.decode(value.trim()).ok()
 }
 
-fn tus_response(status: StatusCode, progress: Option<&UploadProgress>) -> Response {
+/// Returns an empty response with the headers that every tus response has.
+fn tus_response(status: StatusCode) -> Response {
     let mut response = status.into_response();
     let headers = response.headers_mut();
     headers.insert(RESUMABLE, HeaderValue::from_static(VERSION));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if let Some(progress) = progress {
-        headers.insert(UPLOAD_OFFSET, progress.received.into());
-        headers.insert(UPLOAD_LENGTH, progress.length.into());
-        if let Ok(expires) = httpdate::fmt_http_date(progress.expires).parse() {
-            headers.insert(UPLOAD_EXPIRES, expires);
-        }
+    response
+}
+
+/// Like [`tus_response`], with the offset, length and expiry time of an upload.
+fn progress_response(status: StatusCode, progress: &UploadProgress) -> Response {
+    let mut response = tus_response(status);
+    let headers = response.headers_mut();
+    headers.insert(UPLOAD_OFFSET, progress.received.into());
+    headers.insert(UPLOAD_LENGTH, progress.length.into());
+    if let Ok(expires) = httpdate::fmt_http_date(progress.expires).parse() {
+        headers.insert(UPLOAD_EXPIRES, expires);
     }
     response
+}
+
+/// The state of an upload after a chunk.
+enum Appended {
+    /// More chunks are needed.
+    Partial,
+    /// The chunk was the last, and the file is now in the volume.
+    Complete { length: u64, written: Written },
 }
 
 /// Appends `body` at offset `from` and finishes the upload if it is complete. Bytes received before
@@ -104,41 +123,40 @@ async fn append(
 ) -> Result<Response, Problem> {
     let shared = Arc::clone(provider);
     let upload_id = id.clone();
-    let written = receive(provider, body.into_data_stream(), move |chunks| {
-        let mut upload = shared.partial.take(&upload_id, from)?;
+    let appended = receive(provider, body.into_data_stream(), move |chunks| {
+        let mut upload = shared.partial.resume(&upload_id, from)?;
         while let Some(Some(data)) = chunks.blocking_recv() {
             upload.write(&data)?;
         }
 
         upload.sync()?;
-        let received = upload.received();
-        if upload.is_complete() {
-            let written = upload.finish(&*shared.handler(), &access)?;
-            return Ok((received, Some(written)));
+        if !upload.is_complete() {
+            return Ok(Appended::Partial);
         }
-        Ok((received, None))
+
+        let length = upload.received();
+        let written = upload.finish(&*shared.handler(), &access)?;
+        Ok(Appended::Complete { length, written })
     });
 
-    let (received, written) = written.await?;
-    if let Some(written) = written {
-        let complete =
-            UploadProgress { received, length: received, expires: std::time::SystemTime::now() };
-        let mut response = tus_response(StatusCode::NO_CONTENT, Some(&complete));
-        response.headers_mut().remove(UPLOAD_EXPIRES);
-        if let Some(tag) = written.tag.and_then(|tag| tag.parse().ok()) {
-            response.headers_mut().insert(axum::http::header::ETAG, tag);
-        }
-        return Ok(response);
-    }
+    let Appended::Complete { length, written } = appended.await? else {
+        return Ok(progress_response(StatusCode::NO_CONTENT, &provider.partial.offset(&id)?));
+    };
 
-    let offset = provider.partial.offset(&id)?;
-    Ok(tus_response(StatusCode::NO_CONTENT, Some(&offset)))
+    let complete =
+        UploadProgress { received: length, length, expires: std::time::SystemTime::now() };
+    let mut response = progress_response(StatusCode::NO_CONTENT, &complete);
+    response.headers_mut().remove(UPLOAD_EXPIRES);
+    if let Some(tag) = written.tag.and_then(|tag| tag.parse().ok()) {
+        response.headers_mut().insert(ETAG, tag);
+    }
+    Ok(response)
 }
 
 /// Get the supported tus version (1.0.0) and extensions.
 #[utoipa::path(options, path = "/api/uploads", tag = "files", responses((status = 204, description = "The result is in the response headers")))]
 pub(crate) async fn options() -> Response {
-    let mut response = tus_response(StatusCode::NO_CONTENT, None);
+    let mut response = tus_response(StatusCode::NO_CONTENT);
     let headers = response.headers_mut();
     headers.insert("tus-version", HeaderValue::from_static(VERSION));
     let extensions = "creation,creation-with-upload,expiration,termination";
@@ -157,7 +175,7 @@ pub(crate) async fn begin(
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
     check_version(&headers)?;
-    let length = number(&headers, &UPLOAD_LENGTH)?;
+    let length = byte_count(&headers, &UPLOAD_LENGTH)?;
     let path = metadata(&headers, "path").or_else(|| metadata(&headers, "filename"));
     let path = path.ok_or_else(|| usage("Upload-Metadata has neither `path` nor `filename`"))?;
     let replaces = metadata(&headers, "replace").is_some_and(|value| value == b"true");
@@ -176,10 +194,11 @@ pub(crate) async fn begin(
     let location = format!("/api/uploads/{id}");
     let has_chunk = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == CHUNK_MEDIA_TYPE);
     let mut response = if has_chunk || length == 0 {
-        append(&provider, caller.access(), id, 0, if has_chunk { body } else { Body::empty() })
-            .await?
+        let first_chunk = if has_chunk { body } else { Body::empty() };
+        let offset = 0;
+        append(&provider, caller.access(), id, offset, first_chunk).await?
     } else {
-        tus_response(StatusCode::CREATED, Some(&provider.partial.offset(&id)?))
+        progress_response(StatusCode::CREATED, &provider.partial.offset(&id)?)
     };
 
     *response.status_mut() = StatusCode::CREATED;
@@ -200,7 +219,7 @@ pub(crate) async fn show(
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
     check_version(&headers)?;
-    Ok(tus_response(StatusCode::OK, Some(&provider.partial.offset(&id)?)))
+    Ok(progress_response(StatusCode::OK, &provider.partial.offset(&id)?))
 }
 
 /// Append a chunk at `Upload-Offset` (admin). The last chunk creates the file and waits for its
@@ -222,7 +241,7 @@ pub(crate) async fn send(
         ));
     }
 
-    let from = number(&headers, &UPLOAD_OFFSET)?;
+    let from = byte_count(&headers, &UPLOAD_OFFSET)?;
     append(&provider, caller.access(), id, from, body).await
 }
 
@@ -237,7 +256,7 @@ pub(crate) async fn forget(
     caller.need(Role::Admin)?;
     check_version(&headers)?;
     provider.partial.forget(&id)?;
-    Ok(tus_response(StatusCode::NO_CONTENT, None))
+    Ok(tus_response(StatusCode::NO_CONTENT))
 }
 
 #[cfg(test)]

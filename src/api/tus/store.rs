@@ -102,15 +102,43 @@ fn read_info(folder: &Path) -> io::Result<UploadInfo> {
     Ok(info)
 }
 
-/// Returns the durable length of an upload and the time of its last sync.
-fn synced(folder: &Path) -> io::Result<(u64, SystemTime)> {
+/// The state that the `synced` file of an upload records.
+#[derive(Clone, Copy)]
+struct SyncRecord {
+    /// The durable length of `data`.
+    length: u64,
+    /// The time of the last sync.
+    time: SystemTime,
+}
+
+impl SyncRecord {
+    fn is_expired(self) -> bool {
+        self.time.elapsed().is_ok_and(|age| age > EXPIRY)
+    }
+}
+
+/// The directory of an existing upload.
+struct UploadDir {
+    path: PathBuf,
+    /// The upload's ID in its canonical spelling.
+    id: String,
+}
+
+/// A finished upload that is still remembered. They are ordered from oldest to newest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FinishedUpload {
+    last_sync: Option<SystemTime>,
+    folder: PathBuf,
+}
+
+fn read_sync_record(folder: &Path) -> io::Result<SyncRecord> {
     let path = folder.join("synced");
     let bytes = fs::read(&path)?;
-    let since = fs::metadata(&path)?.modified()?;
+    let time = fs::metadata(&path)?.modified()?;
     let bytes: [u8; 8] = bytes.try_into().map_err(|_| {
         io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display()))
     })?;
-    Ok((u64::from_le_bytes(bytes), since))
+    Ok(SyncRecord { length: u64::from_le_bytes(bytes), time })
 }
 
 impl UploadStore {
@@ -121,10 +149,10 @@ impl UploadStore {
 
     /// Returns an upload's directory and canonical ID. Parsing the ID as a UUID unifies its
     /// different spellings and prevents path traversal.
-    fn folder(&self, id: &str) -> Result<(PathBuf, String)> {
+    fn locate(&self, id: &str) -> Result<UploadDir> {
         let id = uuid::Uuid::parse_str(id).map_err(|_| not_found(id))?.to_string();
-        let folder = self.dir.join(&id);
-        if folder.is_dir() { Ok((folder, id)) } else { Err(not_found(&id)) }
+        let path = self.dir.join(&id);
+        if path.is_dir() { Ok(UploadDir { path, id }) } else { Err(not_found(&id)) }
     }
 
     /// Locks an upload against other connections.
@@ -144,26 +172,26 @@ impl UploadStore {
         for entry in entries {
             let folder = entry?.path();
             let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            let is_expired =
-                |(_, since): (u64, SystemTime)| since.elapsed().is_ok_and(|age| age > EXPIRY);
+
             let busy = self.busy.lock();
             let is_busy = busy.contains(&id);
-            let state = synced(&folder).ok();
+            let state = read_sync_record(&folder).ok();
             drop(busy);
 
             // An upload with unreadable state is incomplete or damaged, so it is removed too.
-            if !is_busy && state.is_none_or(is_expired) {
+            if !is_busy && state.is_none_or(SyncRecord::is_expired) {
                 remove_if_present(&folder)?;
             } else if is_busy || folder.join("data").exists() {
                 unfinished += 1;
             } else {
-                finished.push((state.map(|(_, since)| since), folder));
+                finished
+                    .push(FinishedUpload { last_sync: state.map(|record| record.time), folder });
             }
         }
 
         finished.sort_unstable();
-        for (_, folder) in finished.iter().rev().skip(MAX_FINISHED) {
-            remove_if_present(folder)?;
+        for upload in finished.iter().rev().skip(MAX_FINISHED) {
+            remove_if_present(&upload.folder)?;
         }
         Ok(unfinished)
     }
@@ -207,10 +235,10 @@ impl UploadStore {
     /// # Errors
     /// Returns `NotFound` for an unknown ID.
     pub fn offset(&self, id: &str) -> Result<UploadProgress> {
-        let (folder, _) = self.folder(id)?;
-        let (received, since) = synced(&folder).map_err(failed)?;
+        let folder = self.locate(id)?.path;
+        let synced = read_sync_record(&folder).map_err(failed)?;
         let length = read_info(&folder).map_err(failed)?.length;
-        Ok(UploadProgress { received, length, expires: since + EXPIRY })
+        Ok(UploadProgress { received: synced.length, length, expires: synced.time + EXPIRY })
     }
 
     /// Locks an upload and opens it for appending at `offset`.
@@ -218,11 +246,11 @@ impl UploadStore {
     /// # Errors
     /// Returns `NotFound` for an unknown ID, and `Busy` if another connection holds the upload or
     /// `offset` is not its durable length.
-    pub fn take(&self, id: &str, offset: u64) -> Result<ActiveUpload<'_>> {
-        let lock = self.lock(self.folder(id)?.1)?;
+    pub fn resume(&self, id: &str, offset: u64) -> Result<ActiveUpload<'_>> {
+        let lock = self.lock(self.locate(id)?.id)?;
         // Check again: another connection may have finished it before the lock was taken.
-        let (folder, _) = self.folder(id)?;
-        let (received, _) = synced(&folder).map_err(failed)?;
+        let folder = self.locate(id)?.path;
+        let received = read_sync_record(&folder).map_err(failed)?.length;
         let info = read_info(&folder).map_err(failed)?;
         if !folder.join("data").exists() {
             return Err(Error::new(ErrorCode::Busy, "the upload has already finished"));
@@ -247,12 +275,13 @@ impl UploadStore {
     /// # Errors
     /// Returns `NotFound` for an unknown ID, and `Busy` if a connection holds the upload.
     pub fn forget(&self, id: &str) -> Result<()> {
-        let (folder, id) = self.folder(id)?;
+        let UploadDir { path, id } = self.locate(id)?;
         let _lock = self.lock(id)?;
-        fs::remove_dir_all(folder).map_err(failed)
+        fs::remove_dir_all(path).map_err(failed)
     }
 }
 
+/// Exclusive access to one upload, which ends when this is dropped.
 struct UploadLock<'u> {
     busy: &'u Mutex<HashSet<String>>,
     id: String,
@@ -271,7 +300,9 @@ pub(crate) struct ActiveUpload<'u> {
     folder: PathBuf,
     data: File,
     info: UploadInfo,
+    /// The length of `data`.
     received: u64,
+    /// The length of `data` at its last sync.
     synced: u64,
 }
 
@@ -373,9 +404,9 @@ mod tests {
         let info = UploadInfo::new(b"d/\xff".to_vec(), 10, Expected::Nothing);
         let first = uploads();
         let id = first.begin(&info).unwrap();
-        let mut upload = first.take(&id, 0).unwrap();
+        let mut upload = first.resume(&id, 0).unwrap();
         upload.write(b"abcd").unwrap();
-        assert!(first.take(&id, 0).is_err_and(|error| error.code == ErrorCode::Busy));
+        assert!(first.resume(&id, 0).is_err_and(|error| error.code == ErrorCode::Busy));
         upload.sync().unwrap();
 
         // These bytes are never synced, as in a power failure.
@@ -385,16 +416,16 @@ mod tests {
         let second = uploads();
         let offset = second.offset(&id).unwrap();
         assert_eq!((offset.received, offset.length), (4, 10));
-        assert!(second.take(&id, 6).is_err_and(|error| error.to_string().contains("4 bytes")));
+        assert!(second.resume(&id, 6).is_err_and(|error| error.to_string().contains("4 bytes")));
 
-        let mut upload = second.take(&id, 4).unwrap();
+        let mut upload = second.resume(&id, 4).unwrap();
         assert!(upload.write(b"1234567").is_err_and(|error| error.code == ErrorCode::Usage));
         upload.write(b"123456").unwrap();
         assert!(upload.is_complete());
         assert_eq!(fs::read(upload.folder.join("data")).unwrap(), b"abcd123456");
         upload.sync().unwrap();
         let otherwise = id.to_uppercase().replace('-', "");
-        assert!(second.take(&otherwise, 9).is_err_and(|error| error.code == ErrorCode::Busy));
+        assert!(second.resume(&otherwise, 9).is_err_and(|error| error.code == ErrorCode::Busy));
 
         // After a crash before the file is created, the offset must not report completion.
         drop(upload);

@@ -51,7 +51,7 @@ use crate::volume::mountpoint::transition::Transition;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{CreateOptions, Volume, check_local};
 
-/// How long a new mount's state may stay the same before it is reported as not `ok`.
+/// Time for which a new mount's state may stay the same before it is reported as not `ok`.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -124,26 +124,10 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     }
 
     if let Some(volume) = mounted_at(&folder)? {
-        output.set_volume(&volume);
-        check_mounted(request, &folder, &volume)?;
-        let extras = Extras::choose(request, &folder, &volume)?;
-        if extras.autostart {
-            enable_autostart(&folder, &volume)?;
-            hand_over_to_unit(&folder, &volume, output)?;
-        }
-        return conclude(&extras, &folder, &volume, &Moved::default(), output);
+        return set_up_mounted(request, &folder, &volume, output);
     }
 
-    let volume = match &request.volume {
-        Some(named) => resolved(&volume_dir(Some(named))?)?,
-        None => choose_volume(&folder, &request.backends)?,
-    };
-    output.set_volume(&volume);
-    check_mountpoint(&volume, &folder)?;
-    let volume = enter_or_reserve(&volume)?;
-    if !request.merge && Transition::Adopting.folder(&volume)?.is_none() {
-        refuse_other_folders_volume(&folder, &volume, output)?;
-    }
+    let volume = enter_volume(request, &folder, output)?;
 
     // The mountpoint of an earlier adoption may hide files.
     let reopened = Reopened::at(&folder).map_err(failed)?;
@@ -157,7 +141,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     confirm(&plan.describe()?, request.yes)?;
     let extras = Extras::choose(request, folder, volume)?;
 
-    set_up(&plan, output)?;
+    prepare_volume(&plan, output)?;
     let shell_note = stale_directory_note(folder);
     std::env::set_current_dir("/").map_err(failed)?;
 
@@ -186,7 +170,36 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     if let Some(note) = &shell_note {
         output.note(note);
     }
-    conclude(&extras, folder, volume, &moved, output).and(enabled)
+    finish_and_report(&extras, folder, volume, &moved, output).and(enabled)
+}
+
+/// Sets up the [`Extras`] for a folder on which `volume` is mounted already.
+fn set_up_mounted(request: &Adopt, folder: &Path, volume: &Path, output: &Output) -> Result<()> {
+    output.set_volume(volume);
+    check_mounted(request, folder, volume)?;
+
+    let extras = Extras::choose(request, folder, volume)?;
+    if extras.autostart {
+        enable_autostart(folder, volume)?;
+        hand_over_to_unit(folder, volume, output)?;
+    }
+    finish_and_report(&extras, folder, volume, &Moved::default(), output)
+}
+
+/// Selects the directory of the volume that will receive `folder`, and checks that it may.
+fn enter_volume(request: &Adopt, folder: &Path, output: &Output) -> Result<PathBuf> {
+    let volume = match &request.volume {
+        Some(named) => resolved(&volume_dir(Some(named))?)?,
+        None => choose_volume(folder, &request.backends)?,
+    };
+    output.set_volume(&volume);
+    check_mountpoint(&volume, folder)?;
+
+    let volume = enter_or_reserve(&volume)?;
+    if !request.merge && Transition::Adopting.folder(&volume)?.is_none() {
+        refuse_other_folders_volume(folder, &volume, output)?;
+    }
+    Ok(volume)
 }
 
 /// Replaces the emptied folder with a new directory, so that a program that is still inside it
@@ -251,7 +264,7 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
 }
 
 /// Creates the volume, or adapts the existing one.
-fn set_up(plan: &Plan, output: &Output) -> Result<()> {
+fn prepare_volume(plan: &Plan, output: &Output) -> Result<()> {
     let dir = &plan.volume;
     let local = plan.local;
     let urls: Vec<String> = plan.added.iter().map(url_with_id).collect();
@@ -296,17 +309,27 @@ fn set_up(plan: &Plan, output: &Output) -> Result<()> {
     let values = [(MOUNT_FLAGS_KEY.to_owned(), AccessConfig::mount_flags_text(&flags))].into();
     Config::set(dir, &values).map_err(failed)?;
 
+    if exists { Ok(()) } else { raise_capacity_alarms(plan, &config, output) }
+}
+
+/// Raises the capacity alarms of a new volume that are too low for the folder's size.
+fn raise_capacity_alarms(plan: &Plan, config: &Settings, output: &Output) -> Result<()> {
     let least_alarm = alarm_bytes(&plan.survey);
     let alarms = [
         ("capacity.alarm_bytes", config.capacity.alarm_bytes),
         ("capacity.local_alarm_bytes", config.capacity.local_alarm_bytes),
     ];
-    let too_low = alarms.iter().filter(|(_, limit)| !exists && limit.0 < least_alarm);
-    let values: BTreeMap<_, _> =
-        too_low.map(|(key, _)| ((*key).into(), least_alarm.to_string())).collect();
+
+    let mut values = BTreeMap::new();
+    for (key, ByteSize(limit)) in alarms {
+        if limit < least_alarm {
+            values.insert(key.to_owned(), least_alarm.to_string());
+        }
+    }
+
     if !values.is_empty() {
         let request = SetSettings { values, policy: String::new() };
-        Target::of_volume(Some(dir.clone()))?.call(&request, output)?;
+        Target::of_volume(Some(plan.volume.clone()))?.call(&request, output)?;
     }
     Ok(())
 }
@@ -315,16 +338,16 @@ fn set_up(plan: &Plan, output: &Output) -> Result<()> {
 fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
     let target = Target::of_volume(Some(volume.to_owned()))?;
     let mut least_pending = u64::MAX;
-    let mut since = Instant::now();
+    let mut last_progress = Instant::now();
     loop {
         let status = target.call(&GetStatus {}, output)?;
         if status.queue.pending < least_pending {
             least_pending = status.queue.pending;
-            since = Instant::now();
+            last_progress = Instant::now();
         }
 
         if status.state == VolumeState::Ok
-            || since.elapsed() >= SETTLE_TIME
+            || last_progress.elapsed() >= SETTLE_TIME
             || Shutdown::default().wait(STATUS_INTERVAL)
         {
             return Ok(status);
@@ -351,7 +374,7 @@ fn recovery_lines(url: &str, folder: &Path, volume: &Path) -> Vec<String> {
 
 /// Schedules the snapshots if they are wanted, and prints the result of the adoption. Fails if the
 /// state of the volume does not become `ok`.
-fn conclude(
+fn finish_and_report(
     extras: &Extras,
     folder: &Path,
     volume: &Path,

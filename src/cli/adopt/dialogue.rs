@@ -1,5 +1,8 @@
 //! The steps that `cairn adopt` and `cairn leave` share: checking the folder, confirming the plan,
 //! opening the volume, and reporting the result.
+//!
+//! Both commands move a user's files, in opposite directions. They run in this process while the
+//! volume is not mounted, and can be interrupted and continued at any point.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -8,7 +11,7 @@ use crate::admin::adopt::aside::SET_ASIDE;
 use crate::admin::adopt::folder::WORK_DIRECTORY;
 use crate::admin::adopt::report::Moved;
 use crate::cli::args::path::expand_home;
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::exit::on_termination;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr, shown};
 use crate::daemon::has_joined;
@@ -39,8 +42,10 @@ pub(super) fn resolve_folder(typed: &Path) -> Result<PathBuf> {
 /// Returns the directory of the volume whose root is mounted at `folder`.
 pub(super) fn mounted_at(folder: &Path) -> Result<Option<PathBuf>> {
     match Target::try_of_path(folder)? {
-        Some((target, inner)) if inner.is_empty() => Ok(Some(target.volume().to_owned())),
-        Some((target, _)) => Err(usage(format!(
+        Some(TargetPath { target, path }) if path.is_empty() => {
+            Ok(Some(target.volume().to_owned()))
+        }
+        Some(TargetPath { target, .. }) => Err(usage(format!(
             "{} is a part of the volume {}, not its mountpoint",
             shown(folder),
             shown(target.volume())

@@ -86,11 +86,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     output.set_volume(volume);
     check_mountpoint(volume, folder)?;
     refuse_shared(volume)?;
-    for transition in [Transition::Adopting, Transition::Left] {
-        if transition.folder(volume)?.is_some_and(|other| other != *folder) {
-            transition.refuse(volume)?;
-        }
-    }
+    refuse_move_of_other_folder(folder, volume)?;
 
     let status = target.call(&GetStatus {}, output)?;
     confirm(&describe_plan(folder, volume, status.files, status.bytes)?, request.yes)?;
@@ -106,7 +102,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     }
 
     if Transition::Left.folder(volume)?.is_none() {
-        prepare(request, folder, volume, is_mounted, output)?;
+        make_read_only(request, folder, volume, is_mounted, output)?;
     }
 
     Unit::of(folder)
@@ -126,13 +122,8 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
 
     forget(folder).map_err(cannot_record)?;
     report_exceptions(&moved, output);
-    let adopt_command = Suggestion::cairn("adopt").path(folder).on(volume);
-    let lines = [
-        format!("{} is a plain folder again.", shown(folder)),
-        format!("To protect it again with the same backends, run {adopt_command}."),
-        format!("Delete {} and the backends when you no longer need their copies.", shown(volume)),
-    ];
 
+    let lines = describe_result(folder, volume);
     let left = Left {
         folder: folder.display().to_string(),
         volume: named_path(volume).display().to_string(),
@@ -141,6 +132,16 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
         moved,
     };
     output.lines(&left, &lines);
+    Ok(())
+}
+
+/// Fails if the volume is adopting, or has left, a folder other than this one.
+fn refuse_move_of_other_folder(folder: &Path, volume: &Path) -> Result<()> {
+    for transition in [Transition::Adopting, Transition::Left] {
+        if transition.folder(volume)?.is_some_and(|other| other != *folder) {
+            transition.refuse(volume)?;
+        }
+    }
     Ok(())
 }
 
@@ -158,8 +159,17 @@ fn describe_plan(folder: &Path, volume: &Path, files: u64, bytes: u64) -> Result
     Ok(plan)
 }
 
+fn describe_result(folder: &Path, volume: &Path) -> Vec<String> {
+    let adopt_command = Suggestion::cairn("adopt").path(folder).on(volume);
+    vec![
+        format!("{} is a plain folder again.", shown(folder)),
+        format!("To protect it again with the same backends, run {adopt_command}."),
+        format!("Delete {} and the backends when you no longer need their copies.", shown(volume)),
+    ]
+}
+
 /// Makes the volume read-only. If that is refused, a volume that was mounted is mounted again.
-fn prepare(
+fn make_read_only(
     request: &Leave,
     folder: &Path,
     volume: &Path,

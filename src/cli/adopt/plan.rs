@@ -1,4 +1,8 @@
 //! The plan of `cairn adopt`: the volume, the policy, the space, and the reasons to refuse.
+//!
+//! An adoption moves the user's only copy of their files, so whatever can be checked is checked
+//! before anything changes. [`Plan::new`] surveys the folder and makes those checks, and
+//! [`Plan::describe`] yields the text that the user confirms.
 
 use std::path::{Path, PathBuf};
 
@@ -31,7 +35,7 @@ use crate::volume::startup::Intent;
 /// The inodes that a new volume needs to start with, for its directories, tables and segments.
 const VOLUME_INODES: u64 = 1024;
 
-/// What an adoption will do, and the facts about the folder that the user is shown first.
+/// The choices for an adoption, and the facts about the folder that the user is shown first.
 pub(super) struct Plan {
     pub folder: PathBuf,
     pub volume: PathBuf,
@@ -46,10 +50,13 @@ pub(super) struct Plan {
     pub survey: Survey,
     /// The restrictions of the folder's filesystem, such as `nosuid`.
     pub mount_flags: Vec<&'static str>,
-    /// What encrypts the folder, or a part of it, at rest.
+    /// The name of the product that encrypts the folder, or a part of it, at rest.
     encryption: Option<&'static str>,
+    /// Whether the plan continues an interrupted adoption.
     is_resumed: bool,
+    /// The backends that the volume will have, including the added ones.
     backends: Vec<BackendSpec>,
+    /// The free space that the adoption needs on the volume's filesystem.
     needed_bytes: u64,
 }
 
@@ -62,11 +69,11 @@ fn can_return(volume: &Path, folder: &Path, urls: &[String]) -> bool {
 
     let known = Settings::load(volume).map(|settings| settings.config.backends).unwrap_or_default();
     // The user may have deleted the backend, to start over.
+    let create = false;
     let is_its_backend = |url: &String| {
-        BackendSpec::parse(url, &[]).is_ok_and(|spec| {
-            known.iter().any(|backend| backend.is_same_backend(&spec))
-                && open_plain(&spec.read_only(), false).is_ok()
-        })
+        let Ok(spec) = BackendSpec::parse(url, &[]) else { return false };
+        known.iter().any(|backend| backend.is_same_backend(&spec))
+            && open_plain(&spec.read_only(), create).is_ok()
     };
     urls.is_empty() || urls.iter().any(is_its_backend)
 }
@@ -85,8 +92,7 @@ fn former_role(config: &Config) -> LocalRole {
     if is_lowered { LocalRole::Cache } else { LocalRole::Replica }
 }
 
-/// Returns the volume that the folder remembers or has left, or else an unused path, if possible on the folder's
-/// filesystem, where the originals make room for it. Root's is one that no other user can replace.
+/// Returns the volume that the folder remembers or has left, or else an unused path.
 pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
     // The folder that had this path may have moved on with its parent.
     let is_its_own = |volume: &PathBuf| {
@@ -97,26 +103,7 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
         return with_same_owner(folder, &known);
     }
 
-    let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
-    let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
-    let in_home = data.join("cairn").join(name);
-    let hidden = beside::name_for(name);
-    let is_root = rustix::process::geteuid().is_root();
-    let mut candidates = folder.ancestors().skip(1).map(|directory| directory.join(&hidden));
-    let beside = candidates.find(|path| !is_root || !is_replaceable(path));
-    let suits = |path: &Path| -> Result<bool> {
-        Ok(device_of(path)? == device_of(folder)?
-            && !overlaps(path, folder).map_err(failed)?
-            && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
-    };
-
-    let preferred = match beside {
-        Some(beside) if !suits(&in_home)? && suits(&beside)? && check_folder(&beside).is_ok() => {
-            beside
-        }
-        _ => in_home,
-    };
-
+    let preferred = preferred_volume_path(folder)?;
     let mut unused = preferred.clone();
     let mut number = 1;
     let mut former = None;
@@ -130,6 +117,34 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
     }
 
     Ok(former.unwrap_or(unused))
+}
+
+/// Returns the path for a new volume. If possible it is on the folder's filesystem, where the
+/// originals make room for it. For root it is a path that no other user can replace.
+fn preferred_volume_path(folder: &Path) -> Result<PathBuf> {
+    let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
+    let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
+    let in_home = data.join("cairn").join(name);
+    let hidden = beside::name_for(name);
+    let is_root = rustix::process::geteuid().is_root();
+    let mut candidates = folder.ancestors().skip(1).map(|directory| directory.join(&hidden));
+    let beside = candidates.find(|path| !is_root || !is_replaceable(path));
+    let is_suitable = |path: &Path| -> Result<bool> {
+        Ok(device_of(path)? == device_of(folder)?
+            && !overlaps(path, folder).map_err(failed)?
+            && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
+    };
+
+    match beside {
+        Some(beside)
+            if !is_suitable(&in_home)?
+                && is_suitable(&beside)?
+                && check_folder(&beside).is_ok() =>
+        {
+            Ok(beside)
+        }
+        _ => Ok(in_home),
+    }
 }
 
 /// Returns whether the volume has an unfinished adoption of this folder. Fails if either of them is
@@ -169,11 +184,21 @@ fn space_needed(folder: &Path, volume: &Path, role: LocalRole, survey: &Survey) 
     Ok(duplicated_bytes + RESERVE_BYTES)
 }
 
-/// Compares the folder with the files that an existing volume has.
-fn compare(volume: &Path, folder: &Path, is_return: bool, output: &Output) -> Result<Overlap> {
-    // Another machine may have used the backends of a volume that has left.
-    let intent = if is_return { Intent::Follow } else { Intent::Inspect };
-    with_volume(volume, intent, output, |volume, _| Overlap::of(volume, folder))
+/// Surveys the folder with a progress display. Fails if anything in it prevents the move.
+fn checked_survey(folder: &Path, output: &Output) -> Result<Survey> {
+    let mut bar = output.progress();
+    let survey = Survey::of(folder, &mut |report| bar.show(&report))?;
+    survey.refuse_obstacles()?;
+    survey.refuse_writers()?;
+    Ok(survey)
+}
+
+/// Returns the configuration of the volume, or `None` if the volume has yet to be created.
+fn existing_config(volume: &Path) -> Result<Option<Config>> {
+    if !Identity::exists(volume) {
+        return Ok(None);
+    }
+    Ok(Some(Settings::load(volume).map_err(usage)?.config))
 }
 
 /// Returns the lines of a plan about the files that the volume has already.
@@ -220,11 +245,7 @@ impl Plan {
         refuse_shared(&volume)?;
 
         let is_resumed = is_resumed(&folder, &volume)?;
-        let config = if Identity::exists(&volume) {
-            Some(Settings::load(&volume).map_err(usage)?.config)
-        } else {
-            None
-        };
+        let config = existing_config(&volume)?;
         let mut backends =
             config.as_ref().map(|config| config.backends.clone()).unwrap_or_default();
         let added = new_backends(urls, &backends)?;
@@ -249,15 +270,13 @@ impl Plan {
             refuse_used_backends(urls, &folder, &volume)?;
         }
 
-        let mut bar = output.progress();
-        let survey = Survey::of(&folder, &mut |report| bar.show(&report))?;
-        survey.refuse_obstacles()?;
-        survey.refuse_writers()?;
-        drop(bar);
+        let survey = checked_survey(&folder, output)?;
 
         let needs_comparison = config.is_some() && !is_resumed && (is_return || survey.files > 0);
         let overlap = if needs_comparison {
-            Some(compare(&volume, &folder, is_return, output)?)
+            // Another machine may have used the backends of a volume that has left.
+            let intent = if is_return { Intent::Follow } else { Intent::Inspect };
+            Some(with_volume(&volume, intent, output, |volume, _| Overlap::of(volume, &folder))?)
         } else {
             None
         };
@@ -296,7 +315,7 @@ impl Plan {
     }
 
     /// Describes how the volume directory would expose files that are encrypted at rest.
-    fn decryption(&self) -> Result<Option<String>> {
+    fn decryption_problem(&self) -> Result<Option<String>> {
         let Some(product) = self.encryption else { return Ok(None) };
         if encryption_of(existing(&self.volume)).map_err(failed)?.is_some() {
             return Ok(None);
@@ -316,7 +335,7 @@ impl Plan {
 
     /// Fails if a new adoption would decrypt files.
     pub fn refuse_decryption(&self) -> Result<()> {
-        match self.decryption()? {
+        match self.decryption_problem()? {
             Some(problem) if !self.is_resumed => Err(usage(problem).with_hint(
                 "choose an encrypted directory with --volume DIR, or accept that with \
                  --allow-plaintext; encrypt=1 protects only a backend",
@@ -327,7 +346,7 @@ impl Plan {
 
     /// Returns the lines about the protections that the folder has now.
     fn describe_protections(&self) -> Result<Vec<String>> {
-        let mut lines = Vec::from_iter(self.decryption()?.map(|problem| problem + "."));
+        let mut lines = Vec::from_iter(self.decryption_problem()?.map(|problem| problem + "."));
         let is_plaintext = |spec: &BackendSpec| {
             let disk = spec.path().and_then(|path| encryption_of(existing(&path)).ok().flatten());
             !spec.is_encrypted() && disk.is_none()
@@ -345,6 +364,7 @@ impl Plan {
         Ok(lines)
     }
 
+    /// Fails if the volume's disk, or a new backend that must hold every file, is too small.
     fn check_space(&self, role: LocalRole) -> Result<()> {
         let free = available_bytes(&self.volume)?;
         if free < self.needed_bytes {
@@ -500,6 +520,7 @@ fn refuse_overlapping_backends(folder: &Path, backends: &[BackendSpec]) -> Resul
     Ok(())
 }
 
+/// Fails if one of the backends for a new volume already holds another.
 fn refuse_used_backends(urls: &[String], folder: &Path, volume: &Path) -> Result<()> {
     let Some((url, _)) = existing_volumes(urls)?.pop() else { return Ok(()) };
     let problem = format!("the backend {} already holds a volume", printable(&readable_url(&url)));

@@ -13,9 +13,8 @@ use crate::types::input::time::{civil_time, local_time, rfc3339};
 /// one that lies in the future only as UTC.
 fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Option<String>> {
     let Some(civil) = civil_time(text) else { return Ok(None) };
-    let (Ok(utc), Ok(local)) = (civil.to_zoned(TimeZone::UTC), civil.to_zoned(zone.clone())) else {
-        return Ok(None);
-    };
+    let Ok(utc) = civil.to_zoned(TimeZone::UTC) else { return Ok(None) };
+    let Ok(local) = civil.to_zoned(zone.clone()) else { return Ok(None) };
     let utc_s = utc.timestamp().as_second();
     let local_s = local.timestamp().as_second();
     if utc_s == local_s {

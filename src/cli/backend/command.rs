@@ -1,4 +1,8 @@
 //! `cairn backend`: adds, inspects, reconfigures and removes backends.
+//!
+//! Each subcommand sends a request to the volume and prints the response. The steps that need the
+//! user's terminal or working directory happen here first: resolving relative paths, confirming a
+//! backend without encryption, and creating the keys for an encrypted one.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
@@ -13,7 +17,7 @@ use super::text;
 use crate::backends::{BackendSpec, Removable, is_plaintext_warning};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, warn_of_import_limit};
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::key::plaintext::confirm_plaintext;
 use crate::cli::key::setup::ensure_keys_of;
 use crate::cli::output::file::OutputFile;
@@ -266,27 +270,10 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         BackendVerb::Add { url, id, volume } => {
             add(&url, id.as_ref(), &Target::of_volume(volume)?, output)?;
         }
-        BackendVerb::List { target } => {
-            let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let locations = target.call(&ListBackends {}, output)?;
-            if !output.printed_json(&locations) {
-                print_table(&locations);
-            }
-        }
-        BackendVerb::Show { id, volume } => {
-            let locations = Target::of_volume(volume)?.call(&ListBackends {}, output)?;
-            let ids = || locations.iter().map(|location| location.id.as_str());
-            let Some(location) = locations.iter().find(|location| location.id == id) else {
-                return Err(unknown_backend(&id, ids()));
-            };
-            output.lines(location, &detail_lines(location));
-        }
+        BackendVerb::List { target } => list(target, output)?,
+        BackendVerb::Show { id, volume } => show(&id, volume, output)?,
         BackendVerb::Remove { id, force, volume } => {
-            let response = Target::of_volume(volume)?.call(&RemoveBackend { id, force }, output)?;
-            output.lines(&response, &text::removed(&response));
-            for path in &response.given_up_paths {
-                output.note(&format!("no verified copy remains of {}", printable(path)));
-            }
+            remove(&RemoveBackend { id, force }, volume, output)?;
         }
         BackendVerb::Drain { id, dry_run: true, volume, .. } => {
             let preview = Target::of_volume(volume)?.call(&PreviewDrain { id }, output)?;
@@ -301,27 +288,10 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         BackendVerb::Import { id, from, dry_run, volume } => {
             let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
             let folder = folder.map(|path| path.into_os_string().into_vec());
-            let request = ImportBackend { id, folder, dry_run };
-            let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.lines(&response, &text::adopted(&response));
-            for damage in &response.archives_damaged {
-                output.note(&format!("an archive was only partly read: {damage}"));
-            }
+            import(&ImportBackend { id, folder, dry_run }, volume, output)?;
         }
-        BackendVerb::Export { id, output: file, car_version: version, volume } => {
-            let target = Target::of_volume(volume)?;
-            let export = |fd| {
-                let exported = target.call(&ExportBackend { id, fd, version }, output)?;
-                warn_of_import_limit(exported.blocks, output);
-                Ok(exported)
-            };
-
-            let out = OutputFile::open(&file)?;
-            let prints_summary = !out.is_stdout();
-            let exported = out.write(export)?;
-            if prints_summary {
-                output.lines(&exported, &describe_backend_export(&exported, &file));
-            }
+        BackendVerb::Export { id, output: file, car_version, volume } => {
+            export(id, &file, car_version, volume, output)?;
         }
         BackendVerb::Replace { old, url, id, target, wait, stop } => {
             replace(ReplaceBackend { old, url, wait, stop }, id.as_ref(), target, output)?;
@@ -352,9 +322,68 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
     Ok(())
 }
 
+fn list(selection: MountOrVolume, output: &Output) -> Result<()> {
+    let target = Target::of_volume_or_path(selection.mountpoint, selection.volume)?;
+    let locations = target.call(&ListBackends {}, output)?;
+    if !output.printed_json(&locations) {
+        print_table(&locations);
+    }
+    Ok(())
+}
+
+fn show(id: &str, volume: Option<PathBuf>, output: &Output) -> Result<()> {
+    let locations = Target::of_volume(volume)?.call(&ListBackends {}, output)?;
+    let Some(location) = locations.iter().find(|location| location.id == id) else {
+        return Err(unknown_backend(id, locations.iter().map(|location| location.id.as_str())));
+    };
+    output.lines(location, &detail_lines(location));
+    Ok(())
+}
+
+fn remove(request: &RemoveBackend, volume: Option<PathBuf>, output: &Output) -> Result<()> {
+    let response = Target::of_volume(volume)?.call(request, output)?;
+    output.lines(&response, &text::removed(&response));
+    for path in &response.given_up_paths {
+        output.note(&format!("no verified copy remains of {}", printable(path)));
+    }
+    Ok(())
+}
+
+fn import(request: &ImportBackend, volume: Option<PathBuf>, output: &Output) -> Result<()> {
+    let response = Target::of_volume(volume)?.call(request, output)?;
+    output.lines(&response, &text::adopted(&response));
+    for damage in &response.archives_damaged {
+        output.note(&format!("an archive was only partly read: {damage}"));
+    }
+    Ok(())
+}
+
+/// Writes the content of the backend `id` to `file`, as a CAR archive of that `version`.
+fn export(
+    id: String,
+    file: &Path,
+    version: u8,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<()> {
+    let target = Target::of_volume(volume)?;
+    let out = OutputFile::open(file)?;
+    let prints_summary = !out.is_stdout();
+    let exported = out.write(|fd| {
+        let exported = target.call(&ExportBackend { id, fd, version }, output)?;
+        warn_of_import_limit(exported.blocks, output);
+        Ok(exported)
+    })?;
+
+    if prints_summary {
+        output.lines(&exported, &describe_backend_export(&exported, file));
+    }
+    Ok(())
+}
+
 /// Returns the volume if `word` is an existing mountpoint or volume directory.
 pub(super) fn volume_named_by(word: &str) -> Option<Target> {
-    let (target, inner) = Target::of_path(Path::new(word)).ok()?;
+    let TargetPath { target, path: inner } = Target::of_path(Path::new(word)).ok()?;
     inner.is_empty().then_some(target)
 }
 
@@ -369,7 +398,7 @@ fn replace(
         .mountpoint
         .or_else(|| request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from));
     let target = Target::of_volume_or_path(mount, selection.volume)?;
-    request.url = request.url.map(|url| absolute(&url, id)).transpose()?;
+    request.url = request.url.map(|url| resolve_url(&url, id)).transpose()?;
     ensure_keys_of(&target, &request.url, output)?;
 
     let report = target.call(&request, output)?;
@@ -387,22 +416,34 @@ fn replace(
     Ok(())
 }
 
-fn set(id: String, mut words: Vec<String>, volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let is_mount = |word: &String| {
-        volume_named_by(word).is_some() || !word.contains('=') && Path::new(word).exists()
-    };
-    let count = words.len();
-    let mount = words.pop_if(|word| count > 1 && is_mount(word)).map(PathBuf::from);
-    let mut request = SetBackend { id, values: BTreeMap::new() };
-    for word in &words {
-        let Some((key, value)) = word.split_once('=').filter(|(key, _)| !key.is_empty()) else {
-            // The word is not repeated, because it may be a misplaced secret.
+/// Parses `KEY=VALUE` arguments. Each key may occur once.
+fn parse_settings(arguments: &[String]) -> Result<BTreeMap<String, String>> {
+    let mut values = BTreeMap::new();
+    for argument in arguments {
+        let Some((key, value)) = argument.split_once('=').filter(|(key, _)| !key.is_empty()) else {
+            // The argument is not repeated, because it may be a misplaced secret.
             return Err(usage("write each setting as KEY=VALUE, such as tier=archive"));
         };
-        if request.values.insert(key.to_owned(), value.to_owned()).is_some() {
+        if values.insert(key.to_owned(), value.to_owned()).is_some() {
             return Err(usage(format!("`{}` is given twice; keep one value", printable(key))));
         }
     }
+    Ok(values)
+}
+
+/// Runs `cairn backend set`. The last of several `arguments` may name the volume.
+fn set(
+    id: String,
+    mut arguments: Vec<String>,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<()> {
+    let is_mount = |word: &String| {
+        volume_named_by(word).is_some() || !word.contains('=') && Path::new(word).exists()
+    };
+    let count = arguments.len();
+    let mount = arguments.pop_if(|word| count > 1 && is_mount(word)).map(PathBuf::from);
+    let request = SetBackend { id, values: parse_settings(&arguments)? };
 
     let target = Target::of_volume_or_path(mount, volume)?;
     let specs = Settings::load(target.volume())
@@ -433,7 +474,7 @@ fn set(id: String, mut words: Vec<String>, volume: Option<PathBuf>, output: &Out
 
 /// Resolves a relative backend path against the caller's working directory, which differs from the
 /// daemon's, and adds the ID that `--id` gives.
-fn absolute(address: &str, id: Option<&BackendId>) -> Result<String> {
+fn resolve_url(address: &str, id: Option<&BackendId>) -> Result<String> {
     let url = BackendSpec::absolute_url(address).map_err(usage)?;
     let Some(id) = id else { return Ok(url) };
     match BackendSpec::given_id(&url).map_err(usage)? {
@@ -448,7 +489,7 @@ fn absolute(address: &str, id: Option<&BackendId>) -> Result<String> {
 }
 
 fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) -> Result<()> {
-    let request = AddBackend { url: absolute(address, id)? };
+    let request = AddBackend { url: resolve_url(address, id)? };
     confirm_plaintext(target.volume(), [&request.url])?;
     ensure_keys_of(target, [&request.url], output)?;
     let added = target.call(&request, output)?;

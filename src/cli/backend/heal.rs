@@ -7,14 +7,14 @@ use clap::Args;
 use super::text::time_left;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::output::Output;
-use crate::cli::pins::select::resolve_scope;
+use crate::cli::pins::select::{Scope, resolve_scope};
 use crate::cli::pins::text::files;
 use crate::protocol::operations::backend::heal::{self, HealReport, Trim};
 use crate::types::error::Result;
 use crate::types::{ByteSize, grouped, printable, printable_path};
 
 pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
-    let (target, path) = resolve_scope(args.path.or(args.mountpoint), args.volume)?;
+    let Scope { target, path } = resolve_scope(args.path.or(args.mountpoint), args.volume)?;
     let mut scope = match &path {
         Some(path) => format!("in /{}", printable_path(path)),
         None => "in the volume".to_owned(),
@@ -43,7 +43,7 @@ pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
 }
 
 pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result<()> {
-    let (target, path) = resolve_scope(target.mountpoint, target.volume)?;
+    let Scope { target, path } = resolve_scope(target.mountpoint, target.volume)?;
     if path.is_some() {
         output.note("trimming applies to the whole volume, not only to that path");
     }

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
-use crate::cli::pins::select::resolve_scope;
+use crate::cli::pins::select::{Scope, resolve_scope};
 use crate::cli::pins::text::copies;
 use crate::protocol::operations::backend::migration::{self, MigrationReport, RebalanceReport};
 use crate::replication::machine::plain_reason;
@@ -77,11 +77,11 @@ fn note_unmoved(report: &MigrationReport, output: &Output) {
 }
 
 pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
-    let (target, path) = match (args.path, args.mountpoint) {
+    let Scope { target, path } = match (args.path, args.mountpoint) {
         // An explicit --path keeps the job's scope even at the root, so --stop finds that job.
         (Some(path), mount) => {
-            let (target, path) = Target::of_path_in(&path, args.volume.or(mount))?;
-            (target, Some(path))
+            let TargetPath { target, path } = Target::of_path_in(&path, args.volume.or(mount))?;
+            Scope { target, path: Some(path) }
         }
         (None, mount) => resolve_scope(mount, args.volume)?,
     };

@@ -61,13 +61,19 @@ fn remarks(backend: &Location) -> Vec<String> {
     remarks
 }
 
+/// Returns the state of a location's encryption, or `None` if it stores plaintext.
+pub(crate) fn encryption_state(location: &Location) -> Option<EncryptionState> {
+    let (state, _is_public) = location.privacy();
+    state
+}
+
 /// Returns the text of the column that a volume with an encrypted backend has.
 pub(crate) fn encryption_label(location: &Location) -> String {
-    location.privacy().0.map_or("plaintext", EncryptionState::as_str).to_owned()
+    encryption_state(location).map_or("plaintext", EncryptionState::as_str).to_owned()
 }
 
 fn encryption_remark(location: &Location) -> Option<String> {
-    let text = match location.privacy().0? {
+    let text = match encryption_state(location)? {
         EncryptionState::Converting => "being encrypted; it still holds plaintext",
         EncryptionState::Rotating => "being re-encrypted; an older key still opens some data",
         EncryptionState::Encrypted | EncryptionState::Locked => return None,
@@ -77,7 +83,7 @@ fn encryption_remark(location: &Location) -> Option<String> {
 
 /// Prints one row per location, followed by their problems and the cache usage.
 pub(crate) fn print_table(locations: &[Location]) {
-    let is_any_encrypted = locations.iter().any(|location| location.privacy().0.is_some());
+    let is_any_encrypted = locations.iter().any(|location| encryption_state(location).is_some());
     let mut headers = vec!["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
     headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
 
@@ -118,7 +124,7 @@ pub(super) fn detail_lines(backend: &Location) -> Vec<String> {
         ("Backend", Some(format!("{} ({})", backend.id, backend.kind))),
         ("URL", Some(shown_url(&backend.url))),
         ("State", Some(state_label(backend).to_owned())),
-        ("Encryption", backend.privacy().0.map(|state| state.as_str().to_owned())),
+        ("Encryption", encryption_state(backend).map(|state| state.as_str().to_owned())),
         ("Failure domain", backend.domain.as_deref().map(printable)),
         ("Tier", details.and_then(|details| details.tier.as_deref()).map(printable)),
         ("Copies", Some(grouped(backend.copies))),

@@ -1,4 +1,8 @@
 //! The arguments of `cairn backup`, and the keys that they name.
+//!
+//! The groups that several subcommands share, such as retention rules, exclusions and keys, are
+//! separate types. Each converts itself to the form that the backup code takes. A passphrase comes
+//! from a file or the environment, and never from an argument.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
@@ -353,33 +357,38 @@ pub(super) struct KeyArguments {
 }
 
 impl KeyArguments {
+    /// Reads the keys that the options name. Without any, the environment may give a passphrase.
     pub fn read(&self) -> Result<Credentials> {
         let identity = self.identity.as_deref();
         let passphrase = self.passphrase_file.as_deref();
         let mut credentials = Credentials::read(&self.encrypt_to, identity, passphrase)?;
         if credentials.is_empty() {
-            credentials.passphrase = match std::env::var(PASSPHRASE_VARIABLE) {
-                Err(std::env::VarError::NotUnicode(_)) => {
-                    return Err(usage(format!("{PASSPHRASE_VARIABLE} is not valid UTF-8")));
-                }
-                Err(_) if owner::was_set(PASSPHRASE_VARIABLE) => {
-                    return Err(usage(format!(
-                        "root does not pass {PASSPHRASE_VARIABLE} to the volume's owner"
-                    ))
-                    .with_hint(format!(
-                        "to give that user the passphrase, run `printenv {PASSPHRASE_VARIABLE} | \
-                         cairn ... --passphrase-file /dev/stdin`"
-                    )));
-                }
-                value => value.ok(),
-            };
-
+            credentials.passphrase = passphrase_from_environment()?;
             credentials.is_comment =
                 credentials.passphrase.as_deref().is_some_and(starts_with_comment);
             credentials.check()?;
         }
 
         Ok(credentials)
+    }
+}
+
+/// Reads [`PASSPHRASE_VARIABLE`]. Fails if root had set it before it became the volume's owner,
+/// because the variable is not passed on.
+fn passphrase_from_environment() -> Result<Option<String>> {
+    match std::env::var(PASSPHRASE_VARIABLE) {
+        Ok(passphrase) => Ok(Some(passphrase)),
+        Err(std::env::VarError::NotUnicode(_)) => {
+            Err(usage(format!("{PASSPHRASE_VARIABLE} is not valid UTF-8")))
+        }
+        Err(_) if owner::was_set(PASSPHRASE_VARIABLE) => {
+            let problem = format!("root does not pass {PASSPHRASE_VARIABLE} to the volume's owner");
+            Err(usage(problem).with_hint(format!(
+                "to give that user the passphrase, run `printenv {PASSPHRASE_VARIABLE} | \
+                 cairn ... --passphrase-file /dev/stdin`"
+            )))
+        }
+        Err(_) => Ok(None),
     }
 }
 

@@ -1,4 +1,8 @@
 //! Runs the `cairn backup` commands. Only `create` uses a volume.
+//!
+//! `create` asks the volume to write the backup. The commands that read or prune a target open it
+//! in this process, so they work after the volume is lost. Those that find damage print their report
+//! first, and then fail.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -7,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
 
-use super::args::{BackupVerb, Create, OneBackup, Restore, path_in_backup};
+use super::args::{BackupVerb, Create, OneBackup, Prune, Restore, path_in_backup};
 use super::mount::Mount;
 use super::text;
 use crate::admin::backup::locks::{self, LockedTargets};
@@ -21,7 +25,7 @@ use crate::archive::backup::{Location, Progress, check, create, prune, restore};
 use crate::backends::{BackendSpec, public_warning};
 use crate::cli::args::path::expand_home;
 use crate::cli::args::time::check_time_zone;
-use crate::cli::client::{Target, mount_containing, mounts};
+use crate::cli::client::{Target, TargetPath, mount_containing, mounts};
 use crate::cli::exit::termination_flag;
 use crate::cli::key::plaintext::warn_of_plaintext_backup;
 use crate::cli::output::{Output, shown};
@@ -35,7 +39,7 @@ use crate::protocol::operations::quota::SetQuota;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::runtime::{Clock, SystemClock};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::types::{counted, printable, printable_path};
+use crate::types::{ByteSize, counted, printable, printable_path};
 use crate::volume::identity::{Identity, default_volume};
 use crate::volume::lookup::unknown_backend;
 use crate::volume::owner::own_volume;
@@ -98,25 +102,7 @@ fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Re
     let named = volume.map(|dir| Target::of_volume(Some(dir))).transpose()?;
     let records = known_volumes(named.as_ref()).map(|dir| LockedTargets::of(&dir));
     if stop {
-        let mut was_known = false;
-        for record in records {
-            was_known |= record.forget(&target)?;
-        }
-
-        match locks::stop(&target) {
-            Ok(had_lock) if had_lock || was_known => {}
-            Ok(_) => {
-                return Err(not_found(format!("{target} has no lock")));
-            }
-            // The target may be gone for good.
-            Err(error) if was_known => output.note(&format!("warning: {error}")),
-            Err(error) => return Err(error),
-        }
-
-        let sentence =
-            format!("The locks of {target} are not renewed until the next backup with lock=.");
-        output.sentence(&RenewedLocks { locked_until: None }, &sentence);
-        return Ok(());
+        return stop_renewing(&target, records, output);
     }
 
     let renewed = locks::renew(&target)?;
@@ -126,6 +112,31 @@ fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Re
 
     let until = humantime::format_rfc3339_seconds(renewed.until()).to_string();
     output.sentence(&RenewedLocks { locked_until: Some(&until) }, &text::locked(&until));
+    Ok(())
+}
+
+/// Makes the target and the volumes' `records` forget its lock.
+fn stop_renewing(
+    target: &Location,
+    records: impl Iterator<Item = LockedTargets>,
+    output: &Output,
+) -> Result<()> {
+    let mut was_recorded = false;
+    for record in records {
+        was_recorded |= record.forget(target)?;
+    }
+
+    match locks::stop(target) {
+        Ok(had_lock) if had_lock || was_recorded => {}
+        Ok(_) => return Err(not_found(format!("{target} has no lock"))),
+        // The target may be gone for good.
+        Err(error) if was_recorded => output.note(&format!("warning: {error}")),
+        Err(error) => return Err(error),
+    }
+
+    let sentence =
+        format!("The locks of {target} are not renewed until the next backup with lock=.");
+    output.sentence(&RenewedLocks { locked_until: None }, &sentence);
     Ok(())
 }
 
@@ -163,14 +174,15 @@ fn drill_backups(
                 &drilled,
             ));
         }
-        outcome = outcome.and(restore_outcome(&drilled));
+        outcome = outcome.and(check_restored(&drilled));
     }
 
     outcome.map_err(|error| target.explain_damage(error))
 }
 
 fn create(arguments: Create, output: &Output) -> Result<()> {
-    let (volume, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
+    let TargetPath { target: volume, path } =
+        Target::of_path_in(&arguments.path, arguments.volume)?;
     let target = Location::parse(&arguments.to)?;
     let credentials = arguments.keys.read()?;
     Location::refuse_encrypt_setting(&arguments.to, !credentials.is_empty())?;
@@ -193,7 +205,7 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
         exclude_caches: arguments.exclusions.exclude_caches,
         full: arguments.full,
         compression: arguments.compress.into(),
-        split: arguments.split.map(|size| size.0),
+        split: arguments.split.map(|ByteSize(bytes)| bytes),
         ..create::Options::default()
     };
 
@@ -214,7 +226,7 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
     Ok(())
 }
 
-fn files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) -> Result<()> {
+fn list_files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) -> Result<()> {
     let mut browser = Browser::open(target)?;
     let mut walk = Walk::new(path, browser.find(&target.select(at)?, path)?);
     let mut damaged = 0;
@@ -243,7 +255,7 @@ fn files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) ->
 fn volume_of(path: &Path) -> Result<Option<PathBuf>> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let Some(existing) = existing else { return Ok(None) };
-    Ok(mount_containing(&existing)?.map(|(volume, _)| volume))
+    Ok(mount_containing(&existing)?.map(|mounted| mounted.volume))
 }
 
 /// Checks, before anything is restored, that the destination's volume has the backend `id`.
@@ -262,7 +274,7 @@ fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
         own_volume(&dir)?;
     }
 
-    let (volume, path) = Target::of_path(&directory)?;
+    let TargetPath { target: volume, path } = Target::of_path(&directory)?;
     volume.call(&SetQuota { path, bytes, inodes }, output).map(drop)
 }
 
@@ -316,17 +328,24 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
     );
 
     if let Some(id) = arguments.backend {
-        let (volume, path) = Target::of_path(&options.destination.canonicalize().map_err(failed)?)?;
-        let request =
-            ReplicatePins { of: vec![What::Path(path)], to: Some(id.clone()), wait: true };
-        let files = counted(volume.call(&request, output)?.files, "file has", "files have");
-        output.note(&format!("{files} a copy on {id}"));
+        replicate_restored(&options.destination, &id, output)?;
     }
-    restore_outcome(&restored).map_err(|error| target.explain_damage(error))?;
+    check_restored(&restored).map_err(|error| target.explain_damage(error))?;
     synced
 }
 
-fn restore_outcome(restored: &Restored) -> Result<()> {
+/// Copies the files in `destination` to the backend `id`, and waits for that.
+fn replicate_restored(destination: &Path, id: &str, output: &Output) -> Result<()> {
+    let destination = destination.canonicalize().map_err(failed)?;
+    let TargetPath { target: volume, path } = Target::of_path(&destination)?;
+    let request = ReplicatePins { of: vec![What::Path(path)], to: Some(id.to_owned()), wait: true };
+    let files = counted(volume.call(&request, output)?.files, "file has", "files have");
+    output.note(&format!("{files} a copy on {id}"));
+    Ok(())
+}
+
+/// Fails if a restore has left out any path.
+fn check_restored(restored: &Restored) -> Result<()> {
     let paths = |count| counted(count, "path", "paths");
     if restored.damaged.count > 0 {
         let missing = paths(restored.damaged.count);
@@ -341,16 +360,50 @@ fn restore_outcome(restored: &Restored) -> Result<()> {
     Ok(())
 }
 
-fn change(
-    backup: &OneBackup,
-    state: BackupChange,
-    output: &Output,
-    apply: impl FnOnce(&Repository, &str) -> Result<(), BackupError>,
-) -> Result<()> {
+/// Holds, releases or removes one backup.
+fn change(backup: &OneBackup, state: BackupChange, output: &Output) -> Result<()> {
     let id = backup.id.trim();
-    apply(&backup.target.open()?, id)?;
+    let target = backup.target.open()?;
+    match state {
+        BackupChange::Held | BackupChange::Released => {
+            target.set_hold(id, matches!(state, BackupChange::Held))?;
+        }
+        BackupChange::Removed => target.remove(id)?,
+    }
+    drop(target);
+
     let sentence = format!("Backup {} is {}.", printable(id), state.as_str());
     output.sentence(&ChangedBackup { id: id.to_owned(), state }, &sentence);
+    Ok(())
+}
+
+/// Reads `fraction` of the target's data and reports the damage. Fails if there is any.
+fn verify(target: &Repository, fraction: f64, output: &Output) -> Result<()> {
+    let verified =
+        with_progress(output, None, |progress| check::verify(target, fraction, progress))?;
+    output.lines(&verified, &text::verified(&verified, target.has_met_archived()));
+    if verified.is_sound() {
+        return Ok(());
+    }
+
+    let hint = if verified.backups.iter().all(check::BackupState::is_whole) {
+        "no backup depends on the damage, and `cairn backup prune` removes it"
+    } else {
+        "`cairn backup create` stores again whatever the volume still has, and `cairn backup \
+         prune` then removes the damaged parts"
+    };
+    let error = Error::new(ErrorCode::Damaged, "the target is damaged").with_hint(hint);
+    Err(target.explain_damage(error))
+}
+
+fn prune(arguments: &Prune, output: &Output) -> Result<()> {
+    let target = arguments.target.open()?;
+    let rules = arguments.keep.retention(output);
+    let pruning = prune::Pruning { rules, now: SystemClock.now(), schedule: None };
+    let pruned = with_progress(output, None, |progress| {
+        prune::prune(&target, &pruning, arguments.dry_run, progress)
+    })?;
+    output.lines(&pruned, &text::pruned(&pruned));
     Ok(())
 }
 
@@ -366,52 +419,21 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
         BackupVerb::Files { target, at, path } => {
             check_time_zone(at.as_deref())?;
             let path = path.as_deref().map(path_in_backup).unwrap_or_default();
-            files(&target.open()?, at.as_deref(), &path, output)
+            list_files(&target.open()?, at.as_deref(), &path, output)
         }
         BackupVerb::Verify { target, sample } => {
-            let target = target.open()?;
-            let fraction = sample.unwrap_or(1.0);
-            let verified =
-                with_progress(output, None, |progress| check::verify(&target, fraction, progress))?;
-            output.lines(&verified, &text::verified(&verified, target.has_met_archived()));
-            if verified.is_sound() {
-                return Ok(());
-            }
-
-            let hint = if verified.backups.iter().all(check::BackupState::is_whole) {
-                "no backup depends on the damage, and `cairn backup prune` removes it"
-            } else {
-                "`cairn backup create` stores again whatever the volume still has, and `cairn \
-                 backup prune` then removes the damaged parts"
-            };
-            let error = Error::new(ErrorCode::Damaged, "the target is damaged").with_hint(hint);
-            Err(target.explain_damage(error))
+            verify(&target.open()?, sample.unwrap_or(1.0), output)
         }
         BackupVerb::Restore(arguments) => restore(arguments, output),
-        BackupVerb::Prune(arguments) => {
-            let target = arguments.target.open()?;
-            let rules = arguments.keep.retention(output);
-            let pruning = prune::Pruning { rules, now: SystemClock.now(), schedule: None };
-            let pruned = with_progress(output, None, |progress| {
-                prune::prune(&target, &pruning, arguments.dry_run, progress)
-            })?;
-            output.lines(&pruned, &text::pruned(&pruned));
-            Ok(())
-        }
+        BackupVerb::Prune(arguments) => prune(&arguments, output),
         BackupVerb::Drill { target, at, scratch } => {
             check_time_zone(at.as_deref())?;
             let scratch = expand_home(scratch.unwrap_or_else(std::env::temp_dir)).map_err(usage)?;
             drill_backups(&target, at.as_deref(), &scratch, output)
         }
-        BackupVerb::Hold(backup) => {
-            change(&backup, BackupChange::Held, output, |target, id| target.set_hold(id, true))
-        }
-        BackupVerb::Release(backup) => {
-            change(&backup, BackupChange::Released, output, |target, id| target.set_hold(id, false))
-        }
-        BackupVerb::Rm(backup) => {
-            change(&backup, BackupChange::Removed, output, Repository::remove)
-        }
+        BackupVerb::Hold(backup) => change(&backup, BackupChange::Held, output),
+        BackupVerb::Release(backup) => change(&backup, BackupChange::Released, output),
+        BackupVerb::Rm(backup) => change(&backup, BackupChange::Removed, output),
         BackupVerb::Renew { from, stop, volume } => renew(&from, stop, volume, output),
         BackupVerb::Unlock { from } => {
             let removed_locks = Repository::unlock(&Location::parse(&from)?)?;

@@ -36,9 +36,9 @@ pub(super) struct Mount {
 
 /// Returns the path of a directory from the root of its volume.
 fn path_in_volume(canonical: &Path) -> Result<Vec<u8>> {
-    let (_, inner) = mount_containing_literal(canonical)
+    let mounted = mount_containing_literal(canonical)
         .ok_or_else(|| failed("the destination is no longer in a mount"))?;
-    Ok(inner)
+    Ok(mounted.path)
 }
 
 impl Mount {

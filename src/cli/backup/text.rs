@@ -1,4 +1,8 @@
 //! The output of the `cairn backup` commands.
+//!
+//! Each function converts one command's result to the lines that are printed without `--json`. A
+//! summary comes first, and any problems follow as lists of paths. Where a function takes
+//! `has_archived`, it says whether some of the unreadable parts are only in an archive tier.
 
 use std::path::Path;
 
@@ -24,9 +28,9 @@ fn add_problems(lines: &mut Vec<String>, title: &str, problems: &Problems) {
     }
 
     lines.push(format!("{title} ({}):", grouped(problems.count)));
-    let shown = problems.first.iter().take(SHOWN_PATHS);
-    lines
-        .extend(shown.map(|problem| format!("  {}: {}", problem.path, printable(&problem.reason))));
+    for problem in problems.first.iter().take(SHOWN_PATHS) {
+        lines.push(format!("  {}: {}", problem.path, printable(&problem.reason)));
+    }
     if problems.count > SHOWN_PATHS as u64 {
         lines.push(format!("  and {} more", grouped(problems.count - SHOWN_PATHS as u64)));
     }
@@ -119,7 +123,7 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
     lines
 }
 
-/// With `has_archived`, some of what could not be read is only archived.
+/// Formats the result of `cairn backup verify`, which ends with the verdict.
 pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
     let mut lines = vec![format!(
         "Read {} of {} ({}).",

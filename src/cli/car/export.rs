@@ -1,4 +1,7 @@
 //! `cairn export`: writes a CAR archive or Filecoin pieces.
+//!
+//! This process opens the destination with the user's permissions, and passes its descriptor to the
+//! volume, which writes the data.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -10,7 +13,7 @@ use clap::Args;
 use super::files::{cid_line, salvage_outcome};
 use crate::archive::import_warning;
 use crate::archive::pieces::write::{MANIFEST_NAME, check_piece_size};
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::file::{OutputFile, failure, open_parent};
 use crate::cli::output::{Output, shown};
 use crate::config::MountConfig;
@@ -18,6 +21,8 @@ use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend
 use crate::runtime::Directory;
 use crate::types::error::{Result, usage};
 use crate::types::{ByteSize, counted};
+
+const DEFAULT_PIECE_SIZE: ByteSize = ByteSize(32 << 30);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -55,7 +60,7 @@ pub(in crate::cli) struct ExportArguments {
 pub(in crate::cli) fn export(arguments: ExportArguments, output: &Output) -> Result<()> {
     match &arguments.pieces {
         Some(dir) => {
-            let piece_size = arguments.piece_size.map_or(32 << 30, |size| size.0);
+            let ByteSize(piece_size) = arguments.piece_size.unwrap_or(DEFAULT_PIECE_SIZE);
             export_pieces(&arguments.path, dir, piece_size, arguments.volume, output)
         }
         None => export_car(arguments, output),
@@ -70,7 +75,7 @@ fn export_pieces(
     output: &Output,
 ) -> Result<()> {
     check_piece_size(piece_size).map_err(usage)?;
-    let (target, inner) = Target::of_path_in(path, volume)?;
+    let TargetPath { target, path: inner } = Target::of_path_in(path, volume)?;
     let directory = match Directory::open(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             open_parent(dir).and_then(|_| Directory::create_all(dir, 0o777))
@@ -110,7 +115,7 @@ fn export_pieces(
 fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
     let ExportArguments { path, car_version: version, metadata, salvage, volume, .. } = arguments;
     let file = arguments.output.unwrap_or_default();
-    let (target, inner) = Target::of_path_in(&path, volume)?;
+    let TargetPath { target, path: inner } = Target::of_path_in(&path, volume)?;
     let out = OutputFile::open(&file)?;
     let prints_summary = !out.is_stdout();
     let exported = out
@@ -146,7 +151,8 @@ fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
 /// Warns if a volume with default settings could not import an archive. Other programs can still
 /// read it, so the export succeeds.
 pub(in crate::cli) fn warn_of_import_limit(blocks: u64, output: &Output) {
-    if let Some(warning) = import_warning(blocks, MountConfig::default().memory_bytes.0) {
+    let ByteSize(default_memory) = MountConfig::default().memory_bytes;
+    if let Some(warning) = import_warning(blocks, default_memory) {
         output.note(&format!("warning: {warning}"));
     }
 }

@@ -10,7 +10,7 @@ use clap::Args;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::files::{archives_in, salvage_outcome};
-use crate::cli::client::{Target, is_same_directory};
+use crate::cli::client::{Target, TargetPath, is_same_directory};
 use crate::cli::output::file::failure;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::protocol::operations::archive::Import;
@@ -77,7 +77,7 @@ fn through_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<O
 
 pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Result<()> {
     let ImportArguments { files, dest, root: roots, as_car, salvage, volume } = arguments;
-    let (target, path) = Target::of_destination(&dest, volume)?;
+    let TargetPath { target, path } = Target::of_destination(&dest, volume)?;
     let files = archives_in(&files)?;
     if files.len() > 1 {
         // The daemon reads each archive through a descriptor of this process.

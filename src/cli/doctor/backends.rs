@@ -1,4 +1,8 @@
 //! Checks of the backends, which are probed from this process with the user's own environment.
+//!
+//! Each backend is opened and probed as a mount would do it, all in parallel. The result is compared
+//! with the mount's view, because a backend that only this process reaches points to credentials
+//! that the mount lacks. Every problem comes with a fix, which depends on the kind of error.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,6 +25,7 @@ use crate::types::{ByteSize, Suggestion};
 /// Deadline for opening and probing one backend.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The result of a successful probe.
 struct Probed {
     usage: Usage,
     is_writable: bool,
@@ -34,7 +39,8 @@ fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
         BackendError::new(ErrorKind::Timeout, text)
     };
     let work = move || {
-        let backend = open_with_keys(&spec, false, None, Some(keys))?;
+        let create = false;
+        let backend = open_with_keys(&spec, create, None, Some(keys))?;
         let calls = async {
             backend.probe().await?;
             backend.usage().await
@@ -81,9 +87,9 @@ fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
 }
 
 /// Checks the store of a cluster's node, which admits only the cluster's mounts.
-fn check_node_store(name: &str, node: &str, daemon: Option<&Location>) -> Finding {
+fn check_node_store(name: &str, node: &str, mount_view: Option<&Location>) -> Finding {
     let check = Check(name);
-    let Some(daemon) = daemon else {
+    let Some(mount_view) = mount_view else {
         return check.warning(
             "not checked, because only a mount in its cluster reaches it",
             "mount the volume with --cluster",
@@ -94,30 +100,30 @@ fn check_node_store(name: &str, node: &str, daemon: Option<&Location>) -> Findin
         "check the mount and the disk of node \"{node}\"; see {}",
         Suggestion::cairn("cluster status")
     );
-    match daemon.state {
-        BackendState::Down => check.problem(format!("unreachable: {}", daemon.last_error), fix),
+    match mount_view.state {
+        BackendState::Down => check.problem(format!("unreachable: {}", mount_view.last_error), fix),
         BackendState::Full => check.problem("full", fix),
-        BackendState::Degraded | BackendState::ReadOnly if !daemon.last_error.is_empty() => {
-            check.warning(daemon.last_error.clone(), fix)
+        BackendState::Degraded | BackendState::ReadOnly if !mount_view.last_error.is_empty() => {
+            check.warning(mount_view.last_error.clone(), fix)
         }
         _ => check.ok("reachable from the mount"),
     }
 }
 
-/// Checks one backend. `known` is its entry in the volume's status.
+/// Checks one backend. `reported` is its entry in the volume's status.
 fn check_backend(
     spec: &BackendSpec,
-    known: Option<&Location>,
+    reported: Option<&Location>,
     keys: &KeyStore,
     is_mounted: bool,
 ) -> Finding {
     let name = format!("backend {}", spec.id);
     let check = Check(&name);
-    let is_marked = known.is_some_and(|known| known.is(|details| details.read_only));
+    let is_marked = reported.is_some_and(|reported| reported.is(|details| details.read_only));
     let read_only = is_marked || spec.is_read_only();
-    let daemon = if is_mounted { known } else { None };
+    let mount_view = if is_mounted { reported } else { None };
     if let Some(node) = node_of(&spec.url) {
-        return check_node_store(&name, node, daemon);
+        return check_node_store(&name, node, mount_view);
     }
 
     let spec_to_probe = if read_only { spec.read_only() } else { spec.clone() };
@@ -126,9 +132,10 @@ fn check_backend(
         Err(error) => return backend_problem(check, spec, error),
     };
 
-    if let Some(daemon) = daemon.filter(|daemon| daemon.state == BackendState::Down) {
+    if let Some(mount_view) = mount_view.filter(|mount_view| mount_view.state == BackendState::Down)
+    {
         return check.problem(
-            format!("reachable from here, but not from the mount: {}", daemon.last_error),
+            format!("reachable from here, but not from the mount: {}", mount_view.last_error),
             format!(
                 "run {}; if it stays down, the mount's user or environment lacks the credentials",
                 Suggestion::cairn("heal")
@@ -162,15 +169,16 @@ fn shared_domains(locations: &[Location]) -> Vec<Finding> {
         }
     }
 
-    let warn = |(domain, ids): (&str, Vec<&str>)| {
+    let mut findings = Vec::new();
+    for (domain, ids) in by_domain.into_iter().filter(|(_, ids)| ids.len() > 1) {
         let id = ids.iter().rfind(|id| **id != "local").unwrap_or(&"ID");
         let replace = Suggestion::cairn("backend replace").arg(id).words("URL");
-        Check("failure domains").warning(
+        findings.push(Check("failure domains").warning(
             format!("{} share {domain}, so their copies count as one", ids.join(" and ")),
             format!("put each backend on its own disk, machine or service ({replace})"),
-        )
-    };
-    by_domain.into_iter().filter(|(_, ids)| ids.len() > 1).map(warn).collect()
+        ));
+    }
+    findings
 }
 
 /// Checks every configured backend. `locations` is empty if the status is not available.
@@ -193,8 +201,8 @@ pub(super) fn check_all(
         if let Some(disk) = unplugged.find(|disk| disk.id == spec.id.as_str()) {
             return Check(&format!("backend {}", spec.id)).ok(&disk.detail);
         }
-        let known = locations.iter().find(|location| location.id == spec.id.as_str());
-        check_backend(spec, known, keys, is_mounted)
+        let reported = locations.iter().find(|location| location.id == spec.id.as_str());
+        check_backend(spec, reported, keys, is_mounted)
     });
 
     findings.extend(shared_domains(locations));

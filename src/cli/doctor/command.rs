@@ -1,4 +1,8 @@
 //! Runs the checks and prints their findings.
+//!
+//! `cairn doctor` checks the machine, the volume directory, the settings, the backends and the
+//! files, in that order. A failed check becomes a [`Finding`] with a fix. It ends the run early only
+//! if the later checks depend on it.
 
 use std::path::{Path, PathBuf};
 
@@ -75,7 +79,7 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
     let count = |outcome| checks.iter().filter(|check| check.outcome == outcome).count() as u64;
     let report =
         Report { problems: count(Outcome::Problem), warnings: count(Outcome::Warning), checks };
-    output.lines(&report, &lines(&report));
+    output.lines(&report, &report_lines(&report));
     match report.problems {
         0 => Ok(()),
         problems => Err(failed(format!("found {}", counted(problems, "problem", "problems")))),
@@ -111,30 +115,24 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     checks.push(Check("settings").ok("cairn.toml is valid"));
     let is_mounted = Lock::is_held(dir);
     let status = target.call(&GetStatus {}, output);
-    let locations = status.as_ref().map_or(&[][..], |status| &status.backends);
-
-    // A follower that cannot be elected needs no write access.
-    let follows =
-        |status: &VolumeStatus| status.safety.iter().any(|safety| safety.following.is_some());
-    let only_reads = status.as_ref().is_ok_and(follows) && !can_be_elected(target, output);
-    let as_used = |spec: &BackendSpec| if only_reads { spec.read_only() } else { spec.clone() };
-    checks.extend(backends::check_all(
-        &config.backends.iter().map(as_used).collect::<Vec<_>>(),
-        locations,
-        status.as_ref().ok().and_then(|status| status.safety.as_ref()),
-        &KeyStore::of_volume(dir),
+    checks.extend(check_backends(
+        target,
+        &config.backends,
+        status.as_ref().ok(),
         is_mounted,
+        output,
     ));
-
     checks.push(match &status {
         Ok(_) if !is_mounted && config.backends.iter().any(|spec| node_of(&spec.url).is_some()) => {
             Check("files")
                 .warning("not checked, because their copies are in the cluster", "mount the volume")
         }
-        Ok(status) => replication(status),
+        Ok(status) => check_replication(status),
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
-    checks.extend(cluster(target, is_mounted, output));
+    if is_mounted {
+        checks.extend(check_cluster(target, output));
+    }
 
     // Only a mount that has just responded is entered.
     if is_mounted
@@ -151,10 +149,31 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     checks
 }
 
-fn cluster(target: &Target, is_mounted: bool, output: &Output) -> Vec<Finding> {
-    if !is_mounted {
-        return Vec::new();
-    }
+/// Probes the backends with the access that this machine needs to them.
+fn check_backends(
+    target: &Target,
+    specs: &[BackendSpec],
+    status: Option<&VolumeStatus>,
+    is_mounted: bool,
+    output: &Output,
+) -> Vec<Finding> {
+    let locations = status.map_or(&[][..], |status| &status.backends);
+    let safety = status.and_then(|status| status.safety.as_ref());
+
+    // A follower that cannot be elected needs no write access.
+    let is_follower = safety.is_some_and(|safety| safety.following.is_some());
+    let specs = if is_follower && !can_be_elected(target, output) {
+        specs.iter().map(BackendSpec::read_only).collect()
+    } else {
+        specs.to_vec()
+    };
+
+    let keys = KeyStore::of_volume(target.volume());
+    backends::check_all(&specs, locations, safety, &keys, is_mounted)
+}
+
+/// Returns the warnings of the cluster that a mounted volume belongs to, if any.
+fn check_cluster(target: &Target, output: &Output) -> Vec<Finding> {
     // The other checks report a daemon that does not respond.
     let Ok(Some(cluster)) = target.call(&GetCluster {}, output) else { return Vec::new() };
 
@@ -171,7 +190,7 @@ fn can_be_elected(target: &Target, output: &Output) -> bool {
     cluster.nodes.iter().any(|node| node.id == cluster.node && node.role != ClusterRole::Leecher)
 }
 
-fn replication(status: &VolumeStatus) -> Finding {
+fn check_replication(status: &VolumeStatus) -> Finding {
     let check = Check("files");
     let fix = status.next_step.as_deref().unwrap_or("run `cairn status` for details");
     match status.state {
@@ -181,7 +200,7 @@ fn replication(status: &VolumeStatus) -> Finding {
     }
 }
 
-fn lines(report: &Report) -> Vec<String> {
+fn report_lines(report: &Report) -> Vec<String> {
     let width = report.checks.iter().map(|finding| finding.check.len()).max().unwrap_or(0);
     let one_line = |text: &str| printable_once(&text.replace('\n', " "));
     let mut lines = Vec::new();

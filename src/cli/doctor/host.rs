@@ -10,7 +10,7 @@ use crate::types::input::duration::format_duration;
 
 /// 2026-01-01T00:00:00Z. An earlier clock predates this program, so it was never set.
 const EARLIEST_TIME_S: i64 = 1_767_225_600;
-/// How far the newest checkpoint may be in the future. Another host may have written it.
+/// Time by which the newest checkpoint may be in the future. Another host may have written it.
 const CLOCK_TOLERANCE_S: i64 = 300;
 const TIMEDATECTL_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -1,4 +1,8 @@
 //! `cairn key`: has the volume's writer change the keyring and store it on the backends.
+//!
+//! The keyring has one slot for each passphrase or key that can open the encrypted backends. A
+//! change takes two steps: the keyring in the volume is edited, and then copied to every encrypted
+//! backend. `cairn key sync` repeats the second step if it has failed.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -8,7 +12,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::passphrase::{PassphraseOptions, UnlockOptions};
-use super::setup::{edit_keys, first_keys, print_recovery_key, refuse_second_keyring};
+use super::setup::{KeyChange, edit_keys, first_keys, refuse_second_keyring};
 use crate::admin::backend::encryption::remembered_states;
 use crate::backends::encryption::key_store::{KeyEdit, KeyStore, no_keys};
 use crate::backends::encryption::keyring::{Keyring, NewSlot, Slot, SlotKind};
@@ -23,6 +27,9 @@ use crate::protocol::operations::backend::keys::{EncryptedBackend, ListEncrypted
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{Timestamp, printable};
 use crate::volume::backend::keys::{self, key_failure};
+
+/// Number of characters of a public key that are shown for a slot without a label.
+const SHOWN_KEY_CHARS: usize = 62;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyVerb {
@@ -128,6 +135,23 @@ fn slot_row(slot: &Slot) -> SlotRow<'_> {
     }
 }
 
+fn slot_table(slots: &[SlotRow<'_>]) -> Table {
+    let mut table = Table::new(&["SLOT", "KIND", "CREATED", "LABEL"]);
+    for SlotRow { id, kind, label, created, recipient } in slots {
+        let kind = match kind {
+            SlotKind::Passphrase => "passphrase",
+            SlotKind::Identity => "age key",
+            SlotKind::Recovery => "recovery key",
+        };
+        let label = match recipient {
+            Some(key) if label.is_empty() => key.chars().take(SHOWN_KEY_CHARS).collect(),
+            _ => printable(label),
+        };
+        table.row(vec![(*id).into(), kind.into(), created.clone(), label]);
+    }
+    table
+}
+
 /// The volume and the keyring that a subcommand of `cairn key` works on.
 struct KeyCommand<'o> {
     target: Target,
@@ -148,10 +172,8 @@ pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Re
         KeyVerb::Add(request) => command.add(&request),
         KeyVerb::Rm { slot, wait } => {
             command.edit(KeyEdit::Remove(slot.trim().to_lowercase()))?;
-            command.sync(
-                Some(format!("Removed slot {} and rotated the keys.", printable(&slot))),
-                wait,
-            )
+            let change = format!("Removed slot {} and rotated the keys.", printable(&slot));
+            command.sync(Some(change), wait)
         }
         KeyVerb::Rotate { post_quantum, wait } => {
             command.edit(KeyEdit::Rotate { post_quantum })?;
@@ -187,6 +209,7 @@ impl KeyCommand<'_> {
         remembered_states(self.target.volume(), &self.specs)
     }
 
+    /// Prints `summary`, the slots of the keyring, and the state of the `backends`.
     fn print(&self, summary: Option<String>, backends: &[EncryptedBackend]) -> Result<()> {
         let keyring = self.keyring()?;
         let epoch = keyring.epoch();
@@ -199,21 +222,7 @@ impl KeyCommand<'_> {
             backends,
         };
 
-        let mut slots = Table::new(&["SLOT", "KIND", "CREATED", "LABEL"]);
-        for SlotRow { id, kind, label, created, recipient } in &listing.slots {
-            let kind = match kind {
-                SlotKind::Passphrase => "passphrase",
-                SlotKind::Identity => "age key",
-                SlotKind::Recovery => "recovery key",
-            };
-
-            let label = match recipient {
-                Some(key) if label.is_empty() => key.chars().take(62).collect(),
-                _ => printable(label),
-            };
-            slots.row(vec![(*id).into(), kind.into(), created.clone(), label]);
-        }
-
+        let slots = slot_table(&listing.slots);
         let mut states = Table::new(&["BACKEND", "STATE", "SLOTS"]);
         for backend in backends {
             let slots = if backend.has_keys { "current" } else { "outdated" };
@@ -291,21 +300,20 @@ impl KeyCommand<'_> {
             )),
         };
 
-        let (edit, recovery) = match (existing, slot.transpose().map_err(key_failure)?) {
-            (None, slot) => first_keys(post_quantum, slot).map(|(edit, key)| (edit, Some(key)))?,
-            (Some(_), Some(slot)) => (KeyEdit::Add(slot), None),
+        let change = match (existing, slot.transpose().map_err(key_failure)?) {
+            (None, slot) => first_keys(post_quantum, slot)?,
+            (Some(_), Some(slot)) => KeyChange { edit: KeyEdit::Add(slot), recovery_key: None },
             (Some(_), None) => {
                 let (slot, key) = NewSlot::recovery(label, post_quantum).map_err(key_failure)?;
-                (KeyEdit::Add(slot), Some(key))
+                KeyChange { edit: KeyEdit::Add(slot), recovery_key: Some(key) }
             }
         };
 
-        let added = edit.added().last().map(|new| format!("Added slot {}.", new.slot.id));
-        edit_keys(&self.target, edit, self.output)?;
-        if let Some(key) = &recovery {
-            print_recovery_key(key);
-        }
-        self.sync(added, false)
+        let added = change.edit.added().last().map(|new| format!("Added slot {}.", new.slot.id));
+        change.commit(|edit| edit_keys(&self.target, edit, self.output))?;
+        // A new slot does not re-encrypt any data.
+        let wait = false;
+        self.sync(added, wait)
     }
 
     fn export(&self, file: &Path) -> Result<()> {
@@ -336,16 +344,20 @@ impl KeyCommand<'_> {
         Ok(())
     }
 
+    /// Fetches the keyring from the backend `from`, or else from every encrypted one.
     fn unlock(
         &self,
         from: Option<&str>,
         trust: Option<&str>,
         options: &UnlockOptions,
     ) -> Result<()> {
-        let named = from.map(|url| BackendSpec::parse(url, &[])).transpose().map_err(usage)?;
+        let specs = match from {
+            Some(url) => vec![BackendSpec::parse(url, &[]).map_err(usage)?],
+            None => self.specs.clone(),
+        };
         let mut unlocked = false;
         let mut refusal = None;
-        for spec in named.map_or_else(|| self.specs.clone(), |spec| vec![spec]) {
+        for spec in specs {
             let files = match keys::key_files(&spec) {
                 Ok(files) if files.is_empty() => continue,
                 Ok(files) => files,

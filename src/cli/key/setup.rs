@@ -18,7 +18,7 @@ use crate::volume::create::prepare_folder;
 use crate::volume::identity::Identity;
 
 /// Prints a recovery key to standard error, also in JSON mode.
-pub(super) fn print_recovery_key(key: &Secret) {
+fn print_recovery_key(key: &Secret) {
     print_stderr(format_args!(
         "cairn: this is the recovery key of the encrypted backends. It is shown only once:\n\n  \
          {}\n\nKeep it away from this machine. If you lose this machine, and also this key and \
@@ -56,11 +56,29 @@ pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Resu
     Ok(())
 }
 
-/// Returns the edit that creates a keyring with a recovery key and `slot`, and that key.
-pub(super) fn first_keys(post_quantum: bool, slot: Option<NewSlot>) -> Result<(KeyEdit, Secret)> {
+/// A change to the keyring, with the recovery key that it generates, if any.
+pub(super) struct KeyChange {
+    pub edit: KeyEdit,
+    /// It is shown to the user once the edit has been applied.
+    pub recovery_key: Option<Secret>,
+}
+
+impl KeyChange {
+    /// Stores the edit with `apply`, and only then prints the recovery key.
+    pub fn commit(self, apply: impl FnOnce(KeyEdit) -> Result<()>) -> Result<()> {
+        apply(self.edit)?;
+        if let Some(key) = &self.recovery_key {
+            print_recovery_key(key);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the change that creates a keyring with a recovery key and `slot`.
+pub(super) fn first_keys(post_quantum: bool, slot: Option<NewSlot>) -> Result<KeyChange> {
     let (recovery, key) = NewSlot::recovery("", post_quantum).map_err(key_failure)?;
     let slots = std::iter::once(recovery).chain(slot).collect();
-    Ok((KeyEdit::Create { post_quantum, slots }, key))
+    Ok(KeyChange { edit: KeyEdit::Create { post_quantum, slots }, recovery_key: Some(key) })
 }
 
 /// Like [`ensure_keys`], for a volume that may be mounted.
@@ -119,8 +137,5 @@ fn create_if_needed<'u>(
 
     let post_quantum = specs.iter().all(|spec| is_public(&spec.url));
     let slot = NewSlot::passphrase(&passphrase, "", post_quantum).map_err(key_failure)?;
-    let (edit, recovery) = first_keys(post_quantum, Some(slot))?;
-    apply(edit)?;
-    print_recovery_key(&recovery);
-    Ok(())
+    first_keys(post_quantum, Some(slot))?.commit(apply)
 }

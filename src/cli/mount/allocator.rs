@@ -24,10 +24,11 @@ pub(crate) fn settings() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// Re-executes this program once if any setting is missing from the environment. If `exec` fails,
 /// prints a warning and continues without the settings.
 pub(crate) fn reexec_with_settings() {
-    let mut words = std::env::args_os();
-    let (Some(name), Ok(program)) = (words.next(), std::env::current_exe()) else { return };
+    let mut arguments = std::env::args_os();
+    let Some(name) = arguments.next() else { return };
+    let Ok(program) = std::env::current_exe() else { return };
     if settings().next().is_some() {
-        let error = Command::new(program).arg0(name).args(words).envs(settings()).exec();
+        let error = Command::new(program).arg0(name).args(arguments).envs(settings()).exec();
         print_stderr(format_args!("cairn: cannot tune malloc; memory use may be higher: {error}"));
     }
 }

@@ -37,15 +37,10 @@ impl Choice {
         let named = request.volume.as_ref().or(options.volume.as_ref());
         let last = remembered(mountpoint);
         if request.remembered {
-            return match last {
-                _ if named.is_some() => Err(usage("--remembered and --volume exclude each other")),
-                Some(last) if Identity::exists(&last) => {
-                    chosen(with_same_identity(mountpoint, &last)?)
-                }
-                Some(last) => Err(missing(mountpoint, &last)),
-                None => Err(usage(format!("{} remembers no volume", shown(mountpoint)))
-                    .with_hint("mount it once with --volume DIR")),
-            };
+            if named.is_some() {
+                return Err(usage("--remembered and --volume exclude each other"));
+            }
+            return chosen(require_remembered(mountpoint, last)?);
         }
 
         let candidate = volume_dir(named)?;
@@ -74,10 +69,7 @@ impl Choice {
         };
 
         // Any other volume would make an adopted folder look empty.
-        let is_adopted = AdoptedFolder::of_volume(&last)
-            .is_some_and(|folder| folder.is_at(mountpoint))
-            || was_adopted(&last, mountpoint)
-            || Transition::Adopting.folder(&last).is_ok_and(|folder| folder.is_some());
+        let is_adopted = is_adopted_into(&last, mountpoint);
         match (Identity::exists(&candidate) && !is_adopted, Identity::exists(&last)) {
             (true, true) => {
                 print_stderr(format_args!(
@@ -106,6 +98,23 @@ impl Choice {
             tracing::debug!(%error, "cannot remember the mountpoint's volume");
         }
     }
+}
+
+/// Returns the volume `last` that `mountpoint` remembers. Fails if there is none, or it is missing.
+fn require_remembered(mountpoint: &Path, last: Option<PathBuf>) -> Result<PathBuf> {
+    match last {
+        Some(last) if Identity::exists(&last) => with_same_identity(mountpoint, &last),
+        Some(last) => Err(missing(mountpoint, &last)),
+        None => Err(usage(format!("{} remembers no volume", shown(mountpoint)))
+            .with_hint("mount it once with --volume DIR")),
+    }
+}
+
+/// Returns whether `volume` has adopted `mountpoint`, or has an unfinished adoption.
+fn is_adopted_into(volume: &Path, mountpoint: &Path) -> bool {
+    AdoptedFolder::of_volume(volume).is_some_and(|folder| folder.is_at(mountpoint))
+        || was_adopted(volume, mountpoint)
+        || Transition::Adopting.folder(volume).is_ok_and(|folder| folder.is_some())
 }
 
 fn missing(mountpoint: &Path, volume: &Path) -> Error {

@@ -1,4 +1,4 @@
-//! `cairn mount`.
+//! `cairn mount`: chooses a volume, creates or adapts it if necessary, and serves it.
 //!
 //! A background mount spawns this program again with `--foreground`. The child reports notices, and
 //! then success or failure, to the parent through the `ready` pipe.
@@ -51,7 +51,7 @@ use crate::volume::owner::{Ownership, ownership};
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode, check_local};
 
-/// How long a remount retries while files are open for writing.
+/// Time for which a remount retries while files are open for writing.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Prefix of an informational line in the `ready` pipe, after which the parent keeps waiting.
 const NOTICE: &str = "notice";
@@ -65,19 +65,32 @@ struct Mounted {
     volume: String,
 }
 
+/// The logging options of the command line, which override those in `cairn.toml`.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LogOptions<'a> {
+    pub level: Option<&'a str>,
+    pub format: Option<LogFormat>,
+}
+
+/// A mount whose volume exists and has been checked.
+struct PreparedMount {
+    choice: Choice,
+    /// The absolute path of the mountpoint.
+    mountpoint: PathBuf,
+    mode: VolumeMode,
+    options: Options,
+    sharing: Sharing,
+    start: StartOptions,
+}
+
 /// Runs `cairn mount`. A failure is also reported to whatever started this process: the desktop for
 /// a systemd unit, and the parent for a background mount.
-pub(crate) fn mount(
-    request: &Mount,
-    level: Option<&str>,
-    format: Option<LogFormat>,
-    output: &Output,
-) -> Result<()> {
+pub(crate) fn mount(request: &Mount, logging: LogOptions<'_>, output: &Output) -> Result<()> {
     if request.foreground {
         super::allocator::reexec_with_settings();
     }
 
-    let result = mount_with_options(request, level, format, output);
+    let result = mount_with_options(request, logging, output);
     let is_unit = request.remembered && request.foreground;
     let Err(failure) = &result else { return result };
     if is_unit {
@@ -103,17 +116,22 @@ pub(crate) fn mount(
 
 /// Chooses and prepares the volume. It then starts a daemon in the background, or with
 /// `--foreground` serves the mount in this process until it is unmounted.
-fn mount_with_options(
-    request: &Mount,
-    level: Option<&str>,
-    format: Option<LogFormat>,
-    output: &Output,
-) -> Result<()> {
-    let mut options = Options::parse(&request.options)?;
+fn mount_with_options(request: &Mount, logging: LogOptions<'_>, output: &Output) -> Result<()> {
+    let options = Options::parse(&request.options)?;
     if options.remount {
         return remount(request, &options);
     }
 
+    let prepared = prepare_mount(request, options, output)?;
+    if request.foreground {
+        serve_in_foreground(request, prepared, logging)
+    } else {
+        start_in_background(request, &prepared, logging, output)
+    }
+}
+
+/// Checks the mountpoint, chooses the volume, and creates it or applies the requested changes.
+fn prepare_mount(request: &Mount, mut options: Options, output: &Output) -> Result<PreparedMount> {
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let mode = VolumeMode {
         read_only: request.read_only || options.read_only || followed(request, &options).is_some(),
@@ -159,31 +177,50 @@ fn mount_with_options(
         warn_if_not_empty(&mountpoint, &dir);
     }
 
-    if !request.foreground {
-        let store = match &sharing {
-            Sharing::Cluster(cluster) => cluster.store.as_ref().and_then(BackendSpec::path),
-            _ => None,
-        };
-        let sets_log = level.is_some() || format.is_some();
-        if sets_log || !mount_through_unit(request, &dir, output) {
-            spawn(&dir, &mountpoint, store.as_deref(), request, level, format)?;
-        }
+    Ok(PreparedMount { choice, mountpoint, mode, options, sharing, start })
+}
 
-        if !mode.read_only {
-            choice.remember_at(&mountpoint);
-        }
-
-        if !request.quiet {
-            print_mounted(&dir, &mountpoint, &mode, output);
-        }
-
-        warn_of_setup(request, &dir, &mountpoint, &mode, store.as_deref(), output);
-        return Ok(());
+/// Has a systemd unit or a new daemon serve the mount, and reports the result.
+fn start_in_background(
+    request: &Mount,
+    prepared: &PreparedMount,
+    logging: LogOptions<'_>,
+    output: &Output,
+) -> Result<()> {
+    let PreparedMount { choice, mountpoint, mode, sharing, .. } = prepared;
+    let dir = &choice.volume;
+    let store = match sharing {
+        Sharing::Cluster(cluster) => cluster.store.as_ref().and_then(BackendSpec::path),
+        _ => None,
+    };
+    let sets_log = logging.level.is_some() || logging.format.is_some();
+    if sets_log || !mount_through_unit(request, dir, output) {
+        spawn(dir, mountpoint, store.as_deref(), request, logging)?;
     }
 
+    if !mode.read_only {
+        choice.remember_at(mountpoint);
+    }
+
+    if !request.quiet {
+        print_mounted(dir, mountpoint, mode, output);
+    }
+
+    warn_of_setup(request, dir, mountpoint, mode, store.as_deref(), output);
+    Ok(())
+}
+
+/// Serves the mount in this process until it is unmounted.
+fn serve_in_foreground(
+    request: &Mount,
+    prepared: PreparedMount,
+    logging: LogOptions<'_>,
+) -> Result<()> {
+    let PreparedMount { choice, mountpoint, mode, options, sharing, start } = prepared;
+    let dir = choice.volume.clone();
     let config = Settings::load(&dir).map_err(usage)?;
-    let filter = level.unwrap_or(&config.log.level);
-    init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
+    let filter = logging.level.unwrap_or(&config.log.level);
+    init_logging(filter, logging.format.unwrap_or(config.log.format)).map_err(usage)?;
     if request.ready.is_none() && !mode.read_only {
         choice.remember_at(&mountpoint);
     }
@@ -289,7 +326,7 @@ pub(crate) fn mount_read_only(volume: PathBuf, mountpoint: PathBuf, output: &Out
     let volume = Some(volume);
     let request =
         Mount { mountpoint, volume, read_only: true, must_exist: true, ..Mount::default() };
-    mount(&request, Some("error"), None, output)
+    mount(&request, LogOptions { level: Some("error"), format: None }, output)
 }
 
 /// Mounts an existing volume in the background, and prints only warnings.
@@ -301,7 +338,7 @@ pub(crate) fn mount_existing(volume: &Path, mountpoint: &Path, output: &Output) 
         quiet: true,
         ..Mount::default()
     };
-    mount(&request, None, None, output)
+    mount(&request, LogOptions::default(), output)
 }
 
 /// Encodes newlines, because the `ready` pipe carries one message per line.
@@ -434,11 +471,11 @@ fn prepare_volume(
     let mut new = Vec::new();
     for url in backends {
         let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
-        match config.backends.iter().find(|known| known.is_same_backend(&spec)) {
-            Some(known) if known.url == spec.url || known.unpinned().url == spec.url => {}
-            Some(known) => (start.notify)(&format!(
+        match config.backends.iter().find(|attached| attached.is_same_backend(&spec)) {
+            Some(attached) if attached.url == spec.url || attached.unpinned().url == spec.url => {}
+            Some(attached) => (start.notify)(&format!(
                 "{} is already attached as backend \"{}\"; keeping its settings",
-                spec.url, known.id
+                spec.url, attached.id
             )),
             None => new.push(url),
         }
@@ -455,14 +492,23 @@ fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     move |error| failed(format!("cannot {action} {}: {error}", path.display()))
 }
 
-/// Creates the FIFO through which the daemon reports. Returns its directory, path and read end.
-fn ready_pipe() -> std::io::Result<(tempfile::TempDir, PathBuf, File)> {
-    let dir = tempfile::tempdir()?;
-    let path = dir.path().join("ready");
-    rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, 0o600.into(), 0)?;
-    // Open read-write so that reads do not see EOF before the daemon has written.
-    let reader = File::options().read(true).write(true).open(&path)?;
-    Ok((dir, path, reader))
+/// The FIFO through which the daemon reports to its parent.
+struct ReadyPipe {
+    /// The temporary directory of the FIFO, which is removed when this is dropped.
+    directory: tempfile::TempDir,
+    path: PathBuf,
+    reader: File,
+}
+
+impl ReadyPipe {
+    fn create() -> std::io::Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("ready");
+        rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, 0o600.into(), 0)?;
+        // Open read-write so that reads do not see EOF before the daemon has written.
+        let reader = File::options().read(true).write(true).open(&path)?;
+        Ok(Self { directory, path, reader })
+    }
 }
 
 /// Starts the daemon and waits until it reports that the mount is ready.
@@ -471,24 +517,23 @@ fn spawn(
     mountpoint: &Path,
     store: Option<&Path>,
     request: &Mount,
-    level: Option<&str>,
-    format: Option<LogFormat>,
+    logging: LogOptions<'_>,
 ) -> Result<()> {
     let log_path = log_file::path_in(dir);
     let log = log_file::open(&log_path).map_err(cannot("open the log", &log_path))?;
     let temporary = std::env::temp_dir();
-    let (_pipe_dir, ready, reader) =
-        ready_pipe().map_err(cannot("create a pipe in the temporary directory", &temporary))?;
+    let ReadyPipe { directory: _pipe_dir, path: ready, reader } = ReadyPipe::create()
+        .map_err(cannot("create a pipe in the temporary directory", &temporary))?;
     let binary = program_path().map_err(cannot("find this program in", Path::new("/proc")))?;
     let mut command = Process::new(&binary);
     // The binary may be installed as `mount.cairn`, and it dispatches on `argv[0]`.
     command.arg0("cairn").arg("mount").arg(mountpoint);
     command.arg("--volume").arg(named_path(dir)).arg("--foreground").arg("--ready").arg(&ready);
     forward_options(&mut command, request, store);
-    if let Some(level) = level {
+    if let Some(level) = logging.level {
         command.arg("--log-level").arg(level);
     }
-    if let Some(format) = format {
+    if let Some(format) = logging.format {
         command.arg("--log-format").arg(if format == LogFormat::Json { "json" } else { "text" });
     }
 
@@ -561,6 +606,24 @@ fn read_status(reader: File) -> std::io::Result<Receiver<String>> {
     Ok(receiver)
 }
 
+/// Converts the daemon's status, which is `ok` or an exit code and a message, to a result.
+fn parse_status(text: &str) -> Result<()> {
+    if text == "ok" {
+        return Ok(());
+    }
+
+    let (code, message) = text.split_once(' ').unwrap_or(("1", text));
+    let code = match code {
+        "2" => ErrorCode::Usage,
+        "3" => ErrorCode::NotFound,
+        "4" => ErrorCode::Degraded,
+        "5" => ErrorCode::Busy,
+        "6" => ErrorCode::Damaged,
+        _ => ErrorCode::Failed,
+    };
+    Err(Error::new(code, message))
+}
+
 /// Waits until the daemon has sent its status, or has exited without one.
 fn await_ready(
     mut child: Child,
@@ -568,27 +631,14 @@ fn await_ready(
     mountpoint: &Path,
     log_path: &Path,
 ) -> Result<()> {
-    let mut ended = None;
+    let mut exit_status = None;
     loop {
         if let Ok(text) = receiver.recv_timeout(Duration::from_millis(100)) {
-            if text == "ok" {
-                return Ok(());
-            }
-
-            let (code, message) = text.split_once(' ').unwrap_or(("1", &text));
-            let code = match code {
-                "2" => ErrorCode::Usage,
-                "3" => ErrorCode::NotFound,
-                "4" => ErrorCode::Degraded,
-                "5" => ErrorCode::Busy,
-                "6" => ErrorCode::Damaged,
-                _ => ErrorCode::Failed,
-            };
-            return Err(Error::new(code, message));
+            return parse_status(&text);
         }
 
         // The pipe is polled once more after the daemon exits, to receive its last message.
-        if let Some(status) = ended {
+        if let Some(status) = exit_status {
             if let Err(error) = crate::fuse::clear_dead(mountpoint) {
                 print_stderr(format_args!("cairn: cannot remove the dead mount: {error}"));
             }
@@ -597,6 +647,6 @@ fn await_ready(
                 log_path.display()
             )));
         }
-        ended = child.try_wait().map_err(failed)?;
+        exit_status = child.try_wait().map_err(failed)?;
     }
 }

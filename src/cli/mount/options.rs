@@ -1,4 +1,8 @@
 //! The `-o` options of a mount. As in mount(8), the last of two conflicting options wins.
+//!
+//! One list mixes options for Cairn, flags for the kernel, and options that only mount(8) or systemd
+//! reads. The last kind is ignored, so that a line of `/etc/fstab` works unchanged. Any unknown
+//! option is an error.
 
 use std::path::PathBuf;
 
@@ -86,18 +90,11 @@ impl Options {
             return Err(usage(format!("the mount option `{word}` has an unclosed quote")));
         }
 
-        let (key, value) =
-            word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
-        if let Some((flag, opposite)) =
-            KERNEL_FLAGS.iter().find(|(on, off)| word == *on || key == *off)
-        {
-            self.kernel.retain(|known| known != flag && known != opposite);
-            if word == *flag {
-                self.kernel.push(word.to_owned());
-            } else if RESTRICTIONS.contains(flag) {
-                // It lifts a restriction that the volume would add.
-                self.kernel.push((*opposite).to_owned());
-            }
+        let (key, value) = match word.split_once('=') {
+            Some((key, value)) => (key, Some(value)),
+            None => (word, None),
+        };
+        if self.set_kernel_flag(word, key) {
             return Ok(());
         }
 
@@ -142,6 +139,25 @@ impl Options {
         }
 
         Ok(())
+    }
+
+    /// Applies `word` if it sets or clears one of the [`KERNEL_FLAGS`], and returns whether it does.
+    /// `key` is its part before any `=`.
+    fn set_kernel_flag(&mut self, word: &str, key: &str) -> bool {
+        let Some((flag, opposite)) =
+            KERNEL_FLAGS.iter().find(|(on, off)| word == *on || key == *off)
+        else {
+            return false;
+        };
+
+        self.kernel.retain(|earlier| earlier != flag && earlier != opposite);
+        if word == *flag {
+            self.kernel.push(word.to_owned());
+        } else if RESTRICTIONS.contains(flag) {
+            // It lifts a restriction that the volume would add.
+            self.kernel.push((*opposite).to_owned());
+        }
+        true
     }
 
     /// Returns the access times that the mount updates, according to `noatime` and `nodiratime`.

@@ -21,7 +21,7 @@ const PACKAGED_PROGRAM: &str = "/usr/bin/cairn";
 const WANTS: &str = "default.target.wants";
 /// The longest instance name with which the unit's name has 255 bytes.
 const MAX_INSTANCE_BYTES: usize = 255 - "cairn-folder@.service".len();
-/// How long `systemctl` may take before the user hears of the wait.
+/// Time that `systemctl` may take before the user hears of the wait.
 const QUIET_WAIT: Duration = Duration::from_secs(10);
 
 fn is_system() -> bool {

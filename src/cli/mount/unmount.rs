@@ -1,4 +1,8 @@
-//! `cairn umount`.
+//! `cairn umount`: ends a mount, and waits until its daemon has exited.
+//!
+//! The daemon is asked to unmount itself, so that it can finish replicating first. If it has died,
+//! its mount is only detached. The command returns once the volume's lock is free, and so the volume
+//! can be mounted again at once.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,9 +25,9 @@ use crate::volume::identity::{Identity, Lock};
 use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::memory::remembered;
 
-/// How long an unmount waits for the daemon to exit.
+/// Time that an unmount waits for the daemon to exit.
 const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
-/// How long it waits for a daemon that is hung.
+/// Time that an unmount waits for a daemon that is hung.
 const HUNG_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The output of `cairn umount`.
@@ -58,10 +62,7 @@ impl UnmountOutcome {
 /// is refused.
 fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf> {
     if let Some(path) = &path {
-        let is_root = |path: &Path| {
-            mount_containing(path)
-                .is_ok_and(|holder| holder.is_some_and(|(_, inner)| inner.is_empty()))
-        };
+        let is_root = |path: &Path| matches!(mount_containing(path), Ok(Some(mounted)) if mounted.path.is_empty());
         if !is_root(path) && !path.canonicalize().is_ok_and(|path| is_root(&path)) {
             if !Identity::exists(path) {
                 return Err(volume_not_found(&format!("{} is not a cairn mount", path.display())));
@@ -99,25 +100,13 @@ pub(crate) fn umount(
         send_within(&dir, &message, HUNG_DEADLINE, &mut |report| bar.show(&report), &mut |_| true);
     bar.clear();
 
-    let outcome = if let Some(response) = response {
-        UnmountOutcome::Unmounted(match response {
-            Ok(response) => decode(response)?,
-            Err(refusal) => {
-                unmount_moved(&dir, mountpoint.as_deref(), &refusal, output).ok_or(refusal)?
-            }
-        })
-    } else {
-        // The daemon is dead: its mount, if any, only needs to be detached.
-        let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &dir));
-        let Some(dead) = dead else {
-            return Err(not_found(format!("the volume {} is not mounted", dir.display())));
-        };
-        crate::fuse::unmount(&dead.mountpoint, true).map_err(failed)?;
-        UnmountOutcome::Detached {
-            mountpoint: dead.mountpoint.display().to_string(),
-            pending: 0,
-            checkpoint: None,
+    let outcome = match response {
+        Some(Ok(response)) => UnmountOutcome::Unmounted(decode(response)?),
+        Some(Err(refusal)) => {
+            let unmounted = unmount_moved(&dir, mountpoint.as_deref(), &refusal, output);
+            UnmountOutcome::Unmounted(unmounted.ok_or(refusal)?)
         }
+        None => detach_dead_mount(&dir)?,
     };
 
     // The daemon may have been one of an earlier release.
@@ -131,6 +120,19 @@ pub(crate) fn umount(
         output.note(note);
     }
     Ok(())
+}
+
+/// Detaches the mount of a volume whose daemon has exited. Fails if there is none.
+fn detach_dead_mount(dir: &Path) -> Result<UnmountOutcome> {
+    let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, dir));
+    let Some(dead) = dead else {
+        return Err(not_found(format!("the volume {} is not mounted", dir.display())));
+    };
+
+    let lazy = true;
+    crate::fuse::unmount(&dead.mountpoint, lazy).map_err(failed)?;
+    let mountpoint = dead.mountpoint.display().to_string();
+    Ok(UnmountOutcome::Detached { mountpoint, pending: 0, checkpoint: None })
 }
 
 /// A daemon of release 95125673 unmounts by the path that it was given, which fails after a rename of
@@ -148,7 +150,8 @@ fn unmount_moved(
     }
 
     let status = Target::of_volume(Some(dir.to_owned())).ok()?.call(&GetStatus {}, output).ok()?;
-    crate::fuse::unmount(mountpoint, false).ok()?;
+    let lazy = false;
+    crate::fuse::unmount(mountpoint, lazy).ok()?;
     Some(Unmounted {
         mountpoint: Some(mountpoint.display().to_string()),
         pending: status.queue.pending,
@@ -159,6 +162,7 @@ fn unmount_moved(
     })
 }
 
+/// Waits until the daemon has released the volume's lock.
 fn await_exit(dir: &Path) -> Result<()> {
     let start = Instant::now();
     let pause = Shutdown::default();
@@ -189,7 +193,8 @@ pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<()> {
         return Err(busy(text));
     }
 
-    crate::fuse::unmount(mountpoint, false).map_err(|error| {
+    let lazy = false;
+    crate::fuse::unmount(mountpoint, lazy).map_err(|error| {
         let mut users = Findings::default();
         for user in uses_below(mountpoint) {
             users.add(user);

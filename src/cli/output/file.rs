@@ -48,9 +48,11 @@ fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-/// How the destination is written.
+/// The kind of a destination, which decides how it is written.
 enum Kind {
+    /// A file that is created or replaced atomically.
     Regular { directory: Directory, name: OsString },
+    /// An open pipe, device or standard output.
     Stream(File),
 }
 
@@ -91,6 +93,58 @@ impl OutputFile {
     }
 }
 
+/// The last component of a path.
+struct Entry {
+    name: OsString,
+    /// `None` if nothing has that name.
+    opened: Option<OpenEntry>,
+}
+
+/// A handle to a directory entry itself, even if it is a link.
+struct OpenEntry {
+    file: File,
+    metadata: fs::Metadata,
+}
+
+impl Entry {
+    /// Opens the last component of `path` in its `directory`. Fails if it cannot name a file. Errors
+    /// name the path as the user `typed` it.
+    fn open(typed: &Path, path: &Path, directory: &Directory) -> Result<Self> {
+        let fail = |error| failure(typed, error);
+        let is_directory =
+            || failed(format!("{} is a directory; give -o a file name", shown(typed)));
+        let name = path.file_name().ok_or_else(is_directory)?.to_owned();
+
+        let mut opened = None;
+        if let Some(descriptor) = if_exists(open_entry(&directory.entry(&name))).map_err(fail)? {
+            let file = File::from(descriptor);
+            let metadata = file.metadata().map_err(fail)?;
+            if metadata.is_dir() {
+                return Err(is_directory());
+            }
+            opened = Some(OpenEntry { file, metadata });
+        }
+
+        if path.as_os_str().as_bytes().ends_with(b"/") {
+            return Err(failed(format!("{} is not a file name", shown(typed))));
+        }
+        Ok(Self { name, opened })
+    }
+}
+
+/// Opens a pipe or a device for writing, unless its `owner` is another user.
+fn open_special_file(path: &Path, entry: &File, owner: u32) -> Result<Kind> {
+    if !is_trusted(owner) {
+        return Err(failed(format!(
+            "{} is a pipe or device of user {owner}; if you mean it, use `-o -` and redirect that",
+            shown(path)
+        )));
+    }
+
+    let stream = File::options().write(true).open(descriptor_path(entry));
+    stream.map(Kind::Stream).map_err(|error| failure(path, error))
+}
+
 /// Follows the links at the end of `path`. Another user's link leads only to a directory of theirs.
 fn resolve(path: &Path) -> Result<Kind> {
     let fail = |error| failure(path, error);
@@ -108,18 +162,7 @@ fn resolve(path: &Path) -> Result<Kind> {
         })?;
         drop(link_directory.take());
 
-        let is_directory =
-            || failed(format!("{} is a directory; give -o a file name", shown(path)));
-        let name = next.file_name().ok_or_else(is_directory)?.to_owned();
-        let entry = if_exists(open_entry(&directory.entry(&name))).map_err(fail)?.map(File::from);
-        let metadata = entry.as_ref().map(File::metadata).transpose().map_err(fail)?;
-        if metadata.as_ref().is_some_and(fs::Metadata::is_dir) {
-            return Err(is_directory());
-        }
-        if next.as_os_str().as_bytes().ends_with(b"/") {
-            return Err(failed(format!("{} is not a file name", shown(path))));
-        }
-
+        let Entry { name, opened } = Entry::open(path, &next, &directory)?;
         let owner = directory.itself().metadata().map_err(fail)?.uid();
         if let Some(other) = link_owners.iter().find(|uid| **uid != owner) {
             return Err(failed(format!(
@@ -129,24 +172,13 @@ fn resolve(path: &Path) -> Result<Kind> {
             )));
         }
 
-        let (entry, metadata) = match (entry, metadata) {
-            (Some(entry), Some(metadata)) if !metadata.is_file() => (entry, metadata),
-            _ => return Ok(Kind::Regular { directory, name }),
+        let Some(OpenEntry { file: entry, metadata }) =
+            opened.filter(|opened| !opened.metadata.is_file())
+        else {
+            return Ok(Kind::Regular { directory, name });
         };
         if !metadata.is_symlink() {
-            if !is_trusted(metadata.uid()) {
-                return Err(failed(format!(
-                    "{} is a pipe or device of user {}; if you mean it, use `-o -` and redirect that",
-                    shown(path),
-                    metadata.uid()
-                )));
-            }
-
-            return File::options()
-                .write(true)
-                .open(descriptor_path(&entry))
-                .map(Kind::Stream)
-                .map_err(fail);
+            return open_special_file(path, &entry, metadata.uid());
         }
 
         // Such a link stands for an open file, as /dev/stdout does, and its text may name none.

@@ -31,14 +31,19 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The latest report that has advanced.
 struct Advance {
     report: ProgressReport,
-    at: Instant,
+    received: Instant,
 }
 
 impl Advance {
+    /// Returns the report's label, without the pace that its sender may have appended.
+    fn label(&self) -> &str {
+        let (label, _pace) = split_pace(&self.report.what);
+        label
+    }
     /// Returns the text to show instead of the rate, if the work has stalled.
     fn stall(&self, now: Instant) -> Option<String> {
-        let idle = now.saturating_duration_since(self.at);
-        let what = split_pace(&self.report.what).0.to_owned();
+        let idle = now.saturating_duration_since(self.received);
+        let what = self.label().to_owned();
         let amount = describe(&ProgressReport { what, ..self.report }, 0, Duration::ZERO);
         (idle >= STALLED_AFTER)
             .then(|| format!("{amount}, no progress for {}", format_duration(idle)))
@@ -69,12 +74,15 @@ struct Phase {
 
 /// The progress display of one operation. It is removed from the terminal when dropped.
 pub(crate) struct Progress {
+    /// The line that is redrawn, or `None` if progress is hidden or does not go to a terminal.
     bar: Option<ProgressBar>,
     /// Time of the next update, or `None` if progress is not shown.
     next_update: Option<Instant>,
     interval: Duration,
     phase: Option<Phase>,
+    /// Shared with the thread that watches for a stall.
     advance: Arc<Mutex<Option<Advance>>>,
+    /// The last `waiting:` message that was printed.
     waits_for: String,
     print: fn(&str),
 }
@@ -144,11 +152,10 @@ impl Progress {
         let phase = self.phase.get_or_insert_with(start);
 
         let mut advance = self.advance.lock();
-        let is_same = |last: &Advance| {
-            last.report.done == report.done && split_pace(&last.report.what).0 == label
-        };
+        let is_same = |last: &Advance| last.report.done == report.done && last.label() == label;
         advance.take_if(|last| !is_same(last));
-        let advance = advance.get_or_insert_with(|| Advance { report: report.clone(), at: now });
+        let advance =
+            advance.get_or_insert_with(|| Advance { report: report.clone(), received: now });
 
         if now < self.next_update? {
             return None;

@@ -16,7 +16,7 @@ use crate::volume::identity::Identity;
 /// mounts.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
-    let (Some(parent), Some(name)) = (absolute.parent(), absolute.file_name()) else {
+    let Some((parent, name)) = absolute.parent().zip(absolute.file_name()) else {
         return Directory::open(&absolute)?.canonical_path();
     };
     let parent = match Directory::open(parent) {
@@ -56,7 +56,7 @@ pub(in crate::cli) fn refuse_planted_links(typed: &Path, dir: &Path, inner: &[u8
 
     let resolved = resolve(&path).map_err(|error| failed(format!("{}: {error}", shown(typed))))?;
     match mount_containing_literal(&resolved) {
-        Some((holder, expected)) if expected == inner && is_same_directory(&holder, dir) => Ok(()),
+        Some(mounted) if mounted.path == inner && is_same_directory(&mounted.volume, dir) => Ok(()),
         _ => Err(failed(format!("{} has changed meanwhile; run this again", shown(typed)))),
     }
 }

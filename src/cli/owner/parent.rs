@@ -1,5 +1,9 @@
 //! Root's side of a command that runs as a volume's owner. It starts the child process, and relays
 //! its input, its output and a request to stop.
+//!
+//! The owner can control the child, so it gets neither root's terminal nor more than a few harmless
+//! variables of root's environment. Its output passes through pipes, and control characters are
+//! replaced before they reach a terminal.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -32,11 +36,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// child's pipes, and never stop writing.
 const LAST_ROUNDS: u32 = 64;
 
-/// Runs the command `words` as the user `owner`, on the volume in `dir`. Returns its exit code.
-pub(super) fn run_as(owner: u32, dir: &Path, words: &[OsString]) -> Result<i32> {
+/// Runs the command `arguments` as the user `owner`, on the volume in `dir`. Returns its exit code.
+pub(super) fn run_as(owner: u32, dir: &Path, arguments: &[OsString]) -> Result<i32> {
     let cannot = |error| failed(format!("cannot run this as {}: {error}", user_name(owner)));
     let terminated = termination_flag()?;
-    let mut child = start(owner, dir, words).map_err(cannot)?;
+    let mut child = start(owner, dir, arguments).map_err(cannot)?;
     let status = relay(&mut child, &terminated).map_err(cannot)?;
 
     // The other codes describe the volume, and have nothing to do with permissions.
@@ -50,12 +54,13 @@ pub(super) fn run_as(owner: u32, dir: &Path, words: &[OsString]) -> Result<i32> 
     Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1))
 }
 
-fn start(owner: u32, dir: &Path, words: &[OsString]) -> io::Result<Child> {
+/// Starts this program again with a clean environment, which tells it to become `owner`.
+fn start(owner: u32, dir: &Path, arguments: &[OsString]) -> io::Result<Child> {
     let mut command = Command::new(program_path()?);
     let working_directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
-    command
-        .arg0("cairn")
-        .args(words.iter().skip(1).map(|word| without_parents(word, &working_directory)));
+    command.arg0("cairn").args(
+        arguments.iter().skip(1).map(|argument| without_parents(argument, &working_directory)),
+    );
 
     command.env_clear().env("PATH", SEARCH_PATH).env(USER_VARIABLE, owner.to_string());
     command.env("CAIRN_VOLUME", std::path::absolute(dir)?);
@@ -72,7 +77,8 @@ fn start(owner: u32, dir: &Path, words: &[OsString]) -> io::Result<Child> {
     }
 
     // Unless the command asks for it, root's input may be the rest of a script.
-    let reads_input = words.iter().any(|word| names_input(word)) && !io::stdin().is_terminal();
+    let reads_input =
+        arguments.iter().any(|argument| names_input(argument)) && !io::stdin().is_terminal();
     command.stdin(if reads_input { Stdio::piped() } else { Stdio::null() });
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     if let Some(mut input) = child.stdin.take() {
@@ -83,14 +89,15 @@ fn start(owner: u32, dir: &Path, words: &[OsString]) -> io::Result<Child> {
     Ok(child)
 }
 
-fn names_input(word: &OsStr) -> bool {
-    word == "-" || word.as_bytes().ends_with(b"/dev/stdin")
+/// Returns whether an argument stands for standard input.
+fn names_input(argument: &OsStr) -> bool {
+    argument == "-" || argument.as_bytes().ends_with(b"/dev/stdin")
 }
 
-/// Resolves a path such as `../file` in `word`, since the user may be unable to enter the working
+/// Resolves a path such as `../file` in `argument`, since the user may be unable to enter the working
 /// directory. The path can be the value of `--option=`.
-fn without_parents(word: &OsStr, working_directory: &Path) -> OsString {
-    let bytes = word.as_bytes();
+fn without_parents(argument: &OsStr, working_directory: &Path) -> OsString {
+    let bytes = argument.as_bytes();
     let value_start = match bytes.iter().position(|byte| *byte == b'=') {
         Some(separator) if bytes.starts_with(b"--") => separator + 1,
         _ => 0,
@@ -99,15 +106,15 @@ fn without_parents(word: &OsStr, working_directory: &Path) -> OsString {
     let path = Path::new(OsStr::from_bytes(value));
     let levels = path.components().take_while(|part| *part == Component::ParentDir).count();
     if levels == 0 {
-        return word.to_owned();
+        return argument.to_owned();
     }
 
     let mut resolved =
         working_directory.ancestors().nth(levels).unwrap_or(Path::new("/")).to_owned();
     resolved.extend(path.components().skip(levels));
-    let mut word = OsStr::from_bytes(option).to_owned();
-    word.push(resolved);
-    word
+    let mut argument = OsStr::from_bytes(option).to_owned();
+    argument.push(resolved);
+    argument
 }
 
 /// One output stream of the child.
@@ -156,6 +163,7 @@ impl TerminalFilter {
     }
 }
 
+/// Copies the child's output until it exits, and sends it SIGTERM once `terminated` is set.
 fn relay(child: &mut Child, terminated: &AtomicBool) -> io::Result<ExitStatus> {
     let stdout = child.stdout.take().map(|pipe| Stream::new(pipe, io::stdout()));
     let stderr = child.stderr.take().map(|pipe| Stream::new(pipe, io::stderr()));
@@ -208,11 +216,11 @@ mod tests {
 
     #[test]
     fn only_leading_parents_are_resolved() {
-        let resolve = |word: &str| without_parents(word.as_ref(), Path::new("/var/admin"));
+        let resolve = |argument: &str| without_parents(argument.as_ref(), Path::new("/var/admin"));
         assert_eq!(resolve("../../srv/a"), "/srv/a");
         assert_eq!(resolve("--to=../../../srv"), "--to=/srv");
-        for word in ["a/../b", "..name", "--exclude=a=../b", "x=../y", ""] {
-            assert_eq!(resolve(word), word);
+        for argument in ["a/../b", "..name", "--exclude=a=../b", "x=../y", ""] {
+            assert_eq!(resolve(argument), argument);
         }
     }
 

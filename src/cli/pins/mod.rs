@@ -12,8 +12,8 @@ use std::time::SystemTime;
 use clap::Subcommand;
 
 use self::select::{
-    PinSelection, RequiredPinSelection, call_in_batches, is_root, parse_selector,
-    resolve_exact_selectors, resolve_scope, resolve_selectors,
+    CidForm, PinSelection, RequiredPinSelection, Scope, Selection, call_in_batches, is_root,
+    parse_selector, resolve_exact_selectors, resolve_scope, resolve_selectors,
 };
 use super::args::target::MountOrVolume;
 use super::client::Target;
@@ -182,13 +182,13 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
             limit,
             after,
         } => {
-            let (target, prefix) = resolve_prefix(target, prefix.as_ref())?;
+            let ListScope { target, prefix } = resolve_prefix(target, prefix.as_ref())?;
             let request = ListPins {
                 state,
                 backend,
                 prefix,
-                min_size: min_size.map(|size| size.0),
-                max_size: max_size.map(|size| size.0),
+                min_size: min_size.map(|ByteSize(bytes)| bytes),
+                max_size: max_size.map(|ByteSize(bytes)| bytes),
                 since_s: newer_than.map(|time| time.seconds),
                 until_s: older_than.map(|time| time.seconds),
                 sort,
@@ -199,38 +199,18 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
         }
         PinVerb::Status { named } => status(named, output)?,
         PinVerb::Verify { named, backend, audit, older_than, wait } => {
-            let (target, selectors) = resolve_selectors(&named.of, named.volume)?;
+            let selection = resolve_selectors(&named.of, named.volume)?;
             let older_s = older_than.map(seconds_since);
             let request = |of| VerifyPins { of, backend: backend.clone(), audit, older_s, wait };
-            let total = call_in_batches(&target, selectors, output, request, |total, batch| {
-                add_verified(total, &batch);
-            })?;
-            output.lines(&total, &text::verified_lines(&total));
-            if !total.waited && total.contents > 0 {
-                output.note(
-                    "verification runs in the background; use --wait to see the result. If an \
-                     unmount interrupts it, run it again with --older-than",
-                );
-            }
+            verify(selection, request, output)?;
         }
-        PinVerb::Map { target: MountOrVolume { mountpoint, volume } } => {
-            let (target, path) = resolve_scope(mountpoint, volume)?;
-            let map = target.call(&MapPins { path: path.unwrap_or_default() }, output)?;
-            output.lines(&map, &text::map_lines(&map));
-            if map.rows.is_empty() {
-                output.note(&format!("there are no files below {}", map.path));
-            }
-        }
+        PinVerb::Map { target } => map(target, output)?,
         PinVerb::Replicate { named, to, wait } => {
-            let (target, selectors) = resolve_selectors(&named.of, named.volume)?;
-            let request = |of| ReplicatePins { of, to: to.clone(), wait };
-            let total = call_in_batches(&target, selectors, output, request, |total, batch| {
-                add_replicated(total, &batch);
-            })?;
-            output.lines(&total, &[text::replicated_line(&total)]);
+            let selection = resolve_selectors(&named.of, named.volume)?;
+            replicate(selection, |of| ReplicatePins { of, to: to.clone(), wait }, output)?;
         }
         PinVerb::Unpin { named, files, dry_run } => {
-            let (target, selectors) = resolve_exact_selectors(named)?;
+            let Selection { target, selectors } = resolve_exact_selectors(named)?;
             let request = |of| Unpin { of, files, dry_run };
             let total = call_in_batches(&target, selectors, output, request, add_unpinned)?;
             output.lines(&total, &text::unpinned_lines(&total));
@@ -243,22 +223,76 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
     Ok(())
 }
 
+/// Verifies the selected pins. `request` builds the request for one batch.
+fn verify(
+    selection: Selection,
+    request: impl Fn(Vec<What>) -> VerifyPins,
+    output: &Output,
+) -> Result<()> {
+    let Selection { target, selectors } = selection;
+    let merge = |total: &mut PinsVerified, batch: PinsVerified| add_verified(total, &batch);
+    let total = call_in_batches(&target, selectors, output, request, merge)?;
+
+    output.lines(&total, &text::verified_lines(&total));
+    if !total.waited && total.contents > 0 {
+        output.note(
+            "verification runs in the background; use --wait to see the result. If an unmount \
+             interrupts it, run it again with --older-than",
+        );
+    }
+    Ok(())
+}
+
+/// Replicates the selected pins. `request` builds the request for one batch.
+fn replicate(
+    selection: Selection,
+    request: impl Fn(Vec<What>) -> ReplicatePins,
+    output: &Output,
+) -> Result<()> {
+    let Selection { target, selectors } = selection;
+    let merge = |total: &mut PinsReplicated, batch: PinsReplicated| add_replicated(total, &batch);
+    let total = call_in_batches(&target, selectors, output, request, merge)?;
+    output.lines(&total, &[text::replicated_line(&total)]);
+    Ok(())
+}
+
+fn map(named: MountOrVolume, output: &Output) -> Result<()> {
+    let Scope { target, path } = resolve_scope(named.mountpoint, named.volume)?;
+    let map = target.call(&MapPins { path: path.unwrap_or_default() }, output)?;
+    output.lines(&map, &text::map_lines(&map));
+    if map.rows.is_empty() {
+        output.note(&format!("there are no files below {}", map.path));
+    }
+    Ok(())
+}
+
+/// The volume whose pins are listed, and the path or CID prefix that restricts them.
+struct ListScope {
+    target: Target,
+    prefix: Option<What>,
+}
+
 /// Returns the volume to list and the prefix. A path below a mount's root acts as the prefix.
 fn resolve_prefix(
     MountOrVolume { mountpoint, volume }: MountOrVolume,
     prefix: Option<&OsString>,
-) -> Result<(Target, Option<What>)> {
+) -> Result<ListScope> {
     let Some(prefix) = prefix else {
-        let (target, path) = resolve_scope(mountpoint, volume)?;
-        return Ok((target, path.map(What::Path)));
+        let Scope { target, path } = resolve_scope(mountpoint, volume)?;
+        return Ok(ListScope { target, prefix: path.map(What::Path) });
     };
-    let (holder, prefix) = parse_selector(prefix, volume.as_ref(), true)?;
-    let target = holder.map_or_else(|| Target::of_volume_or_path(mountpoint, volume), Ok)?;
-    Ok((target, Some(prefix)))
+
+    let parsed = parse_selector(prefix, volume.as_ref(), CidForm::WholeOrPrefix)?;
+    let target = match parsed.target {
+        Some(target) => target,
+        None => Target::of_volume_or_path(mountpoint, volume)?,
+    };
+    Ok(ListScope { target, prefix: Some(parsed.selector) })
 }
 
 fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
-    if let (Some(min), Some(max)) = (request.min_size, request.max_size)
+    if let Some(min) = request.min_size
+        && let Some(max) = request.max_size
         && min > max
     {
         let min = ByteSize(min);
@@ -281,7 +315,7 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
 }
 
 fn status(selection: PinSelection, output: &Output) -> Result<()> {
-    let (target, mut selectors) = resolve_selectors(&selection.of, selection.volume)?;
+    let Selection { target, mut selectors } = resolve_selectors(&selection.of, selection.volume)?;
     // A mount alone asks for the volume's totals; after other selectors it only names the volume.
     selectors.retain(|selector| !is_root(selector));
     let merge = |total: &mut PinStatus, batch: PinStatus| {
@@ -307,9 +341,9 @@ fn add_unpinned(total: &mut PinsUnpinned, batch: PinsUnpinned) {
     total.bytes += batch.bytes;
     total.files_kept += batch.files_kept;
     for released in batch.released {
-        if let Some(known) = total.released.iter_mut().find(|known| known.id == released.id) {
-            known.copies += released.copies;
-            known.bytes += released.bytes;
+        if let Some(sum) = total.released.iter_mut().find(|sum| sum.id == released.id) {
+            sum.copies += released.copies;
+            sum.bytes += released.bytes;
         } else {
             total.released.push(released);
         }

@@ -1,10 +1,14 @@
 //! Resolves the paths and CIDs on a command line, and sends them in requests of bounded size.
+//!
+//! A selector is a path in a mount or a CID. The paths also decide which volume receives the
+//! request, so they must all be in one. A long selection is split into batches, whose responses
+//! the caller merges.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::cli::client::{Target, mount_containing};
+use crate::cli::client::{Target, TargetPath, mount_containing};
 use crate::cli::output::Output;
 use crate::protocol::operations::pins::What;
 use crate::protocol::request::Request;
@@ -35,15 +39,44 @@ pub(crate) struct RequiredPinSelection {
     pub volume: Option<PathBuf>,
 }
 
-/// Resolves an optional path to its volume and to the part of that volume which it selects, where
-/// `None` is all of it.
-pub(crate) fn resolve_scope(
-    path: Option<PathBuf>,
-    volume: Option<PathBuf>,
-) -> Result<(Target, Option<Vec<u8>>)> {
-    let Some(path) = path else { return Ok((Target::of_volume(volume)?, None)) };
-    let (target, inner) = resolve_path(&path, volume)?;
-    Ok((target, Some(inner).filter(|inner| !inner.is_empty())))
+/// A volume, or one subtree of it.
+pub(crate) struct Scope {
+    pub target: Target,
+    /// The subtree's path relative to the volume root, or `None` for the whole volume.
+    pub path: Option<Vec<u8>>,
+}
+
+impl Scope {
+    pub fn whole_volume(target: Target) -> Self {
+        Self { target, path: None }
+    }
+}
+
+/// The selectors of a command line, and the volume that they refer to.
+pub(crate) struct Selection {
+    pub target: Target,
+    pub selectors: Vec<What>,
+}
+
+/// One parsed path or CID.
+pub(super) struct ParsedSelector {
+    /// The volume that the selector identifies by itself, as a path in a mount does.
+    pub target: Option<Target>,
+    pub selector: What,
+}
+
+/// The forms of a CID that [`parse_selector`] accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CidForm {
+    Whole,
+    WholeOrPrefix,
+}
+
+/// Resolves an optional path to the part of a volume that it selects.
+pub(crate) fn resolve_scope(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<Scope> {
+    let Some(path) = path else { return Ok(Scope::whole_volume(Target::of_volume(volume)?)) };
+    let TargetPath { target, path } = resolve_path(&path, volume)?;
+    Ok(Scope { target, path: Some(path).filter(|path| !path.is_empty()) })
 }
 
 /// Returns whether `path` is a volume directory, as opposed to a path in a mount.
@@ -52,37 +85,37 @@ pub(crate) fn is_volume_directory(path: &Path) -> bool {
 }
 
 /// Resolves a path to its volume and the path within it. A volume directory stands for the root.
-fn resolve_path(path: &Path, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>)> {
+fn resolve_path(path: &Path, volume: Option<PathBuf>) -> Result<TargetPath> {
     if is_volume_directory(path) {
-        return Ok((Target::of_volume_or_path(Some(path.to_owned()), volume)?, Vec::new()));
+        return Ok(TargetPath::root(Target::of_volume_or_path(Some(path.to_owned()), volume)?));
     }
     Target::of_path_in(path, volume)
 }
 
-/// Parses a selector as a path or a CID, and returns the volume that a path identifies. An existing
-/// path takes precedence over a CID. With `volume`, `./PATH` is relative to the volume root; with
-/// `allow_prefix`, a CID prefix is accepted.
+/// Parses a selector as a path or a CID. An existing path takes precedence over a CID. With
+/// `volume`, `./PATH` is relative to the volume root.
 pub(super) fn parse_selector(
     text: &OsString,
     volume: Option<&PathBuf>,
-    allow_prefix: bool,
-) -> Result<(Option<Target>, What)> {
+    cid_form: CidForm,
+) -> Result<ParsedSelector> {
     let path = Path::new(text);
     if volume.is_some()
         && let Ok(inner) = path.strip_prefix("./")
     {
-        return Ok((None, What::Path(inner.as_os_str().as_bytes().to_vec())));
+        let selector = What::Path(inner.as_os_str().as_bytes().to_vec());
+        return Ok(ParsedSelector { target: None, selector });
     }
 
     if let Some(cid) = text.to_str()
-        && (is_cid_reference(cid) || allow_prefix && !cid.contains('/'))
+        && (is_cid_reference(cid) || cid_form == CidForm::WholeOrPrefix && !cid.contains('/'))
         && path.symlink_metadata().is_err()
     {
-        return Ok((None, What::Cid(cid.to_owned())));
+        return Ok(ParsedSelector { target: None, selector: What::Cid(cid.to_owned()) });
     }
 
-    let (target, inner) = resolve_path(path, volume.cloned())?;
-    Ok((Some(target), What::Path(inner)))
+    let TargetPath { target, path } = resolve_path(path, volume.cloned())?;
+    Ok(ParsedSelector { target: Some(target), selector: What::Path(path) })
 }
 
 /// Returns whether `selector` is the root of the volume.
@@ -92,21 +125,22 @@ pub(crate) fn is_root(selector: &What) -> bool {
 
 /// Parses selectors and returns them with their volume. Fails if they span several volumes.
 pub(crate) fn resolve_selectors(
-    words: &[OsString],
+    arguments: &[OsString],
     volume: Option<PathBuf>,
-) -> Result<(Target, Vec<What>)> {
-    let (words, volume) = match words {
+) -> Result<Selection> {
+    let (arguments, volume) = match arguments {
         [before @ .., last] if !before.is_empty() && is_volume_directory(last.as_ref()) => {
             let target = Target::of_volume_or_path(Some(last.into()), volume)?;
             (before, Some(target.volume().to_owned()))
         }
-        _ => (words, volume),
+        _ => (arguments, volume),
     };
 
     let mut holder: Option<Target> = None;
-    let mut selectors = Vec::with_capacity(words.len());
-    for text in words {
-        let (target, selector) = parse_selector(text, volume.as_ref(), false)?;
+    let mut selectors = Vec::with_capacity(arguments.len());
+    for text in arguments {
+        let ParsedSelector { target, selector } =
+            parse_selector(text, volume.as_ref(), CidForm::Whole)?;
         if let Some(target) = target {
             if holder.as_ref().is_some_and(|holder| holder.volume() != target.volume()) {
                 return Err(usage("the paths are in different volumes; name one volume at a time"));
@@ -129,22 +163,20 @@ pub(crate) fn resolve_selectors(
         Some(target) => target,
         None => Target::of_volume(volume)?,
     };
-    Ok((target, selectors))
+    Ok(Selection { target, selectors })
 }
 
 /// Like [`resolve_selectors`], for a verb that reduces protection. A mount among other paths is
 /// refused, because it may be meant to name the volume and would select every file.
-pub(crate) fn resolve_exact_selectors(
-    selection: RequiredPinSelection,
-) -> Result<(Target, Vec<What>)> {
-    let (target, selectors) = resolve_selectors(&selection.of, selection.volume)?;
+pub(crate) fn resolve_exact_selectors(selection: RequiredPinSelection) -> Result<Selection> {
+    let Selection { target, selectors } = resolve_selectors(&selection.of, selection.volume)?;
     if selectors.iter().any(is_root) && !selectors.iter().all(is_root) {
         return Err(usage(
             "the mountpoint selects every file, not only the other paths; leave it out, or name \
              it alone",
         ));
     }
-    Ok((target, selectors))
+    Ok(Selection { target, selectors })
 }
 
 /// Splits selectors into batches of about [`MAX_REQUEST_BYTES`]. Returns at least one batch.

@@ -1,4 +1,8 @@
 //! Formats the responses of `cairn pin` as tables and sentences.
+//!
+//! Users think in files, so a pin is shown by one of its paths, with its CID beside it. Where
+//! identical files share a pin, the text says how many there are. Each function returns the lines
+//! of one subcommand and prints nothing itself.
 
 use crate::cli::backend::table::totals_lines as backend_totals_lines;
 use crate::cli::queue::eta;
@@ -51,12 +55,12 @@ fn locations(replicas: &[Copy]) -> String {
         Some(if is_verified { id.clone() } else { format!("{id}:{}", copy.state) })
     });
 
-    let mut words: Vec<String> = located.collect();
-    let unplaced = replicas.len() - words.len();
+    let mut labels: Vec<String> = located.collect();
+    let unplaced = replicas.len() - labels.len();
     if unplaced > 0 {
-        words.push(format!("({unplaced} blocked)"));
+        labels.push(format!("({unplaced} blocked)"));
     }
-    words.join(" ")
+    labels.join(" ")
 }
 
 pub(super) fn list_lines(pins: &[ListedPin]) -> Vec<String> {
@@ -104,16 +108,7 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
         format!("Size:      {}", ByteSize(pin.size)),
     ];
     if pin.files > 1 {
-        let others: Vec<&str> =
-            pin.paths.iter().filter(|other| *other != name).map(String::as_str).collect();
-        let list = if others.is_empty() {
-            "; `cairn pin status CID` lists them".to_owned()
-        } else {
-            let is_partial = (others.len() as u64) < pin.files - 1;
-            format!("{} {}", if is_partial { ", including" } else { ":" }, others.join(", "))
-        };
-        let count = counted(pin.files - 1, "other file", "other files");
-        lines.push(format!("Identical: {count}{list}"));
+        lines.push(identical_files_line(name, pin));
     }
 
     if !pin.missing.is_empty() && pin.have < pin.target {
@@ -135,12 +130,27 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
     lines
 }
 
+/// Describes the files other than `name` that share a pin. There must be at least one.
+fn identical_files_line(name: &str, pin: &PinDetails) -> String {
+    let others: Vec<&str> =
+        pin.paths.iter().map(String::as_str).filter(|other| *other != name).collect();
+    let list = if others.is_empty() {
+        "; `cairn pin status CID` lists them".to_owned()
+    } else {
+        let is_partial = (others.len() as u64) < pin.files - 1;
+        format!("{} {}", if is_partial { ", including" } else { ":" }, others.join(", "))
+    };
+
+    let count = counted(pin.files - 1, "other file", "other files");
+    format!("Identical: {count}{list}")
+}
+
 fn directory_lines(path: &str, totals: &DirectoryTotals) -> Vec<String> {
     if totals.files == 0 {
         return vec![format!("{path} has no files with data, so there is nothing to replicate.")];
     }
 
-    let by_state = nonzero(&[
+    let by_state = join_nonzero(&[
         (totals.below_min, "below minimum"),
         (totals.below_target, "below target"),
         (totals.at_target, "at target"),
@@ -183,7 +193,7 @@ fn replica_lines(replicas: &[Copy], problem: &str) -> Vec<String> {
 }
 
 /// Joins the counts that are not zero: `3 verified, 1 stale`.
-fn nonzero(counts: &[(u64, &str)]) -> String {
+fn join_nonzero(counts: &[(u64, &str)]) -> String {
     let shown = counts.iter().filter(|(count, _)| *count > 0);
     let shown: Vec<String> =
         shown.map(|(count, label)| format!("{} {label}", grouped(*count))).collect();
@@ -195,24 +205,27 @@ pub(super) fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTota
         return vec!["There are no pins yet: every file with data gets one.".into()];
     }
 
-    let by_state = nonzero(&[
+    let by_state = join_nonzero(&[
         (pins.at_target, "at target"),
         (pins.below_target, "below target"),
         (pins.below_min, "below minimum"),
         (pins.over_max, "above maximum"),
     ]);
 
-    let replicas = nonzero(&[
+    let replicas = join_nonzero(&[
         (copies.verified, "verified"),
         (copies.claimed, "awaiting verification"),
         (copies.stale, "stale"),
         (copies.draining, "draining"),
     ]);
 
-    let damage = nonzero(&[(pins.corrupt, "with a corrupt copy"), (pins.lost, "with a lost copy")]);
+    let damage =
+        join_nonzero(&[(pins.corrupt, "with a corrupt copy"), (pins.lost, "with a lost copy")]);
     let waiting = match queue.pending {
         0 => "empty".to_owned(),
-        pending => nonzero(&[(pending, "pending"), (queue.failed, "failed on the last attempt")]),
+        pending => {
+            join_nonzero(&[(pending, "pending"), (queue.failed, "failed on the last attempt")])
+        }
     };
 
     let mut lines = vec![
@@ -253,7 +266,7 @@ pub(super) fn verified_lines(total: &PinsVerified) -> Vec<String> {
         }
         (_, true) => {
             let read = copies(total.verified + total.audited + total.repaired);
-            let results = nonzero(&[
+            let results = join_nonzero(&[
                 (total.verified, "intact"),
                 (total.audited, "passed the audit"),
                 (total.repaired, "bad and repaired"),

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::save::TableFile;
 use crate::cli::args::time::check_time_zone;
-use crate::cli::client::{Target, from_root};
+use crate::cli::client::{Target, TargetPath, from_root};
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::Output;
 use crate::cli::output::file::private_temporary_directory;
@@ -117,9 +117,7 @@ pub(in crate::cli) fn inventory(request: &Inventory, output: &Output) -> Result<
         return request.save_from_backend(from, output);
     }
 
-    let (target, path) = match &request.path {
-        Some(path) => Target::of_path_in(path, request.volume.clone())?,
-        None => (Target::of_volume(request.volume.clone())?, Vec::new()),
-    };
+    let TargetPath { target, path } =
+        Target::of_path_or_root(request.path.as_deref(), request.volume.clone())?;
     request.save(&target, path, TableFile::open(&request.output)?, output)
 }

@@ -1,4 +1,8 @@
 //! `cairn status`, and its exit code for monitoring.
+//!
+//! The text output is a column of labelled fields, most urgent first: the verdict, then alarms and
+//! warnings, then counters and the backends. By default it shortens each list and omits what the
+//! verdict has already said. `--verbose` shows everything.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -7,7 +11,7 @@ use std::time::Duration;
 use super::folders::{has_folders, status_of_all};
 use super::query::{check_code, query, state_label};
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::backend::table::{encryption_label, print_table};
+use crate::cli::backend::table::{encryption_label, encryption_state, print_table};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
@@ -66,8 +70,10 @@ pub(crate) fn status(
 /// The text form of a status: the verdict, what needs attention, counters, and backends.
 struct Report<'a> {
     status: &'a VolumeStatus,
+    /// The volume directory, which suggested commands name.
     dir: &'a Path,
     verbose: bool,
+    /// Whether long fields are broken into rows, as they are on a terminal.
     wraps: bool,
 }
 
@@ -92,7 +98,8 @@ impl Report<'_> {
         self.safety().into_iter().flat_map(|safety| &safety.unplugged).map(|disk| disk.id.as_str())
     }
 
-    fn field(&self, label: &str, text: &str) {
+    /// Prints `text` beside its label.
+    fn print_field(&self, label: &str, text: &str) {
         let text = printable_once(&name_volume(text, self.dir));
         let rows = if self.wraps { wrap(&text, WRAP_WIDTH - LABEL_WIDTH) } else { vec![text] };
         for (number, row) in rows.iter().enumerate() {
@@ -101,14 +108,17 @@ impl Report<'_> {
     }
 
     /// Prints the first items of a list, or all of them with `--verbose`.
-    fn list(&self, label: &str, items: impl Iterator<Item = String>) {
+    fn print_list(&self, label: &str, items: impl Iterator<Item = String>) {
         let items: Vec<String> = items.collect();
         let shown = if self.verbose { items.len() } else { MAX_ITEMS.min(items.len()) };
         for (number, item) in (1..).zip(&items[..shown]) {
             if number == shown && shown < items.len() {
-                self.field(label, &format!("{item} (+{} more: --verbose)", items.len() - shown));
+                self.print_field(
+                    label,
+                    &format!("{item} (+{} more: --verbose)", items.len() - shown),
+                );
             } else {
-                self.field(label, item);
+                self.print_field(label, item);
             }
         }
     }
@@ -127,20 +137,20 @@ impl Report<'_> {
         };
 
         let state = if self.verbose { status.state.as_str() } else { state_label(status) };
-        self.field("state", &format!("{state}{names}"));
-        self.field("", &status.summary);
+        self.print_field("state", &format!("{state}{names}"));
+        self.print_field("", &status.summary);
         let others = conditions().filter(|condition| !status.summary.contains(&condition.detail));
-        self.list("", others.map(|condition| condition.detail.clone()));
+        self.print_list("", others.map(|condition| condition.detail.clone()));
         if let Some(next_step) = &status.next_step {
-            self.field("next step", next_step);
+            self.print_field("next step", next_step);
         }
     }
 
     fn print_problems(&self) {
         let status = self.status;
-        self.list("ALARM", status.alarms.iter().map(|alarm| self.describe_alarm(alarm)));
+        self.print_list("ALARM", status.alarms.iter().map(|alarm| self.describe_alarm(alarm)));
         let conflicts = self.safety().into_iter().flat_map(|safety| &safety.conflicts);
-        self.list("CONFLICT", conflicts.map(conflict::describe));
+        self.print_list("CONFLICT", conflicts.map(conflict::describe));
 
         let undefined = status.undefined_policies.iter().map(|name| {
             format!(
@@ -159,8 +169,11 @@ impl Report<'_> {
             )
         });
         let warnings = self.safety().into_iter().flat_map(|safety| &safety.warnings).cloned();
-        self.list("warning", undefined.chain(warnings).chain(domains));
-        self.list("note", self.safety().into_iter().flat_map(|safety| &safety.notes).cloned());
+        self.print_list("warning", undefined.chain(warnings).chain(domains));
+        self.print_list(
+            "note",
+            self.safety().into_iter().flat_map(|safety| &safety.notes).cloned(),
+        );
     }
 
     /// Without `--verbose`, leaves out the advice and whatever the verdict has said already.
@@ -202,8 +215,8 @@ impl Report<'_> {
 
         let backup = last_backup.as_ref().map(|record| describe(record, "to"));
         let drill = last_drill.as_ref().map(|record| describe(record, "from"));
-        self.field("last backup", backup.as_deref().unwrap_or("none"));
-        self.field("last drill", drill.as_deref().unwrap_or("none"));
+        self.print_field("last backup", backup.as_deref().unwrap_or("none"));
+        self.print_field("last drill", drill.as_deref().unwrap_or("none"));
     }
 
     /// Prints the oldest of the backends' last successful checks.
@@ -220,7 +233,7 @@ impl Report<'_> {
             (None, ids) if self.verbose && !ids.is_empty() => "not checked yet".to_owned(),
             (None, _) => return,
         };
-        self.field("recovery", &text);
+        self.print_field("recovery", &text);
     }
 
     /// Without `--verbose`, leaves out the backends that have the present state.
@@ -235,7 +248,7 @@ impl Report<'_> {
                 if self.status.backends.iter().any(is_down) { ", when it is back," } else { "" };
             Some(format!("{}{remark} {}", backend.id, backend.whole.as_ref()?))
         };
-        self.list("whole", shown.filter_map(describe));
+        self.print_list("whole", shown.filter_map(describe));
     }
 
     /// Prints how many files lack copies. With `--verbose`, prints the counts of the pins instead.
@@ -257,7 +270,7 @@ impl Report<'_> {
             ];
             let counts = counts.map(|(count, name)| format!("{} {name}", grouped(count)));
             let total = counted(pins.total, "distinct file", "distinct files");
-            return self.field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
+            return self.print_field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
         }
 
         let wanted = format!("{wanted_places} wanted of each file");
@@ -267,29 +280,29 @@ impl Report<'_> {
                 format!("{} fewer", counted(count, "distinct file has", "distinct files have"))
             }
         };
-        self.field("copies", &format!("{wanted}; {lacking}{remark}"));
+        self.print_field("copies", &format!("{wanted}; {lacking}{remark}"));
     }
 
     fn print_counters(&self) {
         let VolumeStatus { files, bytes, policy, .. } = self.status;
-        self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
+        self.print_field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
         if self.verbose {
-            self.field("policy", policy);
+            self.print_field("policy", policy);
         }
 
         self.print_backups();
         self.print_recovery_check();
         self.print_whole_states();
         let holds = self.safety().into_iter().flat_map(|safety| &safety.holds);
-        self.list("held", holds.map(ToString::to_string));
+        self.print_list("held", holds.map(ToString::to_string));
 
         let locks = self.safety().into_iter().flat_map(|safety| &safety.locks);
-        self.list(
+        self.print_list(
             "locked",
             locks.map(|lock| format!("until {}: {}", local_time(&lock.until), lock.name)),
         );
         if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
-            return self.field("following", &following.to_string());
+            return self.print_field("following", &following.to_string());
         }
         self.print_copies();
         self.print_pending_work();
@@ -317,18 +330,21 @@ impl Report<'_> {
         if !queue.automatic {
             parts.push("manual healing (`cairn heal`)".to_owned());
         }
-        self.field("queue", &parts.join("; "));
+        self.print_field("queue", &parts.join("; "));
 
         if let Some(safety) = self.safety() {
             if safety.unreplicated.files > 0 {
-                self.field("open files", &safety.unreplicated.to_string());
+                self.print_field("open files", &safety.unreplicated.to_string());
             }
             if safety.lag_ms >= MIN_SHOWN_LAG_MS {
-                self.field("lag", &format!("replication is {} behind", lag_text(safety.lag_ms)));
+                self.print_field(
+                    "lag",
+                    &format!("replication is {} behind", lag_text(safety.lag_ms)),
+                );
             }
             if safety.journal_files > 0 {
                 let files = counted(safety.journal_files, "file", "files");
-                self.field("journal", &format!("holds changes to {files}"));
+                self.print_field("journal", &format!("holds changes to {files}"));
             }
         }
 
@@ -338,7 +354,7 @@ impl Report<'_> {
             let left = grouped(job.left);
             format!("{}: {moved} ({bytes}) moved, {left} left", job.what)
         });
-        self.list("moving", moves);
+        self.print_list("moving", moves);
     }
 
     /// Prints a table of the backends. If it is cut short, those with problems are kept.
@@ -348,7 +364,7 @@ impl Report<'_> {
             let excess =
                 cache.above_budget.as_ref().map(|reason| format!("; {reason}; writes continue"));
             let limit = ByteSize(cache.budget_bytes);
-            self.field("cache", &format!("limit {limit}{}", excess.unwrap_or_default()));
+            self.print_field("cache", &format!("limit {limit}{}", excess.unwrap_or_default()));
         }
 
         let omitted = backends.len().saturating_sub(MAX_BACKENDS);
@@ -358,7 +374,7 @@ impl Report<'_> {
         }
 
         let is_any_encrypted =
-            self.status.backends.iter().any(|backend| backend.privacy().0.is_some());
+            self.status.backends.iter().any(|backend| encryption_state(backend).is_some());
         let mut headers = vec!["BACKEND", "STATE", "COPIES", "USED", "RESTORES ALONE"];
         headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
 
@@ -367,7 +383,7 @@ impl Report<'_> {
             let mut coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
             let mut row = vec![
                 printable(&backend.id),
-                state_of(backend, self.unplugged().any(|id| id == backend.id)),
+                describe_state(backend, self.unplugged().any(|id| id == backend.id)),
                 grouped(backend.copies),
                 ByteSize(backend.used_bytes).to_string(),
                 or_dash(coverage.find(|entry| entry.id == backend.id)),
@@ -398,7 +414,7 @@ impl Report<'_> {
 
     fn print_details(&self) {
         let VolumeStatus { volume, checkpoint, memory, capacity, backends, .. } = self.status;
-        self.field("volume", &format!("{} ({volume})", self.dir.display()));
+        self.print_field("volume", &format!("{} ({volume})", self.dir.display()));
         let text = format!(
             "{} ({} old, {}) {}",
             checkpoint.sequence,
@@ -406,8 +422,8 @@ impl Report<'_> {
             counted(checkpoint.copies, "copy", "copies"),
             or_dash(checkpoint.cid.as_ref())
         );
-        self.field("checkpoint", &text);
-        self.list("", checkpoint.refused.iter().cloned());
+        self.print_field("checkpoint", &text);
+        self.print_list("", checkpoint.refused.iter().cloned());
 
         let text = format!(
             "{} of {}, peak {}",
@@ -415,12 +431,18 @@ impl Report<'_> {
             ByteSize(memory.budget_bytes),
             ByteSize(memory.most_resident_bytes),
         );
-        self.field("memory", &text);
+        self.print_field("memory", &text);
 
         let ceiling = capacity.cost_ceiling.as_deref().unwrap_or("none");
-        self.field("cost", &format!("{} per month, ceiling {ceiling}", capacity.cost_per_month));
+        self.print_field(
+            "cost",
+            &format!("{} per month, ceiling {ceiling}", capacity.cost_per_month),
+        );
         let coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
-        self.list("restores", coverage.map(|backend| format!("{} alone: {backend}", backend.id)));
+        self.print_list(
+            "restores",
+            coverage.map(|backend| format!("{} alone: {backend}", backend.id)),
+        );
         line("");
         print_table(backends);
         self.explain_local_usage();
@@ -428,7 +450,7 @@ impl Report<'_> {
 }
 
 /// Returns a backend's health, followed by the modes that restrict it.
-fn state_of(backend: &Location, is_unplugged: bool) -> String {
+fn describe_state(backend: &Location, is_unplugged: bool) -> String {
     let health = match backend.state {
         BackendState::Up => "up",
         BackendState::Degraded => "degraded",

@@ -1,4 +1,7 @@
 //! `cairn events` and `cairn hooks`: read the event log and test alert hooks.
+//!
+//! `cairn events` converts its filters to an [`EventQuery`] and prints one event per line. A page
+//! can be read from an unmounted volume, whereas `--follow` streams from the daemon.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -6,7 +9,7 @@ use std::time::SystemTime;
 use clap::{Args, Subcommand};
 
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::metadata::{EventKind, EventQuery, Severity};
@@ -28,17 +31,15 @@ pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp> {
         .map_err(|reason| usage(format!("--{flag} {reason}")))
 }
 
-/// Returns the volume, and the subject that selects the events of `path`. If a volume is named,
-/// the path may start at its root.
-fn locate(path: &Path, named: MountOrVolume) -> Result<(Target, String)> {
+/// Resolves `--path`. If a volume is named, the path may start at its root.
+fn locate(path: &Path, named: MountOrVolume) -> Result<TargetPath> {
     let volume = match named {
         MountOrVolume { mountpoint: None, volume: None } => None,
         MountOrVolume { mountpoint, volume } => {
             Some(Target::of_volume_or_path(mountpoint, volume)?.volume().to_owned())
         }
     };
-    let (target, path) = Target::of_path_in(path, volume)?;
-    Ok((target, format!("/{}", String::from_utf8_lossy(&path))))
+    Target::of_path_in(path, volume)
 }
 
 /// Runs `cairn events`.
@@ -51,21 +52,22 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
         kinds,
         severity,
         backend,
-        subject,
+        mut subject,
         path,
         limit,
         after,
     } = arguments;
 
     let names_file = target.mountpoint.as_ref().is_some_and(|path| path.is_file());
-    let (target, subject) = if let Some(path) = path {
-        let (target, subject) = locate(&path, target)?;
-        (target, Some(subject))
+    let target = if let Some(path) = path {
+        let TargetPath { target, path } = locate(&path, target)?;
+        subject = Some(format!("/{}", String::from_utf8_lossy(&path)));
+        target
     } else {
         if names_file {
             output.note("showing the whole volume; --path FILE shows the events of one file");
         }
-        (Target::of_volume_or_path(target.mountpoint, target.volume)?, subject)
+        Target::of_volume_or_path(target.mountpoint, target.volume)?
     };
 
     let kinds = kinds.iter().map(|kind| keyword(kind)).collect();
@@ -247,7 +249,7 @@ fn print_event(output: &Output, event: &Event, backend_width: usize) {
         event.severity.as_str(),
         printable(&event.kind),
         or_dash(event.backend.as_ref()),
-        clipped(&printable_once(&describe(event))),
+        truncate_detail(&printable_once(&describe(event))),
     ));
 }
 
@@ -270,7 +272,7 @@ fn describe(event: &Event) -> String {
 }
 
 /// Truncates a long event detail. `--json` prints it in full.
-fn clipped(text: &str) -> String {
+fn truncate_detail(text: &str) -> String {
     const MAX_CHARS: usize = 300;
     match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}... (--json shows all)", &text[..end]),

@@ -30,7 +30,7 @@ struct Row {
     bytes: Option<u64>,
     #[serde(skip)]
     label: &'static str,
-    /// How `--check` fails.
+    /// The error code with which `--check` fails.
     #[serde(skip)]
     code: Option<ErrorCode>,
 }

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 use crate::cli::table::Table;
 use crate::metadata::{PinState, VerifyMethod};
@@ -15,7 +15,7 @@ use crate::types::{ByteSize, Suggestion, counted, printable};
 use crate::volume::file_names::printable_once;
 
 pub(crate) fn info(path: &Path, volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let (target, path) = Target::of_path_in(path, volume)?;
+    let TargetPath { target, path } = Target::of_path_in(path, volume)?;
     let from_root = Path::new("/").join(OsStr::from_bytes(&path));
     let info = target.call(&GetInfo { path }, output)?;
     output.lines(&info, &describe(&info, &from_root, target.volume()));

@@ -1,5 +1,7 @@
 //! `cairn cluster`: shows the nodes of a cluster, hands over its leadership and removes nodes.
-//! `certs` has a module of its own.
+//!
+//! A cluster is a set of mounts of one volume that elect a single writer through etcd. Each
+//! subcommand is a request to the local node. `certs` has a module of its own.
 
 use clap::Subcommand;
 
@@ -75,7 +77,7 @@ pub(crate) enum ClusterVerb {
     },
 }
 
-fn open(target: MountOrVolume) -> Result<Target> {
+fn select_volume(target: MountOrVolume) -> Result<Target> {
     Target::of_volume_or_path(target.mountpoint, target.volume)
 }
 
@@ -83,48 +85,57 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
     match verb {
         ClusterVerb::Certs(request) => super::certs::certs(&request, output),
         ClusterVerb::Status { target, check } => {
-            let status = open(target)?.call(&GetCluster {}, output)?.ok_or_else(|| {
-                usage(
-                    "the volume is not mounted in a cluster; `cairn status` shows a follower's lag",
-                )
-            })?;
-            output.lines(&status, &describe(&status));
+            let status = print_status(&select_volume(target)?, output)?;
             match first_problem(&status) {
                 Some(problem) if check => Err(Error::new(ErrorCode::Degraded, problem)),
                 _ => Ok(()),
             }
         }
         ClusterVerb::Promote { target, node, force } => {
-            let promoted = open(target)?.call(&PromoteNode { node, force }, output)?;
-            let leader = printable(&promoted.leader);
-            let epoch = promoted.epoch;
-            output.sentence(
-                &promoted,
-                &format!("Node \"{leader}\" is the leader, in epoch {epoch}."),
-            );
-            Ok(())
+            promote(&select_volume(target)?, &PromoteNode { node, force }, output)
         }
-        ClusterVerb::Leave { target, node } => {
-            let target = open(target)?;
-            if node.is_none()
-                && !Lock::is_held(target.volume())
-                && let Some(cluster) = RememberedCluster::load(target.volume())?
-            {
-                return forget(&target, &cluster, output);
-            }
-
-            let left = target.call(&LeaveCluster { node }, output)?;
-            let rest = match (left.had_store, left.is_mounted) {
-                (true, true) => " Its store is no longer used; unmount the node.",
-                (true, false) => " Its store is no longer used.",
-                (false, true) => " Its mount is now a read-only follower.",
-                (false, false) => "",
-            };
-            let text = format!("Node \"{}\" has left the cluster.{rest}", printable(&left.node));
-            output.sentence(&left, &text);
-            Ok(())
-        }
+        ClusterVerb::Leave { target, node } => leave(&select_volume(target)?, node, output),
     }
+}
+
+/// Prints the status of the cluster and returns it. Fails if the volume is not in one.
+fn print_status(target: &Target, output: &Output) -> Result<ClusterStatus> {
+    let Some(status) = target.call(&GetCluster {}, output)? else {
+        return Err(usage(
+            "the volume is not mounted in a cluster; `cairn status` shows a follower's lag",
+        ));
+    };
+    output.lines(&status, &describe(&status));
+    Ok(status)
+}
+
+fn promote(target: &Target, request: &PromoteNode, output: &Output) -> Result<()> {
+    let promoted = target.call(request, output)?;
+    let leader = printable(&promoted.leader);
+    let epoch = promoted.epoch;
+    output.sentence(&promoted, &format!("Node \"{leader}\" is the leader, in epoch {epoch}."));
+    Ok(())
+}
+
+/// Removes `node` from the cluster, or this node if none is named.
+fn leave(target: &Target, node: Option<String>, output: &Output) -> Result<()> {
+    if node.is_none()
+        && !Lock::is_held(target.volume())
+        && let Some(cluster) = RememberedCluster::load(target.volume())?
+    {
+        return forget(target, &cluster, output);
+    }
+
+    let left = target.call(&LeaveCluster { node }, output)?;
+    let rest = match (left.had_store, left.is_mounted) {
+        (true, true) => " Its store is no longer used; unmount the node.",
+        (true, false) => " Its store is no longer used.",
+        (false, true) => " Its mount is now a read-only follower.",
+        (false, false) => "",
+    };
+    let text = format!("Node \"{}\" has left the cluster.{rest}", printable(&left.node));
+    output.sentence(&left, &text);
+    Ok(())
 }
 
 /// Makes an unmounted volume forget its cluster, which may be gone.
@@ -142,22 +153,29 @@ fn forget(target: &Target, cluster: &RememberedCluster, output: &Output) -> Resu
     Ok(())
 }
 
+/// Returns the most fundamental reason for `--check` to fail, if there is any.
 fn first_problem(status: &ClusterStatus) -> Option<String> {
-    let unhealthy = status.nodes.iter().find(|node| node.health != Some(VolumeState::Ok));
-    let unhealthy = unhealthy.map(|node| {
-        let state = node.health.map_or(node.state.as_str(), VolumeState::as_str);
-        format!("node \"{}\" is {state}", printable(&node.id))
-    });
+    if let Some(error) = &status.etcd_error {
+        return Some(error.clone());
+    }
+    if status.leader.is_none() {
+        return Some("the cluster has no leader".to_owned());
+    }
 
-    let leaderless = status.leader.is_none().then(|| "the cluster has no leader".to_owned());
-    let unable = status.nodes.iter().find_map(|node| {
-        Some(printable(&format!("node \"{}\" cannot lead: {}", node.id, node.obstacle.as_ref()?)))
-    });
-    let store = status
-        .stores
-        .iter()
-        .find_map(|store| Some(printable(&format!("store {}", store.remark()?))));
-    status.etcd_error.clone().or(leaderless).or(unhealthy).or(store).or(unable)
+    if let Some(node) = status.nodes.iter().find(|node| node.health != Some(VolumeState::Ok)) {
+        let state = node.health.map_or(node.state.as_str(), VolumeState::as_str);
+        return Some(format!("node \"{}\" is {state}", printable(&node.id)));
+    }
+    for store in &status.stores {
+        if let Some(remark) = store.remark() {
+            return Some(printable(&format!("store {remark}")));
+        }
+    }
+
+    status.nodes.iter().find_map(|node| {
+        let obstacle = node.obstacle.as_ref()?;
+        Some(printable(&format!("node \"{}\" cannot lead: {obstacle}", node.id)))
+    })
 }
 
 fn describe(status: &ClusterStatus) -> Vec<String> {

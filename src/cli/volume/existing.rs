@@ -7,7 +7,7 @@ use crate::types::error::{Result, failed};
 use crate::types::{Suggestion, printable};
 use crate::volume::recovery::existing_volumes;
 
-/// What follows the warning of [`warn_of_existing`].
+/// The step that follows the warning of [`warn_of_existing`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterWarning {
     /// The command goes on.

@@ -1,11 +1,15 @@
 //! `cairn gc` and `cairn trash`: collect garbage and restore deleted content.
+//!
+//! A block is deleted from a backend only after two scans, a grace period apart, have found it
+//! unreferenced. The content that waits in between is the trash, from which files can still be
+//! restored. `cairn gc` is a dry run unless `--run` is given.
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::client::Target;
+use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 use crate::cli::restore_points::destination;
 use crate::cli::table::Table;
@@ -90,7 +94,8 @@ pub(crate) enum TrashVerb {
     },
 }
 
-fn blocks(count: u64, bytes: u64) -> String {
+/// Formats an amount of data: `1.2 MiB (3 blocks)`.
+fn describe_blocks(count: u64, bytes: u64) -> String {
     format!("{} ({})", ByteSize(bytes), counted(count, "block", "blocks"))
 }
 
@@ -143,10 +148,16 @@ fn describe(pass: &GcPass, run: bool) -> String {
 fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     let mut parts = vec![match counts.dead_blocks {
         0 => format!("{id}: no unreferenced data"),
-        count => format!("{id}: found {} of unreferenced data", blocks(count, counts.dead_bytes)),
+        count => format!(
+            "{id}: found {} of unreferenced data",
+            describe_blocks(count, counts.dead_bytes)
+        ),
     }];
     if counts.deleted_blocks > 0 {
-        parts.push(format!("deleted {}", blocks(counts.deleted_blocks, counts.deleted_bytes)));
+        parts.push(format!(
+            "deleted {}",
+            describe_blocks(counts.deleted_blocks, counts.deleted_bytes)
+        ));
     } else if !run && counts.due_blocks > 0 {
         parts.push(format!("{} can be deleted now", ByteSize(counts.due_bytes)));
     }
@@ -252,13 +263,14 @@ fn as_cid(source: &Path, has_destination: bool) -> Option<&str> {
     (is_cid_reference(text) || has_destination && !text.contains(['.', '/'])).then_some(text)
 }
 
+/// Restores the deleted files whose last path was at or below `source`. Fails if any is left out.
 fn restore_path(
     source: &Path,
     to: Option<&Path>,
     volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<()> {
-    let (target, path) = Target::of_destination(source, volume.clone())?;
+    let TargetPath { target, path } = Target::of_destination(source, volume.clone())?;
     let to = destination(&target, to, volume)?;
     let restored = target.call(&RestoreTrashPath { path, to }, output)?;
     let files = counted(restored.files, "file", "files");
@@ -293,40 +305,49 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
     match verb {
         TrashVerb::Ls { target, limit, after } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let is_first = after.is_none();
-            let page = target.call(&ListTrash { after, limit: limit.into() }, output)?;
-            let lines =
-                if page.contents.is_empty() { Vec::new() } else { trash_table(&page).lines() };
-            output.lines(&page, &lines);
-
-            match &page.next {
-                Some(next) => {
-                    output.note(&format!("there may be more results: use --after {next}"));
-                }
-                None if !lines.is_empty() => {}
-                None if is_first => output.note(
-                    "the trash is empty; `cairn restore PATH` brings back what a restore point has",
-                ),
-                None => output.note("there are no more deleted files"),
-            }
+            list_trash(&target, &ListTrash { after, limit: limit.into() }, output)
         }
-        TrashVerb::Restore { source, path, volume } => {
-            let Some(cid) = as_cid(&source, path.is_some()) else {
-                return restore_path(&source, path.as_deref(), volume, output);
-            };
-
-            let path =
-                path.ok_or_else(|| usage("a CID has no name, so add the new file's path"))?;
-            let (target, path) = Target::of_destination(&path, volume)?;
-            let restored = target.call(&RestoreTrash { cid: cid.to_owned(), path }, output)?;
-            let text = format!(
-                "Restored /{} ({}) with mode 600; the trash does not keep permissions.",
-                printable_once(restored.path.trim_start_matches('/')),
-                ByteSize(restored.size)
-            );
-            output.lines(&restored, &[text]);
-        }
+        TrashVerb::Restore { source, path, volume } => match as_cid(&source, path.is_some()) {
+            Some(cid) => restore_cid(cid, path.as_deref(), volume, output),
+            None => restore_path(&source, path.as_deref(), volume, output),
+        },
     }
+}
+
+fn list_trash(target: &Target, request: &ListTrash, output: &Output) -> Result<()> {
+    let is_first = request.after.is_none();
+    let page = target.call(request, output)?;
+    let lines = if page.contents.is_empty() { Vec::new() } else { trash_table(&page).lines() };
+    output.lines(&page, &lines);
+
+    match &page.next {
+        Some(next) => {
+            output.note(&format!("there may be more results: use --after {next}"));
+        }
+        None if !lines.is_empty() => {}
+        None if is_first => output
+            .note("the trash is empty; `cairn restore PATH` brings back what a restore point has"),
+        None => output.note("there are no more deleted files"),
+    }
+    Ok(())
+}
+
+/// Restores the content `cid` as the new file `to`, which is required.
+fn restore_cid(
+    cid: &str,
+    to: Option<&Path>,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<()> {
+    let to = to.ok_or_else(|| usage("a CID has no name, so add the new file's path"))?;
+    let TargetPath { target, path } = Target::of_destination(to, volume)?;
+    let restored = target.call(&RestoreTrash { cid: cid.to_owned(), path }, output)?;
+    let text = format!(
+        "Restored /{} ({}) with mode 600; the trash does not keep permissions.",
+        printable_once(restored.path.trim_start_matches('/')),
+        ByteSize(restored.size)
+    );
+    output.lines(&restored, &[text]);
 
     Ok(())
 }

@@ -1,4 +1,8 @@
 //! The dialogue of `cairn recover`, which leads from a disk or a bucket to mounted folders.
+//!
+//! A user who has lost a machine may know no more than where the backends are. At a terminal, the
+//! recovery lists the folders that it finds there, and offers to recover and mount each one. Paths
+//! and schedules come from a backend and are not trusted, so the user confirms them.
 
 use std::io::IsTerminal;
 use std::path::{Component, Path, PathBuf};
@@ -52,7 +56,7 @@ fn proposed_path(recorded: Option<&str>) -> Option<PathBuf> {
 }
 
 /// Returns the name of the folder, or else one for its backend.
-fn name_of(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
+fn folder_name(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
     if let Some(name) = proposed_path(recorded).as_deref().and_then(Path::file_name) {
         return Ok(name.into());
     }
@@ -66,7 +70,7 @@ fn name_of(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
 /// Returns a path for a recovered volume, where an adoption would put it.
 pub(super) fn unused_volume(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
     let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
-    let preferred = data.join("cairn").join(name_of(url, recorded)?);
+    let preferred = data.join("cairn").join(folder_name(url, recorded)?);
     let mut unused = preferred.clone();
     let mut number = 1;
     // The directory of an interrupted recovery is used again.
@@ -81,7 +85,7 @@ pub(super) fn unused_volume(url: &str, recorded: Option<&str>) -> Result<PathBuf
 fn describe(held: &HeldFolder) -> Result<String> {
     let name = match &held.folder {
         Some(folder) => folder.clone(),
-        None => name_of(&held.url, None)?.display().to_string(),
+        None => folder_name(&held.url, None)?.display().to_string(),
     };
     Ok(printable(&format!("{name} ({})", held.contents)))
 }
@@ -106,22 +110,17 @@ fn recovery_command(url: &str) -> Suggestion {
     }
 }
 
-/// Lists the folders of a disk or a bucket. At a terminal, calls `recover` with each one that the user
-/// wants, and the directory for its volume.
-pub(super) fn choose_folders(
-    request: &Recover,
-    folders: &[HeldFolder],
-    output: &Output,
-    mut recover: impl FnMut(&HeldFolder, &Path) -> Result<()>,
-) -> Result<()> {
-    let volume_for = |held: &HeldFolder| {
-        if request.names_volume() {
-            volume_dir(request.volume.as_ref())
-        } else {
-            unused_volume(&held.url, held.folder.as_deref())
-        }
-    };
+/// Returns the directory into which the volume of `held` is recovered.
+fn volume_for(request: &Recover, held: &HeldFolder) -> Result<PathBuf> {
+    if request.names_volume() {
+        volume_dir(request.volume.as_ref())
+    } else {
+        unused_volume(&held.url, held.folder.as_deref())
+    }
+}
 
+/// Returns the lines that list `folders`. Without a terminal, each has the command that recovers it.
+fn list_folders(request: &Recover, folders: &[HeldFolder], output: &Output) -> Result<Vec<String>> {
     let source = printable(&readable_url(&request.from));
     let mut listing = vec![format!("{source} is not a backend itself, but holds these folders:")];
     for held in folders {
@@ -131,12 +130,25 @@ pub(super) fn choose_folders(
             if let Some(id) = held.volume {
                 command = command.words("--volume-id").arg(id);
             }
-            listing.push(format!("    to recover it, run {}", command.on(volume_for(held)?)));
+            listing
+                .push(format!("    to recover it, run {}", command.on(volume_for(request, held)?)));
         }
     }
 
     let top = BackendSpec::parse(&request.from, &[]).ok().and_then(|spec| spec.path());
     listing.extend(top.as_deref().and_then(unreadable_below));
+    Ok(listing)
+}
+
+/// Lists the folders of a disk or a bucket. At a terminal, calls `recover` with each one that the user
+/// wants, and the directory for its volume.
+pub(super) fn choose_folders(
+    request: &Recover,
+    folders: &[HeldFolder],
+    output: &Output,
+    mut recover: impl FnMut(&HeldFolder, &Path) -> Result<()>,
+) -> Result<()> {
+    let listing = list_folders(request, folders, output)?;
     if !may_prompt(output) {
         return Err(failed(listing.join("\n")));
     }
@@ -156,7 +168,7 @@ pub(super) fn choose_folders(
             continue;
         }
 
-        let recovered = recover(held, &volume_for(held)?);
+        let recovered = recover(held, &volume_for(request, held)?);
         if request.names_volume() {
             return recovered;
         }
@@ -180,7 +192,7 @@ pub(super) fn choose_folders(
 }
 
 /// Makes the files of another account this user's, on request. Otherwise says how.
-pub(super) fn settle_owner(
+pub(super) fn offer_owner_mapping(
     owner: FileOwner,
     is_requested: bool,
     dir: &Path,
@@ -202,7 +214,7 @@ pub(super) fn settle_owner(
 }
 
 /// Returns why `folder` cannot become the mountpoint of the volume `dir`.
-fn obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
+fn mountpoint_obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
     if mount_containing_literal(folder).is_some() {
         return Some("is in a mounted volume");
     }
@@ -230,7 +242,7 @@ fn create_mountpoint(folder: &Path, dir: &Path) -> Result<PathBuf> {
 fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>> {
     let mut is_chosen = false;
     loop {
-        let mut problem = obstacle(&folder, dir).map(str::to_owned);
+        let mut problem = mountpoint_obstacle(&folder, dir).map(str::to_owned);
         if is_chosen && problem.is_none() {
             match create_mountpoint(&folder, dir) {
                 Ok(created) => return Ok(Some(created)),
@@ -270,7 +282,8 @@ fn offer_schedules(target: &Target, output: &Output) -> Result<()> {
 
     // Anything but a snapshot can run a program or send data, so its default answer is no.
     if disabled.len() > snapshots.count() {
-        if let Err(error) = super::confirm::confirm(target, false, output) {
+        let discard = false;
+        if let Err(error) = super::confirm::confirm(target, discard, output) {
             output.note(&format!("{error}; to decide later, run `cairn config confirm`"));
         }
     } else if !disabled.schedules.is_empty() {
@@ -296,7 +309,7 @@ pub(super) fn offer_mount(
 ) -> Result<bool> {
     let proposed = match proposed_path(recorded) {
         Some(path) => path,
-        None => expand_home(Path::new("~").join(name_of(url, None)?)).map_err(usage)?,
+        None => expand_home(Path::new("~").join(folder_name(url, None)?)).map_err(usage)?,
     };
     print_stderr(
         "A mount makes this machine the one that writes. Say no if another one still does.",

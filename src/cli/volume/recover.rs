@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde::Serialize;
 
-use super::new_machine::{choose_folders, may_prompt, offer_mount, settle_owner, unused_volume};
+use super::new_machine::{
+    choose_folders, may_prompt, offer_mount, offer_owner_mapping, unused_volume,
+};
 use super::setup::volume_dir;
 use super::whole_state::{self, WholeReport};
 use crate::backends::BackendSpec;
@@ -76,7 +78,13 @@ struct FileSample<'r> {
     paths: &'r [String],
 }
 
-fn options_of(request: &Recover) -> Result<RecoverOptions> {
+impl<'r> From<&'r NamedFiles> for FileSample<'r> {
+    fn from(files: &'r NamedFiles) -> Self {
+        Self { files: files.count, paths: &files.paths }
+    }
+}
+
+fn parse_options(request: &Recover) -> Result<RecoverOptions> {
     let usage = |text: &str| Error::new(ErrorCode::Usage, text);
     let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
     crate::cli::args::time::check_time_zone(request.at.as_deref())?;
@@ -97,7 +105,7 @@ fn options_of(request: &Recover) -> Result<RecoverOptions> {
 /// Runs `cairn recover`. If `--from` is a disk or a bucket with backends below it, their folders
 /// are listed or offered instead.
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
-    let options = options_of(request)?;
+    let options = parse_options(request)?;
     let mut dir = volume_dir(request.volume.as_ref())?;
     if !request.names_volume() && may_prompt(output) && Identity::exists(&dir) {
         dir = unused_volume(&request.from, None)?;
@@ -134,9 +142,7 @@ fn recover_into(
 
     note_age_if_encrypted(&recovery, output);
 
-    let Recovery { recovered, unreadable, settings, .. } = &recovery;
-    let Unsent { earlier, missing } = &recovered.unsent;
-    let readable = recovery.files.saturating_sub(unreadable.files + recovery.removed_files);
+    let readable = readable_files(&recovery);
     let display_dir = crate::types::named_path(&dir).display().to_string();
     let whole = request.whole_state(&recovery);
     let at = request.at.as_deref().or(whole.map(|state| state.name.as_str()));
@@ -150,49 +156,17 @@ fn recover_into(
     // A failed download is returned only after the report.
     let fetched = if request.full { fetch_all(&dir, output).map(Some) } else { Ok(None) };
     if let Ok(fetched) = &fetched {
-        let summary = RecoveryReport {
-            volume: recovered.manifest.volume,
-            dir: display_dir,
-            checkpoint: recovered.manifest.sequence,
-            cid: recovered.cid.to_string(),
-            rows: recovered.rows,
-            files: recovery.files,
-            bytes: recovery.bytes,
-            skipped: &recovered.skipped,
-            rolled_back: FileSample { files: earlier.count, paths: &earlier.paths },
-            missing: FileSample { files: missing.count, paths: &missing.paths },
-            readable_files: readable,
-            unchecked_files: recovery.unchecked_files.min(readable),
-            lost_changes: (recovery.lost_changes.as_ref())
-                .map(|files| FileSample { files: files.count, paths: &files.paths }),
-            unreadable,
-            unreachable_backends: recovery.unreachable.iter().map(|spec| &spec.id).collect(),
-            settings,
-            conflicts: recovery.conflicts,
-            fetched: fetched.clone(),
-            mixed: recovery.wholeness.is_mixed,
-            whole: recovery.wholeness.whole.as_ref().map(WholeReport::of),
-            restored: restored.as_ref(),
-        };
-
-        let text = format!(
-            "Recovered {} ({}) into {} from checkpoint {}.",
-            counted(whole.map_or(summary.files, |state| state.files), "file", "files"),
-            ByteSize(whole.map_or(summary.bytes, |state| state.bytes)),
-            shown(&dir),
-            summary.checkpoint
-        );
-        let changes = restored.iter().flat_map(restored_lines);
-        output.lines(&summary, &std::iter::once(text).chain(changes).collect::<Vec<_>>());
+        let summary = summarize(&recovery, display_dir, fetched.clone(), restored.as_ref());
+        output.lines(&summary, &summary_lines(&summary, whole, &dir));
     }
 
-    report(&recovery, &dir);
+    report_differences(&recovery, &dir);
     let is_verified = matches!(fetched, Ok(Some(_)));
     match whole {
         Some(state) => report_whole_files(state, is_verified),
         None => report_files(&recovery, &dir, readable, is_verified),
     }
-    settle_owner(recovery.owner, request.map_owner, &dir, output)?;
+    offer_owner_mapping(recovery.owner, request.map_owner, &dir, output)?;
 
     let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
     let fetched = fetched.map_err(|error| {
@@ -204,7 +178,7 @@ fn recover_into(
         error.with_hint(format!("to use the files that are readable, run {mount}"))
     })?;
 
-    let outcome = outcome_of(request, &recovery, restored.as_ref(), &dir, output);
+    let outcome = check_complete(request, &recovery, restored.as_ref(), &dir, output);
     let folder = recovery.folder.as_deref();
     // After damage, the user should read the report before anything else happens.
     if outcome.is_ok() && may_prompt(output) && offer_mount(&options.from, folder, &dir, output)? {
@@ -219,6 +193,65 @@ fn recover_into(
         line(&format!("  {}", mount.line()));
     }
     outcome
+}
+
+/// Returns the number of files of the newest state that the reachable backends can supply.
+fn readable_files(recovery: &Recovery) -> u64 {
+    recovery.files.saturating_sub(recovery.unreadable.files + recovery.removed_files)
+}
+
+/// Builds the JSON output for a recovery into the directory that the user knows as `dir`.
+fn summarize<'r>(
+    recovery: &'r Recovery,
+    dir: String,
+    fetched: Option<Fetched>,
+    restored: Option<&'r RestoredPath>,
+) -> RecoveryReport<'r, impl Serialize> {
+    let Recovery { recovered, unreadable, settings, .. } = recovery;
+    let Unsent { earlier, missing } = &recovered.unsent;
+    let readable = readable_files(recovery);
+    RecoveryReport {
+        volume: recovered.manifest.volume,
+        dir,
+        checkpoint: recovered.manifest.sequence,
+        cid: recovered.cid.to_string(),
+        rows: recovered.rows,
+        files: recovery.files,
+        bytes: recovery.bytes,
+        skipped: &recovered.skipped,
+        rolled_back: earlier.into(),
+        missing: missing.into(),
+        readable_files: readable,
+        unchecked_files: recovery.unchecked_files.min(readable),
+        lost_changes: recovery.lost_changes.as_ref().map(FileSample::from),
+        unreadable,
+        unreachable_backends: recovery.unreachable.iter().map(|spec| &spec.id).collect(),
+        settings,
+        conflicts: recovery.conflicts,
+        fetched,
+        mixed: recovery.wholeness.is_mixed,
+        whole: recovery.wholeness.whole.as_ref().map(WholeReport::of),
+        restored,
+    }
+}
+
+/// Returns the text output. Its totals are those of the `whole` state, if that was recovered.
+fn summary_lines<S>(
+    summary: &RecoveryReport<'_, S>,
+    whole: Option<&WholeState>,
+    dir: &Path,
+) -> Vec<String> {
+    let mut lines = vec![format!(
+        "Recovered {} ({}) into {} from checkpoint {}.",
+        counted(whole.map_or(summary.files, |state| state.files), "file", "files"),
+        ByteSize(whole.map_or(summary.bytes, |state| state.bytes)),
+        shown(dir),
+        summary.checkpoint
+    )];
+    if let Some(restored) = summary.restored {
+        lines.extend(restored_lines(restored));
+    }
+    lines
 }
 
 /// Asks the user to check the time of a state that was recovered from an encrypted volume.
@@ -238,7 +271,7 @@ fn fetch_all(dir: &Path, output: &Output) -> Result<Fetched> {
 }
 
 /// Fails if the recovered volume is not all that the user can expect.
-fn outcome_of(
+fn check_complete(
     request: &Recover,
     recovery: &Recovery,
     restored: Option<&RestoredPath>,
@@ -279,7 +312,7 @@ fn restore_earlier_state(dir: &Path, at: &str, output: &Output) -> Result<Restor
 }
 
 /// Reports how the recovered volume differs from the original, apart from its files.
-fn report(recovery: &Recovery, dir: &Path) {
+fn report_differences(recovery: &Recovery, dir: &Path) {
     let Recovery { recovered, unreachable, settings, conflicts, .. } = recovery;
     for skipped in &recovered.skipped {
         print_stderr(format_args!("cairn: skipped an incomplete checkpoint: {skipped}"));
@@ -314,19 +347,33 @@ fn report(recovery: &Recovery, dir: &Path) {
         ));
     }
 
+    report_lost_changes(recovery, dir);
+    if *conflicts > 0 {
+        let count = counted(*conflicts as u64, "conflict", "conflicts");
+        print_stderr(format_args!(
+            "cairn: the volume has {count}; see {}",
+            Suggestion::cairn("conflict ls").on(dir)
+        ));
+    }
+}
+
+/// Reports the damage that has cost, or may have cost, changes after the recovered checkpoint.
+fn report_lost_changes(recovery: &Recovery, dir: &Path) {
+    let created = recovery.recovered.manifest.created;
+    let time = || humantime::format_rfc3339_seconds(created.to_system());
     if let Some(NamedFiles { count, paths }) = &recovery.lost_changes {
         print_stderr(format_args!(
             "cairn: the journal is damaged, and the changes after {} are lost; files that they \
              changed or created, apart from those in the damaged record itself: {count}",
-            humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
+            time()
         ));
-        list(paths.iter().map(|path| printable(path)), *count, dir);
+        print_file_list(paths.iter().map(|path| printable(path)), *count, dir);
     }
 
     if recovery.has_lost_checkpoint {
         print_stderr(format_args!(
             "cairn: a newer checkpoint is damaged, so the changes after {} are missing",
-            humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
+            time()
         ));
     }
 
@@ -334,15 +381,7 @@ fn report(recovery: &Recovery, dir: &Path) {
         print_stderr(format_args!(
             "cairn: the backend has objects that it does not serve, so changes after {} may be \
              missing; recover into another folder once it serves them",
-            humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
-        ));
-    }
-
-    if *conflicts > 0 {
-        let count = counted(*conflicts as u64, "conflict", "conflicts");
-        print_stderr(format_args!(
-            "cairn: the volume has {count}; see {}",
-            Suggestion::cairn("conflict ls").on(dir)
+            time()
         ));
     }
 }
@@ -372,13 +411,13 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
             "cairn: files rolled back to their previous version (no backend has the latest one \
              intact): {count}"
         ));
-        list(paths.iter().map(|path| printable(path)), *count, dir);
+        print_file_list(paths.iter().map(|path| printable(path)), *count, dir);
     }
 
     let NamedFiles { count, paths } = &recovered.unsent.missing;
     if *count > 0 {
         print_stderr(format_args!("cairn: files lost (their data is on no backend): {count}"));
-        list(paths.iter().map(|path| printable(path)), *count, dir);
+        print_file_list(paths.iter().map(|path| printable(path)), *count, dir);
     }
 
     if unreadable.files > 0 {
@@ -394,7 +433,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
             format!("{}  (on {holders})", file.path)
         });
 
-        list(lines, unreadable.files, dir);
+        print_file_list(lines, unreadable.files, dir);
         for (id, files) in &unreadable.by_backend {
             print_stderr(format_args!(
                 "cairn: attach backend \"{id}\" to read {} of them",
@@ -424,7 +463,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
 }
 
 /// Prints the first of `total` files, and where to find the others.
-fn list(lines: impl ExactSizeIterator<Item = String>, total: u64, dir: &Path) {
+fn print_file_list(lines: impl ExactSizeIterator<Item = String>, total: u64, dir: &Path) {
     let more = total - lines.len() as u64;
     for line in lines {
         print_stderr(format_args!("  {line}"));

@@ -1,4 +1,7 @@
-//! `cairn init` and `cairn config`.
+//! `cairn init` and `cairn config`: create a volume, and show or change its settings.
+//!
+//! `config show` reads `cairn.toml` and the environment in this process, and names the origin of
+//! each value. `config set` goes through the volume, so that a running daemon can apply the change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -100,7 +103,7 @@ pub(crate) enum ConfigVerb {
 pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf> {
     let named = expand_home(volume.cloned().unwrap_or_else(default_volume)).map_err(usage)?;
     match mount_containing(&named)? {
-        Some((mounted, inner)) if inner.is_empty() => Ok(mounted),
+        Some(mounted) if mounted.path.is_empty() => Ok(mounted.volume),
         _ => std::path::absolute(named).map_err(failed),
     }
 }
@@ -186,16 +189,16 @@ fn names_volume(word: &str) -> bool {
     !word.contains('=') && expand_home(word.into()).is_ok_and(|path| path.exists())
 }
 
-fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let (mountpoint, given) = match given {
+fn config_set(assignments: &[String], volume: Option<PathBuf>, output: &Output) -> Result<()> {
+    let (mountpoint, assignments) = match assignments {
         [settings @ .., last] if !settings.is_empty() && names_volume(last) => {
             (Some(PathBuf::from(last)), settings)
         }
-        _ => (None, given),
+        _ => (None, assignments),
     };
 
     let mut values = BTreeMap::new();
-    for text in given {
+    for text in assignments {
         let (key, value) = text.split_once('=').ok_or_else(|| {
             usage(format!("`{text}`: expected SECTION.KEY=VALUE, such as replication.grace_s=3600"))
         })?;
@@ -206,11 +209,12 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
 
     let request = SetSettings { values, policy: String::new() };
     let changed = Target::of_volume_or_path(mountpoint, volume)?.call(&request, output)?;
-    let line = |(key, value): (&String, &String)| {
+    let mut lines = Vec::new();
+    for (key, value) in &request.values {
         let when = if changed.at_next_mount.contains(key) { "at the next mount" } else { "now" };
-        printable(&format!("Set {key} to {value}; it applies {when}."))
-    };
-    output.lines(&changed, &request.values.iter().map(line).collect::<Vec<_>>());
+        lines.push(printable(&format!("Set {key} to {value}; it applies {when}.")));
+    }
+    output.lines(&changed, &lines);
     Ok(())
 }
 

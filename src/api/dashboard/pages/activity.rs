@@ -6,8 +6,8 @@ use super::pins::with_current_path;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    ago, badge, button, capital, cell, counted, format_duration, head, number, pin_name, progress,
-    sentence, words,
+    ago, badge, button, capital, cell, counted, format_duration, head, inline_code, number,
+    pin_name, progress, sentence,
 };
 use crate::api::dashboard::copies::Outages;
 use crate::api::dashboard::fields::Fields;
@@ -76,7 +76,7 @@ fn empty_queue(status: &VolumeStatus) -> Markup {
                     } @else {
                         a href="/" { "the volume needs attention" } ". "
                     }
-                    (words(&status.summary))
+                    (inline_code(&status.summary))
                 }
                 @if let Some(step) = &status.next_step { p { strong { "Next step: " } (sentence(step)) } }
             }
@@ -137,7 +137,7 @@ fn job_table(jobs: &[Job]) -> Markup {
                             (cell("State", html! {
                                 @match job.state {
                                     JobState::Done => (badge("good", "done")),
-                                    JobState::Failed => { (badge("bad", "failed")) p.lines { (words(job.problem.as_deref().unwrap_or_default())) } },
+                                    JobState::Failed => { (badge("bad", "failed")) p.lines { (inline_code(job.problem.as_deref().unwrap_or_default())) } },
                                     JobState::Running => {
                                         (badge("warn", "running")) " "
                                         @if let Some(report) = &job.progress { (progress(&report.what, report.done, report.total)) " " (report.what) }

@@ -1,4 +1,8 @@
 //! The pages that test and add a backend, with one form per backend kind.
+//!
+//! A backend is configured by a URL, which is hard to write by hand. Each form is generated from a
+//! registered [`BackendKind`], with a field for the address and one for each setting. On submission
+//! the fields are assembled into the URL, and a parse error is traced back to its field.
 
 use std::os::unix::ffi::OsStrExt;
 
@@ -65,25 +69,21 @@ impl KindForm {
 
     /// Returns the settings of the kind that the form shows without unfolding.
     fn basic(&self) -> impl Iterator<Item = &'static Setting> {
-        self.settings(false)
+        self.settings().filter(|setting| !setting.is_expert)
     }
 
-    /// Returns the kind's expert settings if `expert` is set, and otherwise its basic ones.
-    fn settings(&self, expert: bool) -> impl Iterator<Item = &'static Setting> {
-        self.kind.settings.iter().filter(move |setting| {
-            setting.is_expert == expert && !RESERVED_FIELDS.contains(&setting.key)
-        })
+    /// Returns all settings of the kind that can have a field.
+    fn settings(&self) -> impl Iterator<Item = &'static Setting> {
+        self.kind.settings.iter().filter(|setting| !RESERVED_FIELDS.contains(&setting.key))
     }
 
     /// Returns the settings that are folded away.
     fn advanced(&self) -> impl Iterator<Item = &'static Setting> {
-        common_settings().chain(self.settings(true))
+        common_settings().chain(self.settings().filter(|setting| setting.is_expert))
     }
 
     /// Builds the backend URL from the form. If the URL is invalid, this marks the field at fault
-    /// and returns `None`. The parser does not name that field, so each setting is toggled in turn
-    /// (see [`Self::with_settings`]) to find one that changes the error. If none does, the address
-    /// is marked.
+    /// and returns `None`.
     fn url(&self, fields: &mut Fields) -> Option<String> {
         let address = match self.address(fields) {
             Ok(address) => address,
@@ -94,33 +94,49 @@ impl KindForm {
         };
         let url = self.with_settings(&address, fields, "");
         let Err(error) = BackendSpec::parse(&url, &[]) else { return Some(url) };
-        let reason = |key| {
-            BackendSpec::parse(&self.with_settings(&address, fields, key), &[])
-                .err()
-                .map(|error| error.reason)
+        let field = self.invalid_setting(&address, fields, &error.reason).unwrap_or("place");
+        fields.reject(field, error.to_string());
+        None
+    }
+
+    /// Returns the key of the setting that makes the URL fail to parse with `reason`.
+    ///
+    /// The parser does not name it, so each setting is toggled in turn (see [`Self::with_settings`]).
+    /// One that removes the error is preferred to one that only changes it.
+    fn invalid_setting(
+        &self,
+        address: &str,
+        fields: &Fields,
+        reason: &str,
+    ) -> Option<&'static str> {
+        let reason_if_toggled = |key: &str| {
+            let url = self.with_settings(address, fields, key);
+            BackendSpec::parse(&url, &[]).err().map(|error| error.reason)
         };
 
+        // Submitted settings are tried first.
         let mut keys: Vec<_> =
             self.basic().chain(self.advanced()).map(|setting| setting.key).collect();
         keys.sort_by_key(|key| fields.non_empty(key).is_none());
-        let is_candidate =
-            |key| fields.non_empty(key).is_some() || self.basic().any(|setting| setting.key == key);
-        let culprit = keys.iter().find(|key| reason(**key).is_none()).or_else(|| {
-            keys.iter()
-                .find(|key| is_candidate(**key) && reason(**key).as_ref() != Some(&error.reason))
-        });
-        fields.reject(culprit.unwrap_or(&"place"), error.to_string());
-        None
+        if let Some(key) = keys.iter().find(|key| reason_if_toggled(key).is_none()) {
+            return Some(key);
+        }
+
+        keys.into_iter().find(|key| {
+            let is_candidate =
+                fields.non_empty(key).is_some() || self.basic().any(|setting| setting.key == *key);
+            is_candidate && reason_if_toggled(key).as_deref() != Some(reason)
+        })
     }
 
     /// Converts the address field to a URL. It may hold a whole URL, and settings after a `?`.
     fn address(&self, fields: &Fields) -> Result<String> {
         let typed = fields.value("place");
-        let known = |text: &str| {
+        let find_scheme = |text: &str| {
             let mut schemes = self.schemes.iter().map(|(scheme, _)| *scheme);
             schemes.find(|scheme| scheme.eq_ignore_ascii_case(text))
         };
-        let scheme = known(fields.value("scheme")).unwrap_or(self.name());
+        let scheme = find_scheme(fields.value("scheme")).unwrap_or(self.name());
         if typed.starts_with(['/', '~']) {
             let settings = typed.find('?').filter(|start| typed[*start..].contains('='));
             let (path, settings) = typed.split_at(settings.unwrap_or(typed.len()));
@@ -133,7 +149,7 @@ impl KindForm {
                 Err(usage(format!("enter an absolute path, like `{}`", self.kind.address_example)))
             }
             None => Ok(format!("{scheme}://{typed}")),
-            Some((start, _)) if known(start).is_some() => Ok(typed.to_owned()),
+            Some((start, _)) if find_scheme(start).is_some() => Ok(typed.to_owned()),
             Some((start, _)) => Err(usage(format!(
                 "enter the address without `{start}://`, like `{}`",
                 self.kind.address_example
@@ -183,7 +199,12 @@ pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page
         p { "Choose the kind of storage." }
         ul.kinds {
             @for form in KindForm::all() {
-                li { a href={ "/backends/add?kind=" (form.name()) } { strong { (form.kind.title) } span { (form.kind.summary) } } }
+                li {
+                    a href={ "/backends/add?kind=" (form.name()) } {
+                        strong { (form.kind.title) }
+                        span { (form.kind.summary) }
+                    }
+                }
             }
         }
     };
@@ -220,19 +241,26 @@ fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
 fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Markup {
     let kind = form.kind;
     let address = Input::new("place", kind.address_label, "Where this backend stores the copies.");
+    let scheme = Input::new("scheme", "Type", "The protocol or storage layout.");
+    let shows_advanced = form.advanced().any(|setting| {
+        fields.non_empty(setting.key).is_some() || fields.error(setting.key).is_some()
+    });
+
     let body = html! {
-        nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href="/backends/add" { "Add" } }
+        nav.way aria-label="Backends" {
+            a href="/backends" { "All backends" } " / " a href="/backends/add" { "Add" }
+        }
         h1 { (kind.title) }
         p { (kind.summary) }
         (outcome)
         form.stack method="post" action="/backends/add" {
             input type="hidden" name="kind" value=(form.name());
             @if form.schemes.len() > 1 {
-                (Input::new("scheme", "Type", "The protocol or storage layout.").select(fields, &form.schemes))
+                (scheme.select(fields, &form.schemes))
             }
             (address.example(kind.address_example).required().text(fields))
             @for setting in form.basic() { (input(kind, setting, fields)) }
-            details open[form.advanced().any(|setting| fields.non_empty(setting.key).is_some() || fields.error(setting.key).is_some())] {
+            details open[shows_advanced] {
                 summary { "Advanced settings" }
                 @for setting in form.advanced() { (input(kind, setting, fields)) }
             }

@@ -5,8 +5,8 @@ use maud::{Markup, html};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    backend_style, badge, button, bytes, confirm_or_cancel, counted, explained_fact, fact,
-    failure_domain, price, privacy_badges, read_time, sentence, used,
+    backend_style, button, bytes, confirm_or_cancel, counted, explained_fact, fact, failure_domain,
+    price, privacy_badges, read_time, sentence, used_space,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
@@ -44,13 +44,13 @@ pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
 async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Markup) -> Page {
     let locations = view.call(ListBackends {}).await?;
     let id = &backend.id;
-    let (class, word) = backend_style(backend);
+
     let body = html! {
         (notice)
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
         h1 { (id) }
         div #state data-live {
-            p { (badge(class, word)) (privacy_badges(&locations, id)) " " code.whole { (readable_url(&backend.url)) } }
+            p { (backend_style(backend)) (privacy_badges(&locations, id)) " " code.whole { (readable_url(&backend.url)) } }
             @if !backend.last_error.is_empty() { p.notice.bad.lines { (sentence(&backend.last_error)) } }
             @if backend.is(|details| details.draining) {
                 p.notice.warn {
@@ -80,7 +80,7 @@ fn facts(backend: &Location, locations: &[Location]) -> Markup {
     html! {
         dl.facts {
             (fact("Copies", grouped(backend.copies)))
-            (fact("Used", used(backend)))
+            (fact("Used", used_space(backend)))
             (explained_fact("Failure domain", failure_domain(backend, locations), "Storage that can fail together."))
             @if let Some(tier) = details.and_then(|details| details.tier.as_ref()) { (fact("Tier", tier)) }
             (fact("Read latency", read_time(backend)))

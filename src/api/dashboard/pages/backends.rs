@@ -9,7 +9,7 @@ use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     button, cell, counted, danger_button, failure_domain, head, number, price, privacy_badges,
-    read_time, sentence, used,
+    read_time, sentence, used_space,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
@@ -75,7 +75,7 @@ fn table(locations: &[Location], can_choose: bool) -> Markup {
                         }
                         (cell("State", backend_state(backend)))
                         (number("Copies", grouped(backend.copies)))
-                        (number("Used", used(backend)))
+                        (number("Used", used_space(backend)))
                         (cell("Failure domain", failure_domain(backend, locations)))
                         (number("Read latency", read_time(backend)))
                         (number("Monthly cost", price(backend.backend().map(|details| &*details.cost_per_month))))

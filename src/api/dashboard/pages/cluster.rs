@@ -85,7 +85,7 @@ fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
             (cell("Role", node.role.as_str()))
             (cell("State", badge(style, node.state.as_str())))
             (cell("Health", html! {
-                @if let Some((style, word)) = node.health.map(volume_style) { (badge(style, word)) } @else { "–" }
+                @if let Some(health) = node.health { (volume_style(health)) } @else { "–" }
             }))
             (cell("Can lead", node.can_lead_text().unwrap_or("–")))
             (number("Lag", or_dash(lag)))

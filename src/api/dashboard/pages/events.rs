@@ -1,4 +1,7 @@
 //! The event log, with its filters.
+//!
+//! Events are shown newest first and paginated by time. The log is queried by subject, so a search
+//! combines exact matches on the subject with a text scan of the most recent events.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -8,7 +11,7 @@ use maud::{Markup, html};
 
 use super::pins::{backend_choices, choice};
 use crate::api::dashboard::components::{
-    ago, badge, capital, cell, cid, counted, detail, event_style, head, moment,
+    ago, capital, cell, cid, counted, detail, event_style, head, moment,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -64,7 +67,7 @@ fn title(kind: &str) -> String {
 #[derive(Default)]
 struct Matches {
     events: Vec<Event>,
-    more: bool,
+    has_more: bool,
 }
 
 impl Matches {
@@ -72,13 +75,13 @@ impl Matches {
     fn shortened(mut self) -> Self {
         let Some(last) = self.events.iter().nth_back(SHORT_PAGE - 1) else { return self };
         let older = self.events.iter().take_while(|event| event.time != last.time).count();
-        Self { events: self.events.split_off(older), more: self.more || older > 0 }
+        Self { events: self.events.split_off(older), has_more: self.has_more || older > 0 }
     }
 }
 
 async fn list(view: &View, query: EventQuery) -> Result<Matches, Problem> {
     let page = view.call(ListEvents::page(query)).await?.into_page()?;
-    Ok(Matches { events: page.events, more: page.more })
+    Ok(Matches { events: page.events, has_more: page.more })
 }
 
 /// Returns the CID of the file at `path`, under which the events of its copies are recorded.
@@ -120,15 +123,18 @@ async fn search(view: &View, term: &str, query: EventQuery) -> Result<Matches, P
     let matching =
         recent.into_iter().filter(|event| mentions(&event.subject) || mentions(&event.detail));
     let mut by_number: BTreeMap<u64, Event> = matching.map(|event| (event.number, event)).collect();
-    let mut more = false;
+    let mut has_more = false;
     for subject in [Some(term.to_owned()), root].into_iter().flatten() {
         let by_subject = list(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
-        more |= by_subject.more;
+        has_more |= by_subject.has_more;
         by_number.extend(by_subject.events.into_iter().map(|event| (event.number, event)));
     }
 
     let older = by_number.len().saturating_sub(PAGE_SIZE);
-    Ok(Matches { events: by_number.into_values().skip(older).collect(), more: more || older > 0 })
+    Ok(Matches {
+        events: by_number.into_values().skip(older).collect(),
+        has_more: has_more || older > 0,
+    })
 }
 
 /// Serves `GET /events`.
@@ -141,28 +147,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
     kinds.extend(titles.iter().map(|(title, kind)| (*kind, title.as_str())));
 
     let term = fields.non_empty("subject");
-    let now = Timestamp::from_system(SystemTime::now());
-    let query = EventQuery {
-        since: fields.parse("since", |text| parse_time(text, now)),
-        until: fields.parse("until", |text| parse_time(text, now)),
-        kinds: match choice(&mut fields, "kind", &kinds) {
-            // A search also covers the audit log, which records renamed and deleted files.
-            None if term.is_none() => kinds_without_requests(),
-            kind => kind.into_iter().filter(|kind| kind != "all").collect(),
-        },
-        severity: fields
-            .parse("severity", |text| Severity::from_name(text).ok_or("unknown severity")),
-        backend: fields.non_empty("backend"),
-        limit: PAGE_SIZE,
-        ..EventQuery::default()
-    };
-
-    if let (Some(since), Some(until)) = (query.since, query.until)
-        && since > until
-    {
-        fields.reject("until", "the time range ends before it begins");
-    }
-
+    let query = parse_query(&mut fields, &kinds);
     let matches = match &term {
         _ if !fields.is_valid() => Ok(Matches::default()),
         Some(term) => search(&view, term, query).await,
@@ -176,47 +161,97 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         matches => matches?.shortened(),
     };
 
-    let first_page =
-        format!("/events?{}", fields.query(&["subject", "severity", "kind", "backend", "since"]));
-    let export = fields.query(&["severity", "backend", "since"]);
-    let continues_at = if matches.more { matches.events.first() } else { None };
     let body = html! {
         h1 { "Events" }
+        (search_form(&fields, &kinds, &backends))
+        @if fields.is_valid() { (results(&fields, &matches)) }
+    };
+    let page = view.page("Events", &body);
+    Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })
+}
+
+/// Converts all filters but the search term to a query, and marks the invalid ones.
+fn parse_query(fields: &mut Fields, kinds: &[(&str, &str)]) -> EventQuery {
+    let is_search = fields.non_empty("subject").is_some();
+    let now = Timestamp::from_system(SystemTime::now());
+    let query = EventQuery {
+        since: fields.parse("since", |text| parse_time(text, now)),
+        until: fields.parse("until", |text| parse_time(text, now)),
+        kinds: match choice(fields, "kind", kinds) {
+            // A search also covers the audit log, which records renamed and deleted files.
+            None if !is_search => kinds_without_requests(),
+            kind => kind.into_iter().filter(|kind| kind != "all").collect(),
+        },
+        severity: fields
+            .parse("severity", |text| Severity::from_name(text).ok_or("unknown severity")),
+        backend: fields.non_empty("backend"),
+        limit: PAGE_SIZE,
+        ..EventQuery::default()
+    };
+
+    if let Some(since) = query.since
+        && let Some(until) = query.until
+        && since > until
+    {
+        fields.reject("until", "the time range ends before it begins");
+    }
+    query
+}
+
+fn search_form(fields: &Fields, kinds: &[(&str, &str)], backends: &[(&str, &str)]) -> Markup {
+    html! {
         form method="get" action="/events" role="search" {
-            div.grid { (SUBJECT.text(&fields)) (SEVERITY.select(&fields, SEVERITIES)) }
+            div.grid { (SUBJECT.text(fields)) (SEVERITY.select(fields, SEVERITIES)) }
             details open[!fields.query(&FOLDED).is_empty() || !fields.is_valid()] {
                 summary { "Type, backend and time" }
                 div.grid {
-                    (KIND.select(&fields, &kinds))
-                    (BACKEND.select(&fields, &backends))
-                    (SINCE.text(&fields))
+                    (KIND.select(fields, kinds))
+                    (BACKEND.select(fields, backends))
+                    (SINCE.text(fields))
                     @if fields.error("until").is_some() {
-                        (Input::new("until", "Until", TIME_HELP).text(&fields))
+                        (Input::new("until", "Until", TIME_HELP).text(fields))
                     }
                 }
             }
             p.actions { button.first type="submit" { "Search" } }
         }
-        @if fields.is_valid() {
-            div #events data-live[term.is_none()] {
-                @if matches.events.is_empty() { p.empty { "No events match." } } @else { (table(&matches.events)) }
+    }
+}
+
+/// Renders the matching events, with links to the other pages and to the export.
+fn results(fields: &Fields, matches: &Matches) -> Markup {
+    let is_search = fields.non_empty("subject").is_some();
+    let filters = fields.query(&["subject", "severity", "kind", "backend", "since"]);
+    let first_page = format!("/events?{filters}");
+    let export = fields.query(&["severity", "backend", "since"]);
+    let continues_at = if matches.has_more { matches.events.first() } else { None };
+
+    html! {
+        div #events data-live[!is_search] {
+            @if matches.events.is_empty() {
+                p.empty { "No events match." }
+            } @else {
+                (table(&matches.events))
             }
-            @if term.is_some() {
-                p.help { "Beyond the latest " (grouped(TEXT_SEARCH_WINDOW as u64)) " events, only a full path or a CID matches." }
+        }
+        @if is_search {
+            p.help {
+                "Beyond the latest " (grouped(TEXT_SEARCH_WINDOW as u64))
+                " events, only a full path or a CID matches."
             }
-            p.pager {
-                @if fields.non_empty("until").is_some() { a href=(first_page) { "Newest" } }
-                @if let Some(oldest) = continues_at {
-                    a rel="next" href={ (first_page) "&until=" (oldest.time) } { "Older" }
-                }
-                @if term.is_none() {
-                    a href={ "/api/events?limit=10000&" (export) } download="events.json" { "Export as JSON" }
+        }
+        p.pager {
+            @if fields.non_empty("until").is_some() { a href=(first_page) { "Newest" } }
+            @if let Some(oldest) = continues_at {
+                a rel="next" href={ (first_page) "&until=" (oldest.time) } { "Older" }
+            }
+            @if !is_search {
+                a href={ "/api/events?limit=10000&" (export) } download="events.json" {
+                    "Export as JSON"
                 }
             }
         }
-    };
-    let page = view.page("Events", &body);
-    Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })
+    }
 }
 
 /// The parts of an event as they are shown.
@@ -269,17 +304,19 @@ fn table(events: &[Event]) -> Markup {
             (head(&["Time", "Severity", "Event", "Subject", "Details"]))
             tbody {
                 @for event in events.iter().rev() {
-                    @let (class, word) = event_style(event.severity);
-                    @let shown = describe(event);
+                    @let severity = event_style(event.severity);
+                    @let description = describe(event);
                     tr {
                         th scope="row" { (moment(&event.time)) }
-                        (cell("Severity", badge(class, word)))
+                        (cell("Severity", severity))
                         (cell("Event", html! {
                             (title(&event.kind))
-                            @if event.count > 1 && !shown.is_batch { " (" (counted(event.count, "time", "times")) ")" }
+                            @if event.count > 1 && !description.is_batch {
+                                " (" (counted(event.count, "time", "times")) ")"
+                            }
                         }))
-                        (cell("Subject", &shown.subject))
-                        (cell("Details", &shown.details))
+                        (cell("Subject", &description.subject))
+                        (cell("Details", &description.details))
                     }
                 }
             }
@@ -293,13 +330,13 @@ pub(super) fn event_list(events: &[Event]) -> Markup {
         @if events.is_empty() { p.quiet { "No notable events." } }
         ol.events {
             @for event in events.iter().rev() {
-                @let (class, word) = event_style(event.severity);
-                @let shown = describe(event);
+                @let severity = event_style(event.severity);
+                @let description = describe(event);
                 li {
-                    (badge(class, word)) " " (title(&event.kind))
-                    @if !event.subject.is_empty() { " · " (shown.subject) }
+                    (severity) " " (title(&event.kind))
+                    @if !event.subject.is_empty() { " · " (description.subject) }
                     " " span.quiet { (ago(&event.time)) }
-                    @if !shown.details.0.is_empty() { div { (shown.details) } }
+                    @if !description.details.0.is_empty() { div { (description.details) } }
                 }
             }
         }

@@ -1,8 +1,11 @@
 //! The pages that create a folder, and rename, move or delete an entry.
+//!
+//! Each edit has a `GET` handler that shows its form and a `POST` handler that runs it as a job.
+//! Paths are bytes throughout, so an entry whose name is not UTF-8 can still be moved or deleted.
 
 use maud::{Markup, html};
 
-use super::files::{breadcrumbs, listing_url, split};
+use super::files::{SplitPath, breadcrumbs, listing_url, split_path};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{confirm_or_cancel, counted, primary_button};
@@ -13,7 +16,9 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::VolumePath;
 use crate::api::jobs::Job;
-use crate::protocol::operations::files::{EditFiles, FileEdit, FileOrder, ListFiles, SortBy};
+use crate::protocol::operations::files::{
+    EditFiles, FileEdit, FileListing, FileOrder, ListFiles, SortBy,
+};
 use crate::types::{Name, grouped, path_in_url, printable_path};
 
 /// Number of entries named before a folder is deleted.
@@ -102,7 +107,7 @@ pub(crate) async fn create_folder(
 }
 
 fn rename_page(view: &View, path: &[u8], fields: &Fields) -> Markup {
-    let (directory, name) = split(path);
+    let SplitPath { directory, name } = split_path(path);
     let body = html! {
         (breadcrumbs(path))
         h1 { "Rename or move " (printable_path(&name)) }
@@ -122,7 +127,7 @@ fn rename_page(view: &View, path: &[u8], fields: &Fields) -> Markup {
 pub(crate) async fn rename_form(view: View, VolumePath(path): VolumePath) -> Page {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
-    let (directory, name) = split(&path);
+    let SplitPath { directory, name } = split_path(&path);
     let fields =
         Fields::of([("name", as_text(&name)), ("folder", format!("/{}", as_text(&directory)))]);
     Ok(rename_page(&view, &path, &fields))
@@ -136,11 +141,11 @@ pub(crate) async fn rename(
 ) -> FormResult {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
-    let (old_directory, old_name) = split(&path);
+    let SplitPath { directory: old_directory, name: old_name } = split_path(&path);
     let name = edited(&fields, "name", &old_name);
     let folder = edited(&fields, "folder", &[b"/", old_directory.as_slice()].concat());
-    let (above, last) = split(&folder);
-    let directory = join(&above, &last);
+    let destination = split_path(&folder);
+    let directory = join(&destination.directory, &destination.name);
     if let Err(invalid) = Name::new(name.clone()) {
         fields.reject("name", invalid.to_string());
     }
@@ -174,7 +179,7 @@ pub(crate) async fn rename(
 pub(crate) async fn delete_form(view: View, VolumePath(path): VolumePath) -> Page {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
-    let (directory, name) = split(&path);
+    let SplitPath { directory, name } = split_path(&path);
     if name.is_empty() {
         return Err(Problem::new(ProblemCode::Usage, "the root folder cannot be deleted").into());
     }
@@ -189,29 +194,39 @@ pub(crate) async fn delete_form(view: View, VolumePath(path): VolumePath) -> Pag
         Err(problem) => return Err(problem.into()),
     };
 
-    let (action, label) = if contents.is_some() {
-        ("delete_all", "Delete folder and contents")
-    } else {
-        ("delete", "Delete")
+    let back = listing_url(&directory);
+    let buttons = match contents {
+        Some(_) => confirm_or_cancel("delete_all", "Delete folder and contents", &back),
+        None => confirm_or_cancel("delete", "Delete", &back),
     };
     let body = html! {
         (breadcrumbs(&path))
         h1 { "Delete " (printable_path(&name)) "?" }
-        @if let Some(contents) = &contents {
-            @let total = contents.total.unwrap_or_default();
-            @let unnamed = total.saturating_sub(contents.entries.len() as u64);
-            p { "This folder contains " (counted(total, "entry", "entries")) ". Everything in it is deleted too, including subfolders:" }
-            ul.whole {
-                @for entry in &contents.entries { li { (entry.name) @if entry.kind == "directory" { "/" } } }
-                @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
-            }
-        }
+        @if let Some(contents) = &contents { (contents_preview(contents)) }
         p.notice.bad { "This cannot be undone here. Snapshots that contain it keep their copy." }
         form method="post" action={ "/files/delete?path=" (path_in_url(&path)) } {
-            (confirm_or_cancel(action, label, &listing_url(&directory)))
+            (buttons)
         }
     };
     Ok(view.page("Files", &body))
+}
+
+/// Names the first entries of a folder that is about to be deleted, and counts the rest.
+fn contents_preview(contents: &FileListing) -> Markup {
+    let total = contents.total.unwrap_or_default();
+    let unnamed = total.saturating_sub(contents.entries.len() as u64);
+    html! {
+        p {
+            "This folder contains " (counted(total, "entry", "entries"))
+            ". Everything in it is deleted too, including subfolders:"
+        }
+        ul.whole {
+            @for entry in &contents.entries {
+                li { (entry.name) @if entry.kind == "directory" { "/" } }
+            }
+            @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+        }
+    }
 }
 
 /// Handles `POST /files/delete?path=`.
@@ -223,5 +238,5 @@ pub(crate) async fn delete(view: View, VolumePath(path): VolumePath, fields: Fie
         _ => return Err(fields.unknown()),
     };
     let job = run(&view, Action::Delete, &path, FileEdit::Delete { recursive }).await?;
-    Ok(View::redirect(&listing_url(&split(&path).0), &[job]))
+    Ok(View::redirect(&listing_url(&split_path(&path).directory), &[job]))
 }

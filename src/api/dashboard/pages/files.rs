@@ -1,4 +1,8 @@
 //! The file browser: sorted directory listings, search by name and uploads.
+//!
+//! One page serves both a directory and a search below it. A directory is sorted by the column that
+//! the user chose, whereas search results come in tree order and so have no [`FileOrder`]. Both are
+//! paginated with a cursor.
 
 use axum::body::Body;
 use axum::extract::Query;
@@ -49,11 +53,17 @@ impl ListingParams {
     }
 }
 
-/// Splits a path into its directory and its name, without leading or trailing slashes.
-pub(super) fn split(path: &[u8]) -> (Vec<u8>, Vec<u8>) {
+/// A path divided before its last component. Neither part has leading or trailing slashes.
+pub(super) struct SplitPath {
+    pub directory: Vec<u8>,
+    pub name: Vec<u8>,
+}
+
+/// Splits a path into its directory and its name. Both are empty for the root.
+pub(super) fn split_path(path: &[u8]) -> SplitPath {
     let mut parts = components(path);
     let name = parts.pop().unwrap_or_default();
-    (parts.join(&b'/'), name.to_vec())
+    SplitPath { directory: parts.join(&b'/'), name: name.to_vec() }
 }
 
 pub(super) fn components(path: &[u8]) -> Vec<&[u8]> {
@@ -156,8 +166,9 @@ async fn page(
         .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
     let is_live = listing.total.is_some_and(|total| total <= MAX_LIVE_ENTRIES);
     let can_edit = view.may(Role::Admin) && !is_in_snapshots(path);
+    let layout = TableLayout { order, can_edit };
     let entries: Vec<Entry> = listing.entries.into_iter().map(Entry::from).collect();
-    let title = String::from_utf8_lossy(&split(path).1).into_owned();
+    let title = String::from_utf8_lossy(&split_path(path).name).into_owned();
 
     // Earlier states have no per-user permissions.
     let has_past = view.caller.user.is_none() && !is_in_snapshots(path);
@@ -166,12 +177,7 @@ async fn page(
         @if !title.is_empty() { (breadcrumbs(path)) }
         h1 { @if title.is_empty() { "Files" } @else { (title) } }
         div.tools {
-            form.search method="get" action="/files" role="search" {
-                input type="hidden" name="path" value=(String::from_utf8_lossy(path));
-                label.hidden for="name" { "Full or partial name" }
-                input #name type="search" name="name" value=(name) placeholder="Search this folder by name";
-                button type="submit" { "Search" }
-            }
+            (search_form(path, name))
             @if can_edit { a.button href={ "/files/folder?path=" (href) } { "New folder" } }
             a.button href={ "/file?path=" (href) } { "Folder details" }
         }
@@ -179,14 +185,12 @@ async fn page(
         @if can_edit { (upload_form(path)) }
         div #entries data-live[is_live] {
             @if entries.is_empty() {
-                (empty_state(order.is_none(), next.is_some()))
+                p.empty { (empty_text(order, next.as_deref())) }
             } @else {
-                @if let Some(order) = order { (sort_links(&href, order)) }
-                table.files {
-                    (header(&href, order, can_edit))
-                    tbody { @for entry in &entries { (row(entry, order.is_none(), can_edit, &outages)) } }
+                (entry_table(&entries, &href, layout, &outages))
+                @if let Some(total) = listing.total {
+                    p.quiet { (counted(total, "entry", "entries")) }
                 }
-                @if let Some(total) = listing.total { p.quiet { (counted(total, "entry", "entries")) } }
             }
         }
         (pager(params.after.as_ref().map(|_| first_page.as_str()), next.as_deref()))
@@ -197,6 +201,18 @@ async fn page(
         }
     };
     Ok(view.page("Files", &body))
+}
+
+fn search_form(path: &[u8], term: &str) -> Markup {
+    html! {
+        form.search method="get" action="/files" role="search" {
+            input type="hidden" name="path" value=(String::from_utf8_lossy(path));
+            label.hidden for="name" { "Full or partial name" }
+            input #name type="search" name="name" value=(term)
+                placeholder="Search this folder by name";
+            button type="submit" { "Search" }
+        }
+    }
 }
 
 /// Whether an upload replaces existing files.
@@ -232,15 +248,14 @@ pub(crate) async fn upload(
     }
 }
 
-fn empty_state(is_search: bool, more: bool) -> Markup {
-    html! {
-        p.empty {
-            @match (is_search, more) {
-                (true, true) => "No matches so far. Continue on the next page.",
-                (true, false) => "No names match.",
-                (false, _) => "This folder is empty. Copy files into the mount, or upload them here.",
-            }
-        }
+/// Returns the text for a page without entries.
+fn empty_text(order: Option<FileOrder>, next_page: Option<&str>) -> &'static str {
+    if order.is_some() {
+        "This folder is empty. Copy files into the mount, or upload them here."
+    } else if next_page.is_some() {
+        "No matches so far. Continue on the next page."
+    } else {
+        "No names match."
     }
 }
 
@@ -252,7 +267,9 @@ fn upload_form(path: &[u8]) -> Markup {
         form #upload data-to={ "/api/files/" (to.trim_start_matches('/')) } hidden {
             label for="chosen" { "Upload files" }
             input #chosen type="file" multiple aria-describedby="chosen-help";
-            p.help #chosen-help { "Select files or drop them on this field. You are asked before a file is replaced." }
+            p.help #chosen-help {
+                "Select files or drop them on this field. You are asked before a file is replaced."
+            }
             ul #sent aria-live="polite" {}
         }
         noscript {
@@ -260,8 +277,30 @@ fn upload_form(path: &[u8]) -> Markup {
                 label for="files" { "Upload files" }
                 input #files type="file" name="file" multiple required;
                 button type="submit" { "Upload" }
-                button.danger type="submit" formaction={ (listing_url(path)) "&replace=true" } { "Upload and replace" }
+                button.danger type="submit" formaction={ (listing_url(path)) "&replace=true" } {
+                    "Upload and replace"
+                }
             }
+        }
+    }
+}
+
+/// The choices that decide the columns and links of the entry table.
+#[derive(Clone, Copy)]
+struct TableLayout {
+    /// The sort order, or `None` for search results, which cannot be sorted.
+    order: Option<FileOrder>,
+    /// Whether each row has links to rename and delete the entry.
+    can_edit: bool,
+}
+
+/// Renders the entries of the directory whose URL-encoded path is `href`.
+fn entry_table(entries: &[Entry], href: &str, layout: TableLayout, outages: &Outages) -> Markup {
+    html! {
+        @if let Some(order) = layout.order { (sort_links(href, order)) }
+        table.files {
+            (header(href, layout))
+            tbody { @for entry in entries { (row(entry, layout, outages)) } }
         }
     }
 }
@@ -279,7 +318,9 @@ fn sort_link(href: &str, by: SortBy, current: FileOrder) -> Markup {
     html! {
         a href={ "/files?path=" (href) "&sort=" (if descending { "-" } else { "" }) (key) } {
             (label)
-            @if current.by == by { span aria-hidden="true" { (if current.descending { " ↓" } else { " ↑" }) } }
+            @if current.by == by {
+                span aria-hidden="true" { (if current.descending { " ↓" } else { " ↑" }) }
+            }
         }
     }
 }
@@ -294,8 +335,9 @@ fn sort_links(href: &str, order: FileOrder) -> Markup {
     }
 }
 
-/// Renders the table header. Search results have no `order` and cannot be sorted.
-fn header(href: &str, order: Option<FileOrder>, can_edit: bool) -> Markup {
+/// Renders the table header, with sort links if the entries can be sorted.
+fn header(href: &str, layout: TableLayout) -> Markup {
+    let TableLayout { order, can_edit } = layout;
     let column = |by: SortBy, label: &str| {
         let sorted = order.filter(|order| order.by == by);
         let direction =
@@ -319,7 +361,8 @@ fn header(href: &str, order: Option<FileOrder>, can_edit: bool) -> Markup {
     }
 }
 
-fn row(entry: &Entry, is_search: bool, can_edit: bool, outages: &Outages) -> Markup {
+fn row(entry: &Entry, layout: TableLayout, outages: &Outages) -> Markup {
+    let is_search = layout.order.is_none();
     let is_directory = entry.kind == "directory";
     let page = if is_directory { "files" } else { "file" };
     let locations = match (&entry.pin, entry.kind.as_str()) {
@@ -343,14 +386,19 @@ fn row(entry: &Entry, is_search: bool, can_edit: bool, outages: &Outages) -> Mar
             (number("Modified", ago(&entry.modified)))
             (number("Copies", entry.pin.as_ref().map(|pin| outages.count(pin)).unwrap_or_default()))
             (cell("Locations", locations))
-            @if can_edit {
-                (number("", html! {
-                    @if !is_in_snapshots(entry.href.as_bytes()) {
-                        a href={ "/files/rename?path=" (entry.href) } aria-label={ "Rename " (entry.name) } { "Rename" }
-                        a.bad href={ "/files/delete?path=" (entry.href) } aria-label={ "Delete " (entry.name) } { "Delete" }
-                    }
-                }))
-            }
+            @if layout.can_edit { (number("", edit_links(entry))) }
+        }
+    }
+}
+
+/// Renders the links that rename and delete an entry, unless it is among the read-only snapshots.
+fn edit_links(entry: &Entry) -> Markup {
+    html! {
+        @if !is_in_snapshots(entry.href.as_bytes()) {
+            a href={ "/files/rename?path=" (entry.href) }
+                aria-label={ "Rename " (entry.name) } { "Rename" }
+            a.bad href={ "/files/delete?path=" (entry.href) }
+                aria-label={ "Delete " (entry.name) } { "Delete" }
         }
     }
 }

@@ -1,4 +1,7 @@
 //! The overview page, which summarizes whether the volume's data is safe.
+//!
+//! The page leads with the verdict and the next step, followed by the key figures, the backends and
+//! recent events. The browser refreshes each part that is marked `data-live`.
 
 use std::time::Duration;
 
@@ -7,9 +10,9 @@ use maud::{Markup, html};
 use super::events::{event_list, kinds_without_requests};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
-    Share, ago, backend_style, badge, bytes, capital, cell, counted, detail, explained_fact, fact,
-    format_duration, head, number, privacy_badges, progress, read_time, sentence, shares, used,
-    volume_style, words,
+    BadgeStyle, Share, ago, backend_style, badge, bytes, capital, cell, counted, detail,
+    explained_fact, fact, format_duration, head, inline_code, number, privacy_badges, progress,
+    read_time, sentence, shares, used_space, volume_style,
 };
 use crate::api::dashboard::copies::Outages;
 use crate::api::dashboard::response::Page;
@@ -45,37 +48,8 @@ pub(crate) async fn overview(view: View) -> Page {
         Some(_) => None,
     };
 
-    let is_empty = status.files == 0 && status.state == VolumeState::Ok;
-    let (class, word) = if is_empty {
-        ("plain", "Empty")
-    } else if status.awaits_disk() {
-        ("plain", "Waiting for a disk")
-    } else {
-        volume_style(status.state)
-    };
-
-    // The summary is released as one text, whose first sentence is the verdict.
-    let end = status.summary.find(". ").map_or(status.summary.len(), |stop| stop + 1);
-    let (verdict, causes) = status.summary.split_at(end);
     let body = html! {
-        div #state data-live {
-            p.state { (badge(class, word)) }
-            h1.summary { (words(verdict)) }
-            @if !causes.is_empty() { p { (words(causes)) } }
-            @if let Some(step) = &status.next_step { p.next { strong { "Next step: " } (sentence(step)) } }
-            (alarms(&status.alarms))
-            @if let Some(safety) = safety {
-                (unplugged_disks(safety))
-                @if safety.unreplicated.files > 0 { p { "Open files: " (safety.unreplicated) "." } }
-                @for warning in &safety.warnings { p.notice.warn { (sentence(warning)) } }
-                @for note in &safety.notes { p.notice { (sentence(note)) } }
-                @for hold in &safety.holds { p { "Held restore point: " (hold) "." } }
-            }
-            @if is_empty {
-                p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
-            }
-            (facts(&status, view.caller.user.is_none()))
-        }
+        div #state data-live { (summary(&view, &status)) }
         @if view.caller.user.is_none() {
             p.actions {
                 a.button href="/deleted" { "Find deleted files" }
@@ -91,7 +65,10 @@ pub(crate) async fn overview(view: View) -> Page {
             h2 #backends { "Backends" }
             (backends(&status.backends, safety))
             @if status.backends.len() == 1 {
-                p { "All data is only on this disk. " a href="/backends/add" { "Add a backend" } " for a second copy." }
+                p {
+                    "All data is only on this disk. "
+                    a href="/backends/add" { "Add a backend" } " for a second copy."
+                }
             }
         }
         @if let Some(events) = &events {
@@ -102,6 +79,43 @@ pub(crate) async fn overview(view: View) -> Page {
         }
     };
     Ok(view.page("Overview", &body))
+}
+
+/// Renders the volume's state, its causes, the next step and the key figures.
+fn summary(view: &View, status: &VolumeStatus) -> Markup {
+    let is_empty = status.files == 0 && status.state == VolumeState::Ok;
+    let state = if is_empty {
+        BadgeStyle::plain("Empty")
+    } else if status.awaits_disk() {
+        BadgeStyle::plain("Waiting for a disk")
+    } else {
+        volume_style(status.state)
+    };
+
+    // The summary is released as one text, whose first sentence is the verdict.
+    let end = status.summary.find(". ").map_or(status.summary.len(), |stop| stop + 1);
+    let (verdict, causes) = status.summary.split_at(end);
+    let shows_paths = view.caller.user.is_none();
+    html! {
+        p.state { (state) }
+        h1.summary { (inline_code(verdict)) }
+        @if !causes.is_empty() { p { (inline_code(causes)) } }
+        @if let Some(step) = &status.next_step {
+            p.next { strong { "Next step: " } (sentence(step)) }
+        }
+        (alarms(&status.alarms))
+        @if let Some(safety) = &status.safety {
+            (unplugged_disks(safety))
+            @if safety.unreplicated.files > 0 { p { "Open files: " (safety.unreplicated) "." } }
+            @for warning in &safety.warnings { p.notice.warn { (sentence(warning)) } }
+            @for note in &safety.notes { p.notice { (sentence(note)) } }
+            @for hold in &safety.holds { p { "Held restore point: " (hold) "." } }
+        }
+        @if is_empty {
+            p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
+        }
+        (facts(status, shows_paths))
+    }
 }
 
 /// Renders the last whole state of each removable disk that is unplugged.
@@ -156,14 +170,30 @@ fn last_backup(record: Option<&BackupRecord>, shows_paths: bool) -> Markup {
         (ago(&record.time))
         @if record.problems > 0 { " " (badge("warn", "incomplete")) }
         @if shows_paths {
-            small.quiet { @if record.path == "/" { "All files" } @else { (record.path) } " to " a href="/backups" { (record.target) } }
+            small.quiet {
+                @if record.path == "/" { "All files" } @else { (record.path) }
+                " to " a href="/backups" { (record.target) }
+            }
         }
+    }
+}
+
+/// Renders the age of the last checkpoint and the number of locations that store it.
+fn last_checkpoint(status: &VolumeStatus) -> Markup {
+    let checkpoint = &status.checkpoint;
+    if checkpoint.sequence == 0 {
+        return html! { "none yet" };
+    }
+
+    let locations = counted(checkpoint.places.len() as u64, "location", "locations");
+    html! {
+        (format_duration(checkpoint.age_s)) " ago"
+        small.quiet { "Metadata is saved in " (locations) "." }
     }
 }
 
 /// Renders the key figures: files, size, queue, last backup and last checkpoint.
 fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
-    let checkpoint = &status.checkpoint;
     let queue = &status.queue;
     html! {
         dl.facts {
@@ -173,17 +203,12 @@ fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
             (fact("Waiting for copies", html! {
                 a href="/activity" { (counted(queue.pending, "file", "files")) }
                 @if queue.paused { " " (badge("warn", "paused")) }
-                @if !queue.automatic { " " a href="/policies#maintenance" { (badge("warn", "manual repair")) } }
-            }))
-            (fact("Last backup", last_backup(status.last_backup.as_ref(), shows_paths)))
-            (fact("Last checkpoint", if checkpoint.sequence == 0 {
-                html! { "none yet" }
-            } else {
-                html! {
-                    (format_duration(checkpoint.age_s)) " ago"
-                    small.quiet { "Metadata is saved in " (counted(checkpoint.places.len() as u64, "location", "locations")) "." }
+                @if !queue.automatic {
+                    " " a href="/policies#maintenance" { (badge("warn", "manual repair")) }
                 }
             }))
+            (fact("Last backup", last_backup(status.last_backup.as_ref(), shows_paths)))
+            (fact("Last checkpoint", last_checkpoint(status)))
         }
     }
 }
@@ -207,7 +232,9 @@ fn fully_copied_fact(status: &VolumeStatus) -> Markup {
     let still_counted: Vec<String> = still_counted.map(|backend| backend.id.clone()).collect();
     let value = html! {
         (percent(pins.at_target + pins.over_max, pins.total))
-        @if !still_counted.is_empty() { small.warn { "Includes unreachable copies on " (join_names(&still_counted)) "." } }
+        @if !still_counted.is_empty() {
+            small.warn { "Includes unreachable copies on " (join_names(&still_counted)) "." }
+        }
     };
     let help = "Files with their target number of copies.";
     explained_fact("Fully copied", value, help)
@@ -217,16 +244,41 @@ fn fully_copied_fact(status: &VolumeStatus) -> Markup {
 fn copy_states(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     let too_few = if status.awaits_disk() { "warn" } else { "bad" };
+    let parts = [
+        Share {
+            class: too_few,
+            label: "with too few copies",
+            count: pins.below_min,
+            link: "/pins?state=below_min",
+        },
+        Share {
+            class: "warn",
+            label: "with fewer than wanted",
+            count: pins.below_target,
+            link: "/pins?state=below_target",
+        },
+        Share {
+            class: "good",
+            label: "with all copies",
+            count: pins.at_target,
+            link: "/pins?state=at_target",
+        },
+        Share {
+            class: "plain",
+            label: "with more than wanted",
+            count: pins.over_max,
+            link: "/pins?state=over_max",
+        },
+    ];
+
     html! {
         h2 { "Copies of the files" }
-        (shares(&[
-            Share { class: too_few, label: "with too few copies", count: pins.below_min, link: "/pins?state=below_min" },
-            Share { class: "warn", label: "with fewer than wanted", count: pins.below_target, link: "/pins?state=below_target" },
-            Share { class: "good", label: "with all copies", count: pins.at_target, link: "/pins?state=at_target" },
-            Share { class: "plain", label: "with more than wanted", count: pins.over_max, link: "/pins?state=over_max" },
-        ]))
+        (shares(&parts))
         @if pins.total != status.files {
-            p.help { "Equal files count once, and empty ones not at all. Versions that snapshots keep count too." }
+            p.help {
+                "Equal files count once, and empty ones not at all. "
+                "Versions that snapshots keep count too."
+            }
         }
     }
 }
@@ -254,15 +306,9 @@ fn backends(locations: &[Location], safety: Option<&Safety>) -> Markup {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
                         (cell("State", backend_state(backend)))
                         (cell("Privacy", privacy_badges(locations, &backend.id)))
-                        (cell("Can restore alone", html! {
-                            @for coverage in safety.iter().flat_map(|safety| &safety.backends).filter(|entry| entry.id == backend.id) {
-                                (coverage)
-                                @if let Some(whole) = &coverage.whole { div.help { "It " (whole) "." } }
-                                @if let Some(checked) = &coverage.recovery_checked { div.help { "Recovery check passed " (ago(checked)) } }
-                            }
-                        }))
+                        (cell("Can restore alone", restore_coverage(safety, &backend.id)))
                         (number("Copies", grouped(backend.copies)))
-                        (number("Used", used(backend)))
+                        (number("Used", used_space(backend)))
                         (number("Read latency", read_time(backend)))
                     }
                 }
@@ -271,11 +317,24 @@ fn backends(locations: &[Location], safety: Option<&Safety>) -> Markup {
     }
 }
 
+/// Renders how much of the volume the backend `id` can restore without the others.
+fn restore_coverage(safety: Option<&Safety>, id: &str) -> Markup {
+    let Some(safety) = safety else { return html! {} };
+    html! {
+        @for coverage in safety.backends.iter().filter(|entry| entry.id == id) {
+            (coverage)
+            @if let Some(whole) = &coverage.whole { div.help { "It " (whole) "." } }
+            @if let Some(checked) = &coverage.recovery_checked {
+                div.help { "Recovery check passed " (ago(checked)) }
+            }
+        }
+    }
+}
+
 /// Renders a backend's state and its last error.
 pub(super) fn backend_state(backend: &Location) -> Markup {
-    let (class, word) = backend_style(backend);
     html! {
-        (badge(class, word))
+        (backend_style(backend))
         @if !backend.last_error.is_empty() { div.help { (detail(&backend.last_error)) } }
     }
 }

@@ -31,7 +31,7 @@ use crate::types::{ByteSize, Timestamp, path_in_url};
 /// Number of pins per page.
 const PAGE_SIZE: u16 = 100;
 /// Maximum number of requests for one page. Each examines a few thousand pins.
-const ROUNDS: usize = 25;
+const MAX_REQUESTS_PER_PAGE: usize = 25;
 
 const FIND: Input = Input::new(
     "find",
@@ -78,7 +78,7 @@ struct Matches {
     next: Option<String>,
 }
 
-/// Returns the choices of a backend filter.
+/// Returns the value and label of each choice of a backend filter.
 pub(super) fn backend_choices(backends: &[Location]) -> Vec<(&str, &str)> {
     let ids = backends.iter().map(|backend| (backend.id.as_str(), backend.id.as_str()));
     [("", "Any backend")].into_iter().chain(ids).collect()
@@ -98,10 +98,11 @@ pub(super) fn choice(fields: &mut Fields, name: &str, choices: &[(&str, &str)]) 
 
 /// Converts all filters but the search term to a request.
 fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
-    let size = |text: &str| text.parse::<ByteSize>().map(|size| size.0);
+    let size = |text: &str| text.parse::<ByteSize>().map(|ByteSize(bytes)| bytes);
     let min_size = fields.parse("min_size", size);
     let max_size = fields.parse("max_size", size);
-    if let (Some(min), Some(max)) = (min_size, max_size)
+    if let Some(min) = min_size
+        && let Some(max) = max_size
         && min > max
     {
         fields.reject("max_size", "the maximum is smaller than the minimum");
@@ -143,7 +144,7 @@ pub(super) fn with_current_path(mut pin: ListedPin) -> Pin {
 /// Repeats `request` until a page is full, because each response covers a bounded number of pins.
 async fn list(view: &View, mut request: ListPins) -> Result<Matches, Problem> {
     let mut pins = Vec::new();
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_REQUESTS_PER_PAGE {
         let page = view.call(request.clone()).await?;
         request.limit =
             request.limit.saturating_sub(u16::try_from(page.pins.len()).unwrap_or(u16::MAX));
@@ -179,6 +180,7 @@ async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Matc
     Ok(matches)
 }
 
+/// Returns one page of the pins that match `term`: a CID prefix, a path, or part of a name.
 async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Matches, Problem> {
     if term.is_empty() || is_cid_prefix(term) {
         request.prefix = (!term.is_empty()).then(|| What::Cid(term.to_owned()));
@@ -202,24 +204,34 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Matches,
     Ok(matches)
 }
 
+/// Like [`find`], but finds nothing if the form is invalid, and marks the field of a bad `term`.
+async fn find_or_reject(
+    view: &View,
+    fields: &mut Fields,
+    term: &str,
+    request: ListPins,
+) -> Result<Matches, Problem> {
+    if !fields.is_valid() {
+        return Ok(Matches::default());
+    }
+
+    let message = match find(view, term, request).await {
+        Err(problem) if problem.code == ProblemCode::NotFound => {
+            format!("there is no file or folder `{term}`")
+        }
+        Err(problem) if problem.code == ProblemCode::Usage => problem.detail,
+        result => return result,
+    };
+    fields.reject("find", message);
+    Ok(Matches::default())
+}
+
 /// Serves `GET /pins`.
 pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
     let backends = view.call(ListBackends {}).await?;
     let request = parse_filters(&mut fields, &backends);
     let term = fields.value("find").to_owned();
-    let mut matches = Matches::default();
-    if fields.is_valid() {
-        match find(&view, &term, request).await {
-            Ok(page) => matches = page,
-            Err(problem) if problem.code == ProblemCode::NotFound => {
-                fields.reject("find", format!("there is no file or folder `{term}`"));
-            }
-            Err(problem) if problem.code == ProblemCode::Usage => {
-                fields.reject("find", problem.detail);
-            }
-            Err(problem) => return Err(problem.into()),
-        }
-    }
+    let matches = find_or_reject(&view, &mut fields, &term, request).await?;
 
     let filters = fields.query(&[&FOLDED[..], &["state"]].concat());
     let address = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
@@ -240,19 +252,26 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
         p.quiet { "A pin tracks the data of a file and its copies. Identical files share one pin." }
         (search_form(&fields, &backends))
         @if !matches.folders.is_empty() {
-            p.whole { "Matching folders:" @for folder in &matches.folders { " " a href=(address(folder)) { (folder) } } }
+            p.whole {
+                "Matching folders:"
+                @for folder in &matches.folders { " " a href=(address(folder)) { (folder) } }
+            }
         }
         @if !matches.pins.is_empty() {
             form #bulk method="post" action="/pins" {
                 input type="hidden" name="back" value=(first_page);
-                @if view.may(Role::Operator) { (tools(&view, &backends)) }
+                @if view.may(Role::Operator) { (bulk_actions(&view, &backends)) }
                 (table(&matches.pins, view.may(Role::Operator), &Outages::of(&backends)))
             }
         } @else if fields.is_valid() {
             p.empty {
-                @if next.is_some() { "No matches so far. Continue on the next page." }
-                @else if term.is_empty() && filters.is_empty() { "No pins yet. Each file gets one when it is written." }
-                @else { "No files match. " a href="/pins" { "Show all pins" } }
+                @if next.is_some() {
+                    "No matches so far. Continue on the next page."
+                } @else if term.is_empty() && filters.is_empty() {
+                    "No pins yet. Each file gets one when it is written."
+                } @else {
+                    "No files match. " a href="/pins" { "Show all pins" }
+                }
             }
         }
         (pager((!is_first_page).then_some(first_page.as_str()), next.as_deref()))
@@ -281,7 +300,7 @@ fn search_form(fields: &Fields, backends: &[Location]) -> Markup {
 }
 
 /// Renders the bulk actions. Each backend's button is also a drop target for dragged rows.
-fn tools(view: &View, backends: &[Location]) -> Markup {
+fn bulk_actions(view: &View, backends: &[Location]) -> Markup {
     html! {
         div.bulk {
             label hidden data-all { input type="checkbox"; " Select all" }

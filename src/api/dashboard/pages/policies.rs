@@ -1,4 +1,8 @@
 //! The page that edits the volume's policy, its replication settings and named policies.
+//!
+//! The page has one form for each of the three, and all post to [`change`]. The policy form is
+//! converted to the text that `cairn policy` accepts, such as `min=2,target=3`. A form that is
+//! rejected is shown again as it was submitted, while the others show the current values.
 
 use axum::response::IntoResponse;
 use maud::{Markup, html};
@@ -53,32 +57,50 @@ const COUNTS: [Input; 3] = [
         .required(),
     Input::new("max", "Maximum copies", "Copies beyond this number are released.").required(),
 ];
-const SELECTS: [(Input, &[Choice]); 5] = [
-    (
-        Input::new(
+/// A drop-down list of the policy form.
+#[derive(Clone, Copy)]
+struct Select {
+    input: Input<'static>,
+    choices: &'static [Choice],
+}
+
+const SELECTS: [Select; 5] = [
+    Select {
+        input: Input::new(
             "level",
             "Write durability",
             "Where data must be stored before a write succeeds.",
         ),
-        LEVELS,
-    ),
-    (Input::new("wait_on", "Wait on", "The system calls that wait for that durability."), WAITS),
-    (
-        Input::new(
+        choices: LEVELS,
+    },
+    Select {
+        input: Input::new("wait_on", "Wait on", "The system calls that wait for that durability."),
+        choices: WAITS,
+    },
+    Select {
+        input: Input::new(
             "on_degraded",
             "During an outage",
             "What a write does if too few backends are reachable.",
         ),
-        DEGRADED,
-    ),
-    (
-        Input::new("distinct", "Failure domain", "Copies that share one count as a single copy."),
-        DOMAINS,
-    ),
-    (
-        Input::new("strategy", "Placement strategy", "How backends are chosen for new copies."),
-        STRATEGIES,
-    ),
+        choices: DEGRADED,
+    },
+    Select {
+        input: Input::new(
+            "distinct",
+            "Failure domain",
+            "Copies that share one count as a single copy.",
+        ),
+        choices: DOMAINS,
+    },
+    Select {
+        input: Input::new(
+            "strategy",
+            "Placement strategy",
+            "How backends are chosen for new copies.",
+        ),
+        choices: STRATEGIES,
+    },
 ];
 const BACKEND_LISTS: [Input; 2] = [
     Input::new("prefer", "Preferred backends", "These receive copies first."),
@@ -95,11 +117,11 @@ const DEFINITION: Input =
 
 /// Returns the names of the policy's fields that have one value.
 fn single_names() -> impl Iterator<Item = &'static str> {
-    COUNTS.into_iter().chain(SELECTS.map(|(input, _)| input)).map(|input| input.name)
+    COUNTS.into_iter().chain(SELECTS.map(|select| select.input)).map(|input| input.name)
 }
 
 fn advanced_names() -> impl Iterator<Item = &'static str> {
-    SELECTS.map(|(input, _)| input).into_iter().chain(BACKEND_LISTS).map(|input| input.name)
+    SELECTS.map(|select| select.input).into_iter().chain(BACKEND_LISTS).map(|input| input.name)
 }
 
 /// Returns the form's values for a policy.
@@ -111,25 +133,39 @@ fn policy_values(policy: &Policy) -> Fields {
     Fields::of(singles.chain(prefer).chain(exclude))
 }
 
-/// Converts the form to policy text, and marks invalid numbers of copies.
-fn policy_text(fields: &mut Fields) -> String {
-    let mut previous = None;
+/// A valid number of copies, which is the lower bound for the following ones.
+#[derive(Clone, Copy)]
+struct LowerBound {
+    count: u64,
+    /// The word for its field in a message.
+    noun: &'static str,
+}
+
+/// Marks each number of copies that is out of range or smaller than the one before it.
+fn check_counts(fields: &mut Fields) {
+    let mut bound: Option<LowerBound> = None;
     for (Input { name, .. }, noun) in COUNTS.into_iter().zip(["minimum", "target", "maximum"]) {
-        let count = parse_count(fields.value(name))
-            .ok()
-            .filter(|count| (1..=u64::from(MAX_COPIES)).contains(count));
-        match (count, previous) {
-            (None, _) => {
-                fields.reject(name, format!("enter a whole number from 1 to {MAX_COPIES}"));
-            }
-            (Some(count), Some((lower, lower_noun))) if count < lower => {
-                fields
-                    .reject(name, format!("the {noun} must be at least the {lower_noun}, {lower}"));
-            }
-            (Some(count), _) => previous = Some((count, noun)),
+        let count = parse_count(fields.value(name)).ok();
+        let Some(count) = count.filter(|count| (1..=u64::from(MAX_COPIES)).contains(count)) else {
+            fields.reject(name, format!("enter a whole number from 1 to {MAX_COPIES}"));
+            continue;
+        };
+
+        if let Some(lower) = bound
+            && count < lower.count
+        {
+            let message =
+                format!("the {noun} must be at least the {}, {}", lower.noun, lower.count);
+            fields.reject(name, message);
+        } else {
+            bound = Some(LowerBound { count, noun });
         }
     }
+}
 
+/// Converts the form to policy text, and marks the invalid fields.
+fn policy_text(fields: &mut Fields) -> String {
+    check_counts(fields);
     for name in single_names() {
         if fields.error(name).is_none()
             && let Err(error) = Policy::check_option(name, fields.value(name))
@@ -166,8 +202,6 @@ async fn page(view: &View, submitted: Submitted) -> Page {
         backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local").collect();
     let saved = policy_values(&current.values);
     let policy = submitted.policy.as_ref().unwrap_or(&saved);
-    let is_open = policy.has_error_in(advanced_names())
-        || advanced_names().any(|name| policy.values_of(name) != saved.values_of(name));
 
     let settings = submitted.settings.unwrap_or_else(|| settings_form::values(&current));
     let is_admin = view.may(Role::Admin);
@@ -176,7 +210,11 @@ async fn page(view: &View, submitted: Submitted) -> Page {
         (submitted.notice)
         section aria-labelledby="own" {
             h2 #own { "Volume policy" }
-            @if is_admin { (form(policy, &ids, is_open)) } @else { p { code.whole { (policies.volume) } } }
+            @if is_admin {
+                (form(policy, &saved, &ids))
+            } @else {
+                p { code.whole { (policies.volume) } }
+            }
         }
         @if is_admin {
             section aria-labelledby="maintenance" {
@@ -187,33 +225,48 @@ async fn page(view: &View, submitted: Submitted) -> Page {
         section aria-labelledby="named" {
             h2 #named { "Named policies" }
             p.quiet { "To assign one, open a file or folder under " a href="/files" { "Files" } "." }
-            (named(&policies, is_admin.then_some(&submitted.named)))
+            (named_policies(&policies, is_admin.then_some(&submitted.named)))
         }
     };
     Ok(view.page("Policies", &body))
 }
 
-fn form(fields: &Fields, backends: &[&str], is_open: bool) -> Markup {
+/// Renders the policy form. Its advanced part is open if it has an error or differs from `saved`.
+fn form(fields: &Fields, saved: &Fields, backends: &[&str]) -> Markup {
+    let is_open = fields.has_error_in(advanced_names())
+        || advanced_names().any(|name| fields.values_of(name) != saved.values_of(name));
     html! {
         form method="post" action="/policies" {
             div.grid { @for input in COUNTS { (input.count(fields, MAX_COPIES)) } }
             details open[is_open] {
                 summary { "Advanced policy settings" }
-                div.grid { @for (input, choices) in SELECTS { (input.select(fields, choices)) } }
-                @if !backends.is_empty() { @for input in BACKEND_LISTS { (input.checkboxes(fields, backends)) } }
+                div.grid {
+                    @for Select { input, choices } in SELECTS { (input.select(fields, choices)) }
+                }
+                @if !backends.is_empty() {
+                    @for input in BACKEND_LISTS { (input.checkboxes(fields, backends)) }
+                }
             }
-            p.actions { (button("preview", "Preview changes")) (primary_button("apply", "Save policy")) }
+            p.actions {
+                (button("preview", "Preview changes"))
+                (primary_button("apply", "Save policy"))
+            }
         }
     }
 }
 
 /// Renders the named policies and, for an admin, the `form` that defines one.
-fn named(policies: &Policies, form: Option<&Fields>) -> Markup {
+fn named_policies(policies: &Policies, form: Option<&Fields>) -> Markup {
     html! {
         @for name in &policies.undefined {
-            p.notice.warn { code { (name) } " is in use but not defined, so the inherited policy applies. Define it below." }
+            p.notice.warn {
+                code { (name) }
+                " is in use but not defined, so the inherited policy applies. Define it below."
+            }
         }
-        @if policies.policies.is_empty() { p.empty { "No named policies yet." } } @else {
+        @if policies.policies.is_empty() {
+            p.empty { "No named policies yet." }
+        } @else {
             table {
                 (head(&["Name", "Definition", "Effective policy", "Actions"]))
                 tbody {
@@ -222,14 +275,7 @@ fn named(policies: &Policies, form: Option<&Fields>) -> Markup {
                             th scope="row" { (policy.name) }
                             (cell("Definition", html! { code { (policy.text) } }))
                             (cell("Effective policy", html! { code { (policy.policy) } }))
-                            (cell("", html! {
-                                @if form.is_some() {
-                                    form method="post" action="/policies" {
-                                        input type="hidden" name="name" value=(policy.name);
-                                        button.danger type="submit" name="do" value="remove" aria-label={ "Remove " (policy.name) } { "Remove" }
-                                    }
-                                }
-                            }))
+                            (cell("", html! { @if form.is_some() { (remove_form(&policy.name)) } }))
                         }
                     }
                 }
@@ -239,6 +285,17 @@ fn named(policies: &Policies, form: Option<&Fields>) -> Markup {
             form method="post" action="/policies" {
                 div.grid { (NAME.text(fields)) (DEFINITION.text(fields)) }
                 p.actions { (button("define", "Define policy")) }
+            }
+        }
+    }
+}
+
+fn remove_form(name: &str) -> Markup {
+    html! {
+        form method="post" action="/policies" {
+            input type="hidden" name="name" value=(name);
+            button.danger type="submit" name="do" value="remove" aria-label={ "Remove " (name) } {
+                "Remove"
             }
         }
     }
@@ -291,9 +348,8 @@ async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
         notice = outcome::notice(&job);
     }
 
-    Ok(rejected(
-        page(view, Submitted { settings: Some(fields), notice, ..Submitted::default() }).await?,
-    ))
+    let submitted = Submitted { settings: Some(fields), notice, ..Submitted::default() };
+    Ok(rejected(page(view, submitted).await?))
 }
 
 async fn define(view: &View, mut fields: Fields) -> FormResult {

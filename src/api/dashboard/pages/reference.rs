@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use crate::api::auth::Caller;
-use crate::api::dashboard::components::{capital, words};
+use crate::api::dashboard::components::{capital, inline_code};
 use crate::api::dashboard::view::{Layout, Visitor};
 use crate::api::routes::document;
 
@@ -44,12 +44,12 @@ fn operation(method: &str, path: &str, operation: &Value) -> Markup {
     html! {
         details {
             summary { code { (method.to_uppercase()) " " (path) } }
-            p { (words(text(operation, "summary"))) " " (words(text(operation, "description"))) }
+            p { (inline_code(text(operation, "summary"))) " " (inline_code(text(operation, "description"))) }
             @if !parameters.is_empty() {
                 dl {
                     @for parameter in parameters {
                         dt { code { (text(parameter, "name")) } " " span.quiet { (kind(&parameter["schema"])) } }
-                        dd { (words(text(parameter, "description"))) }
+                        dd { (inline_code(text(parameter, "description"))) }
                     }
                 }
             }
@@ -77,7 +77,7 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
     let schemas = document["components"]["schemas"].as_object();
     let body = html! {
         h1 { "API reference" }
-        p { (words(text(&document["info"], "description"))) }
+        p { (inline_code(text(&document["info"], "description"))) }
         p { a href="/api/openapi.json" { "openapi.json" } " is the machine-readable version." }
         h2 { "Requests" }
         @for (tag, operations) in &groups {
@@ -92,11 +92,11 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
             @for (name, schema) in schemas.into_iter().flatten() {
                 details {
                     summary { code { (name) } }
-                    p { (words(text(schema, "description"))) }
+                    p { (inline_code(text(schema, "description"))) }
                     dl {
                         @for (field, property) in schema["properties"].as_object().into_iter().flatten() {
                             dt { code { (field) } " " span.quiet { (kind(property)) } }
-                            dd { (words(text(property, "description"))) }
+                            dd { (inline_code(text(property, "description"))) }
                         }
                     }
                 }

@@ -1,4 +1,7 @@
 //! The page that lists, creates, restores and deletes snapshots.
+//!
+//! Restoring and deleting each have a confirmation page, which the query selects. Every form posts
+//! to [`change`], which runs the action as a job and shows a failure at the field that caused it.
 
 use maud::{Markup, html};
 
@@ -59,9 +62,16 @@ async fn list_page(view: &View, fields: &Fields) -> Page {
     let snapshots = view.call(ListSnapshots {}).await?.snapshots;
     let body = html! {
         h1 { "Snapshots" }
-        p.quiet { "A snapshot is a read-only copy of a folder at one moment. It shares unchanged data with the current files." }
+        p.quiet {
+            "A snapshot is a read-only copy of a folder at one moment. "
+            "It shares unchanged data with the current files."
+        }
         div #snapshots data-live {
-            @if snapshots.is_empty() { p.empty { "No snapshots yet." } } @else { (table(&snapshots, view.may(Role::Admin))) }
+            @if snapshots.is_empty() {
+                p.empty { "No snapshots yet." }
+            } @else {
+                (table(view, &snapshots))
+            }
         }
         @if view.may(Role::Admin) {
             h2 { "New snapshot" }
@@ -74,20 +84,18 @@ async fn list_page(view: &View, fields: &Fields) -> Page {
     Ok(view.page("Snapshots", &body))
 }
 
-fn table(snapshots: &[Snapshot], can_change: bool) -> Markup {
+/// Renders the snapshots, newest first.
+fn table(view: &View, snapshots: &[Snapshot]) -> Markup {
+    let can_change = view.may(Role::Admin);
     let columns = ["Name", "Created", "Folder", "#Files", "#Size", "#Actions"];
     html! {
         table.files {
             (head(&columns[..if can_change { 6 } else { 5 }]))
             tbody {
                 @for snapshot in snapshots.iter().rev() {
-                    @let name = &snapshot.name;
-                    @let encoded = path_in_url(name.as_bytes());
                     tr {
                         th scope="row" {
-                            @if snapshot.restore_point { a href={ "/past?at=" (encoded) } { (name) } } @else {
-                                a href=(listing_url(&[SNAPSHOTS_FOLDER, b"/", name.as_bytes()].concat())) { (name) }
-                            }
+                            a href=(browse_url(snapshot)) { (snapshot.name) }
                             @if snapshot.held { " " (badge("plain", "held")) }
                             @if snapshot.incomplete { " " (badge("warn", "incomplete")) }
                         }
@@ -95,20 +103,35 @@ fn table(snapshots: &[Snapshot], can_change: bool) -> Markup {
                         (cell("Folder", &snapshot.path))
                         (number("Files", grouped(snapshot.files)))
                         (number("Size", bytes(snapshot.bytes)))
-                        @if can_change {
-                            (number("", html! {
-                                a href={ "/snapshots?restore=" (encoded) } aria-label={ "Restore " (name) } { "Restore" }
-                                a.bad href={ "/snapshots?delete=" (encoded) } aria-label={ "Delete " (name) } { "Delete" }
-                                @if snapshot.restore_point {
-                                    form method="post" action="/snapshots" {
-                                        input type="hidden" name="snapshot" value=(name);
-                                        @if snapshot.held { (button("release", "Release")) } @else { (button("hold", "Hold")) }
-                                    }
-                                }
-                            }))
-                        }
+                        @if can_change { (number("", actions(snapshot))) }
                     }
                 }
+            }
+        }
+    }
+}
+
+/// Returns the address of the page that lists a snapshot's files.
+fn browse_url(snapshot: &Snapshot) -> String {
+    let name = snapshot.name.as_bytes();
+    if snapshot.restore_point {
+        format!("/past?at={}", path_in_url(name))
+    } else {
+        listing_url(&[SNAPSHOTS_FOLDER, b"/", name].concat())
+    }
+}
+
+fn actions(snapshot: &Snapshot) -> Markup {
+    let name = &snapshot.name;
+    let encoded = path_in_url(name.as_bytes());
+    let hold = if snapshot.held { button("release", "Release") } else { button("hold", "Hold") };
+    html! {
+        a href={ "/snapshots?restore=" (encoded) } aria-label={ "Restore " (name) } { "Restore" }
+        a.bad href={ "/snapshots?delete=" (encoded) } aria-label={ "Delete " (name) } { "Delete" }
+        @if snapshot.restore_point {
+            form method="post" action="/snapshots" {
+                input type="hidden" name="snapshot" value=(name);
+                (hold)
             }
         }
     }
@@ -119,8 +142,9 @@ fn introduction(verb: &str, snapshot: &Snapshot) -> Markup {
         nav.way aria-label="Snapshots" { a href="/snapshots" { "All snapshots" } }
         h1 { (verb) " " (snapshot.name) "?" }
         p {
-            "This snapshot holds " (counted(snapshot.files, "file", "files")) " (" (bytes(snapshot.bytes))
-            ") from " (snapshot.path) ", as of " (moment(&snapshot.created)) "."
+            "This snapshot holds " (counted(snapshot.files, "file", "files"))
+            " (" (bytes(snapshot.bytes)) ") from " (snapshot.path)
+            ", as of " (moment(&snapshot.created)) "."
         }
     }
 }
@@ -134,7 +158,10 @@ async fn restore_page(view: &View, name: &str, fields: &Fields) -> Page {
             input type="hidden" name="snapshot" value=(name);
             (SOURCE.text(fields))
             (DESTINATION.text(fields))
-            p.actions { (primary_button("restore", "Restore")) a.button href="/snapshots" { "Cancel" } }
+            p.actions {
+                (primary_button("restore", "Restore"))
+                a.button href="/snapshots" { "Cancel" }
+            }
         }
     };
     Ok(view.page("Snapshots", &body))
@@ -145,7 +172,10 @@ async fn delete_page(view: &View, name: &str) -> Page {
     let snapshot = find(view, name).await?;
     let body = html! {
         (introduction("Delete", &snapshot))
-        p.notice.bad { "Files and versions that exist only in this snapshot are lost. The current files are not affected." }
+        p.notice.bad {
+            "Files and versions that exist only in this snapshot are lost. "
+            "The current files are not affected."
+        }
         form method="post" action="/snapshots" {
             input type="hidden" name="snapshot" value=(name);
             (confirm_or_cancel("delete", "Delete snapshot", "/snapshots"))
@@ -155,49 +185,13 @@ async fn delete_page(view: &View, name: &str) -> Page {
 }
 
 /// Handles `POST /snapshots`.
-pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let name = fields.raw("snapshot").unwrap_or_default().to_owned();
     match fields.value("do") {
-        "create" => {
-            let request =
-                CreateSnapshot { name: fields.non_empty("name"), path: path(&fields, "folder") };
-            let job = view.run(Action::CreateSnapshot, request).await?;
-            let Some(problem) = job.problem else {
-                return Ok(View::redirect("/snapshots", &[job]));
-            };
-
-            // The released `Job::problem` is a text. An error about the folder starts with its path.
-            let is_about_folder = fields
-                .non_empty("folder")
-                .is_some_and(|folder| problem.starts_with(folder.trim_matches('/')));
-            fields.reject(
-                if is_about_folder { "folder" } else { "name" },
-                format!("cannot create the snapshot: {problem}"),
-            );
-            Ok(rejected(list_page(&view, &fields).await?))
-        }
-        "restore" => {
-            let request = RestoreSnapshot {
-                name: name.clone(),
-                path: path(&fields, "source"),
-                to: path(&fields, "to"),
-            };
-
-            let job = view.run(Action::RestoreSnapshot, request).await?;
-            let Some(problem) = job.problem else {
-                return Ok(View::redirect("/snapshots", &[job]));
-            };
-
-            // Likewise, an error about the source names the snapshot.
-            let is_about_source = problem.contains(&format!("`{name}`"));
-            fields.reject(
-                if is_about_source { "source" } else { "to" },
-                format!("cannot restore it: {problem}"),
-            );
-            Ok(rejected(restore_page(&view, &name, &fields).await?))
-        }
-        word @ ("hold" | "release") => {
-            let request = HoldSnapshot { name, held: word == "hold" };
+        "create" => create(&view, fields).await,
+        "restore" => restore(&view, &name, fields).await,
+        action @ ("hold" | "release") => {
+            let request = HoldSnapshot { name, held: action == "hold" };
             view.change(Action::HoldSnapshot, request, "/snapshots").await
         }
         "delete" => {
@@ -205,4 +199,37 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
         }
         _ => Err(fields.unknown()),
     }
+}
+
+async fn create(view: &View, mut fields: Fields) -> FormResult {
+    let request = CreateSnapshot { name: fields.non_empty("name"), path: path(&fields, "folder") };
+    let job = view.run(Action::CreateSnapshot, request).await?;
+    let Some(problem) = job.problem else {
+        return Ok(View::redirect("/snapshots", &[job]));
+    };
+
+    // The released `Job::problem` is a text. An error about the folder starts with its path.
+    let field = match fields.non_empty("folder") {
+        Some(folder) if problem.starts_with(folder.trim_matches('/')) => "folder",
+        _ => "name",
+    };
+    fields.reject(field, format!("cannot create the snapshot: {problem}"));
+    Ok(rejected(list_page(view, &fields).await?))
+}
+
+async fn restore(view: &View, name: &str, mut fields: Fields) -> FormResult {
+    let request = RestoreSnapshot {
+        name: name.to_owned(),
+        path: path(&fields, "source"),
+        to: path(&fields, "to"),
+    };
+    let job = view.run(Action::RestoreSnapshot, request).await?;
+    let Some(problem) = job.problem else {
+        return Ok(View::redirect("/snapshots", &[job]));
+    };
+
+    // Only an error about the source names the snapshot.
+    let field = if problem.contains(&format!("`{name}`")) { "source" } else { "to" };
+    fields.reject(field, format!("cannot restore it: {problem}"));
+    Ok(rejected(restore_page(view, name, &fields).await?))
 }

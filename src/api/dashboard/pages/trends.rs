@@ -1,4 +1,8 @@
 //! The trends page: charts of the metrics history, and capacity forecasts.
+//!
+//! [`CHARTS`] lists the metrics that each chart draws. The page reads their history for the
+//! selected time range, and extrapolates the trend of free space and of total file size to estimate
+//! when a limit will be reached.
 
 use std::collections::BTreeMap;
 
@@ -64,22 +68,22 @@ const CHARTS: &[Chart] = &[
     Chart {
         title: "Size of all files",
         metrics: &[Metric { name: "file_bytes", label: "Files" }],
-        format_value: size,
+        format_value: format_size,
     },
     Chart {
         title: "Files",
         metrics: &[Metric { name: "files", label: "Files" }],
-        format_value: number,
+        format_value: format_count,
     },
     Chart {
         title: "Used space per backend",
         metrics: &[Metric { name: "backend_bytes", label: "" }],
-        format_value: size,
+        format_value: format_size,
     },
     Chart {
         title: "Free space per backend",
         metrics: &[Metric { name: "backend_free_bytes", label: "" }],
-        format_value: size,
+        format_value: format_size,
     },
     Chart {
         title: "Under-replicated pins",
@@ -88,17 +92,17 @@ const CHARTS: &[Chart] = &[
             Metric { name: "below_target", label: "Below target" },
             Metric { name: "queue", label: "Waiting for copies" },
         ],
-        format_value: number,
+        format_value: format_count,
     },
     Chart {
         title: "Read latency",
         metrics: &[Metric { name: "backend_read_ms", label: "" }],
-        format_value: |value| format!("{} ms", number(value)),
+        format_value: |value| format!("{} ms", format_count(value)),
     },
     Chart {
         title: "Failed requests per minute",
         metrics: &[Metric { name: "backend_errors", label: "" }],
-        format_value: number,
+        format_value: format_count,
     },
     Chart {
         title: "Monthly cost of all copies",
@@ -108,20 +112,20 @@ const CHARTS: &[Chart] = &[
 ];
 
 #[expect(clippy::cast_sign_loss, reason = "metric values are never negative")]
-fn whole(value: f64) -> u64 {
+fn round_to_u64(value: f64) -> u64 {
     value.max(0.0).round() as u64
 }
 
-fn size(value: f64) -> String {
-    bytes(whole(value))
+fn format_size(value: f64) -> String {
+    bytes(round_to_u64(value))
 }
 
 /// Formats a count. Small values keep one decimal because they are often fractional means.
-fn number(value: f64) -> String {
+fn format_count(value: f64) -> String {
     if value < 10.0 && value.fract() != 0.0 {
         return format!("{value:.1}");
     }
-    grouped(whole(value))
+    grouped(round_to_u64(value))
 }
 
 /// Serves `GET /trends?span=`.
@@ -142,7 +146,8 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
         h1 { "Trends" }
         nav.tabs aria-label="Time" {
             @for span in SPANS {
-                a href={ "/trends?span=" (span.key) } aria-current=[(span.key == chosen.key).then_some("page")] { (span.label) }
+                @let current = (span.key == chosen.key).then_some("page");
+                a href={ "/trends?span=" (span.key) } aria-current=[current] { (span.label) }
             }
         }
         div #trends data-live {
@@ -152,18 +157,18 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
                 (forecasts(&history, &status, chosen.label))
                 div.charts {
                     @for chart in CHARTS { (render_chart(&history, &status, chart)) }
-                    @if let Some((newest, points)) = storage_ratio(&history) {
-                        @let line = Line { name: "All backends", colour: 0, newest, points: &points };
-                        (time_axis(&history).chart("Bytes stored per byte of file data", &[line], |value| format!("{value:.2} bytes")))
-                    }
+                    (storage_ratio_chart(&history))
                 }
             }
         }
         @if view.may(Role::Operator) {
             h2 { "By folder" }
             form method="post" action="/trends" {
-                p { "Count the under-replicated files in each folder, and show when the others were last verified. "
-                    (button("map", "Count files")) }
+                p {
+                    "Count the under-replicated files in each folder, "
+                    "and show when the others were last verified. "
+                    (button("map", "Count files"))
+                }
             }
         }
     };
@@ -216,14 +221,21 @@ fn backend_colour(history: &History, status: &VolumeStatus, id: &str) -> usize {
 /// Returns the time axis. It starts at the first sample, so a short history fills the chart.
 fn time_axis(history: &History) -> TimeAxis {
     let first =
-        history.series.iter().filter_map(|series| series.points.first()).map(|point| point.0);
+        history.series.iter().filter_map(|series| series.points.first()).map(|(time, _)| *time);
     let from = first.min().map_or(history.from, |first| first.max(history.from));
     TimeAxis { from, to: history.to, step: history.step_s }
 }
 
-/// Returns the current and historical ratio of stored bytes to file bytes. Replication raises the
-/// ratio and deduplication lowers it.
-fn storage_ratio(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
+/// The ratio of stored bytes to file bytes. Replication raises it and deduplication lowers it.
+#[derive(Debug, PartialEq)]
+struct StorageRatio {
+    newest: f64,
+    /// The ratio by Unix time.
+    points: Vec<(i64, f64)>,
+}
+
+/// Computes the storage ratio, or returns `None` if the volume is too small for it to mean much.
+fn storage_ratio(history: &History) -> Option<StorageRatio> {
     let series_of =
         |metric: &'static str| history.series.iter().filter(move |series| series.metric == metric);
     let files =
@@ -237,7 +249,15 @@ fn storage_ratio(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     let points =
         files.points.iter().filter(|(_, bytes)| *bytes >= MIN_BYTES_FOR_RATIO).filter_map(ratio);
     let newest = series_of("backend_bytes").map(|series| series.newest).sum::<f64>() / files.newest;
-    Some((newest, points.collect()))
+    Some(StorageRatio { newest, points: points.collect() })
+}
+
+fn storage_ratio_chart(history: &History) -> Markup {
+    let Some(ratio) = storage_ratio(history) else { return html! {} };
+    let line =
+        Line { name: "All backends", colour: 0, newest: ratio.newest, points: &ratio.points };
+    let title = "Bytes stored per byte of file data";
+    time_axis(history).chart(title, &[line], |value| format!("{value:.2} bytes"))
 }
 
 fn render_chart(history: &History, status: &VolumeStatus, chart: &Chart) -> Markup {
@@ -245,10 +265,10 @@ fn render_chart(history: &History, status: &VolumeStatus, chart: &Chart) -> Mark
     for metric in chart.metrics {
         for series in history.series.iter().filter(|series| series.metric == metric.name) {
             let name = series.backend.as_deref().unwrap_or(metric.label);
-            let colour = series
-                .backend
-                .as_ref()
-                .map_or(lines.len(), |id| backend_colour(history, status, id));
+            let colour = match &series.backend {
+                Some(id) => backend_colour(history, status, id),
+                None => lines.len(),
+            };
             lines.push(Line { name, colour, newest: series.newest, points: &series.points });
         }
     }
@@ -266,42 +286,55 @@ fn seconds_until_full(left: f64, rate: f64) -> Option<f64> {
     (rate > 0.0).then(|| left / rate).filter(|seconds| *seconds < FORECAST_HORIZON_S)
 }
 
+/// A capacity limit that will be reached if the current trend continues.
+struct Forecast {
+    seconds_left: f64,
+    /// The clause that says which limit it is.
+    event: String,
+}
+
 /// Renders when each capacity limit will be reached, soonest first.
 fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
-    let mut limits: Vec<(f64, String)> = Vec::new();
-    let mut is_known = false;
+    let mut limits = Vec::new();
+    let mut has_trend = false;
     for series in &history.series {
         let Some(growth) = slope(&series.points) else { continue };
-        let last = series.newest;
-        is_known = true;
-        let (left, event) = match (series.metric.as_str(), &series.backend) {
+        has_trend = true;
+        match (series.metric.as_str(), &series.backend) {
             ("backend_free_bytes", Some(backend)) => {
-                (seconds_until_full(last, -growth), format!("{backend} will be full"))
+                let Some(seconds_left) = seconds_until_full(series.newest, -growth) else {
+                    continue;
+                };
+                limits.push(Forecast { seconds_left, event: format!("{backend} will be full") });
             }
             ("file_bytes", _) => {
                 let alarm = status.capacity.alarm_bytes;
-                let left = size_left(alarm, last);
-                (
-                    seconds_until_full(left, growth),
-                    format!("total file size will reach the {} alarm threshold", bytes(alarm)),
-                )
+                let headroom = size_left(alarm, series.newest);
+                let Some(seconds_left) = seconds_until_full(headroom, growth) else { continue };
+                let event =
+                    format!("total file size will reach the {} alarm threshold", bytes(alarm));
+                limits.push(Forecast { seconds_left, event });
             }
-            _ => continue,
-        };
-        if let Some(seconds) = left {
-            limits.push((seconds, event));
+            _ => {}
         }
     }
 
-    limits.sort_by(|a, b| a.0.total_cmp(&b.0));
+    limits.sort_by(|a, b| a.seconds_left.total_cmp(&b.seconds_left));
     html! {
-        @if !is_known {
+        @if !has_trend {
             p.quiet { "A capacity forecast appears here after an hour of measurements." }
         } @else if limits.is_empty() {
-            p { "No backend will be full within ten years at the growth rate of the last " (span) "." }
+            p {
+                "No backend will be full within ten years at the growth rate of the last "
+                (span) "."
+            }
         } @else {
             p { "At the growth rate of the last " (span) ":" }
-            ul { @for (seconds, event) in &limits { li { (event) " in about " (format_duration(whole(*seconds))) } } }
+            ul {
+                @for limit in &limits {
+                    li { (limit.event) " in about " (format_duration(round_to_u64(limit.seconds_left))) }
+                }
+            }
         }
     }
 }
@@ -336,7 +369,8 @@ mod tests {
                 series("backend_bytes", 1e8, &[(60, 1e8), (120, 1e8)]),
             ],
         };
-        assert_eq!(storage_ratio(&history), Some((1.5, vec![(60, 2.0), (120, 1.5)])));
+        let expected = StorageRatio { newest: 1.5, points: vec![(60, 2.0), (120, 1.5)] };
+        assert_eq!(storage_ratio(&history), Some(expected));
         history.series[0].newest = 1e6;
         assert_eq!(storage_ratio(&history), None);
     }

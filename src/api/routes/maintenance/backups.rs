@@ -28,7 +28,7 @@ use crate::protocol::request::{IntoMessage, Message};
 use crate::types::input::duration::parse_duration;
 
 /// Returns the target that a request names. `default` is a path in the first backup folder.
-fn target(
+fn parse_target(
     backup_path: Option<String>,
     schedule: Option<String>,
     default: Option<&str>,
@@ -42,14 +42,16 @@ fn target(
     }
 }
 
-fn fraction(sample: Option<&str>) -> Result<f64, Problem> {
+/// Returns the fraction of the data to verify, which is all of it by default.
+fn sample_fraction(sample: Option<&str>) -> Result<f64, Problem> {
     sample.map_or(Ok(1.0), parse_sample).map_err(|cause| usage(format!("sample: {cause}")))
 }
 
-fn options(full: bool, compress: Option<bool>, include_metadata: Option<bool>) -> Options {
+/// Returns the options of an incremental backup. Both choices are on unless they are `false`.
+fn incremental_options(compress: Option<bool>, include_metadata: Option<bool>) -> Options {
     let compression = if compress == Some(false) { Compression::None } else { Compression::Zstd };
     Options {
-        full,
+        full: false,
         compression,
         without_metadata: include_metadata == Some(false),
         ..Options::default()
@@ -143,93 +145,118 @@ pub(crate) struct BackupOperation {
     dry_run: Option<bool>,
 }
 
+impl KeepRules {
+    fn into_retention(self) -> Result<Retention, Problem> {
+        let Self { last, hourly, daily, weekly, monthly, yearly, within } = self;
+        let within = within.as_deref().map(parse_duration).transpose();
+        let within = within.map_err(|cause| usage(format!("keep.within: {cause}")))?;
+        Ok(Retention { last, hourly, daily, weekly, monthly, yearly, within })
+    }
+}
+
+impl BackupOperationKind {
+    /// Returns the lowest role that may run the operation.
+    fn role(self) -> Role {
+        match self {
+            Self::List | Self::Verify | Self::Drill => Role::Operator,
+            Self::Create
+            | Self::Restore
+            | Self::Prune
+            | Self::Hold
+            | Self::Release
+            | Self::Remove => Role::Admin,
+        }
+    }
+
+    /// Returns the description of the operation's job.
+    fn description(self) -> &'static str {
+        match self {
+            Self::Create => "create a backup",
+            Self::Restore => "restore a backup",
+            Self::List => "list backups",
+            Self::Verify => "verify backups",
+            Self::Drill => "run a restore drill",
+            Self::Prune => "prune backups",
+            Self::Hold | Self::Release | Self::Remove => "change a backup",
+        }
+    }
+}
+
 impl BackupOperation {
+    /// Fails on the first field that is set although the operation does not use it.
     fn check_fields(&self) -> Result<(), Problem> {
         use BackupOperationKind::{
             Create, Drill, Hold, List, Prune, Release, Remove, Restore, Verify,
         };
 
-        let fields: [(&str, bool, &[BackupOperationKind]); 10] = [
-            ("path", self.path.is_some(), &[Create, Restore]),
-            ("backend", self.backend.is_some(), &[Create, List, Restore]),
-            ("at", self.at.is_some(), &[Restore, Drill, Hold, Release, Remove]),
-            ("to", self.to.is_some(), &[Restore]),
-            ("full", self.full.is_some(), &[Create]),
-            ("compress", self.compress.is_some(), &[Create]),
-            ("include_metadata", self.include_metadata.is_some(), &[Create]),
-            ("sample", self.sample.is_some(), &[Verify]),
-            ("keep", self.keep.is_some(), &[Prune]),
-            ("dry_run", self.dry_run.is_some(), &[Prune]),
-        ];
-
-        match fields.iter().find(|(_, is_set, users)| *is_set && !users.contains(&self.operation)) {
-            Some((name, ..)) => Err(usage(format!("this operation does not use `{name}`"))),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the required role, the job description and the request.
-    fn into_request(self) -> Result<(Role, &'static str, Message), Problem> {
-        self.check_fields()?;
-        let Self { backend, at, .. } = self;
-        let target = target(self.backup_path, self.schedule, None)?;
-        let path = inner_path(self.path.as_deref());
-        let change = |change, target, at: Option<String>| {
-            let id = at.ok_or_else(|| usage("name the backup's ID in `at`"))?;
-            Ok((
-                Role::Admin,
-                "change a backup",
-                ChangeBackup { target, id, change }.into_message()?,
-            ))
+        let check = |name: &str, is_set: bool, used_by: &[BackupOperationKind]| {
+            if is_set && !used_by.contains(&self.operation) {
+                return Err(usage(format!("this operation does not use `{name}`")));
+            }
+            Ok(())
         };
 
-        let (role, description, message) = match self.operation {
+        check("path", self.path.is_some(), &[Create, Restore])?;
+        check("backend", self.backend.is_some(), &[Create, List, Restore])?;
+        check("at", self.at.is_some(), &[Restore, Drill, Hold, Release, Remove])?;
+        check("to", self.to.is_some(), &[Restore])?;
+        check("full", self.full.is_some(), &[Create])?;
+        check("compress", self.compress.is_some(), &[Create])?;
+        check("include_metadata", self.include_metadata.is_some(), &[Create])?;
+        check("sample", self.sample.is_some(), &[Verify])?;
+        check("keep", self.keep.is_some(), &[Prune])?;
+        check("dry_run", self.dry_run.is_some(), &[Prune])
+    }
+
+    /// Validates the fields and converts them to the request of the operation.
+    fn into_request(self) -> Result<Message, Problem> {
+        self.check_fields()?;
+        let Self { backend, at, .. } = self;
+        let target = parse_target(self.backup_path, self.schedule, None)?;
+        let path = inner_path(self.path.as_deref());
+
+        let message = match self.operation {
             BackupOperationKind::Create => {
-                let options =
-                    options(self.full == Some(true), self.compress, self.include_metadata);
-                (
-                    Role::Admin,
-                    "create a backup",
-                    ExportBackup { target, path, backend, options }.into_message(),
-                )
+                let options = Options {
+                    full: self.full == Some(true),
+                    ..incremental_options(self.compress, self.include_metadata)
+                };
+                ExportBackup { target, path, backend, options }.into_message()
             }
             BackupOperationKind::Restore => {
                 let to = self.to.map(String::into_bytes);
-                (
-                    Role::Admin,
-                    "restore a backup",
-                    ImportBackup { target, at, path, to, backend }.into_message(),
-                )
+                ImportBackup { target, at, path, to, backend }.into_message()
             }
-            BackupOperationKind::List => {
-                (Role::Operator, "list backups", ListBackups { target, backend }.into_message())
-            }
+            BackupOperationKind::List => ListBackups { target, backend }.into_message(),
             BackupOperationKind::Verify => {
-                let fraction = fraction(self.sample.as_deref())?;
-                (
-                    Role::Operator,
-                    "verify backups",
-                    VerifyBackups { target, fraction }.into_message(),
-                )
+                let fraction = sample_fraction(self.sample.as_deref())?;
+                VerifyBackups { target, fraction }.into_message()
             }
-            BackupOperationKind::Drill => {
-                (Role::Operator, "run a restore drill", DrillBackup { target, at }.into_message())
-            }
+            BackupOperationKind::Drill => DrillBackup { target, at }.into_message(),
             BackupOperationKind::Prune => {
-                let KeepRules { last, hourly, daily, weekly, monthly, yearly, within } =
-                    self.keep.unwrap_or_default();
-                let within = within.as_deref().map(parse_duration).transpose();
-                let within = within.map_err(|cause| usage(format!("keep.within: {cause}")))?;
-                let rules = Retention { last, hourly, daily, weekly, monthly, yearly, within };
-                let request = PruneBackups { target, rules, dry_run: self.dry_run == Some(true) };
-                (Role::Admin, "prune backups", request.into_message())
+                let rules = self.keep.unwrap_or_default().into_retention()?;
+                PruneBackups { target, rules, dry_run: self.dry_run == Some(true) }.into_message()
             }
-            BackupOperationKind::Hold => return change(BackupChange::Held, target, at),
-            BackupOperationKind::Release => return change(BackupChange::Released, target, at),
-            BackupOperationKind::Remove => return change(BackupChange::Removed, target, at),
+            BackupOperationKind::Hold => return change_request(target, at, BackupChange::Held),
+            BackupOperationKind::Release => {
+                return change_request(target, at, BackupChange::Released);
+            }
+            BackupOperationKind::Remove => {
+                return change_request(target, at, BackupChange::Removed);
+            }
         };
-        Ok((role, description, message?))
+        Ok(message?)
     }
+}
+
+/// Returns the request that holds, releases or removes the backup `id`, which is required.
+fn change_request(
+    target: TargetName,
+    id: Option<String>,
+    change: BackupChange,
+) -> Result<Message, Problem> {
+    let id = id.ok_or_else(|| usage("name the backup's ID in `at`"))?;
+    Ok(ChangeBackup { target, id, change }.into_message()?)
 }
 
 /// Returns whether the result of any backup operation, and each backup in it, lists no problem.
@@ -251,9 +278,10 @@ pub(crate) async fn operate(
     change: ChangeRequest,
     JsonBody(operation): JsonBody<BackupOperation>,
 ) -> Result<Response, Problem> {
-    let (role, description, request) = operation.into_request()?;
+    let kind = operation.operation;
+    let request = operation.into_request()?;
     let check = |result: serde_json::Value| Ok(Checked { success: is_sound(&result), result });
-    change.submit_with(&provider, role, description, request, check).await
+    change.submit_with(&provider, kind.role(), kind.description(), request, check).await
 }
 
 /// The backup of a backend.
@@ -279,10 +307,10 @@ pub(crate) async fn export(
     JsonBody(body): JsonBody<ExportBackupRequest>,
 ) -> Result<Response, Problem> {
     let request = ExportBackup {
-        target: target(body.backup_path, body.schedule, Some(&backend))?,
+        target: parse_target(body.backup_path, body.schedule, Some(&backend))?,
         path: Vec::new(),
         backend: Some(backend),
-        options: options(false, body.compress, body.include_metadata),
+        options: incremental_options(body.compress, body.include_metadata),
     };
     let check = |result: Created| Ok(Checked { success: result.unreadable.count == 0, result });
     change.submit_with(&provider, Role::Admin, "back up a backend", request, check).await
@@ -313,7 +341,7 @@ pub(crate) async fn import(
     JsonBody(body): JsonBody<ImportBackupRequest>,
 ) -> Result<Response, Problem> {
     let request = ImportBackup {
-        target: target(body.backup_path, body.schedule, Some(&backend))?,
+        target: parse_target(body.backup_path, body.schedule, Some(&backend))?,
         at: body.at,
         path: inner_path(body.path.as_deref()),
         to: body.to.map(String::into_bytes),
@@ -349,7 +377,7 @@ pub(crate) async fn list(
     PathParam(backend): PathParam,
     QueryParams(ListParams { backup_path, schedule }): QueryParams<ListParams>,
 ) -> JsonResult<BackendBackups> {
-    let target = target(backup_path, schedule, Some(&backend))?;
+    let target = parse_target(backup_path, schedule, Some(&backend))?;
     let listed = provider.call(ListBackups { target, backend: Some(backend) }).await?;
     Ok(Json(BackendBackups { success: true, backups: listed.backups }))
 }
@@ -373,8 +401,8 @@ pub(crate) async fn verify(
     change: ChangeRequest,
     JsonBody(body): JsonBody<VerifyBackupsRequest>,
 ) -> Result<Response, Problem> {
-    let target = target(body.backup_path, body.schedule, None)?;
-    let request = VerifyBackups { target, fraction: fraction(body.sample.as_deref())? };
+    let target = parse_target(body.backup_path, body.schedule, None)?;
+    let request = VerifyBackups { target, fraction: sample_fraction(body.sample.as_deref())? };
     let check = |result: Verified| Ok(Checked { success: result.is_sound(), result });
     change.submit_with(&provider, Role::Operator, "verify backups", request, check).await
 }

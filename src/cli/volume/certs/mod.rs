@@ -71,6 +71,13 @@ struct Written {
     issued: Vec<String>,
 }
 
+/// The difference between the requested cluster and the stored one.
+struct ClusterChange {
+    /// Whether no cluster was stored, so that its authority must be created.
+    is_new: bool,
+    added: Vec<Machine>,
+}
+
 fn cannot_use(dir: &Path) -> impl Fn(io::Error) -> Error {
     move |error| failed(format!("{}: {error}", shown(dir)))
 }
@@ -133,8 +140,9 @@ pub(super) fn certs(request: &Certs, output: &Output) -> Result<()> {
         return Err(usage("the cluster would have no machine"));
     }
 
-    let issued = write_folders(request, dir, &layout, is_new, &added)?;
-    let lines = next_steps(request, &layout, is_new, &added, issued.len());
+    let change = ClusterChange { is_new, added };
+    let issued = write_folders(request, dir, &layout, &change)?;
+    let lines = next_steps(request, &layout, &change, issued.len());
     let machines = layout.machines.into_iter().map(|machine| machine.name).collect();
     let written =
         Written { cluster: layout.cluster, dir: dir.display().to_string(), machines, issued };
@@ -142,14 +150,15 @@ pub(super) fn certs(request: &Certs, output: &Output) -> Result<()> {
     Ok(())
 }
 
-/// Returns the names of the machines that got new certificates.
+/// Writes the folder of the authority and of each machine. Returns the names of the machines that
+/// got new certificates.
 fn write_folders(
     request: &Certs,
     dir: &Path,
     layout: &Layout,
-    is_new: bool,
-    added: &[Machine],
+    change: &ClusterChange,
 ) -> Result<Vec<String>> {
+    let ClusterChange { is_new, added } = change;
     let cannot = cannot_use(dir);
     let top = Directory::create_all(dir, 0o700).map_err(&cannot)?;
     let authority_dir = top.private(authority::FOLDER.as_ref()).map_err(&cannot)?;
@@ -158,9 +167,9 @@ fn write_folders(
         std::fs::read_to_string(authority_dir.entry(name)).map_err(cannot_use(&path))
     };
 
-    let key = if is_new { None } else { Some(read("ca.key")?) };
+    let key = if *is_new { None } else { Some(read("ca.key")?) };
     let authority = Authority::new(&layout.cluster, key.as_deref())?;
-    if is_new {
+    if *is_new {
         let identity = authority.identity()?;
         write(&authority_dir, "ca.key", &identity.key).map_err(&cannot)?;
         write(&authority_dir, "ca.pem", &identity.certificate).map_err(&cannot)?;
@@ -195,13 +204,14 @@ fn write_folders(
     Ok(issued)
 }
 
+/// Returns the instructions that put the written folders into use.
 fn next_steps(
     request: &Certs,
     layout: &Layout,
-    is_new: bool,
-    added: &[Machine],
+    change: &ClusterChange,
     issued: usize,
 ) -> Vec<String> {
+    let ClusterChange { is_new, added } = change;
     let mut lines = vec![format!(
         "{} has the folders of {}, and new certificates for {issued}.",
         shown(&request.dir),

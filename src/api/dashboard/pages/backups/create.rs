@@ -1,4 +1,7 @@
 //! The form that makes one backup, without a schedule.
+//!
+//! The user chooses a folder and how the backup is encrypted. The first backup in a folder fixes
+//! its encryption, so the form is checked against the folder before the job starts.
 
 use maud::html;
 
@@ -47,13 +50,33 @@ pub(super) fn is_owner(view: &View) -> bool {
     view.caller.token_name().is_none()
 }
 
-/// Returns the form's value for a kind of encryption, and the words that describe it.
-fn choice_of(encryption: &Encryption) -> (&'static str, &'static str) {
-    match encryption {
-        Encryption::Passphrase => ("passphrase", "encrypted with a passphrase"),
-        Encryption::Recipients { .. } => ("recipient", "encrypted with a public key"),
-        Encryption::None => ("none", "not encrypted"),
+/// A kind of encryption as the form presents it.
+struct EncryptionChoice {
+    /// Its value in the drop-down list.
+    value: &'static str,
+    /// The phrase that describes such backups in a message.
+    description: &'static str,
+}
+
+impl From<&Encryption> for EncryptionChoice {
+    fn from(encryption: &Encryption) -> Self {
+        match encryption {
+            Encryption::Passphrase => {
+                Self { value: "passphrase", description: "encrypted with a passphrase" }
+            }
+            Encryption::Recipients { .. } => {
+                Self { value: "recipient", description: "encrypted with a public key" }
+            }
+            Encryption::None => Self { value: "none", description: "not encrypted" },
+        }
     }
+}
+
+/// A folder that requests may use as a backup target.
+pub(super) struct AdmittedFolder {
+    /// The parsed form of the path that the user typed.
+    pub path: String,
+    description: TargetDescription,
 }
 
 /// The paths that [`admit_folder`] accepts as a new backup folder.
@@ -72,16 +95,16 @@ pub(super) async fn admit_folder(
     view: &View,
     typed: &str,
     admit: Admit,
-) -> Result<(String, TargetDescription), Problem> {
+) -> Result<AdmittedFolder, Problem> {
     let path = parse_path(typed).map_err(usage)?.to_string_lossy().into_owned();
     let request = DescribeTarget { target: TargetName::Path(path.clone()) };
     match view.call(request.clone()).await {
         Err(problem) if problem.code == ProblemCode::Forbidden && is_owner(view) => {
             let must_exist = matches!(admit, Admit::ExistingTarget);
             view.call(AddBackupFolder { path: path.clone(), must_exist }).await?;
-            Ok((path, view.call(request).await?))
+            Ok(AdmittedFolder { path, description: view.call(request).await? })
         }
-        description => Ok((path, description?)),
+        description => Ok(AdmittedFolder { path, description: description? }),
     }
 }
 
@@ -99,11 +122,9 @@ pub(crate) async fn form_page(view: View, query: Fields) -> Page {
     let encryption = description
         .and_then(|description| description.encryption)
         .unwrap_or(Encryption::Passphrase);
-    page(
-        &view,
-        &Fields::of([("folder", folder), ("encryption", choice_of(&encryption).0.to_owned())]),
-    )
-    .await
+    let choice = EncryptionChoice::from(&encryption);
+    let fields = Fields::of([("folder", folder), ("encryption", choice.value.to_owned())]);
+    page(&view, &fields).await
 }
 
 async fn page(view: &View, fields: &Fields) -> Page {
@@ -120,7 +141,10 @@ async fn page(view: &View, fields: &Fields) -> Page {
 
     let body = html! {
         h1 { "Back up now" }
-        p.quiet { "A backup can be restored without this volume. Later ones in the same folder store only what has changed." }
+        p.quiet {
+            "A backup can be restored without this volume. "
+            "Later ones in the same folder store only what has changed."
+        }
         form.stack #backup method="post" action="/backups/new" {
             (FOLDER.help(&help).text(fields))
             (PATH.text(fields))
@@ -134,7 +158,7 @@ async fn page(view: &View, fields: &Fields) -> Page {
 }
 
 /// Returns the public key in a field. Anything else is removed, because it may be a private key.
-pub(super) fn recipient_in(fields: &mut Fields, name: &str) -> String {
+pub(super) fn parse_recipient(fields: &mut Fields, name: &str) -> String {
     let text = fields.value(name).to_owned();
     if TypedKey::Recipient(text.clone()).credentials().check().is_err() {
         fields.remove(name);
@@ -144,10 +168,10 @@ pub(super) fn recipient_in(fields: &mut Fields, name: &str) -> String {
 }
 
 /// Returns the key that the form gives, or `None` for a backup without encryption.
-fn key_in(fields: &mut Fields) -> Option<TypedKey> {
+fn parse_key(fields: &mut Fields) -> Option<TypedKey> {
     match fields.value("encryption") {
         "none" => None,
-        "recipient" => Some(TypedKey::Recipient(recipient_in(fields, "recipient"))),
+        "recipient" => Some(TypedKey::Recipient(parse_recipient(fields, "recipient"))),
         _ => {
             if fields.non_empty("passphrase").is_none() {
                 fields.reject("passphrase", "enter a passphrase, or choose no encryption");
@@ -159,7 +183,7 @@ fn key_in(fields: &mut Fields) -> Option<TypedKey> {
 
 /// Returns the request, or marks the invalid fields.
 async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
-    let key = key_in(fields);
+    let key = parse_key(fields);
     let path: Vec<u8> = fields.value("path").into();
     let listing = ListFiles { path: path.clone(), name: None, limit: 1, after: None, order: None };
     if let Err(problem) = view.call(listing).await {
@@ -170,20 +194,18 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
         return None;
     }
 
-    let (folder, description) =
-        match admit_folder(view, fields.value("folder"), Admit::AnyFolder).await {
-            Ok(admitted) => admitted,
-            Err(problem) => {
-                fields.reject("folder", problem.detail);
-                return None;
-            }
-        };
-    match description.encryption.as_ref().map(choice_of) {
-        Some((choice, state)) if choice != fields.value("encryption") => {
-            fields.reject(
-                "encryption",
-                format!("the backups there are {state}; choose that, or a new folder"),
-            );
+    let folder = match admit_folder(view, fields.value("folder"), Admit::AnyFolder).await {
+        Ok(admitted) => admitted,
+        Err(problem) => {
+            fields.reject("folder", problem.detail);
+            return None;
+        }
+    };
+    match folder.description.encryption.as_ref().map(EncryptionChoice::from) {
+        Some(EncryptionChoice { value, description }) if value != fields.value("encryption") => {
+            let message =
+                format!("the backups there are {description}; choose that, or a new folder");
+            fields.reject("encryption", message);
         }
         None if matches!(key, Some(TypedKey::Passphrase(_)))
             && fields.raw("passphrase") != fields.raw("repeated") =>
@@ -193,7 +215,7 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
         _ => {}
     }
 
-    let mut target = TargetName::Path(folder);
+    let mut target = TargetName::Path(folder.path);
     if let Some(key) = key {
         target = TargetName::WithKey(Box::new(target), key);
     }

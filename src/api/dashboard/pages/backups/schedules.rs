@@ -1,8 +1,12 @@
 //! The Backups page: the schedules with their progress and history.
+//!
+//! A schedule takes a snapshot, makes a backup or checks backups at an interval. The page lists the
+//! backup folders, the schedules and their recent runs. All its forms post to [`change`], which
+//! selects the action by the `do` field.
 
 use maud::{Markup, html};
 
-use super::create::{Admit, admit_folder, is_owner, recipient_in};
+use super::create::{Admit, admit_folder, is_owner, parse_recipient};
 use super::unlock::{Target, folder_links, url_of};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
@@ -64,7 +68,11 @@ const ENCRYPT_TO: Input = Input::new(
 pub(crate) async fn backups(view: View, query: Fields) -> Page {
     let Some(name) = query.raw("delete") else {
         // A backup that has just been started names its folder.
-        let notice = html! { @if query.non_empty("folder").is_some() { (Target::of(&view, &query).await?.disk_warning()) } };
+        let notice = if query.non_empty("folder").is_some() {
+            Target::of(&view, &query).await?.disk_warning()
+        } else {
+            html! {}
+        };
         return page(&view, &Fields::default(), &notice).await;
     };
 
@@ -85,22 +93,23 @@ async fn page(view: &View, fields: &Fields, notice: &Markup) -> Page {
     let body = html! {
         h1 { "Backups" }
         (notice)
-        @if view.may(Role::Admin) { p.actions { a.button.first href="/backups/new" { "Back up now…" } } }
-        h2 { "Backup folders" }
-        @if folders.is_empty() { p.quiet { "The folder of your first backup will be listed here." } } @else { (folder_links(&folders)) }
         @if view.may(Role::Admin) {
-            details open[fields.error("folder").is_some()] {
-                summary { "Open other backups" }
-                form.stack method="post" action="/backups" { (OPEN.text(fields)) p.actions { (button("open", "Open")) } }
-            }
+            p.actions { a.button.first href="/backups/new" { "Back up now…" } }
         }
+        (folders_section(view, fields, &folders))
         h2 { "Schedules" }
-        p.quiet { "Schedules take snapshots, make backups and check them while the volume is mounted." }
+        p.quiet {
+            "Schedules take snapshots, make backups and check them while the volume is mounted."
+        }
         div #schedules data-live {
             @for problem in schedules.iter().filter_map(|status| status.problem.as_ref()) {
                 p.notice.bad { (sentence(problem)) }
             }
-            @if schedules.is_empty() { p.empty { "No schedules yet." } } @else { (table(view, &schedules)) }
+            @if schedules.is_empty() {
+                p.empty { "No schedules yet." }
+            } @else {
+                (table(view, &schedules))
+            }
             (history(&schedules))
         }
         @if view.may(Role::Admin) {
@@ -110,7 +119,28 @@ async fn page(view: &View, fields: &Fields, notice: &Markup) -> Page {
     Ok(view.page("Backups", &body))
 }
 
-fn result(run: &ScheduleRun) -> Markup {
+/// Renders the configured backup folders, and for an admin the form that opens another.
+fn folders_section(view: &View, fields: &Fields, folders: &[String]) -> Markup {
+    html! {
+        h2 { "Backup folders" }
+        @if folders.is_empty() {
+            p.quiet { "The folder of your first backup will be listed here." }
+        } @else {
+            (folder_links(folders))
+        }
+        @if view.may(Role::Admin) {
+            details open[fields.error("folder").is_some()] {
+                summary { "Open other backups" }
+                form.stack method="post" action="/backups" {
+                    (OPEN.text(fields))
+                    p.actions { (button("open", "Open")) }
+                }
+            }
+        }
+    }
+}
+
+fn result_badge(run: &ScheduleRun) -> Markup {
     let class = match run.result {
         RunResult::Ok | RunResult::Skipped => "good",
         RunResult::Interrupted => "warn",
@@ -138,31 +168,10 @@ fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
                             (capital(&spec.summary()))
                             @if let Some(at) = &spec.at { " at " (at) }
                         }))
-                        (cell("Target", html! {
-                            @if let Ok(target) = spec.location() {
-                                a.whole href=(url_of(&TargetName::Schedule(spec.name.clone()))) { (target) }
-                                " " (encryption_badge(has_keys(spec)))
-                            } @else { a href="/snapshots" { "Snapshots" } }
-                        }))
-                        (cell("Last run", html! {
-                            @if let Some(run) = status.history.last() { (result(run)) " " (moment(&run.started)) } @else { "–" }
-                        }))
-                        (cell("Next run", html! {
-                            @if let Some(run) = &status.running {
-                                "Running" @if !run.what.is_empty() { ", " (run.what) ": " (progress(&run.what, run.done, run.total)) }
-                            } @else { (moment(&status.next)) }
-                        }))
-                        @if can_run {
-                            (number("", html! {
-                                form method="post" action="/backups" {
-                                    input type="hidden" name="schedule" value=(spec.name);
-                                    (button("run", "Run now"))
-                                    @if view.may(Role::Admin) {
-                                        " " a.bad href={ "/backups?delete=" (spec.name) } aria-label={ "Delete " (spec.name) } { "Delete" }
-                                    }
-                                }
-                            }))
-                        }
+                        (cell("Target", target_link(spec)))
+                        (cell("Last run", last_run(status)))
+                        (cell("Next run", next_run(status)))
+                        @if can_run { (number("", actions(view, spec))) }
                     }
                 }
             }
@@ -170,24 +179,72 @@ fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
     }
 }
 
+/// Renders a link to the backups or snapshots that a schedule works on.
+fn target_link(spec: &ScheduleSpec) -> Markup {
+    html! {
+        @if let Ok(target) = spec.location() {
+            a.whole href=(url_of(&TargetName::Schedule(spec.name.clone()))) { (target) }
+            " " (encryption_badge(has_keys(spec)))
+        } @else {
+            a href="/snapshots" { "Snapshots" }
+        }
+    }
+}
+
+fn last_run(status: &ScheduleStatus) -> Markup {
+    let Some(run) = status.history.last() else { return html! { "–" } };
+    html! { (result_badge(run)) " " (moment(&run.started)) }
+}
+
+/// Renders the time of the next run, or the progress of the current one.
+fn next_run(status: &ScheduleStatus) -> Markup {
+    let Some(run) = &status.running else { return moment(&status.next) };
+    html! {
+        "Running"
+        @if !run.what.is_empty() { ", " (run.what) ": " (progress(&run.what, run.done, run.total)) }
+    }
+}
+
+fn actions(view: &View, spec: &ScheduleSpec) -> Markup {
+    html! {
+        form method="post" action="/backups" {
+            input type="hidden" name="schedule" value=(spec.name);
+            (button("run", "Run now"))
+            @if view.may(Role::Admin) {
+                " "
+                a.bad href={ "/backups?delete=" (spec.name) } aria-label={ "Delete " (spec.name) } {
+                    "Delete"
+                }
+            }
+        }
+    }
+}
+
+/// A row of the history: a run, and the name of its schedule.
+struct NamedRun<'a> {
+    name: &'a str,
+    run: &'a ScheduleRun,
+}
+
+/// Renders the latest runs of all schedules, newest first.
 fn history(schedules: &[ScheduleStatus]) -> Markup {
-    let mut runs: Vec<(&str, &ScheduleRun)> = Vec::new();
+    let mut runs = Vec::new();
     for status in schedules {
-        runs.extend(status.history.iter().map(|run| (status.schedule.name.as_str(), run)));
+        runs.extend(status.history.iter().map(|run| NamedRun { name: &status.schedule.name, run }));
     }
 
-    runs.sort_by_key(|(_, run)| &run.started);
+    runs.sort_by_key(|entry| &entry.run.started);
     html! {
         @if !runs.is_empty() {
             h2 { "History" }
             table {
                 (head(&["Started", "Schedule", "Result", "#Duration", "#Size", "#Written", "Detail"]))
                 tbody {
-                    @for (name, run) in runs.iter().rev().take(SHOWN_RUNS) {
+                    @for NamedRun { name, run } in runs.iter().rev().take(SHOWN_RUNS) {
                         tr {
                             th scope="row" { (moment(&run.started)) }
                             (cell("Schedule", name))
-                            (cell("Result", result(run)))
+                            (cell("Result", result_badge(run)))
                             (number("Duration", format_duration(run.duration_ms.div_ceil(1000))))
                             (number("Size", bytes(run.bytes)))
                             (number("Written", bytes(run.written_bytes)))
@@ -210,8 +267,14 @@ fn form(fields: &Fields) -> Markup {
     html! {
         form method="post" action="/backups" {
             div.grid {
-                (NAME.text(fields)) (TASK.select(fields, &tasks)) (EVERY.text(fields)) (AT.text(fields))
-                (TARGET.text(fields)) (PATH.text(fields)) (ENCRYPT_TO.text(fields)) (SAMPLE.text(fields))
+                (NAME.text(fields))
+                (TASK.select(fields, &tasks))
+                (EVERY.text(fields))
+                (AT.text(fields))
+                (TARGET.text(fields))
+                (PATH.text(fields))
+                (ENCRYPT_TO.text(fields))
+                (SAMPLE.text(fields))
             }
             details open[fields.has_error_in(KEEP.iter().chain([&WITHIN]).map(|input| input.name))] {
                 summary { "Retention (default: keep everything)" }
@@ -236,7 +299,7 @@ fn parse_form(fields: &mut Fields) -> ScheduleSpec {
         path: fields.non_empty("path"),
         target: fields.non_empty("target"),
         encrypt_to: match fields.non_empty("encrypt_to") {
-            Some(_) => vec![recipient_in(fields, "encrypt_to")],
+            Some(_) => vec![parse_recipient(fields, "encrypt_to")],
             None => Vec::new(),
         },
         sample: fields.non_empty("sample"),
@@ -257,10 +320,10 @@ async fn admit_target(
     spec: &ScheduleSpec,
     fields: &mut Fields,
 ) -> Result<(), Problem> {
-    let known = view.call(ListSchedules {}).await?.schedules;
+    let existing = view.call(ListSchedules {}).await?.schedules;
     if let Some(target) = spec.target.as_ref().filter(|target| target.starts_with('/'))
         && spec.task == ScheduleTask::Backup
-        && known.iter().all(|other| other.schedule.location() != spec.location())
+        && existing.iter().all(|other| other.schedule.location() != spec.location())
         && let Err(problem) = admit_folder(view, target, Admit::AnyFolder).await
     {
         fields.reject("target", problem.detail);
@@ -278,7 +341,9 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
             view.caller.need(Role::Admin)?;
             let admitted = admit_folder(&view, fields.value("folder"), Admit::ExistingTarget).await;
             match admitted {
-                Ok((path, _)) => return Ok(View::redirect(&url_of(&TargetName::Path(path)), &[])),
+                Ok(folder) => {
+                    return Ok(View::redirect(&url_of(&TargetName::Path(folder.path)), &[]));
+                }
                 Err(problem) => fields.reject("folder", problem.detail),
             }
             Ok(rejected(page(&view, &fields, &html! {}).await?))

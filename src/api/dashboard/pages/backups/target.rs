@@ -1,4 +1,7 @@
 //! The page of a backup target: lists its backups, browses one, and restores or downloads from it.
+//!
+//! The query selects the target and one of three views: the list of backups, a directory in one
+//! backup, or the restore form. An encrypted target shows the unlock form until its key is given.
 
 use maud::{Markup, html};
 
@@ -11,7 +14,7 @@ use crate::api::dashboard::components::{
     primary_button,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::pages::files::{components, split};
+use crate::api::dashboard::pages::files::{components, split_path};
 use crate::api::dashboard::pages::past::restore::{DESTINATION, show_result};
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
@@ -21,14 +24,14 @@ use crate::archive::backup::browse::ListedBackup;
 use crate::archive::backup::create::Options;
 use crate::archive::backup::repository::Encryption;
 use crate::protocol::operations::backup::{
-    BackupChange, BrowseBackup, ChangeBackup, DownloadBackup, DrillBackup, ExportBackup,
-    ImportBackup, ListBackups, TargetName, VerifyBackups,
+    BackupChange, BackupDirectory, BrowseBackup, ChangeBackup, DownloadBackup, DrillBackup,
+    ExportBackup, ImportBackup, ListBackups, TargetName, VerifyBackups,
 };
 use crate::protocol::operations::past::SuggestDestination;
 use crate::types::{grouped, path_in_url, printable_path};
 
 /// Number of names per page.
-const PAGE: usize = 200;
+const PAGE_SIZE: usize = 200;
 
 /// Returns a query parameter that [`Fields::path`] decodes to the bytes that `href` encodes.
 fn parameter(name: &str, href: &str) -> String {
@@ -64,7 +67,7 @@ pub(crate) async fn download(
     let path = path.unwrap_or_default();
     let at = query.non_empty("backup");
     let as_tar = query.value("format") == "tar";
-    let mut name = String::from_utf8_lossy(&split(&path).1).into_owned();
+    let mut name = String::from_utf8_lossy(&split_path(&path).name).into_owned();
     if as_tar {
         name = format!("{}.tar", if name.is_empty() { "backup" } else { name.as_str() });
     }
@@ -86,7 +89,9 @@ async fn list_page(view: &View, opened: &Target) -> Page {
     let query = query_of(target);
     let body = html! {
         h1 { "Backups in " (description.location) }
-        @if let Some(encryption) = &description.encryption { p { (encryption_badge(*encryption != Encryption::None)) } }
+        @if let Some(encryption) = &description.encryption {
+            p { (encryption_badge(*encryption != Encryption::None)) }
+        }
         (opened.disk_warning())
         @if view.may(Role::Operator) {
             form.actions method="post" action="/backups/target" {
@@ -98,8 +103,11 @@ async fn list_page(view: &View, opened: &Target) -> Page {
                 @if description.needs_key { (button("lock", "Lock")) }
             }
         }
-        @if !description.nested.is_empty() { (folder_links(&description.nested)) }
-        @else if backups.is_empty() { p.empty { "No backups yet." } } @else {
+        @if !description.nested.is_empty() {
+            (folder_links(&description.nested))
+        } @else if backups.is_empty() {
+            p.empty { "No backups yet." }
+        } @else {
             table.files {
                 (head(&["Created", "Folder", "#Files", "#Size", "State", "#Actions"]))
                 tbody { @for backup in backups.iter().rev() { (row(view, target, backup)) } }
@@ -114,8 +122,11 @@ fn row(view: &View, target: &TargetName, backup: &ListedBackup) -> Markup {
     html! {
         tr {
             th scope="row" {
-                @if let Some(created) = &backup.created { a href=(url) title=(backup.id) { (moment(created)) } }
-                @else { span.whole { (backup.id) } }
+                @if let Some(created) = &backup.created {
+                    a href=(url) title=(backup.id) { (moment(created)) }
+                } @else {
+                    span.whole { (backup.id) }
+                }
             }
             (cell("Folder", html! {
                 (backup.path.as_deref().unwrap_or("–"))
@@ -123,38 +134,54 @@ fn row(view: &View, target: &TargetName, backup: &ListedBackup) -> Markup {
             }))
             (number("Files", backup.files.map_or_else(|| "–".into(), grouped)))
             (number("Size", backup.bytes.map_or_else(|| "–".into(), bytes)))
-            (cell("State", html! {
-                @if let Some(reason) = &backup.damage { (badge("bad", "damaged")) " " (detail(reason)) }
-                @else if backup.unreadable_files > Some(0) { (badge("warn", "incomplete")) }
-                @else { (badge("good", "complete")) }
-                @if backup.held { " " (badge("plain", "held")) }
-            }))
-            (number("", html! {
-                @if view.may(Role::Operator) && backup.damage.is_none() {
-                    form method="post" action="/backups/target" {
-                        (hidden(target))
-                        input type="hidden" name="backup" value=(backup.id);
-                        (button("drill", "Test restore"))
-                        @if view.may(Role::Admin) {
-                            " " @if backup.held { (button("release", "Release")) } @else { (button("hold", "Hold")) }
-                        }
-                    }
-                }
-            }))
+            (cell("State", state_badges(backup)))
+            (number("", backup_actions(view, target, backup)))
         }
     }
 }
 
+fn state_badges(backup: &ListedBackup) -> Markup {
+    html! {
+        @if let Some(reason) = &backup.damage {
+            (badge("bad", "damaged")) " " (detail(reason))
+        } @else if backup.unreadable_files > Some(0) {
+            (badge("warn", "incomplete"))
+        } @else {
+            (badge("good", "complete"))
+        }
+        @if backup.held { " " (badge("plain", "held")) }
+    }
+}
+
+/// Renders the buttons that the caller may use on a backup. A damaged backup has none.
+fn backup_actions(view: &View, target: &TargetName, backup: &ListedBackup) -> Markup {
+    if !view.may(Role::Operator) || backup.damage.is_some() {
+        return html! {};
+    }
+
+    let hold = if backup.held { button("release", "Release") } else { button("hold", "Hold") };
+    html! {
+        form method="post" action="/backups/target" {
+            (hidden(target))
+            input type="hidden" name="backup" value=(backup.id);
+            (button("drill", "Test restore"))
+            @if view.may(Role::Admin) { " " (hold) }
+        }
+    }
+}
+
+/// Renders one page of a directory in the backup `id`.
 async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields) -> Page {
     let path = query.path("in");
     let after = query.path("after");
     let at = Some(id.to_owned());
     let is_first = after.is_empty();
     let request =
-        BrowseBackup { target: target.clone(), at, path: path.clone(), after, limit: PAGE };
+        BrowseBackup { target: target.clone(), at, path: path.clone(), after, limit: PAGE_SIZE };
     let directory = view.call(request).await?;
     let top = format!("{}&backup={}", url_of(target), path_in_url(id.as_bytes()));
     let link = |name: &str, path: &[u8]| format!("{top}{}", parameter(name, &path_in_url(path)));
+    let first = (!is_first).then(|| link("in", &path));
     let next = directory.next.as_ref().map(|next| link("in", &path) + &parameter("after", next));
     let parent = path.iter().rposition(|byte| *byte == b'/').map_or(&[][..], |end| &path[..end]);
     let download =
@@ -167,43 +194,69 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
             @if !path.is_empty() { " / " a href=(link("in", parent)) { "Parent folder" } }
         }
         h1.whole { "/" (printable_path(&path)) }
-        p.quiet { "In the backup of " span.whole { (directory.source) } " from " (moment(&directory.created)) }
+        p.quiet {
+            "In the backup of " span.whole { (directory.source) }
+            " from " (moment(&directory.created))
+        }
         @if can_restore {
             p.actions {
                 a.button href=(link("restore", &path)) { "Restore this folder…" }
-                a.button href={ (download) "&format=tar&path=" (path_in_url(&path)) } { "Download as tar" }
+                a.button href={ (download) "&format=tar&path=" (path_in_url(&path)) } {
+                    "Download as tar"
+                }
             }
         }
-        @if directory.entries.is_empty() { p.empty { "This folder is empty." } } @else {
-            table.files.compact {
-                (head(&["Name", "#Size", "Modified", "#Actions"][..if can_restore { 4 } else { 3 }]))
-                tbody {
-                    @for entry in &directory.entries {
-                        @let name = entry.path.rsplit('/').next().unwrap_or_default();
-                        tr {
-                            th scope="row" {
-                                @if entry.kind == "directory" {
-                                    a href={ (top) (parameter("in", &entry.href)) } { (name) "/" }
-                                } @else { (name) }
+        @if directory.entries.is_empty() {
+            p.empty { "This folder is empty." }
+        } @else {
+            (entry_table(view, &directory, &top, &download))
+        }
+        (pager(first.as_deref(), next.as_deref()))
+    };
+    Ok(view.page("Backups", &body))
+}
+
+/// Renders the entries of a directory. Its links extend the two URLs, which select the backup.
+fn entry_table(
+    view: &View,
+    directory: &BackupDirectory,
+    browse_url: &str,
+    download_url: &str,
+) -> Markup {
+    let can_restore = view.may(Role::Admin);
+    let columns = ["Name", "#Size", "Modified", "#Actions"];
+    html! {
+        table.files.compact {
+            (head(&columns[..if can_restore { 4 } else { 3 }]))
+            tbody {
+                @for entry in &directory.entries {
+                    @let name = entry.path.rsplit('/').next().unwrap_or_default();
+                    @let is_file = entry.kind == "file";
+                    tr {
+                        th scope="row" {
+                            @if entry.kind == "directory" {
+                                a href={ (browse_url) (parameter("in", &entry.href)) } { (name) "/" }
+                            } @else {
+                                (name)
                             }
-                            (number("Size", if entry.kind == "file" { bytes(entry.size) } else { String::new() }))
-                            (cell("Modified", moment(&entry.modified)))
-                            @if can_restore {
-                                (number("", html! {
-                                    @if entry.kind == "file" {
-                                        a href={ (download) "&path=" (entry.href) } aria-label={ "Download " (name) } { "Download" }
-                                    }
-                                    a href={ (top) (parameter("restore", &entry.href)) } aria-label={ "Restore " (name) } { "Restore…" }
-                                }))
-                            }
+                        }
+                        (number("Size", if is_file { bytes(entry.size) } else { String::new() }))
+                        (cell("Modified", moment(&entry.modified)))
+                        @if can_restore {
+                            (number("", html! {
+                                @if is_file {
+                                    a href={ (download_url) "&path=" (entry.href) }
+                                        aria-label={ "Download " (name) } { "Download" }
+                                }
+                                a href={ (browse_url) (parameter("restore", &entry.href)) }
+                                    aria-label={ "Restore " (name) } { "Restore…" }
+                            }))
                         }
                     }
                 }
             }
         }
-        (pager((!is_first).then(|| link("in", &path)).as_deref(), next.as_deref()))
-    };
-    Ok(view.page("Backups", &body))
+    }
 }
 
 /// Renders the form. `submitted` holds a destination that was rejected.
@@ -228,7 +281,8 @@ async fn restore_page(
         nav.way aria-label="Backups" { a href=(url_of(target)) { "All backups" } }
         h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
         p {
-            "The state of " strong { (moment(&backup.created)) } " is copied from the backup into the volume."
+            "The state of " strong { (moment(&backup.created)) }
+            " is copied from the backup into the volume."
             @if destination.is_taken { " The original path is in use, so the copy gets another." }
         }
         form.stack method="post" action="/backups/target" {
@@ -236,14 +290,17 @@ async fn restore_page(
             input type="hidden" name="backup" value=(id);
             input type="hidden" name="path" value=(path_in_url(path));
             (DESTINATION.text(fields))
-            p.actions { (primary_button("restore", "Restore")) a.button href=(url_of(target)) { "Cancel" } }
+            p.actions {
+                (primary_button("restore", "Restore"))
+                a.button href=(url_of(target)) { "Cancel" }
+            }
         }
     };
     Ok(view.page("Backups", &body))
 }
 
 /// Handles `POST /backups/target`.
-pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let target = Target::of(&view, &fields).await?;
     if fields.value("do") == "unlock" {
         return target.unlock(&view, fields).await;
@@ -277,26 +334,30 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
         "drill" => {
             view.change(Action::DrillBackup, DrillBackup { target, at: Some(id) }, &back).await
         }
-        word @ ("hold" | "release") => {
-            let change = if word == "hold" { BackupChange::Held } else { BackupChange::Released };
+        action @ ("hold" | "release") => {
+            let change = if action == "hold" { BackupChange::Held } else { BackupChange::Released };
             view.change(Action::HoldBackup, ChangeBackup { target, id, change }, &back).await
         }
-        "restore" => {
-            let path = fields.path("path");
-            let request = ImportBackup {
-                target: target.clone(),
-                at: Some(id.clone()),
-                path: path.clone(),
-                to: Some(fields.value("to").into()),
-                backend: None,
-            };
-            let job = view.run(Action::RestoreBackup, request).await?;
-            let Some(problem) = job.problem else {
-                return Ok(show_result(fields.value("to").as_bytes(), job));
-            };
-            fields.reject("to", format!("cannot restore it: {problem}"));
-            Ok(rejected(restore_page(&view, &target, &id, &path, Some(&fields)).await?))
-        }
+        "restore" => restore(&view, &target, &id, fields).await,
         _ => Err(fields.unknown()),
     }
+}
+
+/// Restores a path from the backup `id`, or shows the form again with the reason for the failure.
+async fn restore(view: &View, target: &TargetName, id: &str, mut fields: Fields) -> FormResult {
+    let path = fields.path("path");
+    let request = ImportBackup {
+        target: target.clone(),
+        at: Some(id.to_owned()),
+        path: path.clone(),
+        to: Some(fields.value("to").into()),
+        backend: None,
+    };
+    let job = view.run(Action::RestoreBackup, request).await?;
+    let Some(problem) = job.problem else {
+        return Ok(show_result(fields.value("to").as_bytes(), job));
+    };
+
+    fields.reject("to", format!("cannot restore it: {problem}"));
+    Ok(rejected(restore_page(view, target, id, &path, Some(&fields)).await?))
 }

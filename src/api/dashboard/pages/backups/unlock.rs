@@ -1,4 +1,7 @@
 //! Names a backup target in addresses and forms, and asks for its key if no schedule has it.
+//!
+//! A page identifies its target by a schedule or by a folder. A key that the user types is checked
+//! by listing the backups with it, and is then kept in memory for that session only.
 
 use std::time::Instant;
 
@@ -57,7 +60,11 @@ pub(super) fn target_in(fields: &Fields) -> TargetName {
 /// Renders a list of links to the pages of backup folders.
 pub(super) fn folder_links(folders: &[String]) -> Markup {
     html! {
-        ul.whole { @for folder in folders { li { a href=(url_of(&TargetName::Path(folder.clone()))) { (folder) } } } }
+        ul.whole {
+            @for folder in folders {
+                li { a href=(url_of(&TargetName::Path(folder.clone()))) { (folder) } }
+            }
+        }
     }
 }
 
@@ -96,7 +103,8 @@ impl Target {
         html! {
             @if self.description.is_on_volume_disk {
                 p.notice.warn.whole {
-                    (self.description.location) " is on the same disk as the volume, and would be lost with it. "
+                    (self.description.location)
+                    " is on the same disk as the volume, and would be lost with it. "
                     "If it should be on another disk, check that this is mounted."
                 }
             }
@@ -109,7 +117,10 @@ impl Target {
             if self.has_passphrase() { "Passphrase" } else { "Private key (AGE-SECRET-KEY-…)" };
         let body = html! {
             h1 { "Backups in " (self.description.location) }
-            p { "These backups are encrypted." @if !view.may(Role::Admin) { " An admin can unlock them." } }
+            p {
+                "These backups are encrypted."
+                @if !view.may(Role::Admin) { " An admin can unlock them." }
+            }
             @if view.may(Role::Admin) {
                 form.stack method="post" action="/backups/target" {
                     (hidden(&self.name))

@@ -7,7 +7,7 @@ use super::entries::{address, name, restore_link, size, time_picker};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{badge, cell, head, moment, number, pager};
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::pages::files::{components, listing_url, split};
+use crate::api::dashboard::pages::files::{components, listing_url, split_path};
 use crate::api::dashboard::response::FormResult;
 use crate::api::dashboard::view::View;
 use crate::api::extract::VolumePath;
@@ -38,14 +38,15 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
         .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
     let parts = components(&path);
     let body = html! {
-        @if let Some((own, parents)) = parts.split_last() {
+        @if let Some((file_name, parents)) = parts.split_last() {
             nav.way aria-label="Folders" {
                 a href=(address("/past", b"", at)) { "All files" }
                 @for (depth, parent) in parents.iter().enumerate() {
-                    " / " a href=(address("/past", &parts[..=depth].join(&b'/'), at)) { (printable_path(parent)) }
+                    @let ancestor = parts[..=depth].join(&b'/');
+                    " / " a href=(address("/past", &ancestor, at)) { (printable_path(parent)) }
                 }
             }
-            h1 { (printable_path(own)) }
+            h1 { (printable_path(file_name)) }
         } @else {
             h1 { "Files" }
         }
@@ -53,10 +54,18 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
         @if let Some(shown_at) = &listing.shown_at {
             p.notice.warn {
                 "This is the folder as of " (moment(&listing.at.time)) ". "
-                @if listing.exists_now { a href=(listing_url(&path)) { "Show the current files" } } @else { "It no longer exists." }
+                @if listing.exists_now {
+                    a href=(listing_url(&path)) { "Show the current files" }
+                } @else {
+                    "It no longer exists."
+                }
             }
-            @if view.may(Role::Admin) { p.actions { a.button href=(address("/restore", &path, at)) { "Restore this folder…" } } }
-            @if listing.entries.is_empty() { p.empty { "The folder was empty." } } @else {
+            @if view.may(Role::Admin) {
+                p.actions { a.button href=(address("/restore", &path, at)) { "Restore this folder…" } }
+            }
+            @if listing.entries.is_empty() {
+                p.empty { "The folder was empty." }
+            } @else {
                 table.files.compact {
                     (head(&["Name", "#Size", "Modified", "#Actions"]))
                     tbody { @for entry in &listing.entries { (row(&view, entry, at, shown_at)) } }
@@ -71,24 +80,27 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
 }
 
 fn row(view: &View, entry: &PastEntry, at: Option<&str>, shown_at: &[u8]) -> Markup {
-    let own = split(&entry.path).1;
-    let label = printable_path(&own);
+    let file_name = split_path(&entry.path).name;
+    let label = printable_path(&file_name);
+    let is_stored_file = entry.kind == FileKind::File && entry.effect != Some(Effect::Lost);
     html! {
         tr {
             th scope="row" {
                 (name(entry, &label, at)) " "
                 @match entry.effect {
                     Some(Effect::Recreated) => (badge("bad", "deleted or moved")),
-                    Some(Effect::Replaced | Effect::Blocked | Effect::Protected) => (badge("warn", "changed since")),
+                    Some(Effect::Replaced | Effect::Blocked | Effect::Protected) => {
+                        (badge("warn", "changed since"))
+                    },
                     _ => {},
                 }
             }
             (size(entry))
             (cell("Modified", moment(&entry.modified)))
             (number("", html! {
-                @if view.may(Role::Operator) && entry.kind == FileKind::File && entry.effect != Some(Effect::Lost) {
-                    a href={ "/api/files/" (path_in_url(shown_at)) "/" (path_in_url(&own)) } download=(label)
-                        aria-label={ "Download " (label) } { "Download" }
+                @if view.may(Role::Operator) && is_stored_file {
+                    a href={ "/api/files/" (path_in_url(shown_at)) "/" (path_in_url(&file_name)) }
+                        download=(label) aria-label={ "Download " (label) } { "Download" }
                 }
                 (restore_link(view, entry, at))
             }))

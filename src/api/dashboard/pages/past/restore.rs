@@ -1,4 +1,7 @@
 //! The page that shows what a restore would change, and runs it in place or as a copy.
+//!
+//! The preview groups the affected paths by their [`Effect`], so that the user sees what would be
+//! replaced before confirming. Restoring a copy to a new path overwrites nothing.
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -7,7 +10,7 @@ use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{ago, button, bytes, counted, moment, primary_button};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
-use crate::api::dashboard::pages::files::{listing_url, split};
+use crate::api::dashboard::pages::files::{listing_url, split_path};
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::extract::VolumePath;
@@ -27,7 +30,7 @@ pub(crate) const DESTINATION: Input = Input::new(
 
 /// Redirects to the folder of a restored path. Until the job is done, that may not exist.
 pub(crate) fn show_result(path: &[u8], job: Job) -> Response {
-    let folder = if job.state == JobState::Done { split(path).0 } else { Vec::new() };
+    let folder = if job.state == JobState::Done { split_path(path).directory } else { Vec::new() };
     View::redirect(&listing_url(&folder), &[job])
 }
 
@@ -54,7 +57,9 @@ fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
         div class={ "notice " (class) } {
             p {
                 strong { (title) ":" } " "
-                @if paths.files > 0 { (counted(paths.files, "file", "files")) " (" (bytes(paths.bytes)) ")" }
+                @if paths.files > 0 {
+                    (counted(paths.files, "file", "files")) " (" (bytes(paths.bytes)) ")"
+                }
                 @if paths.files > 0 && paths.directories > 0 { " and " }
                 @if paths.directories > 0 { (counted(paths.directories, "folder", "folders")) }
             }
@@ -76,7 +81,11 @@ pub(super) async fn page(
     view.caller.need(Action::RestoreVersion.role())?;
     let preview = view.call(PreviewRestore { path: path.to_vec(), at }).await?;
     let destination = view.call(SuggestDestination { path: path.to_vec() }).await?;
-    let back = if destination.is_taken { listing_url(&split(path).0) } else { "/deleted".into() };
+    let back = if destination.is_taken {
+        listing_url(&split_path(path).directory)
+    } else {
+        "/deleted".into()
+    };
     let suggested = Fields::of([("to", destination.unused)]);
     let has = |effect: Effect| preview.effects.contains_key(&effect);
     let has_changes =
@@ -90,21 +99,35 @@ pub(super) async fn page(
 
     let body = html! {
         h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
-        p { "This goes back to " strong { (moment(&preview.from.time)) } ", " (ago(&preview.from.time)) " (as of " (preview.from.name) ")." }
+        p {
+            "This goes back to " strong { (moment(&preview.from.time)) } ", "
+            (ago(&preview.from.time)) " (as of " (preview.from.name) ")."
+        }
         @for (effect, paths) in &preview.effects { (describe(*effect, paths)) }
         @if preview.is_partial {
-            p.notice.warn { "The folder is too large to compare here, so more may change. " code { "cairn diff" } " lists everything." }
+            p.notice.warn {
+                "The folder is too large to compare here, so more may change. "
+                code { "cairn diff" } " lists everything."
+            }
         } @else if preview.effects.is_empty() {
             p.notice { "Nothing has changed since then." }
         }
         form method="post" action="/versions" {
             (source)
             @if has(Effect::Newer) || has(Effect::Blocked) {
-                label.choice { input type="checkbox" name="delete" value="1"; " Delete the newer files and folders instead of keeping them" }
+                label.choice {
+                    input type="checkbox" name="delete" value="1";
+                    " Delete the newer files and folders instead of keeping them"
+                }
             }
-            @if has_changes && destination.is_taken { p.quiet { "The current state is saved as a restore point first, so you can go back to it." } }
+            @if has_changes && destination.is_taken {
+                p.quiet {
+                    "The current state is saved as a restore point first, so you can go back to it."
+                }
+            }
             p.actions {
-                @if has_changes { (primary_button("restore", if destination.is_taken { "Restore in place" } else { "Restore" })) }
+                @let label = if destination.is_taken { "Restore in place" } else { "Restore" };
+                @if has_changes { (primary_button("restore", label)) }
                 a.button href=(back) { "Cancel" }
             }
         }
