@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::path::Path;
 
 use super::backend::calls::BackendCalls;
-use super::dag_walk::{VisitedBlocks, children};
+use super::dag_walk::{Child, VisitedBlocks, children, stopped};
 use super::error::{ReplicationError, Result};
 use super::machine::Outcome;
 use super::replicator::Replicator;
@@ -18,7 +18,7 @@ use crate::metadata::{ContentRecord, CopyState, VerifyMethod};
 use crate::types::{BackendId, Block, Cid, cid};
 
 /// Number of pins per presence query.
-const PAGE: usize = 256;
+const PINS_PER_QUERY: usize = 256;
 
 /// The counts reported by [`Replicator::adopt`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,13 +35,18 @@ pub struct Adopted {
     pub incomplete: u64,
 }
 
-fn missing(id: &Cid) -> ContentError {
-    ContentError::Missing(*id)
+/// A referenced pin that the backend may hold without a replica record.
+struct Candidate<'p> {
+    root: &'p Cid,
+    record: &'p ContentRecord,
 }
 
 /// Returns whether the walk found a complete DAG. A failed call says nothing about the DAG, so it
 /// is returned as an error.
-fn verdict(failure: Option<ReplicationError>, walked: Result<(), ContentError>) -> Result<bool> {
+fn is_complete_walk(
+    failure: Option<ReplicationError>,
+    walked: Result<(), ContentError>,
+) -> Result<bool> {
     match (failure, walked) {
         (Some(error), _) => Err(error),
         (None, Ok(())) => Ok(true),
@@ -51,15 +56,11 @@ fn verdict(failure: Option<ReplicationError>, walked: Result<(), ContentError>) 
 }
 
 /// Returns whether the backend has each of the `leaves`, with its length if that is given.
-fn has_leaves(
-    backend: &dyn Backend,
-    calls: &BackendCalls,
-    leaves: &[(Cid, Option<u64>)],
-) -> Result<bool> {
-    let cids: Vec<Cid> = leaves.iter().map(|(id, _)| *id).collect();
+fn has_leaves(backend: &dyn Backend, calls: &BackendCalls, leaves: &[Child]) -> Result<bool> {
+    let cids: Vec<Cid> = leaves.iter().map(|leaf| leaf.cid).collect();
     let presences = calls.wait(backend.presence(&cids))?;
-    Ok(presences.iter().zip(leaves).all(|(presence, (_, expected))| match presence {
-        Presence::Present(len) => expected.is_none_or(|expected| expected == *len),
+    Ok(presences.iter().zip(leaves).all(|(presence, leaf)| match presence {
+        Presence::Present(len) => leaf.matches_len(*len),
         _ => false,
     }))
 }
@@ -72,40 +73,38 @@ fn is_whole(
     record: &ContentRecord,
 ) -> Result<bool> {
     if root.codec() == cid::RAW {
-        return has_leaves(backend, calls, &[(*root, Some(record.size))]);
+        return has_leaves(backend, calls, &[Child::with_file_size(*root, record.size)]);
     }
 
     let failure = RefCell::new(None);
     let mut visited = VisitedBlocks::default();
     let fail = |error: ReplicationError| {
         *failure.borrow_mut() = Some(error);
-        ContentError::Io(std::io::Error::other("stopped"))
+        stopped()
     };
     let walked = walk_post_order(
         root,
-        &mut |id| Ok(id.codec() != cid::RAW && visited.first(id)),
+        &mut |id| Ok(id.codec() != cid::RAW && visited.insert(id)),
         &mut |id| {
             let data = match calls.wait(backend.get(id, None)) {
                 Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => data,
                 Ok(_) => return Err(ContentError::Mismatch(*id)),
                 Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
-                    return Err(missing(id));
+                    return Err(ContentError::Missing(*id));
                 }
                 Err(error) => return Err(fail(error)),
             };
 
-            let leaves: Vec<(Cid, Option<u64>)> = children(&parse_node(id, &data)?)
-                .into_iter()
-                .filter(|(id, _)| id.codec() == cid::RAW)
-                .collect();
+            let mut leaves = children(&parse_node(id, &data)?);
+            leaves.retain(Child::is_raw_leaf);
             if !leaves.is_empty() && !has_leaves(backend, calls, &leaves).map_err(fail)? {
-                return Err(missing(id));
+                return Err(ContentError::Missing(*id));
             }
             Ok(data)
         },
         &mut |_, _| Ok(()),
     );
-    verdict(failure.into_inner(), walked)
+    is_complete_walk(failure.into_inner(), walked)
 }
 
 /// Supplies blocks that a backend lacks. The returned bytes are not yet verified.
@@ -141,7 +140,7 @@ fn import_from(
     let failure = RefCell::new(None);
     let fail = |error: ReplicationError| {
         *failure.borrow_mut() = Some(error);
-        ContentError::Io(std::io::Error::other("stopped"))
+        stopped()
     };
     let walked = walk_post_order(
         root,
@@ -155,7 +154,7 @@ fn import_from(
         &mut |id| match source(id) {
             Ok(Some(data)) if cid::verify(id, &data) == cid::Verdict::Match => Ok(data),
             Ok(Some(_)) => Err(ContentError::Mismatch(*id)),
-            Ok(None) => Err(missing(id)),
+            Ok(None) => Err(ContentError::Missing(*id)),
             Err(error) => Err(fail(error.into())),
         },
         &mut |id, data| {
@@ -163,37 +162,37 @@ fn import_from(
             calls.wait(backend.put(&block)).map_err(fail)
         },
     );
-    verdict(failure.into_inner(), walked)
+    is_complete_walk(failure.into_inner(), walked)
 }
 
 /// Waits for a backend that serves external files to index them. Its listing returns empty pages
 /// until the scan is complete.
-fn rescan(backend: &dyn Backend, calls: &BackendCalls) -> Result<()> {
-    let mut from = None;
+fn await_index(backend: &dyn Backend, calls: &BackendCalls) -> Result<()> {
+    let mut cursor = None;
     loop {
-        let page = calls.wait(backend.list(from.as_deref(), 1))?;
+        let page = calls.wait(backend.list(cursor.as_deref(), 1))?;
         if !page.blocks.is_empty() || page.next.is_none() {
             return Ok(());
         }
-        from = page.next;
+        cursor = page.next;
     }
 }
 
 /// Returns the pins of `page` that the backend `id` may hold without a record. Adds the pins that
 /// were examined, and those that have a record, to `counts`.
-fn candidates<'p>(
+fn find_candidates<'p>(
     page: &'p [(Cid, ContentRecord)],
     id: &BackendId,
     counts: &mut Adopted,
-) -> Vec<&'p (Cid, ContentRecord)> {
+) -> Vec<Candidate<'p>> {
     let mut candidates = Vec::new();
-    for pin @ (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+    for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
         counts.looked += 1;
         let copy = record.copies.iter().find(|copy| copy.backend == *id);
         match copy.map(|copy| copy.state) {
             None | Some(CopyState::Lost) => {
                 if inline_block(root).is_none() {
-                    candidates.push(pin);
+                    candidates.push(Candidate { root, record });
                 }
             }
             // A released replica is not adopted, because its blocks may be in the process of
@@ -222,21 +221,21 @@ impl Replicator {
             || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
         let (backend, down) = shared.registry.get_with_cancel(id).ok_or_else(unreachable)?;
         let calls = shared.calls.until(down);
-        rescan(&*backend, &calls)?;
+        await_index(&*backend, &calls)?;
 
         let mut counts = Adopted::default();
         let mut after = None;
         loop {
-            let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
+            let page = shared.namespace.contents_page(after.as_ref(), PINS_PER_QUERY)?;
             let Some((last, _)) = page.last() else { return Ok(counts) };
             after = Some(*last);
 
-            let candidates = candidates(&page, id, &mut counts);
-            let roots: Vec<Cid> = candidates.iter().map(|(root, _)| *root).collect();
+            let candidates = find_candidates(&page, id, &mut counts);
+            let roots: Vec<Cid> = candidates.iter().map(|candidate| *candidate.root).collect();
             let presences = calls.wait(backend.presence(&roots))?;
 
             let mut outcomes = Vec::new();
-            for ((root, record), presence) in candidates.into_iter().zip(presences) {
+            for (Candidate { root, record }, presence) in candidates.into_iter().zip(presences) {
                 if !matches!(presence, Presence::Present(_)) {
                     let Some(source) = source else { continue };
                     if source(root)?.is_none() {

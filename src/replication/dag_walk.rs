@@ -25,30 +25,62 @@ pub(crate) fn outcome(
     }
 }
 
-/// Returns a node's non-inline children, each with its block length if the node records it.
-pub(crate) fn children(node: &Node) -> Vec<(Cid, Option<u64>)> {
-    let is_stored = |id: &Cid| inline_block(id).is_none();
+/// A link to a stored block.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Child {
+    pub cid: Cid,
+    /// The block's length, if its parent records it.
+    pub len: Option<u64>,
+}
+
+impl Child {
+    /// Returns a link to the block `cid` with `size` bytes of file data. That is the block's length
+    /// only for a raw leaf.
+    pub fn with_file_size(cid: Cid, size: u64) -> Self {
+        Self { cid, len: (cid.codec() == cid::RAW).then_some(size) }
+    }
+
+    pub fn is_raw_leaf(&self) -> bool {
+        self.cid.codec() == cid::RAW
+    }
+
+    /// Returns whether a stored block of `len` bytes can be this one.
+    pub fn matches_len(&self, len: u64) -> bool {
+        self.len.is_none_or(|expected| expected == len)
+    }
+}
+
+/// Returns a node's children, without the inline ones.
+pub(crate) fn children(node: &Node) -> Vec<Child> {
+    let is_stored = |child: &Child| inline_block(&child.cid).is_none();
     match node {
         Node::File { links, .. } => links
             .iter()
-            .filter(|link| is_stored(&link.cid))
-            .map(|link| (link.cid, (link.cid.codec() == cid::RAW).then_some(link.size)))
+            .map(|link| Child::with_file_size(link.cid, link.size))
+            .filter(is_stored)
             .collect(),
-        other => other.children().into_iter().filter(is_stored).map(|id| (id, None)).collect(),
+        other => other
+            .children()
+            .into_iter()
+            .map(|cid| Child { cid, len: None })
+            .filter(is_stored)
+            .collect(),
     }
 }
 
 /// The blocks that a walk has visited. A sparse file can link to the same zero leaf a million
 /// times. The set is bounded, so a block may be visited again.
 #[derive(Debug, Default)]
-pub(crate) struct VisitedBlocks(HashSet<Cid>);
+pub(crate) struct VisitedBlocks {
+    blocks: HashSet<Cid>,
+}
 
 impl VisitedBlocks {
     /// Records `id` and returns true if it was not in the set.
-    pub fn first(&mut self, id: &Cid) -> bool {
-        if self.0.len() >= MAX_VISITED_BLOCKS {
-            self.0.clear();
+    pub fn insert(&mut self, id: &Cid) -> bool {
+        if self.blocks.len() >= MAX_VISITED_BLOCKS {
+            self.blocks.clear();
         }
-        self.0.insert(*id)
+        self.blocks.insert(*id)
     }
 }

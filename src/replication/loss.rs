@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::backend::status::BackendState;
 use super::machine::{Candidate, Content, Job, Locations, Moment, Standing, forecast};
 use super::policy::Policy;
-use crate::backends::Price;
+use crate::backends::{Micros, Price};
 use crate::metadata::{ContentRecord, CopyRecord, CopyState};
 use crate::types::{BackendId, Cid, Timestamp};
 
@@ -70,8 +70,10 @@ pub enum Harm {
 /// The simulated effect of losing a set of locations at the same time.
 #[derive(Debug)]
 pub struct Loss {
+    /// The lost locations.
     gone: Vec<BackendId>,
     before: Locations,
+    /// The surviving locations, whose free space shrinks as the simulation places replicas.
     after: Locations,
     now: Timestamp,
     proof_age: Duration,
@@ -91,7 +93,7 @@ pub struct Loss {
     pub healed: BTreeMap<BackendId, Healed>,
     /// Replicas that no location could accept.
     pub unplaced: Healed,
-    /// How often each location was rejected, by reason.
+    /// The number of times that each location was rejected, by reason.
     pub passed_over: BTreeMap<(BackendId, &'static str), u64>,
     /// Bytes that re-replication would read from each location.
     pub read_from: BTreeMap<BackendId, u64>,
@@ -100,7 +102,7 @@ pub struct Loss {
 }
 
 /// Returns `locations` without the lost backends. The local store stays, as an empty disk.
-fn without(locations: &Locations, gone: &[BackendId]) -> Locations {
+fn surviving_locations(locations: &Locations, gone: &[BackendId]) -> Locations {
     let kept = locations
         .all
         .iter()
@@ -121,7 +123,7 @@ impl Loss {
             now: moment.now,
             proof_age: moment.proof_age,
             before: locations.clone(),
-            after: without(locations, gone),
+            after: surviving_locations(locations, gone),
             contents: 0,
             lost: Tally::default(),
             uncertain: Tally::default(),
@@ -141,8 +143,8 @@ impl Loss {
         self.contents += 1;
         let min = usize::from(policy.min);
         let target = usize::from(policy.target);
-        let had = self.before.held(&record.copies, policy.distinct).len();
-        if had == 0 {
+        let replicas_before = self.before.held(&record.copies, policy.distinct).len();
+        if replicas_before == 0 {
             // Data held only by the local cache is lost with the cache.
             if self.gone.iter().any(BackendId::is_local) && self.before.is_local_cache() {
                 self.lost.add(record);
@@ -153,22 +155,15 @@ impl Loss {
             return;
         }
 
-        let kept = ContentRecord {
-            copies: record
-                .copies
-                .iter()
-                .filter(|copy| !self.gone.contains(&copy.backend))
-                .cloned()
-                .collect(),
-            ..record.clone()
-        };
+        let mut kept = record.clone();
+        kept.copies.retain(|copy| !self.gone.contains(&copy.backend));
         if kept.copies.len() == record.copies.len() {
             return;
         }
 
         let held = self.after.held(&kept.copies, policy.distinct);
-        let falls_below_min = held.len() < min && had >= min;
-        let falls_below_target = held.len() < target && had >= target;
+        let falls_below_min = held.len() < min && replicas_before >= min;
+        let falls_below_target = held.len() < target && replicas_before >= target;
         if falls_below_min {
             self.below_min.add(record);
         }
@@ -194,7 +189,7 @@ impl Loss {
         }
 
         if !held.is_empty() {
-            self.heal(root, &kept, policy);
+            self.forecast_repair(root, &kept, policy);
         }
     }
 
@@ -210,14 +205,14 @@ impl Loss {
 
     /// Lists an affected root, unless enough roots of at least that severity are listed.
     fn list_affected(&mut self, harm: Harm, root: &Cid) {
-        let known: usize = self.affected.range(..=harm).map(|(_, named)| named.len()).sum();
-        if known < MAX_LISTED_CIDS {
+        let listed: usize = self.affected.range(..=harm).map(|(_, roots)| roots.len()).sum();
+        if listed < MAX_LISTED_CIDS {
             self.affected.entry(harm).or_default().push(*root);
         }
     }
 
     /// Forecasts the re-replication of one pin and adds it to the totals.
-    fn heal(&mut self, root: &Cid, kept: &ContentRecord, policy: &Policy) {
+    fn forecast_repair(&mut self, root: &Cid, kept: &ContentRecord, policy: &Policy) {
         let bytes = kept.stored_bytes();
         let target = usize::from(policy.target);
         let content = Content { root, record: kept, policy };
@@ -244,7 +239,7 @@ impl Loss {
             return;
         }
 
-        if let Some(source) = self.source(kept) {
+        if let Some(source) = self.cheapest_source(kept) {
             // The data is downloaded to the local store once and uploaded from there.
             *self.read_from.entry(source).or_default() += bytes;
         }
@@ -262,7 +257,7 @@ impl Loss {
     }
 
     /// Returns the location to read from: the local store, or else the cheapest backend.
-    fn source(&self, kept: &ContentRecord) -> Option<BackendId> {
+    fn cheapest_source(&self, kept: &ContentRecord) -> Option<BackendId> {
         let location = |copy: &CopyRecord| match self.after.standing(copy) {
             Some((number, Standing::Good)) => Some(&self.after.all[number]),
             _ => None,
@@ -301,20 +296,21 @@ impl Loss {
         let price = |id: &BackendId| {
             self.after.get(id).map_or_else(Price::default, |location| location.settings.price)
         };
-        let mut once = 0u128;
-        let mut month = 0u128;
+        let times = |Micros(unit_price), count: u64| u128::from(unit_price) * u128::from(count);
+
+        let mut one_time = 0u128;
+        let mut monthly = 0u128;
         for (id, healed) in &self.healed {
             let price = price(id);
-            once += u128::from(price.request.0) * u128::from(healed.blocks);
-            month += u128::from(price.gb_month.0) * u128::from(healed.bytes) / GB;
+            one_time += times(price.request, healed.blocks);
+            monthly += times(price.gb_month, healed.bytes) / GB;
         }
-
         for (id, bytes) in &self.read_from {
-            once += u128::from(price(id).gb_out.0) * u128::from(*bytes) / GB;
+            one_time += times(price(id).gb_out, *bytes) / GB;
         }
 
         let saturated = |money: u128| u64::try_from(money).unwrap_or(u64::MAX);
-        (saturated(once), saturated(month))
+        (saturated(one_time), saturated(monthly))
     }
 
     /// Returns the state of a location after the loss.
@@ -427,17 +423,17 @@ mod tests {
                 let copies: Vec<(usize, CopyState)> =
                     row.iter().map(|(place, state)| (*place, STATES[*state])).collect();
                 loss.add(&cid::of_raw(&n.to_le_bytes()), &record(&copies, 10), &policy);
-                let known = |n: &usize| *n < domains.len();
+                let listed = |n: &usize| *n < domains.len();
                 let good: BTreeSet<usize> =
-                    row.iter().filter(|(n, s)| known(n) && **s < 2).map(|(n, _)| *n).collect();
+                    row.iter().filter(|(n, s)| listed(n) && **s < 2).map(|(n, _)| *n).collect();
                 let apart = |places: &BTreeSet<usize>| places.iter().map(|n| domains[*n].0).collect::<BTreeSet<_>>().len();
                 let left: BTreeSet<usize> = good.iter().filter(|n| !gone.contains(n)).copied().collect();
-                let touched = row.keys().any(|n| known(n) && gone.contains(n));
+                let touched = row.keys().any(|n| listed(n) && gone.contains(n));
                 if good.is_empty() || !touched {
                     continue;
                 }
                 // A record can still claim a replica on a backend that the volume does not have.
-                let claimed_anywhere = row.iter().any(|(n, s)| *s < 2 && !(known(n) && gone.contains(n)));
+                let claimed_anywhere = row.iter().any(|(n, s)| *s < 2 && !(listed(n) && gone.contains(n)));
                 let proven = left.iter().any(|n| row[n] == 1 && !(domains[*n].1 && *n > 0));
                 lost += u64::from(!claimed_anywhere);
                 uncertain += u64::from(claimed_anywhere && !proven);

@@ -1,4 +1,7 @@
 //! On-demand maintenance: recovering and probing backends, and repairing pins.
+//!
+//! The probes and the sweep do the same work periodically. These operations do it at once and on the
+//! caller's thread, so that a command can report the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +11,7 @@ use super::error::{ReplicationError, Result};
 use super::machine::{MOST_ANSWERS, Pace, SurveyCounts, VerificationCounts};
 use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, wrap};
-use crate::metadata::{BackendRecord, QueueRecord};
+use crate::metadata::BackendRecord;
 use crate::runtime::in_parallel;
 use crate::runtime::progress;
 use crate::types::{BackendId, Cid};
@@ -31,14 +34,12 @@ impl Replicator {
             opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
         };
 
-        let opened = calls
-            .bridge
-            .wait_unless_stalled(spec.open_deadline(OPEN_DEADLINE, false), opening)
-            .unwrap_or_else(|timeout| {
-                Err(BackendError::new(
-                    ErrorKind::Timeout,
-                    format!("{timeout}; check whether the backend's disk is hanging"),
-                ))
+        let create = false;
+        let deadline = spec.open_deadline(OPEN_DEADLINE, create);
+        let opened =
+            calls.bridge.wait_unless_stalled(deadline, opening).unwrap_or_else(|timeout| {
+                let message = format!("{timeout}; check whether the backend's disk is hanging");
+                Err(BackendError::new(ErrorKind::Timeout, message))
             });
 
         let opened = self.shared.registry.admit(&spec.id, opened)?;
@@ -89,7 +90,11 @@ impl Replicator {
                     shared.registry.succeeded(id, Some(backend));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, backend = %id, "cannot reopen the backend for writing; will retry");
+                    tracing::warn!(
+                        %error,
+                        backend = %id,
+                        "cannot reopen the backend for writing; will retry"
+                    );
                 }
             }
         }
@@ -149,14 +154,16 @@ impl Replicator {
     /// head of the queue is searched for failures elsewhere.
     pub(crate) fn awaits_only_disks(&self) -> bool {
         let shared = &self.shared;
-        let has_no_failure = |rows: Vec<(Cid, QueueRecord)>| {
-            let mut tries = rows.iter().flat_map(|(_, row)| &row.tries);
-            tries.all(|tried| shared.registry.is_unplugged(&tried.backend))
-        };
-        shared.registry.awaits_only_disks()
-            && shared.namespace.queue_page(None, QUEUE_SAMPLE).is_ok_and(has_no_failure)
+        if !shared.registry.awaits_only_disks() {
+            return false;
+        }
+
+        let Ok(rows) = shared.namespace.queue_page(None, QUEUE_SAMPLE) else { return false };
+        let mut failures = rows.iter().flat_map(|(_, row)| &row.tries);
+        failures.all(|failure| shared.registry.is_unplugged(&failure.backend))
     }
 
+    /// Reopens and probes a backend until it is back in service or a probe fails.
     pub(crate) fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
         let registry = &self.shared.registry;
@@ -200,7 +207,7 @@ impl Replicator {
     /// Requests an immediate rescan of all pins and queue rows.
     pub fn rescan_all(&self) {
         self.shared.machine.request_sweep();
-        self.shared.request_scan(true);
+        self.shared.request_hurried_scan();
     }
 
     /// Returns how many of a location's replicas are verified.

@@ -6,6 +6,11 @@ use super::replicator::Replicator;
 use crate::metadata::{MoveKind, MoveRecord};
 use crate::types::BackendId;
 
+/// Returns the backend that a job replaces, or `None` for any other kind of job.
+fn replaced_backend(record: &MoveRecord) -> Option<&BackendId> {
+    if record.kind == MoveKind::Replace { record.from.as_ref() } else { None }
+}
+
 impl Replicator {
     /// Starts a migration job and returns its number once the job is durable. A replacement also
     /// starts draining the old backend.
@@ -15,8 +20,9 @@ impl Replicator {
     pub fn begin_move(&self, record: &MoveRecord) -> Result<u32> {
         let shared = &self.shared;
         let number = shared.machine.begin_move(record)?;
-        if let (MoveKind::Replace, Some(from)) = (record.kind, &record.from) {
-            self.set_draining(from, true)?;
+        if let Some(from) = replaced_backend(record) {
+            let draining = true;
+            self.set_draining(from, draining)?;
         }
         shared.namespace.engine().persist()?;
         shared.scheduler.notify();
@@ -30,8 +36,9 @@ impl Replicator {
     pub fn end_move(&self, number: u32, record: &MoveRecord) -> Result<()> {
         let shared = &self.shared;
         shared.machine.end_move(number)?;
-        if let (MoveKind::Replace, Some(from)) = (record.kind, &record.from) {
-            self.set_draining(from, false)?;
+        if let Some(from) = replaced_backend(record) {
+            let draining = false;
+            self.set_draining(from, draining)?;
         }
         shared.namespace.engine().persist()?;
         shared.scheduler.notify();

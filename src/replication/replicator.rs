@@ -1,4 +1,8 @@
-//! The entry point of the layer: starts its threads, accepts new pins and serves reads.
+//! The entry point of the replication layer, which accepts new pins and serves reads.
+//!
+//! A [`Replicator`] owns the state that the layer's threads share, and starts three of them: the
+//! scheduler, the verifier and the probes. Its methods delegate to the modules that do the work:
+//! `send` for uploads and acknowledgements, `fetch` for reads, and `machine` for planning.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +16,7 @@ use super::backend::probe;
 use super::backend::registry::Registry;
 use super::error::Result;
 use super::fetch::contents;
-use super::fetch::fetcher::{Fetcher, Wanted};
+use super::fetch::fetcher::{Fetcher, PrefetchKind, Wanted};
 use super::fetch::replica_locations::ReplicaLocations;
 use super::machine::{LevelProgress, Machine, MachineOptions, Outcome};
 use super::options::ReplicatorOptions;
@@ -28,6 +32,9 @@ use crate::metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};
 use crate::runtime::{Bridge, Cancel, Clock, Shutdown};
 use crate::store::LocalStore;
 use crate::types::{BackendId, Cid};
+
+/// The interval at which [`Replicator::drain`] checks the queue.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Progress of the replication queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -224,6 +231,7 @@ impl Replicator {
         self.level_with(root, policy, Patience::FromStart)
     }
 
+    /// Like [`Replicator::level`]. `patience` selects the moment from which the timeout counts.
     pub(crate) fn level_with(
         &self,
         root: &Cid,
@@ -283,18 +291,11 @@ impl Replicator {
         let start = Instant::now();
         // A sweep queues the copies that a newly plugged-in disk lacks.
         let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
-        shared.request_scan(true);
+        shared.request_hurried_scan();
         let mut last = self.progress();
         let mut last_active = Instant::now();
 
-        // Long enough for two probes and two upload attempts.
-        let options = shared.machine.options();
-        let (first_backoff, _) = options.backoff;
-        let stall_limit = options.retry_interval * 2 + first_backoff * 3;
-
-        // Do not wait if the user has paused replication.
-        let paused = shared.registry.backend_table().read().is_paused();
-        let stall_limit = if paused { Duration::ZERO } else { stall_limit };
+        let stall_limit = self.stall_limit();
 
         loop {
             self.flush_batches();
@@ -320,11 +321,23 @@ impl Replicator {
             };
             if is_late
                 || (shared.is_idle() && self.awaits_only_disks())
-                || !shared.calls.pause(Duration::from_millis(20))
+                || !shared.calls.pause(DRAIN_POLL_INTERVAL)
             {
                 return self.progress().pending == 0 || self.is_fully_replicated();
             }
         }
+    }
+
+    /// Returns the time without progress after which a drain gives up.
+    fn stall_limit(&self) -> Duration {
+        // Long enough for two probes and two upload attempts.
+        let options = self.shared.machine.options();
+        let (first_backoff, _) = options.backoff;
+        let limit = options.retry_interval * 2 + first_backoff * 3;
+
+        // Do not wait if the user has paused replication.
+        let is_paused = self.shared.registry.backend_table().read().is_paused();
+        if is_paused { Duration::ZERO } else { limit }
     }
 
     /// Ends the long `gather=` delays. A caller that waits for the whole queue repeats this.
@@ -429,7 +442,8 @@ impl Replicator {
     /// Starts prefetching a block. Set `whole` when walking an entire file. Returns false if memory
     /// or disk space is insufficient. Never blocks.
     pub fn ahead(&self, wanted: &Wanted, whole: bool) -> bool {
-        self.shared.fetcher.ahead(wanted, whole)
+        let kind = if whole { PrefetchKind::WholeFile } else { PrefetchKind::Readahead };
+        self.shared.fetcher.prefetch(wanted, kind)
     }
 
     /// Returns whether any download is in flight.
@@ -459,6 +473,7 @@ impl Replicator {
         self.fetch_until(roots, &Cancel::default())
     }
 
+    /// Like [`Replicator::fetch_all`], but stops downloading when `cancel` fires.
     pub(crate) fn fetch_until(&self, roots: &[Cid], cancel: &Cancel) -> Result<u64> {
         let mut count = 0;
         let mut first_error = None;
@@ -492,9 +507,9 @@ impl Replicator {
         let locations = self.shared.registry.locations();
         let moment = self.shared.machine.moment(&locations);
         let count = self.shared.namespace.update_all_contents(&mut |root, record, row| {
-            self.shared.machine.settle(root, record, row, &moment, None);
+            self.shared.machine.reconcile(root, record, row, &moment);
         })?;
-        self.shared.request_scan(true);
+        self.shared.request_hurried_scan();
         self.shared.machine.request_sweep();
         self.shared.waiters.notify_all();
         Ok(count)
@@ -509,7 +524,7 @@ impl Replicator {
         let locations = self.shared.registry.locations();
         let moment = self.shared.machine.moment(&locations);
         Ok(self.shared.namespace.update_loaded_contents(&mut |root, record, row| {
-            self.shared.machine.settle(root, record, row, &moment, None);
+            self.shared.machine.reconcile(root, record, row, &moment);
         })?)
     }
 }

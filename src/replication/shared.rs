@@ -1,4 +1,8 @@
 //! State shared by the replicator's threads.
+//!
+//! The [`Machine`] decides, but cannot wake anybody. The methods of [`Shared`] therefore pair each
+//! change to it with a notification of the threads that must react: the scheduler, the workers, or
+//! the callers that wait for an acknowledgement.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -9,7 +13,7 @@ use super::backend::calls::BackendCalls;
 use super::backend::registry::Registry;
 use super::error::ReplicationError;
 use super::fetch::fetcher::Fetcher;
-use super::fetch::replica_locations::ReplicaLocations;
+use super::fetch::replica_locations::{RecordedReplica, ReplicaLocations};
 use super::machine::{Holds, Machine, Outcome, judge};
 use super::notifier::{Notifier, WorkerNotifiers};
 use super::options::ReplicatorOptions;
@@ -146,9 +150,15 @@ impl Shared {
         self.workers.notify(&ready);
     }
 
-    /// Requests a scan of the queue rows. `hurry` cancels all backoffs.
-    pub fn request_scan(&self, hurry: bool) {
-        self.machine.queues().lock().request_scan(hurry);
+    /// Requests a scan of the queue rows that are due.
+    pub fn request_regular_scan(&self) {
+        self.machine.queues().lock().request_regular_scan();
+        self.scheduler.notify();
+    }
+
+    /// Requests a scan of the queue rows that ignores their retry delays.
+    pub fn request_hurried_scan(&self) {
+        self.machine.queues().lock().request_hurried_scan();
         self.scheduler.notify();
     }
 
@@ -171,7 +181,7 @@ impl Shared {
         let copies = elsewhere.map(|copy| {
             let verified = copy.state == CopyState::Verified;
             let holds = if verified { Holds::Verified } else { Holds::Claimed };
-            (copy.backend.clone(), holds)
+            RecordedReplica { backend: copy.backend.clone(), holds }
         });
 
         let strategy = self.policies.of(&record.policies).strategy;
@@ -187,7 +197,7 @@ impl Shared {
         id: &BackendId,
         outcomes: &[(Cid, Outcome)],
     ) -> Result<(), ReplicationError> {
-        let mut events = self.options.events.note(id);
+        let mut events = self.options.events.outcome_collector(id);
         self.machine.record(id, outcomes, &mut |root, before, record| {
             events.observe_row(root, before, record);
         })?;

@@ -1,4 +1,8 @@
-//! Tracks active alarms and rate-limits their delivery to hooks. Performs no I/O; the caller
+//! Tracks active alarms and rate-limits their delivery to hooks.
+//!
+//! An alarm is identified by its kind and its subject. [`Alarms`] turns repeated observations of a
+//! problem into two transitions, raised and cleared. [`RateLimit`] then decides which transitions a
+//! hook receives, so that a flapping backend does not flood it. Neither performs I/O, and the caller
 //! supplies the time.
 
 use std::collections::BTreeMap;
@@ -96,18 +100,36 @@ pub struct Fire {
     pub cleared: bool,
 }
 
-type Key = (AlarmKind, String);
+/// The identity of an alarm. Keys are ordered by kind, then by subject.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct AlarmKey {
+    kind: AlarmKind,
+    subject: String,
+}
+
+impl AlarmKey {
+    fn new(kind: AlarmKind, subject: &str) -> Self {
+        Self { kind, subject: subject.to_owned() }
+    }
+}
+
+impl From<&Alarm> for AlarmKey {
+    fn from(alarm: &Alarm) -> Self {
+        Self::new(alarm.kind, &alarm.subject)
+    }
+}
 
 /// The active alarms of a volume. Each is raised once and cleared once, however often its cause is
 /// observed.
 #[derive(Debug, Default)]
 pub struct Alarms {
-    active: BTreeMap<Key, Alarm>,
+    active: BTreeMap<AlarmKey, Alarm>,
     /// Start time of each observed cause, used to delay raising its alarm.
-    pending: BTreeMap<Key, Timestamp>,
+    pending: BTreeMap<AlarmKey, Timestamp>,
 }
 
-fn since(start: Timestamp, now: Timestamp) -> Duration {
+/// Returns the time from `start` to `now`, or zero if the clock was set back.
+fn elapsed(start: Timestamp, now: Timestamp) -> Duration {
     let nanos = now.as_nanos().saturating_sub(start.as_nanos());
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
@@ -116,8 +138,7 @@ impl Alarms {
     /// Restores the alarms that were active in the previous session.
     #[must_use]
     pub fn from_active(active: Vec<Alarm>) -> Self {
-        let active =
-            active.into_iter().map(|alarm| ((alarm.kind, alarm.subject.clone()), alarm)).collect();
+        let active = active.into_iter().map(|alarm| (AlarmKey::from(&alarm), alarm)).collect();
         Self { active, pending: BTreeMap::new() }
     }
 
@@ -127,11 +148,9 @@ impl Alarms {
         self.active.values().cloned().collect()
     }
 
-    fn count(&self, kind: AlarmKind) -> usize {
-        self.active
-            .keys()
-            .filter(|(other_kind, subject)| *other_kind == kind && subject != OTHERS)
-            .count()
+    /// Returns the number of active alarms of `kind`, without the overflow alarm.
+    fn subject_count(&self, kind: AlarmKind) -> usize {
+        self.active.keys().filter(|key| key.kind == kind && key.subject != OTHERS).count()
     }
 
     /// Raises an alarm. If it is already active, updates its description and returns `None`.
@@ -142,17 +161,17 @@ impl Alarms {
         detail: &str,
         now: Timestamp,
     ) -> Option<Fire> {
-        if let Some(alarm) = self.active.get_mut(&(kind, subject.to_owned())) {
+        if let Some(alarm) = self.active.get_mut(&AlarmKey::new(kind, subject)) {
             detail.clone_into(&mut alarm.detail);
             return None;
         }
 
-        if self.count(kind) >= MAX_SUBJECTS && subject != OTHERS {
+        if self.subject_count(kind) >= MAX_SUBJECTS && subject != OTHERS {
             let detail = format!(
                 "more than {MAX_SUBJECTS} alarms of this kind; the first one not listed: {detail}"
             );
-            let known = self.active.contains_key(&(kind, OTHERS.to_owned()));
-            return if known { None } else { self.raise(kind, OTHERS, &detail, now) };
+            let has_overflowed = self.active.contains_key(&AlarmKey::new(kind, OTHERS));
+            return if has_overflowed { None } else { self.raise(kind, OTHERS, &detail, now) };
         }
 
         let alarm = Alarm {
@@ -162,13 +181,13 @@ impl Alarms {
             since: now,
             told: false,
         };
-        self.active.insert((kind, subject.to_owned()), alarm.clone());
+        self.active.insert(AlarmKey::new(kind, subject), alarm.clone());
         Some(Fire { alarm, cleared: false })
     }
 
     /// Records that a hook was notified of the alarm. Returns true the first time.
     pub fn mark_told(&mut self, kind: AlarmKind, subject: &str) -> bool {
-        let Some(alarm) = self.active.get_mut(&(kind, subject.to_owned())) else { return false };
+        let Some(alarm) = self.active.get_mut(&AlarmKey::new(kind, subject)) else { return false };
         let is_first = !alarm.told;
         alarm.told = true;
         is_first
@@ -176,14 +195,14 @@ impl Alarms {
 
     /// Clears an alarm. Returns `None` if it was not active.
     pub fn clear(&mut self, kind: AlarmKind, subject: &str) -> Option<Fire> {
-        self.pending.remove(&(kind, subject.to_owned()));
-        let alarm = self.active.remove(&(kind, subject.to_owned()))?;
+        self.pending.remove(&AlarmKey::new(kind, subject));
+        let alarm = self.active.remove(&AlarmKey::new(kind, subject))?;
         Some(Fire { alarm, cleared: true })
     }
 
     /// Clears the overflow alarm of `kind` once no individual alarm of that kind remains.
     pub fn clear_others(&mut self, kind: AlarmKind) -> Option<Fire> {
-        if self.count(kind) > 0 { None } else { self.clear(kind, OTHERS) }
+        if self.subject_count(kind) > 0 { None } else { self.clear(kind, OTHERS) }
     }
 
     /// Records an observation. `cause` describes the problem, or is `None` if it is absent, which
@@ -197,11 +216,11 @@ impl Alarms {
         now: Timestamp,
     ) -> Option<Fire> {
         let Some(detail) = cause else { return self.clear(kind, subject) };
-        let key = (kind, subject.to_owned());
+        let key = AlarmKey::new(kind, subject);
         let start = self.pending.entry(key.clone()).or_insert(now);
         // If the clock was set back, restart the delay.
         *start = (*start).min(now);
-        let has_lasted = since(*start, now) >= after;
+        let has_lasted = elapsed(*start, now) >= after;
         if !has_lasted && !self.active.contains_key(&key) {
             return None;
         }
@@ -218,10 +237,11 @@ pub struct Notice {
     pub held_back: u64,
 }
 
+/// The notification history of one alarm.
 #[derive(Debug)]
 struct Delivery {
     /// The time of the last notification, from which the interval counts.
-    at: Timestamp,
+    notified_at: Timestamp,
     /// The number of occurrences that were suppressed since.
     held_back: u64,
     /// A suppressed alarm to deliver when the interval ends.
@@ -230,12 +250,19 @@ struct Delivery {
     is_active: bool,
 }
 
+impl Delivery {
+    /// Returns the history of an alarm that a hook received as active at `notified_at`.
+    fn active(notified_at: Timestamp) -> Self {
+        Self { notified_at, held_back: 0, waiting: None, is_active: true }
+    }
+}
+
 /// Limits notifications to one per interval for each kind and subject. Suppressed alarms are
 /// counted, and one that is still active when the interval ends is delivered then.
 #[derive(Debug)]
 pub struct RateLimit {
     interval: Duration,
-    deliveries: BTreeMap<Key, Delivery>,
+    deliveries: BTreeMap<AlarmKey, Delivery>,
 }
 
 impl RateLimit {
@@ -247,13 +274,13 @@ impl RateLimit {
 
     /// Restores an active alarm that was delivered in the previous session.
     pub fn resume(&mut self, alarm: &Alarm) {
-        let delivery = Delivery { at: alarm.since, held_back: 0, waiting: None, is_active: true };
-        self.deliveries.insert((alarm.kind, alarm.subject.clone()), delivery);
+        let delivery = Delivery::active(alarm.since);
+        self.deliveries.insert(AlarmKey::from(alarm), delivery);
     }
 
     /// Submits a transition, and returns the notification to deliver now, if any.
     pub fn offer(&mut self, fire: &Fire, now: Timestamp) -> Option<Notice> {
-        let key = (fire.alarm.kind, fire.alarm.subject.clone());
+        let key = AlarmKey::from(&fire.alarm);
         if fire.cleared {
             let delivery = self.deliveries.get_mut(&key)?;
             let was_active = std::mem::take(&mut delivery.is_active);
@@ -265,19 +292,18 @@ impl RateLimit {
             return Some(Notice { fire: fire.clone(), held_back: 0 });
         }
 
-        self.forget(now);
+        self.prune(now);
         if let Some(delivery) = self.deliveries.get_mut(&key) {
             // If the clock was set back, restart the interval.
-            delivery.at = delivery.at.min(now);
-            if since(delivery.at, now) < self.interval {
+            delivery.notified_at = delivery.notified_at.min(now);
+            if elapsed(delivery.notified_at, now) < self.interval {
                 delivery.held_back += 1;
                 delivery.waiting = Some(fire.alarm.clone());
                 return None;
             }
         }
 
-        let delivery = Delivery { at: now, held_back: 0, waiting: None, is_active: true };
-        let previous = self.deliveries.insert(key, delivery);
+        let previous = self.deliveries.insert(key, Delivery::active(now));
         let held_back = previous.map_or(0, |previous| previous.held_back);
         Some(Notice { fire: fire.clone(), held_back })
     }
@@ -285,7 +311,7 @@ impl RateLimit {
     /// Records a failed delivery. It is retried when the interval ends, if the alarm is still
     /// active.
     pub fn failed(&mut self, fire: &Fire) {
-        let key = (fire.alarm.kind, fire.alarm.subject.clone());
+        let key = AlarmKey::from(&fire.alarm);
         let Some(delivery) = self.deliveries.get_mut(&key) else { return };
         if delivery.is_active && !fire.cleared && delivery.waiting.is_none() {
             delivery.held_back += 1;
@@ -297,7 +323,7 @@ impl RateLimit {
     pub fn due(&mut self, now: Timestamp) -> Vec<Notice> {
         let mut notices = Vec::new();
         for delivery in self.deliveries.values_mut() {
-            if since(delivery.at, now) < self.interval {
+            if elapsed(delivery.notified_at, now) < self.interval {
                 continue;
             }
             let Some(alarm) = delivery.waiting.take() else { continue };
@@ -305,7 +331,7 @@ impl RateLimit {
             // The waiting occurrence was counted as suppressed, and is delivered now.
             debug_assert!(delivery.held_back > 0, "a waiting alarm was not counted");
             let held_back = std::mem::take(&mut delivery.held_back).saturating_sub(1);
-            delivery.at = now;
+            delivery.notified_at = now;
             delivery.is_active = true;
             notices.push(Notice { fire: Fire { alarm, cleared: false }, held_back });
         }
@@ -313,14 +339,16 @@ impl RateLimit {
     }
 
     /// Drops expired entries, then the oldest ones if too many remain.
-    fn forget(&mut self, now: Timestamp) {
+    fn prune(&mut self, now: Timestamp) {
         let interval = self.interval;
         self.deliveries.retain(|_, delivery| {
-            delivery.is_active || delivery.held_back > 0 || since(delivery.at, now) < interval
+            delivery.is_active
+                || delivery.held_back > 0
+                || elapsed(delivery.notified_at, now) < interval
         });
 
         while self.deliveries.len() >= MAX_TRACKED_ALARMS {
-            let oldest = self.deliveries.iter().min_by_key(|(_, delivery)| delivery.at);
+            let oldest = self.deliveries.iter().min_by_key(|(_, delivery)| delivery.notified_at);
             let Some(key) = oldest.map(|(key, _)| key.clone()) else { return };
             self.deliveries.remove(&key);
         }
@@ -523,7 +551,7 @@ mod tests {
             let mut raised = 0u64;
             let mut accounted = 0u64;
             let mut last_notified = None;
-            let mut known = false;
+            let mut has_overflowed = false;
             for (pause, raise) in steps {
                 now += pause;
                 let mut notices = limit.due(at(now));
@@ -533,8 +561,8 @@ mod tests {
                     notices.extend(limit.offer(&fire("b", !raise), at(now)));
                 }
                 for notice in notices {
-                    known = !notice.fire.cleared;
-                    if known {
+                    has_overflowed = !notice.fire.cleared;
+                    if has_overflowed {
                         prop_assert!(last_notified.is_none_or(|last| now - last >= 3600));
                         last_notified = Some(now);
                         accounted += 1 + notice.held_back;
@@ -544,10 +572,10 @@ mod tests {
             // After one more interval, an active alarm has been delivered with every occurrence
             // counted.
             for notice in limit.due(at(now + 3600)) {
-                known = true;
+                has_overflowed = true;
                 accounted += 1 + notice.held_back;
             }
-            prop_assert_eq!(known, holds);
+            prop_assert_eq!(has_overflowed, holds);
             if holds {
                 prop_assert_eq!(accounted, raised);
             }

@@ -5,7 +5,7 @@
 //! overflow the buffer are counted and reported. Alarms have a much larger limit, which is reached
 //! only while the store cannot be written.
 //!
-//! Lock order: `writing` (held across a transaction), then `waiting`. `alarms` is not held together
+//! Lock order: `writing` (held across a transaction), then `pending`. `alarms` is not held together
 //! with either.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -46,34 +46,49 @@ const MAX_PENDING_FIRES: usize = 1024;
 
 /// Event emitter. The default value discards all events.
 #[derive(Clone, Default)]
-pub struct Events(Option<Arc<Inner>>);
+pub struct Events {
+    inner: Option<Arc<Inner>>,
+}
 
 impl std::fmt::Debug for Events {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.0.is_some() { "Events" } else { "Events(none)" })
+        f.write_str(if self.inner.is_some() { "Events" } else { "Events(none)" })
     }
 }
 
+/// The state that all clones of an [`Events`] share. Dropping it writes the buffered events.
 struct Inner {
     namespace: Arc<Namespace>,
     clock: Arc<dyn Clock>,
-    waiting: Mutex<PendingEvents>,
+    pending: Mutex<PendingEvents>,
+    /// Wakes the threads that wait for an urgent event or for a completed write.
     changed: Condvar,
+    /// Held across a transaction, so that events are stored in order.
     writing: Mutex<()>,
     alarms: Mutex<Alarms>,
+    /// The alarm transitions that await delivery to hooks.
     fires: Mutex<VecDeque<Fire>>,
     /// Whether the last write failed, so that the failure is logged only once.
     failing: AtomicBool,
     activity: Activity,
 }
 
+/// The events that have not been written yet.
 #[derive(Default)]
 struct PendingEvents {
     single: Vec<EventRecord>,
-    groups: BTreeMap<(EventKind, BackendId), EventGroup>,
+    groups: BTreeMap<GroupKey, EventGroup>,
+    /// The number of events that overflowed the buffer.
     dropped: u64,
     /// Whether an immediate flush was requested.
     urgent: bool,
+}
+
+/// Identifies the replica events that may be coalesced into one.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    kind: EventKind,
+    backend: BackendId,
 }
 
 /// Events of one kind at one backend.
@@ -86,6 +101,7 @@ struct EventGroup {
 }
 
 impl EventGroup {
+    /// Returns one event per CID, or a single summary if not every CID is listed.
     fn into_events(self, kind: EventKind, backend: &BackendId) -> Vec<EventRecord> {
         let event = |subject: String| {
             EventRecord::new(self.at, kind, subject).backend(backend.as_str()).detail(&*self.detail)
@@ -108,7 +124,7 @@ impl EventGroup {
 impl PendingEvents {
     fn take(&mut self, now: Timestamp) -> Vec<EventRecord> {
         let mut events = std::mem::take(&mut self.single);
-        for ((kind, backend), group) in std::mem::take(&mut self.groups) {
+        for (GroupKey { kind, backend }, group) in std::mem::take(&mut self.groups) {
             events.extend(group.into_events(kind, &backend));
         }
 
@@ -131,22 +147,22 @@ impl PendingEvents {
 impl Inner {
     fn emit(&self, event: EventRecord) {
         self.activity.note();
-        let alarm = event.severity == Severity::Alarm;
-        let full = {
-            let mut waiting = self.waiting.lock();
-            let full = waiting.single.len() >= MAX_PENDING_EVENTS;
-            if full && (!alarm || waiting.single.len() >= MAX_PENDING_ALARMS) {
-                waiting.dropped += event.count;
+        let is_alarm = event.severity == Severity::Alarm;
+        let is_full = {
+            let mut pending = self.pending.lock();
+            let is_full = pending.single.len() >= MAX_PENDING_EVENTS;
+            if is_full && (!is_alarm || pending.single.len() >= MAX_PENDING_ALARMS) {
+                pending.dropped += event.count;
                 telemetry::metrics().metadata_events_dropped.inc();
                 return;
             }
 
-            waiting.urgent |= event.severity >= Severity::Notice;
-            waiting.single.push(event);
-            full
+            pending.urgent |= event.severity >= Severity::Notice;
+            pending.single.push(event);
+            is_full
         };
 
-        if full {
+        if is_full {
             // Alarms are not dropped; flush to make room.
             self.flush();
         }
@@ -157,11 +173,11 @@ impl Inner {
     fn flush(&self) {
         let _writing = self.writing.lock();
         let events = {
-            let mut waiting = self.waiting.lock();
-            if waiting.is_empty() {
+            let mut pending = self.pending.lock();
+            if pending.is_empty() {
                 return;
             }
-            waiting.take(self.clock.now())
+            pending.take(self.clock.now())
         };
 
         match self.namespace.append_events(&events) {
@@ -170,28 +186,29 @@ impl Inner {
                 telemetry::metrics().metadata_events_written.inc_by(events.len() as u64);
                 telemetry::metrics().metadata_events_dropped.inc_by(dropped);
             }
-            Err(error) => self.put_back(events, &error),
+            Err(error) => self.requeue(events, &error),
         }
         self.changed.notify_all();
     }
 
-    fn put_back(&self, events: Vec<EventRecord>, error: &MetadataError) {
+    /// Returns events whose write failed to the front of the buffer, and counts those that overflow.
+    fn requeue(&self, events: Vec<EventRecord>, error: &MetadataError) {
         if !self.failing.swap(true, Ordering::Relaxed) {
             tracing::error!(%error, "cannot write the event log; retrying every second");
         }
 
-        let mut waiting = self.waiting.lock();
-        let later = std::mem::take(&mut waiting.single);
+        let mut pending = self.pending.lock();
+        let later = std::mem::take(&mut pending.single);
         for event in events.into_iter().chain(later) {
             let limit = if event.severity == Severity::Alarm {
                 MAX_PENDING_ALARMS
             } else {
                 MAX_PENDING_EVENTS
             };
-            if waiting.single.len() < limit {
-                waiting.single.push(event);
+            if pending.single.len() < limit {
+                pending.single.push(event);
             } else {
-                waiting.dropped += event.count;
+                pending.dropped += event.count;
             }
         }
     }
@@ -231,7 +248,8 @@ impl Inner {
         self.changed.notify_all();
     }
 
-    fn change(&self, change: impl FnOnce(&mut Alarms, Timestamp) -> Option<Fire>) {
+    /// Applies `change` to the active alarms. A resulting transition is persisted and announced.
+    fn update_alarms(&self, change: impl FnOnce(&mut Alarms, Timestamp) -> Option<Fire>) {
         let fire = {
             let mut alarms = self.alarms.lock();
             let fire = change(&mut alarms, self.clock.now());
@@ -282,22 +300,23 @@ impl Events {
         let stored: Vec<serde_json::Value> = serde_json::from_slice(&stored).unwrap_or_default();
         let active: Vec<Alarm> =
             stored.into_iter().filter_map(|alarm| serde_json::from_value(alarm).ok()).collect();
-        Ok(Self(Some(Arc::new(Inner {
+        let inner = Inner {
             namespace,
             clock,
-            waiting: Mutex::default(),
+            pending: Mutex::default(),
             changed: Condvar::new(),
             writing: Mutex::default(),
             alarms: Mutex::new(Alarms::from_active(active)),
             fires: Mutex::default(),
             failing: AtomicBool::new(false),
             activity,
-        }))))
+        };
+        Ok(Self { inner: Some(Arc::new(inner)) })
     }
 
     /// Records an event.
     pub fn emit(&self, kind: EventKind, subject: &str, detail: &str) {
-        if let Some(inner) = &self.0 {
+        if let Some(inner) = &self.inner {
             inner.emit(EventRecord::new(inner.clock.now(), kind, subject).detail(detail));
         }
     }
@@ -305,7 +324,7 @@ impl Events {
     /// Records a `mass_change` warning, and sends it to the hooks once. It raises no alarm, because
     /// the change may be intended. [`EventKind`] and [`AlarmKind`] are released, and cannot grow.
     pub(crate) fn warn_of_mass_change(&self, point: &str, detail: &str) {
-        let Some(inner) = &self.0 else { return };
+        let Some(inner) = &self.inner else { return };
         let since = inner.clock.now();
         let subject = format!("{MASS_CHANGE}/{point}");
         let event = EventRecord::new(since, EventKind::SnapshotCreated, point).detail(detail);
@@ -317,7 +336,7 @@ impl Events {
 
     /// Records an event as a warning, whatever the usual severity of its kind.
     pub(crate) fn warn(&self, kind: EventKind, subject: &str, detail: &str) {
-        if let Some(inner) = &self.0 {
+        if let Some(inner) = &self.inner {
             let event = EventRecord::new(inner.clock.now(), kind, subject).detail(detail);
             inner.emit(EventRecord { severity: Severity::Warning, ..event });
         }
@@ -325,7 +344,7 @@ impl Events {
 
     /// Records an event that concerns a backend.
     pub fn emit_at(&self, kind: EventKind, backend: &BackendId, subject: &str, detail: &str) {
-        if let Some(inner) = &self.0 {
+        if let Some(inner) = &self.inner {
             let event = EventRecord::new(inner.clock.now(), kind, subject).detail(detail);
             inner.emit(event.backend(backend.as_str()));
         }
@@ -340,15 +359,16 @@ impl Events {
         cids: impl IntoIterator<Item = &'c Cid>,
         detail: &str,
     ) {
-        let Some(inner) = &self.0 else { return };
+        let Some(inner) = &self.inner else { return };
         let mut cids = cids.into_iter().peekable();
         if cids.peek().is_none() {
             return;
         }
 
         inner.activity.note();
-        let mut waiting = inner.waiting.lock();
-        let group = waiting.groups.entry((kind, backend.clone())).or_insert_with(|| EventGroup {
+        let mut pending = inner.pending.lock();
+        let key = GroupKey { kind, backend: backend.clone() };
+        let group = pending.groups.entry(key).or_insert_with(|| EventGroup {
             at: inner.clock.now(),
             count: 0,
             first: Vec::new(),
@@ -365,27 +385,27 @@ impl Events {
 
     /// Writes all previously emitted events to the metadata store before returning.
     pub fn flush(&self) {
-        if let Some(inner) = &self.0 {
+        if let Some(inner) = &self.inner {
             inner.flush();
         }
     }
 
     /// Wakes the threads in [`Events::wait_for_urgent`], for shutdown.
     pub fn hurry(&self) {
-        if let Some(inner) = &self.0 {
-            inner.waiting.lock().urgent = true;
+        if let Some(inner) = &self.inner {
+            inner.pending.lock().urgent = true;
             inner.changed.notify_all();
         }
     }
 
     /// Blocks until a flush is requested or `time` elapses.
     pub fn wait_for_urgent(&self, time: Duration) {
-        let Some(inner) = &self.0 else { return };
+        let Some(inner) = &self.inner else { return };
         let start = Instant::now();
-        let mut waiting = inner.waiting.lock();
-        while !waiting.urgent {
-            let left = time.saturating_sub(start.elapsed());
-            if left.is_zero() || inner.changed.wait_for(&mut waiting, left).timed_out() {
+        let mut pending = inner.pending.lock();
+        while !pending.urgent {
+            let remaining = time.saturating_sub(start.elapsed());
+            if remaining.is_zero() || inner.changed.wait_for(&mut pending, remaining).timed_out() {
                 return;
             }
         }
@@ -393,50 +413,50 @@ impl Events {
 
     /// Blocks until an event after `number` is stored or `time` elapses.
     pub fn wait_beyond(&self, number: u64, time: Duration) {
-        let Some(inner) = &self.0 else { return };
+        let Some(inner) = &self.inner else { return };
         let start = Instant::now();
-        let mut waiting = inner.waiting.lock();
+        let mut pending = inner.pending.lock();
         while inner.namespace.event_numbers().end <= number.saturating_add(1) {
-            let left = time.saturating_sub(start.elapsed());
-            if left.is_zero() {
+            let remaining = time.saturating_sub(start.elapsed());
+            if remaining.is_zero() {
                 return;
             }
-            inner.changed.wait_for(&mut waiting, left);
+            inner.changed.wait_for(&mut pending, remaining);
         }
     }
 
     /// Raises an alarm. It is reported only once until it is cleared.
     pub fn raise(&self, kind: AlarmKind, subject: &str, detail: &str) {
-        if let Some(inner) = &self.0 {
-            inner.change(|alarms, now| alarms.raise(kind, subject, detail, now));
+        if let Some(inner) = &self.inner {
+            inner.update_alarms(|alarms, now| alarms.raise(kind, subject, detail, now));
         }
     }
 
     /// Clears an alarm.
     pub fn clear(&self, kind: AlarmKind, subject: &str) {
-        if let Some(inner) = &self.0 {
-            inner.change(|alarms, _| alarms.clear(kind, subject));
-            inner.change(|alarms, _| alarms.clear_others(kind));
+        if let Some(inner) = &self.inner {
+            inner.update_alarms(|alarms, _| alarms.clear(kind, subject));
+            inner.update_alarms(|alarms, _| alarms.clear_others(kind));
         }
     }
 
     /// Records an observation. The alarm is raised once `cause` has persisted for `after`, and
     /// cleared when `cause` is `None`.
     pub fn observe(&self, kind: AlarmKind, subject: &str, cause: Option<&str>, after: Duration) {
-        if let Some(inner) = &self.0 {
-            inner.change(|alarms, now| alarms.observe(kind, subject, cause, after, now));
+        if let Some(inner) = &self.inner {
+            inner.update_alarms(|alarms, now| alarms.observe(kind, subject, cause, after, now));
         }
     }
 
     /// Returns the active alarms.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
-        self.0.as_ref().map(|inner| inner.alarms.lock().active()).unwrap_or_default()
+        self.inner.as_ref().map(|inner| inner.alarms.lock().active()).unwrap_or_default()
     }
 
     /// Records that a hook was notified of an alarm.
     pub fn mark_told(&self, kind: AlarmKind, subject: &str) {
-        let Some(inner) = &self.0 else { return };
+        let Some(inner) = &self.inner else { return };
         let mut alarms = inner.alarms.lock();
         if alarms.mark_told(kind, subject) {
             inner.store(&alarms);
@@ -446,7 +466,7 @@ impl Events {
     /// Takes the alarm transitions since the last call.
     #[must_use]
     pub fn take_fires(&self) -> Vec<Fire> {
-        self.0.as_ref().map(|inner| inner.fires.lock().drain(..).collect()).unwrap_or_default()
+        self.inner.as_ref().map(|inner| inner.fires.lock().drain(..).collect()).unwrap_or_default()
     }
 
     /// Emits an event and raises an alarm because a content's last known good replica, on
@@ -459,7 +479,7 @@ impl Events {
     }
 
     /// Returns a collector for the events that arise while a backend's outcomes are recorded.
-    pub(crate) fn note<'e>(&'e self, backend: &'e BackendId) -> OutcomeEvents<'e> {
+    pub(crate) fn outcome_collector<'e>(&'e self, backend: &'e BackendId) -> OutcomeEvents<'e> {
         OutcomeEvents { events: self, backend, changes: HashMap::new() }
     }
 }
@@ -471,7 +491,7 @@ pub(crate) struct OutcomeEvents<'e> {
     changes: HashMap<Cid, ReplicaChange>,
 }
 
-/// What an outcome has done to the replica of one content.
+/// The effect of an outcome on the replica of one content.
 struct ReplicaChange {
     event: Option<EventKind>,
     /// The replica has turned bad, and it was the last good one.
@@ -483,30 +503,32 @@ pub(crate) fn state_at(record: &ContentRecord, backend: &BackendId) -> Option<Co
     record.copies.iter().find(|copy| copy.backend == *backend).map(|copy| copy.state)
 }
 
+/// Returns the event for a replica's change of state. A state of `None` means that it has no record.
+fn transition_event(before: Option<CopyState>, after: Option<CopyState>) -> Option<EventKind> {
+    use CopyState::{Claimed, Corrupt, Lost, Released, Verified};
+
+    match (before, after) {
+        (Some(Corrupt | Lost), Some(Claimed | Verified)) => Some(EventKind::CopyRepaired),
+        (None | Some(Released), Some(Claimed | Verified)) => Some(EventKind::CopyPlaced),
+        (Some(Claimed), Some(Verified)) => Some(EventKind::CopyVerified),
+        (Some(Released), None) => None,
+        (Some(_), None) => Some(EventKind::CopyReleased),
+        (_, Some(Released)) if before != after => Some(EventKind::CopyReleased),
+        (_, Some(Corrupt)) if before != after => Some(EventKind::CopyCorrupt),
+        (_, Some(Lost)) if before != after => Some(EventKind::CopyLost),
+        _ => None,
+    }
+}
+
 impl OutcomeEvents<'_> {
     /// Notes a record change. A retried transaction overwrites the earlier note.
     pub fn observe_row(&mut self, root: &Cid, before: Option<CopyState>, record: &ContentRecord) {
-        if self.events.0.is_none() {
+        if self.events.inner.is_none() {
             return;
         }
 
         let after = state_at(record, self.backend);
-        let kind = match (before, after) {
-            (
-                Some(CopyState::Corrupt | CopyState::Lost),
-                Some(CopyState::Claimed | CopyState::Verified),
-            ) => Some(EventKind::CopyRepaired),
-            (None | Some(CopyState::Released), Some(CopyState::Claimed | CopyState::Verified)) => {
-                Some(EventKind::CopyPlaced)
-            }
-            (Some(CopyState::Claimed), Some(CopyState::Verified)) => Some(EventKind::CopyVerified),
-            (Some(CopyState::Released), None) => None,
-            (Some(_), None) => Some(EventKind::CopyReleased),
-            (_, Some(CopyState::Released)) if before != after => Some(EventKind::CopyReleased),
-            (_, Some(CopyState::Corrupt)) if before != after => Some(EventKind::CopyCorrupt),
-            (_, Some(CopyState::Lost)) if before != after => Some(EventKind::CopyLost),
-            _ => None,
-        };
+        let kind = transition_event(before, after);
 
         let was_good = matches!(before, Some(CopyState::Claimed | CopyState::Verified));
         let turned_bad = matches!(kind, Some(EventKind::CopyCorrupt | EventKind::CopyLost));

@@ -1,4 +1,7 @@
 //! Describes the outage of a backend: how long it has lasted, its effect on files, and its cause.
+//!
+//! The text names only the files with the fewest reachable copies, and says when they get new ones.
+//! It is computed from the coverage counters, so its cost does not depend on the number of files.
 
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ pub(crate) struct OutageContext<'a> {
     pub locations: &'a Locations,
     /// The volume's policy. Policies of single directories are not considered.
     pub policy: &'a Policy,
-    /// How long the copies on an unreachable backend still count.
+    /// The time for which the copies on an unreachable backend still count.
     pub grace: Duration,
     /// Whether lost copies are replaced without `cairn heal`.
     pub automatic: bool,
@@ -87,12 +90,8 @@ impl OutageContext<'_> {
     fn reachable_domains(&self, holders: &Holders) -> DomainSet {
         let mut domains = DomainSet::default();
         for number in holders.copies.iter().filter_map(|copy| self.locations.number(&copy.id)) {
-            if self
-                .locations
-                .all
-                .get(number)
-                .is_some_and(|location| location.readable && location.holds_copies())
-            {
+            let location = self.locations.all.get(number);
+            if location.is_some_and(|location| location.readable && location.holds_copies()) {
                 domains.insert(self.locations.domain(number, self.policy.distinct));
             }
         }

@@ -128,10 +128,8 @@ impl<'c> CatchUp<'c> {
         }
 
         if matches!(remaining_work, RemainingWork::ReadBack) {
-            let ids = std::slice::from_ref(self.id);
             // If the content is busy or the queue is full, the next step tries again.
-            let _is_queued =
-                shared.machine.ask_for_proofs(ids, Job::Verify, (root, &record), false);
+            let _is_queued = shared.machine.assign_verification(self.id, root, &record);
         }
         Ok(Some(earlier_attempts))
     }

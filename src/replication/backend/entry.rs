@@ -1,4 +1,7 @@
 //! One backend of the registry: its handle, and the wrappers around it.
+//!
+//! A call passes through the GC tracker, the write gate, the read-only switch and the usage meter, in
+//! that order. Uploads of file data use a second handle, which applies the rate limit first.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -102,6 +105,7 @@ impl Entry {
         if closed { self.spec.read_only() } else { self.spec.clone() }
     }
 
+    /// Returns the properties of an open backend that the backend table records.
     pub fn facts(&self, backend: &dyn Backend) -> Facts {
         let capabilities = backend.capabilities();
         // A session without ownership opens all backends read-only, which says nothing about them.

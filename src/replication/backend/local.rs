@@ -28,7 +28,9 @@ pub struct LocalBackend {
     store: Arc<LocalStore>,
     /// Holds the store's index, which must be durable before a put returns.
     engine: Arc<dyn Engine>,
+    /// The directory with one file per name.
     names: PathBuf,
+    /// The failure domain of the store's disk.
     domain: String,
 }
 
@@ -48,7 +50,8 @@ impl LocalBackend {
         Ok(Self { store, engine, names, domain })
     }
 
-    async fn run<T: Send + 'static>(
+    /// Runs `work` on a blocking thread, because the store does synchronous I/O.
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, BackendError> + Send + 'static,
     ) -> Result<T, BackendError> {
@@ -59,6 +62,7 @@ impl LocalBackend {
         })
     }
 
+    /// Stores the blocks, and returns once their data and the index are durable.
     fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
         let ticket = self.store.append(blocks).map_err(store_error)?;
@@ -85,7 +89,8 @@ impl LocalBackend {
         }
     }
 
-    fn page(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+    /// Lists the blocks after the cursor `from`, which is the last CID of the previous page.
+    fn list_page(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         let after = match from.map(str::parse::<Cid>) {
             None => None,
             Some(Ok(cid)) => Some(cid),
@@ -109,6 +114,7 @@ impl LocalBackend {
         Ok(self.names.join(name.replace('/', "%")))
     }
 
+    /// Points `name` at `cid`, atomically and durably.
     fn write_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         let path = self.name_path(name)?;
         let fail = |error| io_error(&path, error);
@@ -120,6 +126,7 @@ impl LocalBackend {
         self.sync_names()
     }
 
+    /// Returns the names that start with `prefix` in order, each with its target.
     fn list_names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         let fail = |error| io_error(&self.names, error);
         let mut found = Vec::new();
@@ -208,22 +215,23 @@ impl Backend for LocalBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         let blocks = blocks.to_vec();
-        self.run(move |this| this.put_all(&blocks)).await
+        self.run_blocking(move |this| this.put_all(&blocks)).await
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         let cid = *cid;
-        self.run(move |this| this.read(&cid, range)).await
+        self.run_blocking(move |this| this.read(&cid, range)).await
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let cids = cids.to_vec();
-        self.run(move |this| Ok(cids.iter().map(|cid| this.presence_of(cid)).collect())).await
+        self.run_blocking(move |this| Ok(cids.iter().map(|cid| this.presence_of(cid)).collect()))
+            .await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
         let cid = *cid;
-        self.run(move |this| {
+        self.run_blocking(move |this| {
             // The next garbage collection reclaims the space.
             this.store.apply(&[IndexChange::Remove(cid)]).map_err(store_error)?;
             this.engine.persist().map_err(engine_error)
@@ -233,27 +241,27 @@ impl Backend for LocalBackend {
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         let from = from.map(str::to_owned);
-        self.run(move |this| this.page(from.as_deref(), limit)).await
+        self.run_blocking(move |this| this.list_page(from.as_deref(), limit)).await
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         let name = name.to_owned();
         let cid = *cid;
-        self.run(move |this| this.write_name(&name, &cid)).await
+        self.run_blocking(move |this| this.write_name(&name, &cid)).await
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         let prefix = prefix.to_owned();
-        self.run(move |this| this.list_names(&prefix)).await
+        self.run_blocking(move |this| this.list_names(&prefix)).await
     }
 
     async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         let name = name.to_owned();
-        self.run(move |this| this.remove_name(&name)).await
+        self.run_blocking(move |this| this.remove_name(&name)).await
     }
 
     async fn usage(&self) -> Result<Usage, BackendError> {
-        self.run(|this| {
+        self.run_blocking(|this| {
             let usage = this.store.usage().map_err(store_error)?;
             Ok(Usage {
                 used_bytes: Some(usage.used_bytes),
@@ -265,7 +273,7 @@ impl Backend for LocalBackend {
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
-        self.run(|this| this.store.check_poison().map_err(store_error)).await
+        self.run_blocking(|this| this.store.check_poison().map_err(store_error)).await
     }
 }
 

@@ -10,6 +10,13 @@ use crate::backends::{Notice, Topic};
 use crate::replication::error::ReplicationError;
 use crate::types::BackendId;
 
+/// One kind of work on one backend.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct StreakKey {
+    backend: BackendId,
+    topic: Topic,
+}
+
 /// The failures of one kind of work since its last success.
 #[derive(Default)]
 struct Streak {
@@ -19,13 +26,15 @@ struct Streak {
 
 /// The consecutive failures of each kind of maintenance on each backend.
 #[derive(Default)]
-pub(crate) struct MaintenanceFailures(Mutex<BTreeMap<(BackendId, Topic), Streak>>);
+pub(crate) struct MaintenanceFailures {
+    streaks: Mutex<BTreeMap<StreakKey, Streak>>,
+}
 
 impl MaintenanceFailures {
     /// Records the result of a GC pass or a trim. Only the backend's own errors count.
     pub fn note<T>(&self, id: &BackendId, topic: Topic, result: &Result<T, ReplicationError>) {
-        let mut streaks = self.0.lock();
-        let key = (id.clone(), topic);
+        let mut streaks = self.streaks.lock();
+        let key = StreakKey { backend: id.clone(), topic };
         match result {
             Ok(_) => {
                 streaks.remove(&key);
@@ -40,19 +49,22 @@ impl MaintenanceFailures {
     }
 
     pub fn forget(&self, id: &BackendId) {
-        self.0.lock().retain(|(backend, _), _| backend != id);
+        self.streaks.lock().retain(|key, _| key.backend != *id);
     }
 
     /// Returns a notice for each kind of work that has failed several times in a row.
     pub fn notices(&self) -> Vec<(BackendId, Notice)> {
-        let notice = |((id, topic), streak): (&(BackendId, Topic), &Streak)| {
-            let (work, limit) = match topic {
+        let mut notices = Vec::new();
+        for (key, streak) in self.streaks.lock().iter() {
+            let (work, limit) = match key.topic {
                 Topic::Collection => ("garbage collection", 2),
                 _ => ("the deletion of old journal segments and checkpoints", 3),
             };
-            let text = format!("{work} keeps failing: {}", streak.last_cause);
-            (streak.count >= limit).then(|| (id.clone(), Notice { topic: *topic, text }))
-        };
-        self.0.lock().iter().filter_map(notice).collect()
+            if streak.count >= limit {
+                let text = format!("{work} keeps failing: {}", streak.last_cause);
+                notices.push((key.backend.clone(), Notice { topic: key.topic, text }));
+            }
+        }
+        notices
     }
 }

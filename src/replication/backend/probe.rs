@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::status::BackendState;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_named, wrap};
+use crate::replication::backend::registry::ProbeTarget;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::apart;
 use crate::replication::shared::Shared;
@@ -49,7 +50,7 @@ fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
             }
         }
 
-        for (spec, backend) in shared.registry.backends_to_probe(is_regular) {
+        for ProbeTarget { spec, backend } in shared.registry.backends_to_probe(is_regular) {
             let light = prefers_light && allows_light_probe(shared, &spec.id);
             if (is_regular || !light) && in_flight.lock().insert(spec.id.clone()) {
                 let shared = Arc::clone(shared);

@@ -1,4 +1,8 @@
 //! The volume's open backends, with the wrappers around each one.
+//!
+//! The [`Registry`] connects real backends to the [`BackendTable`], which performs no I/O. Callers
+//! take a handle from it, and report the result of each call back. A backend that the table marks as
+//! down has its calls in flight cancelled, and [`Registry::get`] withholds it until it returns.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -44,13 +48,28 @@ pub struct Registry {
     clock: Arc<dyn Clock>,
     ownership: RwLock<Option<Arc<Ownership>>>,
     gate: Arc<GateState>,
-    arranging: Mutex<()>,
+    membership_lock: Mutex<()>,
     activity: Activity,
     is_following: AtomicBool,
     is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
     pub(crate) voting: Voting,
     pub(in crate::replication) maintenance_failures: MaintenanceFailures,
+}
+
+/// A backend that is due for a probe.
+pub(crate) struct ProbeTarget {
+    pub spec: BackendSpec,
+    /// The backend's handle, or `None` if the probe has to open it.
+    pub backend: Option<Arc<dyn Backend>>,
+}
+
+/// The kind of call that has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FailedCall {
+    /// A read that was to verify a replica, and was not merely throttled.
+    Verification,
+    Other,
 }
 
 /// Rejects a backend whose URL resolves to another backend of the volume.
@@ -93,7 +112,7 @@ impl Registry {
             clock,
             ownership: RwLock::default(),
             gate: Arc::default(),
-            arranging: Mutex::default(),
+            membership_lock: Mutex::default(),
             activity: Activity::default(),
             is_following: AtomicBool::new(false),
             is_passive: AtomicBool::new(false),
@@ -279,7 +298,7 @@ impl Registry {
     /// Serializes changes to the backend configuration, both here and in the volume's settings.
     /// Concurrent changes would otherwise overwrite each other.
     pub fn arrange(&self) -> MutexGuard<'_, ()> {
-        self.arranging.lock()
+        self.membership_lock.lock()
     }
 
     /// Replaces a backend's URL. `backend` is the result of opening the new URL. The backend's
@@ -309,12 +328,8 @@ impl Registry {
         entry.paced = None;
 
         self.activity.note();
-        entry.install(
-            backend,
-            &self.backend_table,
-            &mut self.backend_table.write(),
-            self.clock.now(),
-        );
+        let mut backend_table = self.backend_table.write();
+        entry.install(backend, &self.backend_table, &mut backend_table, self.clock.now());
     }
 
     /// Applies the upload limits that the timetables set now. Returns whether one has changed.
@@ -350,16 +365,15 @@ impl Registry {
         let backend_table = self.backend_table.read();
         let mut candidates = Vec::new();
         for (id, entry) in entries.iter() {
-            if let Some(member) = backend_table.get(id) {
-                candidates.extend(ReadCandidate::new(
-                    id,
-                    entry,
-                    member,
-                    replicas.at(id),
-                    bytes,
-                    now,
-                ));
-            }
+            let Some(member) = backend_table.get(id) else { continue };
+            candidates.extend(ReadCandidate::new(
+                id,
+                entry,
+                member,
+                replicas.state_at(id),
+                bytes,
+                now,
+            ));
         }
         drop(entries);
         drop(backend_table);
@@ -541,18 +555,18 @@ impl Registry {
     }
 
     /// Returns the backends to open or probe: every one if `all`, or else those that are not up.
-    pub(crate) fn backends_to_probe(
-        &self,
-        all: bool,
-    ) -> Vec<(BackendSpec, Option<Arc<dyn Backend>>)> {
+    pub(crate) fn backends_to_probe(&self, all: bool) -> Vec<ProbeTarget> {
         let entries = self.entries.read();
         let backend_table = self.backend_table.read();
-        let due = entries.iter().filter(|(id, _)| {
-            all || backend_table
-                .get(id)
-                .is_some_and(|member| member.health.state != BackendState::Up)
-        });
-        due.map(|(_, entry)| (entry.effective_spec(), entry.backend.clone())).collect()
+        let is_up = |member: &Member| member.health.state == BackendState::Up;
+        entries
+            .iter()
+            .filter(|(id, _)| all || backend_table.get(id).is_some_and(|member| !is_up(member)))
+            .map(|(_, entry)| ProbeTarget {
+                spec: entry.effective_spec(),
+                backend: entry.backend.clone(),
+            })
+            .collect()
     }
 
     /// Records a successful probe or write. Returns true if this put the backend back in service.
@@ -623,13 +637,14 @@ impl Registry {
     /// Reports a failed call to the circuit breaker. Errors that say nothing about the backend's
     /// health, such as a missing block or an invalid request, are ignored.
     pub(crate) fn failed(&self, id: &BackendId, error: &BackendError) {
-        self.report_change(id, error, false);
+        self.record_failure(id, error, FailedCall::Other);
     }
 
     /// Like [`Registry::failed`], for an attempt to open the backend.
     pub(crate) fn failed_to_open(&self, id: &BackendId, error: &BackendError) {
         if !Condition::Unplugged.is_cause_of(error) {
-            self.backend_table.write().set_absent(id, false, self.clock.now());
+            let is_absent = false;
+            self.backend_table.write().set_absent(id, is_absent, self.clock.now());
         }
         self.failed(id, error);
     }
@@ -677,7 +692,8 @@ impl Registry {
             Some(_) => return Err(Ejection::error()),
             None => {}
         }
-        open_in(spec, false, indexes)
+        let create = false;
+        open_in(spec, create, indexes)
     }
 
     pub(crate) fn end_ejection(&self, id: &BackendId) {
@@ -711,12 +727,13 @@ impl Registry {
 
     /// Like [`Registry::failed`], for a call that was verifying a replica.
     pub(crate) fn unread(&self, id: &BackendId, error: &BackendError) {
-        self.report_change(id, error, error.kind != ErrorKind::Throttled);
+        let is_throttled = error.kind == ErrorKind::Throttled;
+        let call = if is_throttled { FailedCall::Other } else { FailedCall::Verification };
+        self.record_failure(id, error, call);
     }
 
-    /// Records a failed call, and cancels the backend's other calls if it is now down. `unread`
-    /// says that the call was to verify a replica, and was not merely throttled.
-    fn report_change(&self, id: &BackendId, error: &BackendError, unread: bool) {
+    /// Records a failed call, and cancels the backend's other calls if it is now down.
+    fn record_failure(&self, id: &BackendId, error: &BackendError, call: FailedCall) {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return };
         let before = self.state(id);
@@ -734,7 +751,7 @@ impl Registry {
                 entry.note_open_failure(error, &mut backend_table, now);
             }
 
-            if unread {
+            if call == FailedCall::Verification {
                 backend_table.unread(id, now);
             }
         }

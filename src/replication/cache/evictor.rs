@@ -15,7 +15,7 @@
 //! with its last leaves. Leaves that a sequential reader is about to read stay. Memory use is the
 //! victim set (at most [`BLOCKS_MAX`]) plus the mark.
 
-use std::collections::{BinaryHeap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,8 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::kept::KeptPaths;
+use super::local_blocks::{LocalBlocks, StoredBlock};
+use super::lru::{LruEntry, LruHeap};
 use crate::backends::Presence;
 use crate::content::{inline_block, parse_node};
 use crate::metadata::{ContentRecord, Namespace};
@@ -34,7 +36,7 @@ use crate::replication::machine::{Content, Dirty};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, failpoint};
-use crate::store::{CollectReport, Collection, LocalStore, Location, Staging, StoreError};
+use crate::store::{CollectReport, Collection, LocalStore, Staging, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, SegmentId, Timestamp, cid};
 
@@ -104,35 +106,10 @@ pub struct Evictor {
     suspended: Mutex<bool>,
 }
 
-/// A pin and the time of its last use. Entries are ordered by that time, so that the heap drops the
-/// most recent one first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct LruEntry {
-    last_used_us: u64,
-    root: Cid,
-}
-
-/// A bounded heap that keeps the least recently used entries.
-struct LruHeap {
-    heap: BinaryHeap<LruEntry>,
-    capacity: usize,
-}
-
-impl LruHeap {
-    fn new(capacity: usize) -> Self {
-        Self { heap: BinaryHeap::new(), capacity }
-    }
-
-    fn offer(&mut self, entry: LruEntry) {
-        self.heap.push(entry);
-        if self.heap.len() > self.capacity {
-            self.heap.pop();
-        }
-    }
-
-    fn sorted(self) -> Vec<Cid> {
-        self.heap.into_sorted_vec().into_iter().map(|entry| entry.root).collect()
-    }
+/// The result of one round of eviction, and the state in which it leaves the cache.
+struct Eviction {
+    evicted: Evicted,
+    state: CacheState,
 }
 
 /// The result of scanning all pins.
@@ -156,32 +133,6 @@ struct Selection {
     is_partial: bool,
     /// Pins that turned out to need a verification, because some of their blocks were written here.
     unverified: Vec<Cid>,
-}
-
-/// The locally stored blocks of one pin.
-#[derive(Default)]
-struct LocalBlocks {
-    leaves: Vec<(Location, Cid)>,
-    nodes: Vec<(Location, Cid)>,
-    /// The blocks that they link to and that are not stored.
-    missing: Vec<Cid>,
-}
-
-impl LocalBlocks {
-    /// Removes the `spared` leaves from the blocks to evict. If any leaf stays, or more may arrive
-    /// because the file `is_being_read`, the nodes stay too: the leaves could not be found without
-    /// them.
-    fn spare(&mut self, spared: &HashSet<Cid>, is_being_read: bool) {
-        let count = self.leaves.len();
-        self.leaves.retain(|(_, id)| !spared.contains(id));
-        if is_being_read || self.leaves.len() < count {
-            self.nodes.clear();
-        }
-    }
-
-    fn bytes(&self) -> u64 {
-        self.leaves.iter().chain(&self.nodes).map(|(location, _)| u64::from(location.len)).sum()
-    }
 }
 
 impl Evictor {
@@ -237,7 +188,7 @@ impl Evictor {
             return Ok(Some(Evicted::default()));
         }
 
-        let Some((evicted, state)) = self.evict_among(None, wanted)? else {
+        let Some(Eviction { evicted, state }) = self.evict_among(None, wanted)? else {
             self.finish_pass(CacheState { stuck: true, ..self.state() });
             return Ok(None);
         };
@@ -252,7 +203,7 @@ impl Evictor {
         let mut bytes = 0;
         loop {
             let outcome = if *suspended { None } else { self.evict_among(Some(roots), u64::MAX)? };
-            let Some((evicted, _)) = outcome else {
+            let Some(Eviction { evicted, .. }) = outcome else {
                 let text = "a backup, an export or an import is using the cache; try again later";
                 return Err(std::io::Error::other(text).into());
             };
@@ -293,14 +244,14 @@ impl Evictor {
             {
                 let mut blocks = self.local_blocks(&root)?;
                 let is_partial = blocks.leaves.len() > BLOCKS_MAX;
-                blocks.leaves.retain(|(_, id)| !kept.contains(id));
-                victims.extend(blocks.leaves.iter().map(|(_, id)| *id));
+                blocks.leaves.retain(|leaf| !kept.contains(&leaf.cid));
+                victims.extend(blocks.leaves.iter().map(|leaf| leaf.cid));
                 if is_partial && !blocks.leaves.is_empty() {
                     remaining.push(root);
                     break;
                 }
-                victims
-                    .extend(blocks.nodes.iter().map(|(_, id)| *id).filter(|id| !kept.contains(id)));
+                let nodes = blocks.nodes.iter().map(|node| node.cid);
+                victims.extend(nodes.filter(|id| !kept.contains(id)));
             }
 
             let report = self.collect(collection, &|id| !victims.contains(id))?;
@@ -312,6 +263,7 @@ impl Evictor {
         Ok(())
     }
 
+    /// Removes the blocks that `is_kept` rejects. During a shutdown, every block is kept.
     fn collect(
         &self,
         collection: Collection<'_>,
@@ -384,11 +336,7 @@ impl Evictor {
 
     /// Evicts about `wanted` bytes of `only`, or of any pins. Returns `None` if the store is held
     /// against collection.
-    fn evict_among(
-        &self,
-        only: Option<&HashSet<Cid>>,
-        wanted: u64,
-    ) -> Result<Option<(Evicted, CacheState)>> {
+    fn evict_among(&self, only: Option<&HashSet<Cid>>, wanted: u64) -> Result<Option<Eviction>> {
         self.store.sync_kept()?;
 
         // The collection's guard protects everything written from here on.
@@ -410,7 +358,7 @@ impl Evictor {
                 let allowed = self.safe_to_evict(&chosen.roots, &survey.downloaded)?;
                 failpoint::reach("replication.evict.decided");
                 for refused in chosen.roots.difference(&allowed) {
-                    self.mark_content(&mut mark, refused, true)?;
+                    self.mark_cached(&mut mark, refused)?;
                 }
             }
 
@@ -436,7 +384,8 @@ impl Evictor {
             bytes: report.bytes_removed,
             more: report.more || (has_freed && remaining > 0),
         };
-        Ok(Some((evicted, CacheState { stuck: !has_freed && !report.more, ..survey.state })))
+        let state = CacheState { stuck: !has_freed && !report.more, ..survey.state };
+        Ok(Some(Eviction { evicted, state }))
     }
 
     /// Publishes the state after a pass, and wakes the threads that wait for space.
@@ -450,9 +399,7 @@ impl Evictor {
         let machine = &self.shared.machine;
         let locations = machine.locations();
         let moment = machine.moment(&locations);
-        let mut busy: HashSet<Cid> = machine.queues().lock().all_in_hand().into_iter().collect();
-        let staged = self.shared.namespace.staged()?;
-        busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
+        let busy = self.busy_roots()?;
 
         let mut evictable = LruHeap::new(ROOTS_MAX);
         let mut unverified = LruHeap::new(VERIFICATIONS_MAX);
@@ -515,10 +462,19 @@ impl Evictor {
         })?;
         outcome?;
 
-        let evictable = evictable.sorted();
+        let evictable = evictable.into_sorted_roots();
         let downloaded =
             evictable.iter().copied().filter(|root| downloaded.contains(root)).collect();
-        Ok(Survey { state, evictable, unverified: unverified.sorted(), downloaded })
+        Ok(Survey { state, evictable, unverified: unverified.into_sorted_roots(), downloaded })
+    }
+
+    /// Returns the pins that replication is working on, or that a staged file is based on.
+    fn busy_roots(&self) -> Result<HashSet<Cid>> {
+        let mut busy: HashSet<Cid> =
+            self.shared.machine.queues().lock().all_in_hand().into_iter().collect();
+        let staged = self.shared.namespace.staged()?;
+        busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
+        Ok(busy)
     }
 
     /// Returns whether the local copy of a block came from a backend. Returns false if the index
@@ -543,10 +499,8 @@ impl Evictor {
             }
             let mut blocks = self.local_blocks(root)?;
             let is_download =
-                |(location, id): &(Location, Cid)| self.store.is_download(id, location);
-            if survey.downloaded.contains(root)
-                && !blocks.leaves.iter().chain(&blocks.nodes).all(is_download)
-            {
+                |block: &StoredBlock| self.store.is_download(&block.cid, &block.location);
+            if survey.downloaded.contains(root) && !blocks.stored().all(is_download) {
                 chosen.unverified.push(*root);
                 continue;
             }
@@ -566,17 +520,17 @@ impl Evictor {
                 && (bytes <= remaining.max(SMALL_CONTENT_BYTES) || evicts_whole_files)
             {
                 chosen.bytes += bytes;
-                chosen.victims.extend(blocks.leaves.iter().chain(&blocks.nodes).map(|(_, id)| *id));
+                chosen.victims.extend(blocks.stored().map(|block| block.cid));
                 continue;
             }
 
-            blocks.leaves.sort_by_key(|(location, _)| (location.segment, location.offset));
-            for (location, id) in blocks.leaves.into_iter().take(free_slots) {
+            blocks.leaves.sort_by_key(|leaf| (leaf.location.segment, leaf.location.offset));
+            for leaf in blocks.leaves.into_iter().take(free_slots) {
                 if chosen.bytes >= wanted {
                     break;
                 }
-                chosen.bytes += u64::from(location.len);
-                chosen.victims.insert(id);
+                chosen.bytes += u64::from(leaf.location.len);
+                chosen.victims.insert(leaf.cid);
             }
             chosen.is_partial = true;
             break;
@@ -604,17 +558,17 @@ impl Evictor {
             if id.codec() == cid::DAG_PB {
                 let Some(data) = self.shared.fetcher.here(&id)? else {
                     // An unreadable block counts as a node, without known children.
-                    blocks.nodes.push((location, id));
+                    blocks.nodes.push(StoredBlock { cid: id, location });
                     continue;
                 };
                 children = parse_node(&id, &data).map_err(std::io::Error::other)?.children();
             }
 
             if !children.is_empty() {
-                blocks.nodes.push((location, id));
+                blocks.nodes.push(StoredBlock { cid: id, location });
                 stack.extend(children);
             } else if blocks.leaves.len() <= BLOCKS_MAX {
-                blocks.leaves.push((location, id));
+                blocks.leaves.push(StoredBlock { cid: id, location });
             }
         }
 
@@ -628,7 +582,7 @@ impl Evictor {
         let mut mark = Mark::new(stats.pins.saturating_add(stats.bytes >> 18));
         for (_, staged) in namespace.staged()? {
             if let Some(base) = staged.base {
-                self.mark_content(&mut mark, &base, true)?;
+                self.mark_cached(&mut mark, &base)?;
             }
         }
 
@@ -637,9 +591,12 @@ impl Evictor {
         namespace.each_content(&mut |root, record| {
             if record.refs > 0 && stays(root, record) {
                 // A pin with no other replica must be marked completely, or the pass fails.
-                let elsewhere = record.good_copies().next().is_some();
-                let partial = elsewhere || self.shared.registry.is_following();
-                outcome = self.mark_content(&mut mark, root, partial);
+                let has_replica = record.good_copies().next().is_some();
+                outcome = if has_replica || self.shared.registry.is_following() {
+                    self.mark_cached(&mut mark, root)
+                } else {
+                    self.mark_complete(&mut mark, root)
+                };
             } else if record.refs == 0 && record.copies.is_empty() && is_writer {
                 // Local garbage collection keeps such a content if a restore point needs it.
                 outcome = self.mark_local_blocks(&mut mark, root);
@@ -655,18 +612,23 @@ impl Evictor {
         Ok(mark)
     }
 
+    /// Marks the blocks that intact local nodes lead to. Downloads nothing.
     fn mark_local_blocks(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
-        mark.content(root, true, &mut |id| self.shared.fetcher.here(id))
+        mark.partial_dag(root, &mut |id| self.shared.fetcher.here(id))
     }
 
-    /// Marks a pin's blocks. If `partial`, subtrees whose node is not stored locally are skipped.
-    fn mark_content(&self, mark: &mut Mark, root: &Cid, partial: bool) -> Result<()> {
-        mark.content(root, partial, &mut |id| {
-            if partial && let Ok(data) = self.store.get(id) {
-                return Ok(data);
-            }
-            self.shared.fetcher.block(id).map(Some)
+    /// Marks a pin's cached blocks. An absent node's subtree is skipped, and an unreadable node is
+    /// downloaded.
+    fn mark_cached(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
+        mark.partial_dag(root, &mut |id| match self.store.get(id) {
+            Ok(data) => Ok(data),
+            Err(_) => self.shared.fetcher.block(id).map(Some),
         })
+    }
+
+    /// Marks every block of a pin, and fails if no location has one of its nodes.
+    fn mark_complete(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
+        mark.complete_dag(root, &mut |id| self.shared.fetcher.block(id).map(Some))
     }
 
     /// Returns the roots that are safe to evict. Confirms their replicas with the backends, then

@@ -2,3 +2,5 @@
 
 pub(super) mod evictor;
 pub(super) mod kept;
+mod local_blocks;
+mod lru;

@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use super::neighbours::fetch_neighbours;
 use super::prefetch::DagPrefetcher;
 use crate::content::{ContentError, parse_node, walk_post_order};
+use crate::replication::dag_walk;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, Worker};
@@ -46,8 +47,16 @@ pub(crate) fn fetch_each(shared: &Arc<Shared>, roots: &[Cid], cancel: &Cancel) -
     for fetched in joined {
         results.extend(fetched.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
     }
-    results.sort_by_key(|(index, _)| *index);
-    results.into_iter().map(|(_, result)| result).collect()
+    results.sort_by_key(|download| download.index);
+    results.into_iter().map(|download| download.blocks).collect()
+}
+
+/// The result of downloading one file of a batch.
+struct Download {
+    /// The position of the file's root in the batch.
+    index: usize,
+    /// The number of blocks in the file.
+    blocks: Result<u64>,
 }
 
 /// A list of files that several threads download together.
@@ -59,8 +68,8 @@ struct Batch {
 }
 
 impl Batch {
-    /// Downloads roots until none is left. Returns each result with the index of its root.
-    fn fetch_remaining(&self, shared: &Shared) -> Vec<(usize, Result<u64>)> {
+    /// Downloads roots until none is left.
+    fn fetch_remaining(&self, shared: &Shared) -> Vec<Download> {
         let files = shared.namespace.stats().queued.max(self.roots.len() as u64);
         let by_pack = files >= MIN_FILES_FOR_PACKS && !shared.registry.is_local_cache();
         let mut results = Vec::new();
@@ -71,9 +80,13 @@ impl Batch {
                 && !self.cancel.is_cancelled()
                 && let Err(error) = fetch_neighbours(shared, root)
             {
-                tracing::debug!(%error, cid = %root, "cannot download a pack; downloading single blocks");
+                tracing::debug!(
+                    %error,
+                    cid = %root,
+                    "cannot download a pack; downloading single blocks"
+                );
             }
-            results.push((index, fetch_all(shared, root, &self.cancel)));
+            results.push(Download { index, blocks: fetch_all(shared, root, &self.cancel) });
         }
     }
 }
@@ -109,9 +122,7 @@ fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
         return Err(ReplicationError::ShuttingDown);
     }
 
-    match (failure, walked) {
-        (Some(error), _) => Err(error),
-        (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
-        (None, Ok(())) => shared.fetcher.local_writer.settle().map(|()| count),
-    }
+    dag_walk::outcome(failure, walked)?;
+    shared.fetcher.local_writer.settle()?;
+    Ok(count)
 }

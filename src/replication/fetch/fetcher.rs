@@ -34,7 +34,7 @@ use crate::replication::backend::calls::BackendCalls;
 use crate::replication::backend::read_source::ReadSource;
 use crate::replication::backend::registry::Registry;
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::dag_walk::VisitedBlocks;
+use crate::replication::dag_walk::{self, VisitedBlocks};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Strategy;
@@ -54,8 +54,9 @@ const PERMIT_BYTES: u64 = 4 << 10;
 /// quickly for that to help.
 const MIN_EARLY_BYTES: usize = 256 << 10;
 
-/// How long a follower's read waits for the writer's upload, and the bounds of the pause between tries.
+/// The longest time for which a follower's read waits for the writer's upload.
 const UPLOAD_WAIT: Duration = Duration::from_mins(1);
+/// The pause between the attempts of such a read.
 const UPLOAD_POLL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// The detail text of a repair event caused by a read.
@@ -103,7 +104,24 @@ pub(crate) struct Fetcher {
     full_content_permits: Arc<Semaphore>,
 }
 
-/// How soon a download is needed.
+/// The reason for a prefetch, which selects the memory budgets that it draws on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PrefetchKind {
+    /// A sequential reader is about to reach the block.
+    Readahead,
+    /// The block's whole file is being downloaded.
+    WholeFile,
+}
+
+/// The result of [`Fetcher::verify_local`].
+pub(crate) enum LocalReplica {
+    /// The local store lacks the root.
+    Absent,
+    /// Every block is intact, or has been downloaded again.
+    Intact { bytes_read: u64 },
+}
+
+/// The urgency of a download.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Priority {
     /// A reader waits for the block, so the download starts at once.
@@ -290,7 +308,9 @@ impl Fetcher {
     ) -> Result<Bytes> {
         let result = tokio::select! {
             biased;
-            finished = finished.wait_for(Option::is_some) => finished.ok().and_then(|result| result.clone()),
+            finished = finished.wait_for(Option::is_some) => {
+                finished.ok().and_then(|result| result.clone())
+            }
             () = self.calls.stop.cancelled() => return Err(ReplicationError::ShuttingDown),
         };
         let result = result.unwrap_or_else(|| Err("the read was interrupted".to_owned()));
@@ -304,13 +324,14 @@ impl Fetcher {
 
     /// Starts prefetching a block. Returns false and starts nothing if memory or disk space is
     /// insufficient. Never blocks.
-    pub fn ahead(self: &Arc<Self>, wanted: &Wanted, is_whole_file: bool) -> bool {
+    pub fn prefetch(self: &Arc<Self>, wanted: &Wanted, kind: PrefetchKind) -> bool {
         if self.flights.lock().contains_key(&wanted.cid) {
             return true;
         }
 
         let mut permits = Vec::with_capacity(2);
         let count = permits_for(wanted.bytes).min(permits_for(Block::MAX_LEN as u64));
+        let is_whole_file = kind == PrefetchKind::WholeFile;
         let budgets = [Some(&self.permits), is_whole_file.then_some(&self.full_content_permits)];
         for budget in budgets.into_iter().flatten() {
             let Ok(permit) = Arc::clone(budget).try_acquire_many_owned(count) else { return false };
@@ -370,38 +391,26 @@ impl Fetcher {
     }
 
     /// Rereads and hashes every block of the local replica, and downloads those that are corrupt or
-    /// missing. Returns whether a local replica exists, and the number of bytes read.
-    pub fn verify_local(self: &Arc<Self>, root: &Cid) -> Result<(bool, u64)> {
+    /// missing.
+    pub fn verify_local(self: &Arc<Self>, root: &Cid) -> Result<LocalReplica> {
         if inline_block(root).is_none() && !self.store.contains(root)? {
-            return Ok((false, 0));
+            return Ok(LocalReplica::Absent);
         }
 
-        let mut bytes = 0;
+        let mut bytes_read = 0;
         let mut failure = None;
         let mut visited = VisitedBlocks::default();
         let walked = walk_post_order(
             root,
-            &mut |id| Ok(!self.calls.stop.is_cancelled() && visited.first(id)),
-            &mut |id| {
-                let read = match inline_block(id) {
-                    Some(inline) => Ok(Some(inline)),
-                    None => absent_if_damaged(self.store.reread(id)),
-                };
-                let data = match read {
-                    Ok(Some(data)) => Ok(data),
-                    Ok(None) => self.replace(id),
-                    Err(error) => Err(error),
-                };
-
-                match data {
-                    Ok(data) => {
-                        bytes += data.len() as u64;
-                        Ok(data)
-                    }
-                    Err(error) => {
-                        failure = Some(error);
-                        Err(ContentError::Missing(*id))
-                    }
+            &mut |id| Ok(!self.calls.stop.is_cancelled() && visited.insert(id)),
+            &mut |id| match self.reread_or_replace(id) {
+                Ok(data) => {
+                    bytes_read += data.len() as u64;
+                    Ok(data)
+                }
+                Err(error) => {
+                    failure = Some(error);
+                    Err(ContentError::Missing(*id))
                 }
             },
             &mut |_, _| Ok(()),
@@ -411,15 +420,19 @@ impl Fetcher {
             return Err(ReplicationError::ShuttingDown);
         }
 
-        match (failure, walked) {
-            (Some(error), _) => Err(error),
-            (None, Ok(())) => self.local_writer.settle().map(|()| (true, bytes)),
-            (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
-        }
+        dag_walk::outcome(failure, walked)?;
+        self.local_writer.settle()?;
+        Ok(LocalReplica::Intact { bytes_read })
     }
 
-    /// Downloads a block whose local copy is missing or corrupt.
-    fn replace(self: &Arc<Self>, id: &Cid) -> Result<Bytes> {
+    /// Rereads a local block, and downloads it if it is missing or corrupt.
+    fn reread_or_replace(self: &Arc<Self>, id: &Cid) -> Result<Bytes> {
+        if let Some(inline) = inline_block(id) {
+            return Ok(inline);
+        }
+        if let Some(data) = absent_if_damaged(self.store.reread(id))? {
+            return Ok(data);
+        }
         if self.is_here(id)? {
             self.calls.bridge.block_on(Arc::clone(self).fetch_block(Wanted::new(*id)))
         } else {
@@ -454,7 +467,9 @@ impl Fetcher {
 
         let outcome = tokio::select! {
             biased;
-            () = self.calls.stop.cancelled() => return Err("the volume is being unmounted".to_owned()),
+            () = self.calls.stop.cancelled() => {
+                return Err("the volume is being unmounted".to_owned());
+            }
             outcome = self.read_anywhere(wanted, is_prefetch, urgent) => outcome,
         };
         let ReadOutcome { result, corrupt_sources, memory } = outcome;
@@ -475,20 +490,7 @@ impl Fetcher {
         drop(memory);
 
         if is_locally_corrupt {
-            let store = Arc::clone(&self.store);
-            let events = self.events.clone();
-            let id = wanted.cid;
-            self.calls.bridge.spawn_blocking(move || {
-                // Report a repair only if the block was actually stored.
-                if matches!(store.get(&id), Ok(Some(_))) {
-                    events.emit_many(
-                        EventKind::BlockRepaired,
-                        &BackendId::local(),
-                        [&id],
-                        FOUND_BY_READER,
-                    );
-                }
-            });
+            self.report_local_repair(wanted.cid);
         }
 
         for source in corrupt_sources {
@@ -496,6 +498,18 @@ impl Fetcher {
             self.calls.bridge.spawn(repairing);
         }
         Ok(data)
+    }
+
+    /// Emits a repair event in the background, if the block has actually been stored.
+    fn report_local_repair(&self, id: Cid) {
+        let store = Arc::clone(&self.store);
+        let events = self.events.clone();
+        self.calls.bridge.spawn_blocking(move || {
+            if matches!(store.get(&id), Ok(Some(_))) {
+                let local = BackendId::local();
+                events.emit_many(EventKind::BlockRepaired, &local, [&id], FOUND_BY_READER);
+            }
+        });
     }
 
     /// Returns whether this node knows no leader and reaches no majority of the voters. Nothing that
@@ -558,17 +572,25 @@ impl Fetcher {
         let ReadSource { id, backend, .. } = source;
         async move {
             let cid = block.cid;
-            match replace(&bridge, &id, &backend, ownership, &block).await {
+            match replace_corrupt_block(&bridge, &id, &backend, ownership, &block).await {
                 Ok(RepairOutcome::Replaced) => {
                     telemetry::metrics().replication_repairs.inc();
                     tracing::warn!(backend = %id, %cid, "replaced a corrupt block");
                     events.emit_many(EventKind::BlockRepaired, &id, [&cid], FOUND_BY_READER);
                 }
                 Ok(RepairOutcome::WasGood) => {
-                    tracing::info!(backend = %id, %cid, "a block was corrupted in transit; the stored copy is intact");
+                    tracing::info!(
+                        backend = %id,
+                        %cid,
+                        "a block was corrupted in transit; the stored copy is intact"
+                    );
                 }
                 Ok(RepairOutcome::NotOurs) => {
-                    tracing::warn!(backend = %id, %cid, "cannot replace a corrupt block: this session does not own the backend");
+                    tracing::warn!(
+                        backend = %id,
+                        %cid,
+                        "cannot replace a corrupt block: this session does not own the backend"
+                    );
                 }
                 Err(error) => {
                     tracing::error!(backend = %id, %cid, %error, "cannot replace a corrupt block");
@@ -609,7 +631,7 @@ async fn run_flight(mut guard: FlightGuard, urgent: watch::Receiver<bool>) {
 
 /// Replaces a corrupt block on a backend. Rereads it first, so that a transfer fault does not cause
 /// a deletion.
-async fn replace(
+async fn replace_corrupt_block(
     bridge: &Bridge,
     id: &BackendId,
     backend: &Arc<dyn Backend>,

@@ -50,6 +50,14 @@ struct PendingRead {
     since: Instant,
 }
 
+/// The capacity that a prefetch holds on a backend.
+struct PrefetchAdmission {
+    /// One of the backend's concurrent prefetch calls.
+    permit: OwnedSemaphorePermit,
+    /// A share of the backend's download window.
+    slot: WindowSlot,
+}
+
 /// One read of a block, which may have requests to several backends in flight.
 pub(crate) struct HedgedRead<'r> {
     fetcher: &'r Fetcher,
@@ -61,10 +69,12 @@ pub(crate) struct HedgedRead<'r> {
     /// Requests in flight, oldest first.
     pending: Vec<PendingRead>,
     /// The failures so far, formatted for the error message.
-    tried: String,
+    failures: String,
     corrupt_sources: Vec<ReadSource>,
 }
 
+/// Reads the block from one backend. Waits for memory from `budget`, if one is given. Without a
+/// `slot`, the request enters the download window at once.
 async fn request(
     source: ReadSource,
     wanted: &Wanted,
@@ -108,7 +118,7 @@ impl<'r> HedgedRead<'r> {
             is_prefetch,
             urgent,
             pending: Vec::new(),
-            tried: String::new(),
+            failures: String::new(),
             corrupt_sources: Vec::new(),
         }
     }
@@ -116,7 +126,7 @@ impl<'r> HedgedRead<'r> {
     /// Tries `sources` in order. Each call has its own timeout.
     pub async fn run(mut self, sources: Vec<ReadSource>) -> ReadOutcome {
         let metrics = telemetry::metrics();
-        let mut waiting = sources.into_iter();
+        let mut untried = sources.into_iter();
         let mut outstanding = FuturesUnordered::new();
         let mut may_hedge = true;
         let mut hedges = 0u32;
@@ -127,23 +137,24 @@ impl<'r> HedgedRead<'r> {
 
         loop {
             if outstanding.is_empty() {
-                let Some(source) = waiting.next() else { break };
+                let Some(source) = untried.next() else { break };
                 let mut slot = None;
-                if self.tried.is_empty() {
-                    if let Some((acquired, admitted)) = self.permit(&source).await {
-                        permit = Some(acquired);
-                        slot = Some(admitted);
+                if self.failures.is_empty() {
+                    if let Some(admission) = self.admit_prefetch(&source).await {
+                        permit = Some(admission.permit);
+                        slot = Some(admission.slot);
                     }
                 } else {
                     metrics.replication_read_failovers.inc();
                 }
-                outstanding.push(request(self.note_request(source), self.wanted, slot, budget));
+                self.add_pending(&source);
+                outstanding.push(request(source, self.wanted, slot, budget));
             }
 
             let Some(last) = self.pending.last() else { break };
             let late_at = last.since + last.source.hedge_after;
             let hangs_at = last.since + last.source.patience;
-            let has_more_sources = waiting.len() > 0;
+            let has_more_sources = untried.len() > 0;
             let is_urgent = *urgent.borrow();
             let response = tokio::select! {
                 biased;
@@ -155,17 +166,19 @@ impl<'r> HedgedRead<'r> {
                 }
                 () = sleep_until(late_at), if has_more_sources && is_urgent && may_hedge => {
                     may_hedge = self.fetcher.hedges.spend();
-                    if may_hedge && let Some(source) = waiting.next() {
+                    if may_hedge && let Some(source) = untried.next() {
                         metrics.replication_hedges_sent.inc();
                         hedges += 1;
-                        outstanding.push(request(self.note_request(source), self.wanted, None, budget));
+                        self.add_pending(&source);
+                        outstanding.push(request(source, self.wanted, None, budget));
                     }
                     continue;
                 }
                 () = sleep_until(hangs_at), if has_more_sources => {
-                    if let Some(source) = waiting.next() {
+                    if let Some(source) = untried.next() {
                         metrics.replication_read_failovers.inc();
-                        outstanding.push(request(self.note_request(source), self.wanted, None, budget));
+                        self.add_pending(&source);
+                        outstanding.push(request(source, self.wanted, None, budget));
                     }
                     continue;
                 }
@@ -180,36 +193,39 @@ impl<'r> HedgedRead<'r> {
                 if hedges > 0 && has_overtaken {
                     metrics.replication_hedges_won.inc();
                 }
-                for slower in &self.pending {
-                    let waited = slower.since.elapsed();
-                    self.fetcher.registry.note_slow_read(
-                        &slower.source.id,
-                        self.wanted.bytes,
-                        waited,
-                    );
-                }
-                return ReadOutcome {
-                    result: Ok(data),
-                    corrupt_sources: self.corrupt_sources,
-                    memory,
-                };
+                return self.succeed(data, memory);
             }
         }
 
-        if self.tried.is_empty() {
-            self.tried.push_str("no other backend is reachable");
+        self.fail()
+    }
+
+    /// Ends the read with verified data. The backends that have not responded yet count as slow.
+    fn succeed(self, data: Bytes, memory: Option<OwnedSemaphorePermit>) -> ReadOutcome {
+        for slower in &self.pending {
+            let waited = slower.since.elapsed();
+            self.fetcher.registry.note_slow_read(&slower.source.id, self.wanted.bytes, waited);
+        }
+        ReadOutcome { result: Ok(data), corrupt_sources: self.corrupt_sources, memory }
+    }
+
+    /// Ends the read after every backend has failed.
+    fn fail(mut self) -> ReadOutcome {
+        if self.failures.is_empty() {
+            self.failures.push_str("no other backend is reachable");
         }
 
-        let tried = self.tried.trim_end_matches("; ").to_owned();
-        ReadOutcome { result: Err(tried), corrupt_sources: self.corrupt_sources, memory: None }
+        let failures = self.failures.trim_end_matches("; ").to_owned();
+        ReadOutcome { result: Err(failures), corrupt_sources: self.corrupt_sources, memory: None }
     }
 
     /// Waits until a prefetch may start. Returns `None` as soon as the read becomes a demand fetch.
-    async fn permit(&self, source: &ReadSource) -> Option<(OwnedSemaphorePermit, WindowSlot)> {
+    async fn admit_prefetch(&self, source: &ReadSource) -> Option<PrefetchAdmission> {
         let mut urgent = self.urgent.clone();
         let admitted = async {
             let permit = Arc::clone(&source.prefetch_permits).acquire_owned().await.ok()?;
-            Some((permit, source.downloads.admit(self.wanted.bytes).await))
+            let slot = source.downloads.admit(self.wanted.bytes).await;
+            Some(PrefetchAdmission { permit, slot })
         };
         tokio::select! {
             biased;
@@ -218,9 +234,8 @@ impl<'r> HedgedRead<'r> {
         }
     }
 
-    fn note_request(&mut self, source: ReadSource) -> ReadSource {
+    fn add_pending(&mut self, source: &ReadSource) {
         self.pending.push(PendingRead { source: source.clone(), since: Instant::now() });
-        source
     }
 
     /// Removes a completed request. Returns true if an earlier request is still pending.
@@ -255,7 +270,7 @@ impl<'r> HedgedRead<'r> {
                 if error.kind == ErrorKind::NotFound && source.should_have {
                     registry.note_read_fault(&source.id, ReadFault::Missing);
                     if suspect.is_some() {
-                        self.note_damage(source.clone(), suspect);
+                        self.schedule_repair(source.clone(), suspect);
                     }
                 }
                 (error.message, error.kind == ErrorKind::Corrupt)
@@ -263,12 +278,12 @@ impl<'r> HedgedRead<'r> {
         };
 
         // Writing to a String cannot fail.
-        write!(self.tried, "{}: {reason}; ", source.id).unwrap_or_default();
+        write!(self.failures, "{}: {reason}; ", source.id).unwrap_or_default();
         if is_corrupt {
             telemetry::metrics().replication_copies_corrupt.inc();
             tracing::error!(backend = %source.id, cid = %id, "a replica returned a corrupt block");
             registry.note_read_fault(&source.id, ReadFault::WrongBytes);
-            self.note_damage(source, suspect);
+            self.schedule_repair(source, suspect);
         }
         None
     }
@@ -276,7 +291,7 @@ impl<'r> HedgedRead<'r> {
     /// Arranges the repair of a damaged block on `source`. If the block belongs to the recorded
     /// replica `root`, that replica is verified in full and repaired through the queue. Otherwise
     /// the block is repaired immediately. In a cluster, the leader does either.
-    fn note_damage(&mut self, source: ReadSource, root: Option<Cid>) {
+    fn schedule_repair(&mut self, source: ReadSource, root: Option<Cid>) {
         let suspects = &self.fetcher.suspects;
         if self.fetcher.registry.is_passive() {
             let cid = root.unwrap_or(self.wanted.cid).to_string();

@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use super::fetcher::{Fetcher, Wanted};
+use super::fetcher::{Fetcher, PrefetchKind, Wanted};
 use super::replica_locations::ReplicaLocations;
 use crate::content::Node;
-use crate::replication::dag_walk::children;
+use crate::replication::dag_walk::{Child, children};
 use crate::replication::error::ReplicationError;
 use crate::types::Cid;
 
@@ -19,7 +19,7 @@ pub(crate) struct DagPrefetcher<'f> {
     fetcher: &'f Arc<Fetcher>,
     replicas: ReplicaLocations,
     /// A stack with the remaining children of each loaded node.
-    nodes: Vec<IntoIter<(Cid, Option<u64>)>>,
+    nodes: Vec<IntoIter<Child>>,
     /// Blocks that were prefetched but not loaded yet.
     prefetched: HashSet<Cid>,
 }
@@ -47,7 +47,7 @@ impl<'f> DagPrefetcher<'f> {
     fn refill(&mut self) -> Result<(), ReplicationError> {
         while self.prefetched.len() < MAX_IN_FLIGHT {
             let Some(children) = self.nodes.last_mut() else { return Ok(()) };
-            let Some((id, len)) = children.as_slice().first().copied() else {
+            let Some(Child { cid: id, len }) = children.as_slice().first().copied() else {
                 self.nodes.pop();
                 continue;
             };
@@ -55,7 +55,7 @@ impl<'f> DagPrefetcher<'f> {
             if !self.prefetched.contains(&id) && !self.fetcher.is_here(&id)? {
                 let mut wanted = self.wanted(&id);
                 wanted.bytes = len.unwrap_or(wanted.bytes);
-                if !self.fetcher.ahead(&wanted, true) {
+                if !self.fetcher.prefetch(&wanted, PrefetchKind::WholeFile) {
                     // Out of budget or space; retry after the next load.
                     return Ok(());
                 }

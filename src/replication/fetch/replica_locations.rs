@@ -9,57 +9,66 @@ use crate::types::{BackendId, Cid};
 /// The known replica locations of a file's content. The default is unknown, in which case any
 /// backend may hold its blocks.
 #[derive(Debug, Clone, Default)]
-pub struct ReplicaLocations(Option<Arc<Replicas>>);
+pub struct ReplicaLocations {
+    known: Option<Arc<Replicas>>,
+}
+
+/// A good replica on a backend, according to its pin's record.
+#[derive(Debug)]
+pub(crate) struct RecordedReplica {
+    pub backend: BackendId,
+    pub holds: Holds,
+}
 
 #[derive(Debug)]
 struct Replicas {
     root: Cid,
-    copies: Vec<(BackendId, Holds)>,
+    copies: Vec<RecordedReplica>,
     strategy: Strategy,
 }
 
 impl ReplicaLocations {
     /// Creates the locations from the good replicas on backends. An empty list means unknown.
-    pub(crate) fn new(root: Cid, copies: Vec<(BackendId, Holds)>, strategy: Strategy) -> Self {
+    pub(crate) fn new(root: Cid, copies: Vec<RecordedReplica>, strategy: Strategy) -> Self {
         if copies.is_empty() {
             return Self::default();
         }
-        Self(Some(Arc::new(Replicas { root, copies, strategy })))
+        Self { known: Some(Arc::new(Replicas { root, copies, strategy })) }
     }
 
     /// Creates the locations of a pin that the writer has not recorded on any backend yet.
     pub(crate) fn uploading(root: Cid, strategy: Strategy) -> Self {
-        Self(Some(Arc::new(Replicas { root, copies: Vec::new(), strategy })))
+        Self { known: Some(Arc::new(Replicas { root, copies: Vec::new(), strategy })) }
     }
 
     pub(crate) fn is_uploading(&self) -> bool {
-        self.0.as_ref().is_some_and(|replicas| replicas.copies.is_empty())
+        self.known.as_ref().is_some_and(|replicas| replicas.copies.is_empty())
     }
 
     /// Returns whether some backend is recorded as holding a replica.
     pub(crate) fn is_replicated(&self) -> bool {
-        self.0.is_some() && !self.is_uploading()
+        self.known.is_some() && !self.is_uploading()
     }
 
     /// Returns a backend's replica state, or `None` if the locations are unknown.
-    pub(crate) fn at(&self, id: &BackendId) -> Option<Holds> {
+    pub(crate) fn state_at(&self, id: &BackendId) -> Option<Holds> {
         if self.is_uploading() {
             return None;
         }
 
-        let replicas = self.0.as_ref()?;
-        let copy = replicas.copies.iter().find(|(backend, _)| backend == id);
-        Some(copy.map_or(Holds::No, |(_, holds)| *holds))
+        let replicas = self.known.as_ref()?;
+        let copy = replicas.copies.iter().find(|copy| copy.backend == *id);
+        Some(copy.map_or(Holds::No, |copy| copy.holds))
     }
 
     /// Returns the root CID if backend `id` is recorded as holding a replica.
     pub(crate) fn root_at(&self, id: &BackendId) -> Option<Cid> {
-        let replicas = self.0.as_ref()?;
-        replicas.copies.iter().any(|(backend, _)| backend == id).then_some(replicas.root)
+        let replicas = self.known.as_ref()?;
+        replicas.copies.iter().any(|copy| copy.backend == *id).then_some(replicas.root)
     }
 
     /// Returns the strategy of the pin's policy.
     pub(crate) fn strategy(&self) -> Option<Strategy> {
-        self.0.as_ref().map(|replicas| replicas.strategy)
+        self.known.as_ref().map(|replicas| replicas.strategy)
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::runtime::Bridge;
 use crate::types::{Block, cid, sha256};
 
-/// How long a block waits for other downloads to fill its batch.
+/// The time for which a block waits for other downloads to fill its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 const MAX_THREADS: usize = 4;
 

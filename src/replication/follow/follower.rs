@@ -29,7 +29,8 @@ use crate::replication::recovery::survey::ranked;
 use crate::runtime::{Bridge, failpoint, in_parallel};
 use crate::types::{BackendId, Ino, VolumeId};
 
-/// How long the changes of a replaced writer are ignored while its successor has published nothing.
+/// The time for which a replaced writer's changes are ignored while its successor has published
+/// nothing.
 const TAKEOVER_HOLD: Duration = Duration::from_secs(10);
 /// Limits on the records that the leader has sent and no checkpoint covers yet.
 const MAX_RECEIVED_RECORDS: usize = 32_768;
@@ -134,6 +135,14 @@ pub(crate) struct Follower {
     progress: Mutex<FollowProgress>,
 }
 
+/// Journal records that follow a position without a gap.
+struct RecordRun {
+    /// The encoded rows of each record.
+    rows: Vec<Bytes>,
+    /// The sequence of the last record, or the starting position if there is none.
+    last_record: u64,
+}
+
 /// Returns the last record of the manifest's own writer that it contains.
 fn position_of(manifest: &Manifest) -> u64 {
     manifest.versions.get(&manifest.writer.stream().to_string()).copied().unwrap_or(0)
@@ -143,11 +152,11 @@ fn lacks_patches(files: &PatchedFiles) -> bool {
     files.values().any(|file| file.missing_since.is_some())
 }
 
-fn folder(checkpoints: &Path) -> PathBuf {
+fn spool_dir(checkpoints: &Path) -> PathBuf {
     checkpoints.with_file_name("follow")
 }
 
-fn json(value: &impl serde::Serialize) -> std::io::Result<Vec<u8>> {
+fn to_json(value: &impl serde::Serialize) -> std::io::Result<Vec<u8>> {
     Ok(serde_json::to_vec(value)?)
 }
 
@@ -187,7 +196,7 @@ impl Follower {
             current_at: None,
         };
 
-        let spool = RecordSpool::open(&folder(checkpoints).join("records"))?;
+        let spool = RecordSpool::open(&spool_dir(checkpoints).join("records"))?;
         let files = patched_files(&namespace, &spool, &PatchedFiles::new())?;
         Ok(Self {
             namespace,
@@ -195,14 +204,14 @@ impl Follower {
             checkpoints: checkpoints.to_owned(),
             tail: Mutex::new(Tail { files, ..Tail::default() }),
             spool: Mutex::new(spool),
-            received: Mutex::new(RecordSpool::open(&folder(checkpoints).join("received"))?),
+            received: Mutex::new(RecordSpool::open(&spool_dir(checkpoints).join("received"))?),
             progress: Mutex::new(progress),
         })
     }
 
     /// Deletes the records of a follower that has become the writer.
     pub fn remove_files(&self) -> std::io::Result<()> {
-        std::fs::remove_dir_all(folder(&self.checkpoints))
+        std::fs::remove_dir_all(spool_dir(&self.checkpoints))
     }
 
     pub fn progress(&self) -> FollowProgress {
@@ -244,8 +253,8 @@ impl Follower {
         let refuse = |text: &str| std::io::Error::other(text.to_owned());
         let record = Record::decode(encoded)?.ok_or_else(|| refuse("the record is damaged"))?;
         let mut received = self.received.lock();
-        let (count, bytes) = received.size();
-        if count >= MAX_RECEIVED_RECORDS || bytes >= MAX_RECEIVED_BYTES {
+        if received.record_count() >= MAX_RECEIVED_RECORDS || received.bytes() >= MAX_RECEIVED_BYTES
+        {
             return Err(refuse("this node is too far behind the leader's checkpoints").into());
         }
         Ok(received.insert(&record, Durability::Synced)?)
@@ -309,9 +318,7 @@ impl Follower {
 
         let sources = self.read_backends(tail, poll)?;
         if poll.is_final {
-            for record in self.received.lock().all() {
-                self.spool.lock().insert(&record.read()?, Durability::Unsynced)?;
-            }
+            self.spool_received()?;
         }
 
         let current = self.progress();
@@ -337,9 +344,10 @@ impl Follower {
         }
 
         let from = if newer.is_some() { position_of(&head.manifest) } else { current.record };
-        let shown = if is_same_writer { current.record } else { 0 };
-        let last = watermark.map_or(u64::MAX, |mark| mark.record.max(shown));
-        let (journaled, record) = self.records_after(&head.manifest, from, last)?;
+        let applied = if is_same_writer { current.record } else { 0 };
+        let last = watermark.map_or(u64::MAX, |mark| mark.record.max(applied));
+        let RecordRun { rows: journaled, last_record: record } =
+            self.records_after(&head.manifest, from, last)?;
         let loses_records = is_same_writer && record < current.record;
         if loses_records && !poll.is_final {
             return Ok(Some("journal records are missing"));
@@ -349,12 +357,12 @@ impl Follower {
             let mut update = TreeUpdate { base: None, rows: RowSet::default(), notes: Vec::new() };
             let base = self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
             if newer.is_some() {
-                let known = if loses_records {
+                let reused = if loses_records {
                     None
                 } else {
                     self.reusable_deltas(tail, &current, &head.manifest, &sources)?
                 };
-                if known.is_none() {
+                if reused.is_none() {
                     tracing::info!(
                         checkpoint = head.manifest.sequence,
                         "comparing the tree with a base"
@@ -363,30 +371,42 @@ impl Follower {
                     update.base = Some(&base);
                 }
 
-                self.read_checkpoint(&head.manifest, known, &sources, &mut update.rows)?;
+                self.read_checkpoint(&head.manifest, reused, &sources, &mut update.rows)?;
                 let text = String::from_utf8_lossy(&head.bytes);
-                update.notes.push((Note::FollowedManifest, json(&text)?));
+                update.notes.push((Note::FollowedManifest, to_json(&text)?));
             }
 
             for rows in journaled {
                 update.rows.add_journaled(decode_rows(&rows)?);
             }
-            update.notes.push((Note::Following, json(&record)?));
+            update.notes.push((Note::Following, to_json(&record)?));
             self.apply(tail, poll.reader, &update, newer.as_ref(), record)?;
         }
 
-        let stream = head.manifest.writer.stream();
-        let checkpoint = head.manifest.sequence;
-        let is_behind = match watermark {
-            Some(mark) => checkpoint < mark.checkpoint || record.max(checkpoint) < mark.record,
-            None => self.spool.lock().after(stream, record).next().is_some(),
-        };
-
+        let is_behind = self.is_behind(&head.manifest, record, watermark);
         Ok(if is_behind {
             Some("the next journal record needs an earlier record or a checkpoint")
         } else {
             lacks_patches(&tail.files).then_some("some files' latest changes are on no backend yet")
         })
+    }
+
+    /// Returns whether a tree at `manifest` and `record` is short of the watermark, or without one, of
+    /// a record in the spool.
+    fn is_behind(&self, manifest: &Manifest, record: u64, watermark: Option<&Watermark>) -> bool {
+        let checkpoint = manifest.sequence;
+        match watermark {
+            Some(mark) => checkpoint < mark.checkpoint || record.max(checkpoint) < mark.record,
+            None => self.spool.lock().after(manifest.writer.stream(), record).next().is_some(),
+        }
+    }
+
+    /// Adds the records that the leader sent here directly to the spool, for a takeover.
+    fn spool_received(&self) -> Result<()> {
+        for record in self.received.lock().all() {
+            self.spool.lock().insert(&record.read()?, Durability::Unsynced)?;
+        }
+        Ok(())
     }
 
     /// Polls the backends, and returns those that responded.
@@ -435,13 +455,13 @@ impl Follower {
         Ok(sources)
     }
 
-    /// Returns the rows of the records that follow `position` without a gap, and the last such record.
+    /// Returns the applicable records that follow `position` without a gap, up to the record `last`.
     fn records_after(
         &self,
         manifest: &Manifest,
         mut position: u64,
         last: u64,
-    ) -> Result<(Vec<Bytes>, u64)> {
+    ) -> Result<RecordRun> {
         let mut rows = Vec::new();
         for record in self.spool.lock().after(manifest.writer.stream(), position) {
             if record.header.previous != position
@@ -455,7 +475,7 @@ impl Follower {
             position = record.header.sequence;
         }
 
-        Ok((rows, position))
+        Ok(RecordRun { rows, last_record: position })
     }
 
     /// Returns how many of the deltas of `new` the tree has, if the others lead to `new` without its base.
@@ -467,8 +487,8 @@ impl Follower {
         new: &Manifest,
         sources: &[Source<'_>],
     ) -> Result<Option<usize>> {
-        if let Some(known) = known_deltas(current, new) {
-            return Ok(Some(known));
+        if let Some(reused) = known_deltas(current, new) {
+            return Ok(Some(reused));
         }
         if !self.can_skip_base(current, new, sources)? {
             return Ok(None);
@@ -485,29 +505,31 @@ impl Follower {
         new: &Manifest,
         sources: &[Source<'_>],
     ) -> Result<bool> {
-        let old = current.head.as_ref().filter(|old| old.manifest.writer == new.writer);
-        let first = new.deltas.first().filter(|delta| delta.sequence == new.base.sequence);
-        let (Some(old), Some(first)) = (old, first) else { return Ok(false) };
+        let Some(old) = &current.head else { return Ok(false) };
+        let Some(first) = new.deltas.first() else { return Ok(false) };
+        if old.manifest.writer != new.writer || first.sequence != new.base.sequence {
+            return Ok(false);
+        }
 
         let path = mirror::fetch(&self.checkpoints, first, sources)?;
         Ok(continued_checkpoint(&path)? == Some(old.manifest.sequence))
     }
 
-    /// Downloads a checkpoint, and reads its deltas but the first `known`.
+    /// Downloads a checkpoint, and reads its deltas but the first `reused`.
     fn read_checkpoint(
         &self,
         manifest: &Manifest,
-        known: Option<usize>,
+        reused: Option<usize>,
         sources: &[Source<'_>],
         rows: &mut RowSet,
     ) -> Result<()> {
-        if known.is_none() {
+        if reused.is_none() {
             for file in &manifest.base.files {
                 mirror::fetch(&self.checkpoints, file, sources)?;
             }
         }
 
-        for file in manifest.deltas.iter().skip(known.unwrap_or(0)) {
+        for file in manifest.deltas.iter().skip(reused.unwrap_or(0)) {
             rows.add_checkpointed(read_delta(&mirror::fetch(&self.checkpoints, file, sources)?)?);
         }
         Ok(())
@@ -524,8 +546,9 @@ impl Follower {
     ) -> Result<()> {
         let namespace = &self.namespace;
         // The rows that are dirty now are in the new checkpoint, or the update marks them again.
+        let only_marked = true;
         let marks = match newer {
-            Some(_) => Some(namespace.snapshot_rows(true, &mut |_| Ok(()))?),
+            Some(_) => Some(namespace.snapshot_rows(only_marked, &mut |_| Ok(()))?),
             None => None,
         };
 

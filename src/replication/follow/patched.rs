@@ -20,6 +20,7 @@ pub(crate) type PatchedFiles = HashMap<Ino, Arc<PatchedFile>>;
 struct Extent {
     end: u64,
     record: Arc<Spooled>,
+    /// The position of the range's first byte in the record's file.
     offset: u64,
 }
 
@@ -40,6 +41,7 @@ pub(crate) struct PatchedFile {
 }
 
 impl PatchedFile {
+    /// Applies the chain's patches in order. If any is missing from the spool, none is applied.
     fn new(chain: Chain, is_sealed: bool, base_size: u64, spool: &RecordSpool) -> Self {
         let patches = spool.patches(chain.id, chain.patches);
         let missing_since = patches.is_none().then(Instant::now);
@@ -145,6 +147,21 @@ fn sealed_base_size(
     if is_uploading && chain.ends_at(inode.size, inode.mtime) { Ok(base_size) } else { Ok(None) }
 }
 
+/// Returns the `previous` entry for the same chain, unless its missing patches have arrived. Reusing an
+/// incomplete entry keeps the time since which they have been missing.
+fn reuse_or_build(
+    previous: Option<&Arc<PatchedFile>>,
+    build: impl FnOnce() -> PatchedFile,
+) -> Arc<PatchedFile> {
+    let Some(previous) = previous else { return Arc::new(build()) };
+    if previous.missing_since.is_none() {
+        return Arc::clone(previous);
+    }
+
+    let rebuilt = build();
+    if rebuilt.missing_since.is_some() { Arc::clone(previous) } else { Arc::new(rebuilt) }
+}
+
 /// Returns the files of the tree that must be read from their patches. Reuses those of `before`.
 pub(super) fn patched_files(
     namespace: &Namespace,
@@ -165,18 +182,10 @@ pub(super) fn patched_files(
             inode.size
         };
 
-        let known = before.get(&ino).filter(|old| old.chain == chain && old.is_sealed == is_sealed);
-        let file = match known {
-            Some(old) if old.missing_since.is_none() => Arc::clone(old),
-            _ => {
-                let new = PatchedFile::new(chain, is_sealed, base_size, spool);
-                match known {
-                    // The old entry knows since when the patches have been missing.
-                    Some(old) if new.missing_since.is_some() => Arc::clone(old),
-                    _ => Arc::new(new),
-                }
-            }
-        };
+        let previous =
+            before.get(&ino).filter(|old| old.chain == chain && old.is_sealed == is_sealed);
+        let file =
+            reuse_or_build(previous, || PatchedFile::new(chain, is_sealed, base_size, spool));
         if !is_sealed || file.missing_since.is_none() {
             files.insert(ino, file);
         }

@@ -22,14 +22,14 @@ use crate::types::{Cid, VolumeId};
 /// Timeout of the listings, during which the other backends' changes wait.
 const LIST_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How much of a segment has been read.
+/// The part of a segment that has been read.
 #[derive(Default, Clone, Copy)]
 struct SegmentProgress {
     last_record: u64,
     is_final: bool,
 }
 
-/// What a follower has seen on one backend.
+/// A follower's position on one backend, as of its last poll.
 #[derive(Default)]
 pub(super) struct BackendCursor {
     segments: HashMap<String, SegmentProgress>,

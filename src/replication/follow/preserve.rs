@@ -99,7 +99,8 @@ pub(crate) fn preserve(
         || survey.backends.iter().filter(|surveyed| !surveyed.backend.capabilities().read_only);
 
     // A new base is in nobody's history, and names no file of the previous owner's.
-    checkpointer.checkpoint(true)?;
+    let base = true;
+    checkpointer.checkpoint(base)?;
     let manifest = match checkpointer.newest() {
         Some((manifest, _)) if writable().next().is_some() => manifest,
         _ => return Err(unavailable("no backend is writable".to_owned()).into()),

@@ -27,6 +27,7 @@ use crate::types::BackendId;
 /// successors of one writer therefore use different numbers.
 const INO_GAP: u64 = 1 << 20;
 const INO_GAP_STEPS: u64 = 64;
+/// The number of content records that one transaction updates.
 const PAGE: usize = 1000;
 
 impl Follower {
@@ -74,23 +75,7 @@ impl Follower {
             }
         }
 
-        if let Some(absent) = absent_voters {
-            forget_minority_copies(namespace, absent)?;
-        }
-        let checked = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
-        if absent_voters.is_some() && !checked.is_conclusive {
-            return Err(ReplicationError::WentDown);
-        }
-
-        let patches = self.save_patches(&history)?;
-        let has_whole_journal = is_complete || absent_voters.is_some();
-        let incomplete = rewind_to_chains(namespace, &patches, survey, has_whole_journal)?;
-        roll_back_open_files(namespace, &checked.unsent)?;
-        let rolled_back =
-            roll_back(namespace, &checked.unsent, &incomplete, &mut LossList::default())?;
-        if absent_voters.is_some() && rolled_back.unsent.missing.count > 0 {
-            remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
-        }
+        let rolled_back = self.roll_back_unsent(survey, &history, is_complete, absent_voters)?;
         self.adopt_events(manifest, survey)?;
 
         namespace.journal.note_covered(&tip)?;
@@ -106,6 +91,36 @@ impl Follower {
 
         namespace.notes.remove(&[Note::Following])?;
         namespace.engine().persist()?;
+        Ok(rolled_back)
+    }
+
+    /// Rolls back the files whose latest content reached no backend, or only the absent voters. The
+    /// arguments are those of [`Follower::promote`].
+    fn roll_back_unsent(
+        &self,
+        survey: &Survey,
+        history: &LocalHistory,
+        is_complete: bool,
+        absent_voters: Option<&[BackendId]>,
+    ) -> Result<RolledBack> {
+        let namespace = &self.namespace;
+        if let Some(absent) = absent_voters {
+            forget_minority_copies(namespace, absent)?;
+        }
+        let checked = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
+        if absent_voters.is_some() && !checked.is_conclusive {
+            return Err(ReplicationError::WentDown);
+        }
+
+        let patches = self.save_patches(history)?;
+        let has_whole_journal = is_complete || absent_voters.is_some();
+        let incomplete = rewind_to_chains(namespace, &patches, survey, has_whole_journal)?;
+        roll_back_open_files(namespace, &checked.unsent)?;
+        let rolled_back =
+            roll_back(namespace, &checked.unsent, &incomplete, &mut LossList::default())?;
+        if absent_voters.is_some() && rolled_back.unsent.missing.count > 0 {
+            remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
+        }
         Ok(rolled_back)
     }
 

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::replication::error::ReplicationError;
+use crate::replication::journal::reader::RecordKey;
 use crate::replication::journal::record::{Edit, Header, Record};
 use crate::types::WriterId;
 
@@ -57,7 +58,7 @@ impl SpooledPatch {
 /// A folder of records, indexed by stream and sequence, and by the chains that they patch.
 pub(super) struct RecordSpool {
     dir: PathBuf,
-    records: BTreeMap<(WriterId, u64), Arc<Spooled>>,
+    records: BTreeMap<RecordKey, Arc<Spooled>>,
     /// The patches of each chain, by index.
     chains: HashMap<u64, BTreeMap<u64, SpooledPatch>>,
     bytes: u64,
@@ -83,16 +84,20 @@ impl RecordSpool {
         Ok(spool)
     }
 
-    /// Returns the number of records and their total size.
-    pub fn size(&self) -> (usize, u64) {
-        (self.records.len(), self.bytes)
+    pub fn record_count(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Returns the total size of the records.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Adds a record unless it is present.
     pub fn insert(&mut self, record: &Record, durability: Durability) -> std::io::Result<()> {
         let stream = record.header.stream;
         let sequence = record.header.sequence;
-        if self.records.contains_key(&(stream, sequence)) {
+        if self.records.contains_key(&RecordKey { stream, sequence }) {
             return Ok(());
         }
 
@@ -107,6 +112,7 @@ impl RecordSpool {
         Ok(())
     }
 
+    /// Adds a record that is stored at `path`, and its patches, to the indexes.
     fn index(&mut self, path: PathBuf, record: &Record) {
         let header = &record.header;
         let len = record.encoded.len() as u64;
@@ -119,7 +125,7 @@ impl RecordSpool {
         }
 
         self.bytes += len;
-        self.records.insert((header.stream, header.sequence), spooled);
+        self.records.insert(RecordKey::from(record), spooled);
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<Spooled>> {
@@ -128,8 +134,7 @@ impl RecordSpool {
 
     /// Returns the records of `stream` after `position`, in order.
     pub fn after(&self, stream: WriterId, position: u64) -> impl Iterator<Item = &Arc<Spooled>> {
-        let range = (stream, position.saturating_add(1))..=(stream, u64::MAX);
-        self.records.range(range).map(|(_, record)| record)
+        self.records.range(RecordKey::after(stream, position)).map(|(_, record)| record)
     }
 
     /// Returns the first `count` patches of a chain, or `None` if any is missing.

@@ -1,4 +1,9 @@
 //! Runs garbage collection passes over the backends of a volume.
+//!
+//! [`BackendCollector`] runs the steps that the parent module lists, for one backend at a time. A
+//! [`Pass`] holds their context, and makes the checks that refuse or end a pass. A block is deleted
+//! only after an earlier listing has condemned it and its grace period has expired, unless it belongs
+//! to a released replica.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -30,15 +35,15 @@ use crate::runtime::failpoint;
 use crate::types::{BackendId, Cid, VolumeId, cid};
 
 /// Number of blocks per listing page.
-const PAGE: usize = 1000;
+const BLOCKS_PER_PAGE: usize = 1000;
 
 /// Number of pins per confirmation request to the other locations.
 const CONFIRM_BATCH: usize = 256;
 
-/// How long to wait for metadata uploads in flight, beyond those of checkpoints.
+/// The time limit for metadata uploads in flight, beyond those of checkpoints.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long to wait for the checkpoint to reach the backend, while it is not being uploaded.
+/// The time limit for the checkpoint to reach the backend, while it is not being uploaded.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Polling interval for those waits.
@@ -119,7 +124,13 @@ pub(super) struct Marked {
     /// The blocks of unreferenced pins that still record a replica on the backend.
     pub spared: Mark,
     /// The pins whose replica on the backend is released, and may be deleted.
-    pub released: Vec<(Cid, ContentRecord)>,
+    pub released: Vec<ReleasedPin>,
+}
+
+/// A referenced pin whose replica on the backend is released.
+pub(super) struct ReleasedPin {
+    pub root: Cid,
+    pub record: ContentRecord,
 }
 
 /// The unreferenced blocks in a backend's listing.
@@ -273,7 +284,10 @@ impl BackendCollector {
         }
 
         if mark.is_full() {
-            tracing::warn!(backend = %id, "the GC mark set is saturated; some garbage is not collected");
+            tracing::warn!(
+                backend = %id,
+                "the GC mark set is saturated; some garbage is not collected"
+            );
         }
         Ok(report)
     }
@@ -288,7 +302,11 @@ impl BackendCollector {
     /// Returns when each block on the backend's list was condemned, by [`condemned::key`].
     fn condemned_since(&self, id: &BackendId) -> HashMap<[u8; 32], i64> {
         let blocks = condemned::load(&self.dir, id).unwrap_or_else(|error| {
-            tracing::warn!(backend = %id, %error, "cannot read the list of condemned blocks; restarting their grace period");
+            tracing::warn!(
+                backend = %id,
+                %error,
+                "cannot read the list of condemned blocks; restarting their grace period"
+            );
             Vec::new()
         });
         condemned::times_by_key(blocks)
@@ -509,7 +527,8 @@ impl Pass<'_> {
         let mut cursor: Option<String> = None;
         loop {
             self.check_running()?;
-            let page = self.shared.calls.wait(self.backend.list(cursor.as_deref(), PAGE))?;
+            let page =
+                self.shared.calls.wait(self.backend.list(cursor.as_deref(), BLOCKS_PER_PAGE))?;
             for (cid, bytes) in page.blocks {
                 report.listed_blocks += 1;
                 report.listed_bytes += bytes;

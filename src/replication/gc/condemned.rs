@@ -94,11 +94,11 @@ pub fn written_s(dir: &Path, id: &BackendId) -> Option<i64> {
 }
 
 fn parse(line: &str) -> Option<Condemned> {
-    let mut words = line.split(' ');
-    let cid = words.next()?;
-    let bytes = words.next()?;
-    let since = words.next()?;
-    if words.next().is_some() {
+    let mut fields = line.split(' ');
+    let cid = fields.next()?;
+    let bytes = fields.next()?;
+    let since = fields.next()?;
+    if fields.next().is_some() {
         return None;
     }
 

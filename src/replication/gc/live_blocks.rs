@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
-use super::collector::{Collected, Marked, Pass};
+use super::collector::{Collected, Marked, Pass, ReleasedPin};
 use super::condemned::{self, Condemned};
 use super::lost_files;
 use super::mark::Mark;
@@ -65,7 +65,7 @@ impl Pass<'_> {
                     self.keep_readable(&mut spared, root)?;
                 }
             } else if is_released && released.len() < MAX_RELEASED {
-                released.push((*root, record.clone()));
+                released.push(ReleasedPin { root: *root, record: record.clone() });
             } else {
                 self.mark_unless_lost(&mut mark, root, Some(record), &mut lost)?;
             }
@@ -77,17 +77,23 @@ impl Pass<'_> {
 
         // A content can lose its last reference during the scan above, and become needed in the same
         // transaction. Reading this list afterwards finds it in at least one of the two.
+        self.mark_retained_versions(&mut mark)?;
+        Ok(Marked { live: mark, spared, released })
+    }
+
+    /// Marks the needed contents that the backend keeps, or on whose blocks a local version depends.
+    fn mark_retained_versions(&self, mark: &mut Mark) -> Result<()> {
+        let namespace = &self.shared.namespace;
         let retention = Retention::new(namespace, self.shared.registry.locations());
         namespace.needed.each(&mut |root, needs| {
             self.check_running()?;
             if retention.is_kept_on(self.id, root, needs)?
                 || self.is_unsent_edit(&retention, root, needs)?
             {
-                self.keep_readable(&mut mark, root)?;
+                self.keep_readable(mark, root)?;
             }
             Ok::<(), ReplicationError>(())
-        })?;
-        Ok(Marked { live: mark, spared, released })
+        })
     }
 
     /// Calls `visit` for each content, until it fails.
@@ -116,8 +122,9 @@ impl Pass<'_> {
             && self.shared.fetcher.here(root)?.is_some())
     }
 
+    /// Marks every block of a content, and fails if no location has one of its nodes.
     pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
-        mark.content(root, false, &mut |id| self.shared.fetcher.block(id).map(Some))
+        mark.complete_dag(root, &mut |id| self.shared.fetcher.block(id).map(Some))
     }
 
     /// Marks a content. If it has no good copy and an unreadable node, marks what can be reached, and
@@ -168,7 +175,7 @@ impl Pass<'_> {
     /// Marks a block that stays on the backend, and all its descendants.
     pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
         let source = self.source();
-        mark.content(id, false, &mut |id| match self.shared.fetcher.here(id)? {
+        mark.complete_dag(id, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
             None => source.block(id).map(Some),
         })
@@ -183,7 +190,7 @@ impl Pass<'_> {
     /// Like [`Pass::keep`], but skips missing and corrupt nodes.
     fn keep_readable(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
         let source = self.source();
-        mark.content(id, true, &mut |id| match self.shared.fetcher.here(id)? {
+        mark.partial_dag(id, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
             None => match source.block(id) {
                 Err(ReplicationError::Backend(error))
@@ -224,13 +231,16 @@ impl Pass<'_> {
             mark.block(record);
         }
 
-        let intact = |(_, id): &(u64, Cid)| *id != cid::of_nothing();
-        for (sequence, id) in manifest_names(&self.volume, &names).into_iter().filter(intact) {
+        for (sequence, id) in manifest_names(&self.volume, &names) {
+            // A damaged name references no block.
+            if id == cid::of_nothing() {
+                continue;
+            }
             let name = format!("{}{sequence:020}", manifest_prefix(&self.volume));
             mark.block(&id);
             let block = source.block(&id).map_err(|error| unresolved(&name, &error))?;
-            for file in Manifest::decode(&block).map_err(|error| unresolved(&name, &error))?.files()
-            {
+            let manifest = Manifest::decode(&block).map_err(|error| unresolved(&name, &error))?;
+            for file in manifest.files() {
                 let root = file.cid.parse().map_err(|error| unresolved(&name, &error))?;
                 files.insert(root, name.clone());
             }
@@ -264,7 +274,7 @@ impl Pass<'_> {
         files.extend(events.into_iter().map(|(name, id)| (id, name)));
         for (root, name) in files {
             self.check_running()?;
-            mark.content(&root, false, &mut |id| source.block(id).map(Some))
+            mark.complete_dag(&root, &mut |id| source.block(id).map(Some))
                 .map_err(|error| unresolved(&name, &error))?;
         }
         Ok(())
@@ -274,10 +284,10 @@ impl Pass<'_> {
     pub(super) fn mark_retained_releases(
         &self,
         mark: &mut Mark,
-        released: &[(Cid, ContentRecord)],
+        released: &[ReleasedPin],
         report: &mut Collected,
     ) -> Result<()> {
-        let roots: Vec<Cid> = released.iter().map(|(root, _)| *root).collect();
+        let roots: Vec<Cid> = released.iter().map(|pin| pin.root).collect();
         let due = self.collectable(&roots)?;
         for root in &roots {
             if due.contains(root) {

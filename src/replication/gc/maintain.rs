@@ -29,9 +29,16 @@ struct ScrubRound {
     next: Option<String>,
 }
 
+/// A backend that takes writes now.
+struct WritableBackend {
+    backend: Arc<dyn Backend>,
+    /// Runs calls, and cancels them when the backend goes down.
+    calls: BackendCalls,
+}
+
 impl BackendCollector {
     /// Returns the backend if it takes writes now.
-    fn writable(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, BackendCalls)> {
+    fn writable(&self, id: &BackendId) -> Option<WritableBackend> {
         let (backend, down) = self.shared.registry.get_with_cancel(id)?;
         let locations = self.shared.registry.locations();
         let takes_writes =
@@ -39,13 +46,13 @@ impl BackendCollector {
         if !takes_writes || backend.capabilities().read_only {
             return None;
         }
-        Some((backend, self.shared.calls.until(down)))
+        Some(WritableBackend { backend, calls: self.shared.calls.until(down) })
     }
 
     /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any of
     /// that is due. Makes no request otherwise. The volume was `created` at that time.
     pub(crate) fn maintain(&self, id: &BackendId, created: Timestamp) -> Result<()> {
-        let Some((backend, calls)) = self.writable(id) else { return Ok(()) };
+        let Some(WritableBackend { backend, calls }) = self.writable(id) else { return Ok(()) };
         // Neither job may hold up the other by failing.
         let scrubbed = self.continue_scrub(id, created);
 
@@ -80,7 +87,8 @@ impl BackendCollector {
 
     /// Verifies the structure of a few packs whose names sort after `after`, and repairs it.
     pub(crate) fn scrub_packs(&self, id: &BackendId, after: &str) -> Result<ScrubStep> {
-        let (backend, calls) = self.writable(id).ok_or(ReplicationError::WentDown)?;
+        let WritableBackend { backend, calls } =
+            self.writable(id).ok_or(ReplicationError::WentDown)?;
         let Some(copies) = backend.second_copies() else { return Ok(ScrubStep::default()) };
 
         self.shared.registry.activity().note();

@@ -67,6 +67,26 @@ impl Mark {
         Ok(())
     }
 
+    /// Marks all blocks of a DAG whose every node `load` can provide. See [`Mark::content`].
+    pub(crate) fn complete_dag<E: From<ContentError>>(
+        &mut self,
+        root: &Cid,
+        load: &mut dyn FnMut(&Cid) -> Result<Option<Bytes>, E>,
+    ) -> Result<(), E> {
+        let partial = false;
+        self.content(root, partial, load)
+    }
+
+    /// Marks the blocks of a DAG, and skips the subtree of each node that `load` reports as absent.
+    pub(crate) fn partial_dag<E: From<ContentError>>(
+        &mut self,
+        root: &Cid,
+        load: &mut dyn FnMut(&Cid) -> Result<Option<Bytes>, E>,
+    ) -> Result<(), E> {
+        let partial = true;
+        self.content(root, partial, load)
+    }
+
     /// Marks one block.
     pub fn block(&mut self, id: &Cid) {
         self.marks.insert(id);

@@ -43,7 +43,8 @@ impl BackendCollector {
     pub(crate) fn retire_journal(&self, id: &BackendId) -> Result<()> {
         let backend = self.reachable(id)?;
         self.checkpointer.streams().end(id);
-        self.checkpointer.checkpoint_within(false, CHECKPOINT_DEADLINE)?;
+        let base = false;
+        self.checkpointer.checkpoint_within(base, CHECKPOINT_DEADLINE)?;
         self.checkpointer
             .trim_journal(id, &Source { backend: &backend, bridge: &self.shared.calls.bridge })
     }

@@ -1,15 +1,18 @@
-//! The sweep phase: deletes blocks in batches, parents first, and rechecks safety before each
-//! batch.
+//! The sweep phase of a GC pass, which deletes released replicas and condemned blocks.
+//!
+//! Blocks are deleted in batches, parents before children, so that an interrupted sweep never leaves
+//! a node whose children are gone. Before each batch, the sweep checks again that the session owns
+//! the backend and that no pin needs the blocks.
 
 use std::collections::{HashMap, HashSet};
 
-use super::collector::{Collected, Pass};
+use super::collector::{Collected, Pass, ReleasedPin};
 use super::condemned::{Condemned, MAX_CONDEMNED};
 use super::mark::Mark;
 use super::nodes::CONCURRENCY;
 use crate::backends::Layout;
 use crate::content::{Node, inline_block, parse_node};
-use crate::metadata::ContentRecord;
+
 use crate::replication::error::Result;
 use crate::replication::machine::DeletionCheck;
 use crate::runtime::{failpoint, in_parallel};
@@ -20,11 +23,16 @@ use crate::types::{Cid, cid};
 const BATCH: usize = 128;
 const BATCH_OF_PACKS: usize = 2048;
 /// Number of blocks of released replicas to accumulate before deleting them.
-const GROUP: usize = BATCH_OF_PACKS;
+const RELEASE_GROUP_BLOCKS: usize = BATCH_OF_PACKS;
 
 /// Maps each block to the pins whose released replica contains it. A block without an entry is
 /// ordinary garbage.
 pub(super) type Owners = HashMap<Cid, Vec<Cid>>;
+
+/// Returns the pins whose released replica contains `block`.
+fn pins_of<'o>(owners: &'o Owners, block: &Cid) -> &'o [Cid] {
+    owners.get(block).map_or(&[], Vec::as_slice)
+}
 
 /// The deleting phase of one pass.
 pub(super) struct Sweep<'s> {
@@ -41,13 +49,13 @@ impl Sweep<'_> {
     /// deletion.
     pub fn delete_released(
         &mut self,
-        contents: &[(Cid, ContentRecord)],
+        released: &[ReleasedPin],
         report: &mut Collected,
     ) -> Result<()> {
         let pass = self.pass;
-        let roots: Vec<Cid> = contents.iter().map(|(root, _)| *root).collect();
+        let roots: Vec<Cid> = released.iter().map(|pin| pin.root).collect();
         let due = pass.collectable(&roots)?;
-        for (root, record) in contents.iter().filter(|(root, _)| !due.contains(root)) {
+        for ReleasedPin { root, record } in released.iter().filter(|pin| !due.contains(&pin.root)) {
             pass.mark_content(self.mark, root)?;
             pass.shared.machine.verify_others(root, record);
             report.waiting_copies += 1;
@@ -57,7 +65,7 @@ impl Sweep<'_> {
         let mut blocks = Vec::new();
         let mut owners = Owners::new();
         let mut group = Vec::new();
-        for (root, record) in contents.iter().filter(|(root, _)| due.contains(root)) {
+        for ReleasedPin { root, record } in released.iter().filter(|pin| due.contains(&pin.root)) {
             for block in self.blocks_of(root, record.tsize)? {
                 let pins = owners.entry(block.cid).or_default();
                 if pins.is_empty() {
@@ -67,7 +75,7 @@ impl Sweep<'_> {
             }
 
             group.push(*root);
-            if blocks.len() >= GROUP {
+            if blocks.len() >= RELEASE_GROUP_BLOCKS {
                 let blocks = std::mem::take(&mut blocks);
                 self.release(blocks, &std::mem::take(&mut owners), &group, report)?;
                 group.clear();
@@ -226,36 +234,7 @@ impl Sweep<'_> {
         let pass = self.pass;
         pass.check_ownership()?;
 
-        // Keep blocks that other pins need, and all blocks of a replica whose release is no longer
-        // confirmed.
-        let pins_of = |id: &Cid| owners.get(id).map_or(&[][..], Vec::as_slice);
-        let candidates: HashSet<Cid> =
-            batch.iter().flat_map(|block| pins_of(&block.cid)).copied().collect();
-        let confirmed = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
-
-        let mut due = Vec::new();
-        let mut has_changed_records = false;
-        for block in batch {
-            let pins = pins_of(&block.cid);
-            if self.is_needed(&block.cid, !pins.is_empty())
-                || !pins.iter().all(|root| confirmed.contains(root))
-            {
-                continue;
-            }
-
-            // If the block is the root of an unreferenced pin, this removes the record of its replica in a
-            // transaction. A referenced pin keeps its root, unless its replica is released.
-            let check = pass.shared.machine.let_go(&block.cid, pass.id)?;
-            has_changed_records |= check == DeletionCheck::Changed;
-            if check != DeletionCheck::Wanted || pins.contains(&block.cid) {
-                due.push(block.cid);
-            }
-        }
-
-        if has_changed_records {
-            // Persist first, so that a crash cannot restore the record of a deleted replica.
-            pass.shared.namespace.engine().persist()?;
-        }
+        let due = self.prepare_deletion(batch, owners)?;
         failpoint::reach("collect.rows");
 
         let gone: HashSet<Cid> = if due.is_empty() {
@@ -272,7 +251,7 @@ impl Sweep<'_> {
             if gone.contains(&block.cid) {
                 report.deleted_blocks += 1;
                 report.deleted_bytes += block.bytes;
-            } else if !pins_of(&block.cid).is_empty() && self.is_needed(&block.cid, true) {
+            } else if !pins_of(owners, &block.cid).is_empty() && self.is_shared(&block.cid) {
                 of_others += 1;
             } else {
                 self.keep(&block.cid)?;
@@ -280,14 +259,59 @@ impl Sweep<'_> {
             }
         }
 
-        tracing::debug!(backend = %pass.id, gone = gone.len(), left = kept.len(), of_others, "collected");
+        tracing::debug!(
+            backend = %pass.id,
+            gone = gone.len(),
+            left = kept.len(),
+            of_others,
+            "collected"
+        );
         Ok(kept)
     }
 
-    /// Returns whether a block is live. When deleting a `released` replica, blocks of unreferenced
-    /// pins that may be written again count too.
-    fn is_needed(&self, id: &Cid, released: bool) -> bool {
-        self.mark.contains(id) || (released && self.spared.contains(id))
+    /// Returns the blocks of a batch that may be deleted, after it has durably removed the replica
+    /// records of the unreferenced pins among them.
+    fn prepare_deletion(&self, batch: &[Condemned], owners: &Owners) -> Result<Vec<Cid>> {
+        let pass = self.pass;
+        let candidates: HashSet<Cid> =
+            batch.iter().flat_map(|block| pins_of(owners, &block.cid)).copied().collect();
+        let confirmed = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
+
+        let mut due = Vec::new();
+        let mut has_changed_records = false;
+        for block in batch {
+            // Keep blocks that other pins need, and all blocks of a replica whose release is no
+            // longer confirmed.
+            let pins = pins_of(owners, &block.cid);
+            let is_needed = if pins.is_empty() {
+                self.mark.contains(&block.cid)
+            } else {
+                self.is_shared(&block.cid)
+            };
+            if is_needed || !pins.iter().all(|root| confirmed.contains(root)) {
+                continue;
+            }
+
+            // If the block is the root of an unreferenced pin, this removes the record of its
+            // replica. A referenced pin keeps its root, unless its replica is released.
+            let check = pass.shared.machine.let_go(&block.cid, pass.id)?;
+            has_changed_records |= check == DeletionCheck::Changed;
+            if check != DeletionCheck::Wanted || pins.contains(&block.cid) {
+                due.push(block.cid);
+            }
+        }
+
+        if has_changed_records {
+            // Persist first, so that a crash cannot restore the record of a deleted replica.
+            pass.shared.namespace.engine().persist()?;
+        }
+        Ok(due)
+    }
+
+    /// Returns whether a block of a released replica is live, or belongs to an unreferenced pin that
+    /// may be written again.
+    fn is_shared(&self, id: &Cid) -> bool {
+        self.mark.contains(id) || self.spared.contains(id)
     }
 
     /// Marks a block that stays on the backend, and all its descendants.

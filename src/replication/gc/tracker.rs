@@ -23,7 +23,7 @@ use crate::types::Cid;
 /// Size of the filter of touched blocks, enough for about 800,000 per pass. Beyond that, some
 /// garbage is retained.
 const TOUCHED_BYTES: u64 = 1 << 20;
-/// How long an unconfirmed deletion is assumed to be able to take effect.
+/// The time for which an unconfirmed deletion is assumed to be able to take effect.
 const UNCONFIRMED_DELETE_WINDOW: Duration = Duration::from_mins(15);
 /// Maximum unconfirmed deletions recorded per batch. A pass ends at its first failed batch.
 const MAX_UNCONFIRMED_DELETES: usize = 4096;
@@ -34,6 +34,7 @@ pub struct Tracker {
     /// Held exclusively while a batch is deleted.
     gate: tokio::sync::RwLock<()>,
     state: Mutex<State>,
+    /// The number of metadata uploads in flight.
     uploads: AtomicUsize,
 }
 
@@ -41,31 +42,38 @@ pub struct Tracker {
 struct State {
     /// The blocks touched during the current pass, or `None` if no pass is running.
     touched: Option<MarkSet>,
+    /// The time until which each unconfirmed deletion may still take effect.
     unconfirmed_deletes: HashMap<Cid, Instant>,
 }
 
 /// Middleware that reports a backend's calls to its [`Tracker`].
-pub struct Tracked(Arc<Tracker>);
+pub struct Tracked {
+    tracker: Arc<Tracker>,
+}
 
 /// Guard for an upload of blocks that no name references yet, or that relies on presence checks
 /// made before a pass began.
 #[derive(Debug)]
-pub struct Upload<'t>(&'t Tracker);
+pub struct Upload<'t> {
+    tracker: &'t Tracker,
+}
 
 impl Drop for Upload<'_> {
     fn drop(&mut self) {
-        let in_flight = self.0.uploads.fetch_sub(1, Ordering::AcqRel);
+        let in_flight = self.tracker.uploads.fetch_sub(1, Ordering::AcqRel);
         debug_assert!(in_flight > 0, "more uploads ended than began");
     }
 }
 
 /// Guard that keeps the tracker recording touched blocks.
 #[derive(Debug)]
-pub struct Watch<'t>(&'t Tracker);
+pub struct Watch<'t> {
+    tracker: &'t Tracker,
+}
 
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
+        let mut state = self.tracker.state.lock();
         debug_assert!(state.touched.is_some(), "a pass ended that was not being tracked");
         state.touched = None;
     }
@@ -74,13 +82,13 @@ impl Drop for Watch<'_> {
 impl Tracker {
     /// Wraps a backend so that its calls are tracked.
     pub fn wrap(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Arc<dyn Backend> {
-        Arc::new(Wrapped::new(backend, Tracked(Arc::clone(self))))
+        Arc::new(Wrapped::new(backend, Tracked { tracker: Arc::clone(self) }))
     }
 
     /// Registers a metadata upload. A pass waits for it, so that its name is visible.
     pub fn upload(&self) -> Upload<'_> {
         self.uploads.fetch_add(1, Ordering::AcqRel);
-        Upload(self)
+        Upload { tracker: self }
     }
 
     /// Starts tracking for a GC pass. Returns `None` if a pass is already running.
@@ -90,7 +98,7 @@ impl Tracker {
             return None;
         }
         state.touched = Some(MarkSet::new(u64::MAX, TOUCHED_BYTES));
-        Some(Watch(self))
+        Some(Watch { tracker: self })
     }
 
     /// Returns true if no metadata upload is in flight.
@@ -187,7 +195,7 @@ impl Around for Tracked {
     }
 
     async fn before(&self, cids: &[Cid]) -> Result<(), BackendError> {
-        self.0.touch(cids).await
+        self.tracker.touch(cids).await
     }
 }
 

@@ -161,7 +161,11 @@ impl Conflicts {
         match head.download(sources, &conflict.dir) {
             // It is still a conflict: its data must be kept until the user decides.
             Err(error) if is_damage(&error) => {
-                tracing::error!(%error, conflict = conflict.id, "the diverged checkpoint is incomplete; keeping the conflict");
+                tracing::error!(
+                    %error,
+                    conflict = conflict.id,
+                    "the diverged checkpoint is incomplete; keeping the conflict"
+                );
             }
             result => result?,
         }

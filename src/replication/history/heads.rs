@@ -18,17 +18,19 @@ use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::{Manifest, Table};
 use crate::replication::checkpoint::transfer::{Source, has_content, is_damage};
 use crate::replication::error::Result;
-use crate::replication::journal::reader::{Changed, JournalCopy};
+use crate::replication::journal::reader::{AppliedRecords, Changed, JournalCopy};
 use crate::runtime::{if_exists, replace_file};
 use crate::types::{ByteSize, Cid, VolumeId, cid, counted};
 
+/// Returns the prefix of the names under which a volume's diverged heads are preserved.
 pub(crate) fn conflict_prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/conflict-")
 }
 
 /// Returns the volume that a name belongs to, or `None` for a foreign file.
 pub(crate) fn volume_of(name: &str) -> Option<VolumeId> {
-    name.strip_prefix("volumes/")?.split_once('/')?.0.parse().ok()
+    let (volume, _) = name.strip_prefix("volumes/")?.split_once('/')?;
+    volume.parse().ok()
 }
 
 /// A decoded manifest with its CID and encoded bytes.
@@ -59,6 +61,7 @@ impl Head {
         Ok(Self { cid: cid::of_raw(&bytes), bytes, manifest, journal: None })
     }
 
+    /// Downloads the volume's journal records from all `sources`.
     pub fn read_journal(&self, sources: &[Source<'_>]) -> Result<Arc<JournalCopy>> {
         let mut copy = JournalCopy::default();
         for source in sources {
@@ -71,7 +74,7 @@ impl Head {
     pub fn with_journal(&self, copy: &Arc<JournalCopy>) -> Result<Self> {
         let tail = copy.tail(&self.manifest)?;
         let (head, delta) = match tail.applied {
-            Some((manifest, delta)) => {
+            Some(AppliedRecords { manifest, delta }) => {
                 let manifest = Manifest { previous: Some(self.cid.to_string()), ..manifest };
                 (Self::decode(manifest.encode()?.into())?, Some(delta))
             }
@@ -123,6 +126,7 @@ impl Head {
         self.download_tables(sources, dir, Some(Table::Events))
     }
 
+    /// Downloads the checkpoint into `dir`. Damage to the `dispensable` table is not an error.
     fn download_tables(
         &self,
         sources: &[Source<'_>],
@@ -184,12 +188,13 @@ fn download_from_any(sources: &[Source<'_>], root: Cid, size: u64, path: &Path) 
 /// The heads of one volume on one backend.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Heads {
-    /// All manifest names, oldest first, including damaged ones.
+    /// The CID of each named manifest by its sequence, oldest first, including damaged ones.
     pub names: Vec<(u64, Cid)>,
     /// The newest manifest that is intact.
     pub newest: Option<Head>,
     /// Diverged heads that a writer preserved, by name.
     pub conflicts: Vec<(String, Head)>,
+    /// Present if the backend was removed from the volume.
     pub tombstone: Option<Tombstone>,
 }
 

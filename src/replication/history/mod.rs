@@ -37,6 +37,7 @@ const MAX_SESSIONS: usize = 256;
 /// Identifies one manifest within all histories of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Version {
+    /// The session that wrote the manifest.
     pub writer: String,
     pub sequence: u64,
 }
@@ -52,7 +53,7 @@ impl Version {
     }
 }
 
-/// How a head on a backend relates to the local history.
+/// The relation of a head on a backend to the local history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Relation {
     /// The local history contains the head.
@@ -170,11 +171,12 @@ impl LocalHistory {
     /// Makes another history an ancestor of this one.
     pub fn merge(&mut self, vector: &BTreeMap<String, u64>) {
         for (writer, sequence) in vector {
-            let known = self.vector.entry(writer.clone()).or_default();
-            *known = (*known).max(*sequence);
+            let newest = self.vector.entry(writer.clone()).or_default();
+            *newest = (*newest).max(*sequence);
         }
     }
 
+    /// Returns whether the local tree is `head`, or descends from it.
     pub fn contains(&self, head: &Manifest) -> bool {
         Version::of(head).is_in(&self.vector)
     }
@@ -244,15 +246,16 @@ impl LocalHistory {
         }
 
         let last_change = self.last_change.as_ref().map(|version| &version.writer);
-        let mut sessions: Vec<(u64, String)> = self
+        let mut sessions: Vec<Version> = self
             .vector
             .iter()
             .filter(|(writer, _)| !keep.contains(writer) && Some(*writer) != last_change)
-            .map(|(writer, sequence)| (*sequence, writer.clone()))
+            .map(|(writer, sequence)| Version { writer: writer.clone(), sequence: *sequence })
             .collect();
-        sessions.sort();
-        for (_, writer) in sessions.into_iter().take(excess) {
-            self.vector.remove(&writer);
+        // The sort is stable, so sessions with equal sequences stay ordered by writer.
+        sessions.sort_by_key(|session| session.sequence);
+        for session in sessions.into_iter().take(excess) {
+            self.vector.remove(&session.writer);
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::types::{BackendId, Cid};
 /// The longest time between two passes while a point is held.
 const INTERVAL: Duration = Duration::from_hours(1);
 
-/// What the work of a pass depends on. A change calls for another pass.
+/// The inputs of a pass. A change calls for another pass.
 #[derive(Default, PartialEq, Eq)]
 struct PassInputs {
     held_points: Vec<u64>,

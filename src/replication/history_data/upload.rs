@@ -3,7 +3,7 @@
 use crate::metadata::CopyState;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Job, Outcome, Task};
-use crate::replication::send::executor;
+use crate::replication::send::executor::{self, UploadClass};
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
@@ -53,13 +53,18 @@ pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<u
         if tasks.is_empty() {
             continue;
         }
-        let outcomes = executor::send(shared, id, down, &tasks, false);
+        let outcomes = executor::send(shared, id, down, &tasks, UploadClass::Regular);
         shared.record(id, &outcomes)?;
 
         for (root, outcome) in &outcomes {
             match outcome {
                 Outcome::Failed(reason) => {
-                    tracing::warn!(backend = %id, cid = %root, reason, "cannot upload an earlier version");
+                    tracing::warn!(
+                        backend = %id,
+                        cid = %root,
+                        reason,
+                        "cannot upload an earlier version"
+                    );
                 }
                 _ => stored += 1,
             }

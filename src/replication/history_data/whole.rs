@@ -52,15 +52,37 @@ pub(in crate::replication) fn is_recorded(checkpointer: &Checkpointer, mark: &Wh
 
 /// A backend's progress towards its next whole point. Times are those of the points' clock.
 struct GoalProgress {
+    /// The backend's `trusted_since` at the last step. A change invalidates `awaited`.
     trusted_since: Timestamp,
+    /// The time at which the backend was first found behind the newest point.
     behind_since_s: u64,
     next_scan_s: u64,
-    /// A goal, and the referenced contents that the backend lacked after its moment.
-    awaited: Option<(u64, Vec<Cid>)>,
+    awaited: Option<AwaitedContents>,
     /// The running upload of superseded contents. Its result is whether it has stored any.
     upload: Option<JoinHandle<bool>>,
     has_upload_failed: bool,
     backlog: BacklogTrend,
+}
+
+impl GoalProgress {
+    fn new(trusted_since: Timestamp, now_s: u64) -> Self {
+        Self {
+            trusted_since,
+            behind_since_s: now_s,
+            next_scan_s: 0,
+            awaited: None,
+            upload: None,
+            has_upload_failed: false,
+            backlog: BacklogTrend::default(),
+        }
+    }
+}
+
+/// The referenced contents that a backend lacked after the moment of its goal.
+struct AwaitedContents {
+    /// The number of the goal's restore point.
+    goal: u64,
+    roots: Vec<Cid>,
 }
 
 /// The contents of a point that have been superseded, and that a backend lacks.
@@ -115,14 +137,35 @@ impl WholePoints {
         let Some((point, _)) = found else { return Ok(None) };
 
         // A damaged replica may be one of that point's.
-        for state in [CopyState::Corrupt, CopyState::Lost] {
-            let order = PinOrder::Damaged(state, Some(id.clone()));
-            if !self.namespace().pins_page(&order, None, (1, 1), &mut |_, _| true)?.pins.is_empty()
-            {
-                return Ok(None);
-            }
+        if self.has_damaged_replica(id)? {
+            return Ok(None);
         }
         Ok(Some(point.clone()))
+    }
+
+    /// Returns whether any replica on the backend is recorded as corrupt or lost.
+    fn has_damaged_replica(&self, id: &BackendId) -> Result<bool, MetadataError> {
+        let max_pins = 1;
+        let max_examined = 1;
+        for state in [CopyState::Corrupt, CopyState::Lost] {
+            let order = PinOrder::Damaged(state, Some(id.clone()));
+            let page = self.namespace().pins_page(
+                &order,
+                None,
+                (max_pins, max_examined),
+                &mut |_, _| true,
+            )?;
+            if !page.pins.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether the backend has every content that is referenced now.
+    fn has_caught_up(&self, id: &BackendId) -> Result<bool> {
+        let max_lacking = 0;
+        Ok(self.namespace().whole.lacking_contents(id, max_lacking)?.is_some())
     }
 
     /// Returns whether a new point could become the whole point of some backend at once.
@@ -133,7 +176,7 @@ impl WholePoints {
 
         for location in self.ready_backends(&locations) {
             if (!is_empty || !points.whole_on(&location.id).is_empty())
-                && self.namespace().whole.lacking_contents(&location.id, 0)?.is_some()
+                && self.has_caught_up(&location.id)?
             {
                 return Ok(true);
             }
@@ -149,7 +192,7 @@ impl WholePoints {
         for location in self.ready_backends(&locations) {
             let points = self.namespace().points.list();
             if let Some(newest) = next_point(&points, location)
-                && self.namespace().whole.lacking_contents(&location.id, 0)?.is_some()
+                && self.has_caught_up(&location.id)?
                 && self.missing(&locations, &location.id, newest.number)?.is_empty()
             {
                 self.mark(location, newest.number)?;
@@ -175,16 +218,9 @@ impl WholePoints {
             }
             let Some(newest) = next_point(&points, location) else { continue };
 
-            let progress =
-                progress_by_backend.entry(location.id.clone()).or_insert_with(|| GoalProgress {
-                    trusted_since: location.trusted_since,
-                    behind_since_s: points.clock.seconds(),
-                    next_scan_s: 0,
-                    awaited: None,
-                    upload: None,
-                    has_upload_failed: false,
-                    backlog: BacklogTrend::default(),
-                });
+            let progress = progress_by_backend.entry(location.id.clone()).or_insert_with(|| {
+                GoalProgress::new(location.trusted_since, points.clock.seconds())
+            });
 
             let mut step = Step {
                 whole: self,
@@ -211,7 +247,7 @@ impl WholePoints {
     pub fn abandon(&self, id: &BackendId) -> Result<bool, MetadataError> {
         let mut progress_by_backend = self.progress_by_backend.lock();
         progress_by_backend.remove(id);
-        self.set_alarm(id, None);
+        self.clear_alarm(id);
         self.namespace().whole.forget(id)
     }
 
@@ -305,7 +341,7 @@ impl WholePoints {
         let kept: Vec<u64> = kept.map(|(point, _)| point.number).collect();
 
         namespace.whole.mark(&location.id, number, location.trusted_since, &kept)?;
-        self.set_alarm(&location.id, None);
+        self.clear_alarm(&location.id);
         Ok(())
     }
 
@@ -317,6 +353,11 @@ impl WholePoints {
         })
     }
 
+    fn clear_alarm(&self, id: &BackendId) {
+        self.set_alarm(id, None);
+    }
+
+    /// Raises the alarm for a whole point that cannot advance, or clears it if there is no `cause`.
     fn set_alarm(&self, id: &BackendId, cause: Option<&str>) {
         let subject = format!("{id}{WHOLE_POINT_ALARM}");
         self.shared.options.events.observe(AlarmKind::Capacity, &subject, cause, Duration::ZERO);
@@ -449,26 +490,26 @@ impl Step<'_> {
         let namespace = self.whole.namespace();
         let id = &self.location.id;
 
-        if namespace.whole.lacking_contents(id, 0)?.is_some() {
-            self.progress.awaited = Some((goal, Vec::new()));
-        } else if self.progress.awaited.as_ref().is_none_or(|(number, _)| *number != goal) {
+        if self.whole.has_caught_up(id)? {
+            self.progress.awaited = Some(AwaitedContents { goal, roots: Vec::new() });
+        } else if self.progress.awaited.as_ref().is_none_or(|awaited| awaited.goal != goal) {
             self.progress.awaited = None;
             if self.points.clock.seconds() >= self.progress.next_scan_s {
                 let lacking = namespace.whole.lacking_contents(id, MAX_AWAITED)?;
-                self.progress.awaited = lacking.map(|roots| (goal, roots));
+                self.progress.awaited = lacking.map(|roots| AwaitedContents { goal, roots });
             }
         }
-        let Some((_, awaited)) = &mut self.progress.awaited else { return Ok(false) };
+        let Some(awaited) = &mut self.progress.awaited else { return Ok(false) };
 
         // A content that has lost its references is among the goal's versions, if the goal has it.
-        while let Some(root) = awaited.last() {
+        while let Some(root) = awaited.roots.last() {
             let record = namespace.content(root)?;
             if record.is_some_and(|record| {
                 record.refs > 0 && !self.locations.has_trusted_copy(&record, id)
             }) {
                 return Ok(false);
             }
-            awaited.pop();
+            awaited.roots.pop();
         }
         Ok(true)
     }
@@ -497,7 +538,7 @@ impl Step<'_> {
         }
 
         if lacks_space {
-            self.whole.set_alarm(id, self.obstruction()?.as_deref());
+            self.whole.set_alarm(id, self.obstruction_message()?.as_deref());
         } else if is_ready && !self.location.paused && self.progress.awaited.is_none() {
             self.watch_backlog();
         }
@@ -522,9 +563,9 @@ impl Step<'_> {
 
     /// Returns an alarm's text if the whole point is what keeps the present files off the backend. If
     /// they would not fit without it either, nothing may suggest abandoning it.
-    fn obstruction(&self) -> Result<Option<String>> {
+    fn obstruction_message(&self) -> Result<Option<String>> {
         let superseded = self.whole.superseded_bytes(&self.location.id)?;
-        let free = self.location.space.map_or(0, |(_, free)| free);
+        let free = self.location.free_bytes().unwrap_or(0);
         if superseded == 0 || self.lacking_bytes()? > free.saturating_add(superseded) {
             return Ok(None);
         }
@@ -557,7 +598,7 @@ impl Step<'_> {
 
     /// Returns whether the backend cannot take the next content that the goal awaits.
     fn lacks_space(&self) -> Result<bool> {
-        let next = self.progress.awaited.as_ref().and_then(|(_, awaited)| awaited.last());
+        let next = self.progress.awaited.as_ref().and_then(|awaited| awaited.roots.last());
         let bytes = match next {
             Some(root) => {
                 self.whole.namespace().content(root)?.map_or(0, |record| record.stored_bytes())
@@ -567,6 +608,6 @@ impl Step<'_> {
 
         Ok(self.location.state == BackendState::Full
             || self.location.stopped
-            || self.location.space.is_some_and(|(_, free)| free < bytes))
+            || self.location.free_bytes().is_some_and(|free| free < bytes))
     }
 }

@@ -66,7 +66,11 @@ impl Appender {
                 }
                 Err(error) => {
                     if let ReplicationError::Backend(error) = &error {
-                        tracing::warn!(%error, backend = %self.id, "cannot write the journal; using checkpoints instead");
+                        tracing::warn!(
+                            %error,
+                            backend = %self.id,
+                            "cannot write the journal; using checkpoints instead"
+                        );
                         self.shared.registry.failed(&self.id, error);
                     }
                     streams.fail(&self.id);
@@ -85,86 +89,118 @@ impl Appender {
         debug_assert!(!batch.records.is_empty(), "a batch has no records");
         debug_assert!(batch.run.stored > batch.run.after, "a batch ends before its run begins");
 
-        let checkpointer = &self.checkpointer;
-        let backend = &batch.target.backend;
         let calls = self.shared.calls.until(batch.target.down.clone());
-        let store = backend.journal().ok_or(ReplicationError::WentDown)?;
-        if open.is_none() && !checkpointer.await_backend(&self.id) {
+        let store = batch.target.backend.journal().ok_or(ReplicationError::WentDown)?;
+        if open.is_none() && !self.checkpointer.await_backend(&self.id) {
             return Err(ReplicationError::WentDown);
         }
 
-        let verify =
-            || checkpointer.verify_claim(&self.id, &Source { backend, bridge: &calls.bridge });
-        // A name that is taken is normally a new owner's fence, which the check of the claim reports.
-        let fail_as_taken = |id: SegmentId| {
-            verify()?;
-            let text =
-                format!("{} already has the journal segment {}", backend.location(), id.name());
-            Err(BackendError::new(ErrorKind::Invalid, text).into())
-        };
-
+        let write = BatchWrite { appender: self, batch, store, calls };
         let mut data = batch.records.concat();
         if let Some(cipher) = store.cipher() {
             if open.is_none() {
                 // The backend may have been reopened, and not have loaded its keys yet.
-                verify()?;
+                write.verify_claim()?;
             }
             data = cipher.encrypt(&data)?;
         }
 
-        let used = data.len() as u64;
-        if used > MAX_SEGMENT_BYTES {
+        let len = data.len() as u64;
+        if len > MAX_SEGMENT_BYTES {
             return Err(std::io::Error::other("the journal segment would be too long").into());
         }
 
-        if let Some(open) = open.as_ref().filter(|open| open.used + used <= open.segment.len) {
-            let id = open.segment.id;
-            let next = open.segment.id.plus(1);
-            checkpointer.streams().writing(batch, open.segment);
-            let is_appended = calls.wait(store.append_to_segment(
-                &id.name(),
-                open.used,
-                data.into(),
-                &next.name(),
-            ))?;
-            if !is_appended {
-                return fail_as_taken(next);
-            }
-            return Ok(OpenSegment { used: open.used + used, ..*open });
+        match &open {
+            Some(open) if open.used + len <= open.segment.len => write.append(open, data),
+            previous => write.create_segment(previous.as_ref(), data),
         }
+    }
+}
 
+/// The write of one batch to a backend's journal.
+struct BatchWrite<'w> {
+    appender: &'w Appender,
+    batch: &'w Batch,
+    store: &'w dyn JournalStore,
+    calls: BackendCalls,
+}
+
+impl BatchWrite<'_> {
+    /// Writes `data` into the preallocated space of the `open` segment.
+    fn append(&self, open: &OpenSegment, data: Vec<u8>) -> Result<OpenSegment, ReplicationError> {
+        let used = open.used + data.len() as u64;
+        let name = open.segment.id.name();
+        let next = open.segment.id.plus(1);
+        self.appender.checkpointer.streams().writing(self.batch, open.segment);
+
+        let is_appended = self.calls.wait(self.store.append_to_segment(
+            &name,
+            open.used,
+            data.into(),
+            &next.name(),
+        ))?;
+        if !is_appended {
+            return self.fail_as_taken(next);
+        }
+        Ok(OpenSegment { used, ..*open })
+    }
+
+    /// Writes `data` as the segment after `previous`, or as the first one of the run.
+    fn create_segment(
+        &self,
+        previous: Option<&OpenSegment>,
+        mut data: Vec<u8>,
+    ) -> Result<OpenSegment, ReplicationError> {
+        let Appender { shared, checkpointer, id: backend_id, .. } = self.appender;
+        let store = self.store;
+        let used = data.len() as u64;
         if store.mode() == JournalMode::Append {
-            let len = open.as_ref().map_or(0, |open| open.segment.len * 2);
+            let len = previous.map_or(0, |previous| previous.segment.len * 2);
             data.resize(len.clamp(PREALLOCATE_MIN, PREALLOCATE_MAX).max(used) as usize, 0);
         }
 
         // A segment's number never exceeds its last record's, so a new run cannot reuse one.
-        let first = checkpointer.segment_id(batch.run.stored);
-        let id = open.as_ref().map_or(first, |open| open.segment.id.plus(1));
+        let first = checkpointer.segment_id(self.batch.run.stored);
+        let id = previous.map_or(first, |previous| previous.segment.id.plus(1));
         let segment = Segment { id, len: data.len() as u64 };
         let data = Bytes::from(data);
-        checkpointer.streams().writing(batch, segment);
+        checkpointer.streams().writing(self.batch, segment);
 
-        let start = self.shared.clock.instant();
-        if !create_segment_once(&calls, store, &id.name(), &data)? {
-            return fail_as_taken(id);
+        let start = shared.clock.instant();
+        if !create_segment_once(&self.calls, store, &id.name(), &data)? {
+            return self.fail_as_taken(id);
         }
-
         if store.mode() != JournalMode::Append {
-            let duration = self.shared.clock.instant().duration_since(start);
-            checkpointer.streams().write_times.record(&self.id, used, duration, start);
+            let duration = shared.clock.instant().duration_since(start);
+            checkpointer.streams().write_times.record(backend_id, used, duration, start);
         }
 
         // The first segment of a run is created twice, to find out whether the store refuses that.
         let is_exclusive = store.mode() == JournalMode::Exclusive
-            && match &open {
-                Some(open) => open.is_exclusive,
-                None => !calls.wait(store.create_segment(&id.name(), data))?,
+            && match previous {
+                Some(previous) => previous.is_exclusive,
+                None => !self.calls.wait(store.create_segment(&id.name(), data))?,
             };
-        if open.is_none() || !is_exclusive {
-            verify()?;
+        if previous.is_none() || !is_exclusive {
+            self.verify_claim()?;
         }
-        Ok(OpenSegment { run: batch.run.after, segment, used, is_exclusive })
+        Ok(OpenSegment { run: self.batch.run.after, segment, used, is_exclusive })
+    }
+
+    /// Fails unless this session still owns the backend.
+    fn verify_claim(&self) -> Result<(), ReplicationError> {
+        let source = Source { backend: &self.batch.target.backend, bridge: &self.calls.bridge };
+        self.appender.checkpointer.verify_claim(&self.appender.id, &source)?;
+        Ok(())
+    }
+
+    /// Fails because the name of the segment `id` is taken. That is normally a new owner's fence,
+    /// which the check of the claim reports.
+    fn fail_as_taken(&self, id: SegmentId) -> Result<OpenSegment, ReplicationError> {
+        self.verify_claim()?;
+        let location = self.batch.target.backend.location();
+        let text = format!("{location} already has the journal segment {}", id.name());
+        Err(BackendError::new(ErrorKind::Invalid, text).into())
     }
 }
 

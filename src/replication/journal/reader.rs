@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::patches::PATCH_FILE;
-use super::record::Record;
+use super::record::{Header, Record};
 use super::segments::{self, Segment};
 use crate::metadata::checkpoint::{DeltaWriter, Manifest, decode_rows};
 use crate::metadata::{Change, Namespace};
@@ -27,17 +27,37 @@ use crate::types::{FileKind, Ino, Name, VolumeId, WriterId};
 const BATCH_SEGMENTS: usize = 32;
 const BATCH_BYTES: u64 = 16 << 20;
 
+/// Identifies a record. Keys are ordered by stream, then by sequence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RecordKey {
+    pub stream: WriterId,
+    pub sequence: u64,
+}
+
+impl RecordKey {
+    /// Returns the keys of the records of `stream` after the one with the sequence `position`.
+    pub fn after(stream: WriterId, position: u64) -> RangeInclusive<Self> {
+        Self { stream, sequence: position.saturating_add(1) }..=Self { stream, sequence: u64::MAX }
+    }
+}
+
+impl From<&Record> for RecordKey {
+    fn from(record: &Record) -> Self {
+        Self { stream: record.header.stream, sequence: record.header.sequence }
+    }
+}
+
 /// The intact records of one or more backends, in a temporary file.
 #[derive(Debug, Default)]
 pub(crate) struct JournalCopy {
     file: Option<File>,
     len: u64,
-    /// Where each record is in the file, by stream and sequence.
-    records: BTreeMap<(WriterId, u64), Range<u64>>,
+    /// The byte range of each record in the file.
+    records: BTreeMap<RecordKey, Range<u64>>,
     /// For each stream, the records that are followed by a damaged one, or 0 for its start.
     torn_after: BTreeMap<WriterId, BTreeSet<u64>>,
     /// The records that were seen after damage in a segment, with what they change.
-    after_damage: BTreeMap<(WriterId, u64), Changed>,
+    after_damage: BTreeMap<RecordKey, Changed>,
     /// Whether the journal of some backend could not be read.
     is_partial: bool,
 }
@@ -45,12 +65,19 @@ pub(crate) struct JournalCopy {
 /// The result of applying the journal records that follow a checkpoint.
 #[derive(Default)]
 pub(crate) struct Tail {
-    /// The checkpoint with the records applied, and its additional delta.
-    pub applied: Option<(Manifest, Bytes)>,
+    /// The result of the replay, or `None` if no record could be applied.
+    pub applied: Option<AppliedRecords>,
     /// Why the replay stopped before the end of the stream.
     pub damage: Option<String>,
     /// The files that later records change, if damage has made those records unusable.
     pub lost: Option<Changed>,
+}
+
+/// A checkpoint to which journal records have been applied.
+pub(crate) struct AppliedRecords {
+    pub manifest: Manifest,
+    /// The manifest's last delta file, which has the rows of the records.
+    pub delta: Bytes,
 }
 
 impl JournalCopy {
@@ -79,8 +106,8 @@ impl JournalCopy {
                 }
 
                 for record in decoded.records_after_damage(store.cipher()) {
-                    let key = (record.header.stream, record.header.sequence);
-                    self.after_damage.insert(key, Changed::by(&record));
+                    self.after_damage
+                        .insert(RecordKey::from(&record), Changed::from_record(&record));
                 }
 
                 if decoded.is_torn {
@@ -102,7 +129,7 @@ impl JournalCopy {
     }
 
     fn insert(&mut self, record: &Record) -> std::io::Result<()> {
-        let key = (record.header.stream, record.header.sequence);
+        let key = RecordKey::from(record);
         if self.records.contains_key(&key) {
             return Ok(());
         }
@@ -135,7 +162,7 @@ impl JournalCopy {
         let mut usable = Vec::new();
         let mut last = None;
         let mut problem = None;
-        for (_, extent) in self.records.range(keys_after(stream, position)) {
+        for (_, extent) in self.records.range(RecordKey::after(stream, position)) {
             let header = self.read(extent)?.header;
             if header.previous != position {
                 problem = Some("is missing or damaged");
@@ -160,10 +187,25 @@ impl JournalCopy {
         });
         tail.lost = self.lost_after(stream, position)?;
 
-        let Some(last) = last else { return Ok(tail) };
+        if let Some(last) = last {
+            tail.applied = Some(self.apply(manifest, &usable, &last)?);
+        }
+        Ok(tail)
+    }
+
+    /// Returns `manifest` with one more delta, built from the records at `extents`. `last` is the
+    /// header of the last of them.
+    fn apply(
+        &self,
+        manifest: &Manifest,
+        extents: &[&Range<u64>],
+        last: &Header,
+    ) -> Result<AppliedRecords> {
+        let stream = manifest.writer.stream();
+        let position = last.sequence;
         let scratch = tempfile::tempdir()?;
         let mut delta = DeltaWriter::create(scratch.path().join("delta.parquet"), position)?;
-        for extent in usable {
+        for extent in extents {
             for row in &decode_rows(&self.read(extent)?.rows)? {
                 delta.push(row)?;
             }
@@ -182,14 +224,13 @@ impl JournalCopy {
         };
         applied.versions.insert(stream.to_string(), position);
         applied.deltas.push(entry(&delta, position)?);
-        tail.applied = Some((applied, std::fs::read(&delta.path)?.into()));
-        Ok(tail)
+        Ok(AppliedRecords { manifest: applied, delta: std::fs::read(&delta.path)?.into() })
     }
 
     /// Returns what the records after `position` change, if damage lies before them. A
     /// mere gap proves no loss, because uploads can complete out of order.
     fn lost_after(&self, stream: WriterId, position: u64) -> Result<Option<Changed>> {
-        let later = keys_after(stream, position);
+        let later = RecordKey::after(stream, position);
         let mut lost: Option<Changed> = None;
         for (_, changed) in self.after_damage.range(later.clone()) {
             lost.get_or_insert_default().add(changed);
@@ -202,7 +243,7 @@ impl JournalCopy {
                     // This one waits for a checkpoint that was still being uploaded.
                     return Ok(None);
                 }
-                lost.get_or_insert_default().add(&Changed::by(&record));
+                lost.get_or_insert_default().add(&Changed::from_record(&record));
             }
         }
 
@@ -218,7 +259,8 @@ impl JournalCopy {
 
         for (stream, positions) in &self.torn_after {
             for position in positions {
-                if let Some((_, extent)) = self.records.range(keys_after(*stream, *position)).next()
+                if let Some((_, extent)) =
+                    self.records.range(RecordKey::after(*stream, *position)).next()
                     && self.read(extent)?.header.previous != *position
                 {
                     return Ok(true);
@@ -235,7 +277,7 @@ impl JournalCopy {
         }
 
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        for ((stream, sequence), extent) in &self.records {
+        for (RecordKey { stream, sequence }, extent) in &self.records {
             if versions.get(&stream.to_string()) >= Some(sequence) {
                 let record = self.read(extent)?;
                 if !record.header.patches.is_empty() {
@@ -250,9 +292,12 @@ impl JournalCopy {
     }
 }
 
-/// Returns the keys of the records of `stream` after the one with the sequence `position`.
-fn keys_after(stream: WriterId, position: u64) -> RangeInclusive<(WriterId, u64)> {
-    (stream, position.saturating_add(1))..=(stream, u64::MAX)
+/// A directory entry that a record adds.
+#[derive(Debug, Clone)]
+struct AddedEntry {
+    parent: Ino,
+    name: Name,
+    kind: FileKind,
 }
 
 /// The files that a set of unusable records changes, so that a recovery can report them.
@@ -261,30 +306,27 @@ pub(crate) struct Changed {
     inodes: BTreeSet<Ino>,
     /// The ids of the patched chains. A patch names only its chain, not its file.
     chains: BTreeSet<u64>,
-    /// The directory entries that the records add: the parent, name and kind of each inode.
-    names: BTreeMap<Ino, (Ino, Name, FileKind)>,
+    /// The directory entries that the records add, by the inode that each one names.
+    names: BTreeMap<Ino, AddedEntry>,
 }
 
 impl Changed {
     /// Collects the files that one record changes. Rows that cannot be decoded are ignored.
-    fn by(record: &Record) -> Self {
-        let ino = |row| match row {
-            Change::Inode(ino, _) | Change::Xattr(ino, ..) => Some(ino),
-            _ => None,
-        };
-        let name = |row: &Change| match row {
-            Change::Dentry(parent, name, Some(entry)) => {
-                Some((entry.ino, (*parent, name.clone(), entry.kind)))
+    fn from_record(record: &Record) -> Self {
+        let chains = record.header.patches.iter().map(|patch| patch.chain).collect();
+        let mut changed = Self { chains, ..Self::default() };
+        for row in decode_rows(&record.rows).unwrap_or_default() {
+            match row {
+                Change::Inode(ino, _) | Change::Xattr(ino, ..) => {
+                    changed.inodes.insert(ino);
+                }
+                Change::Dentry(parent, name, Some(entry)) => {
+                    changed.names.insert(entry.ino, AddedEntry { parent, name, kind: entry.kind });
+                }
+                _ => {}
             }
-            _ => None,
-        };
-
-        let rows = decode_rows(&record.rows).unwrap_or_default();
-        Self {
-            names: rows.iter().filter_map(name).collect(),
-            inodes: rows.into_iter().filter_map(ino).collect(),
-            chains: record.header.patches.iter().map(|patch| patch.chain).collect(),
         }
+        changed
     }
 
     fn add(&mut self, other: &Self) {
@@ -297,7 +339,7 @@ impl Changed {
     /// name of a directory is lost too.
     pub fn created_paths(&self, namespace: &Namespace) -> Result<Vec<Vec<u8>>> {
         let mut paths = Vec::new();
-        for (ino, (parent, name, kind)) in &self.names {
+        for (ino, AddedEntry { parent, name, kind }) in &self.names {
             if *kind == FileKind::Directory || namespace.tree.linked_inode(*ino)?.is_some() {
                 continue;
             }
@@ -305,11 +347,11 @@ impl Changed {
             let mut parts = vec![name.as_bytes()];
             let mut top = *parent;
             // Renames can make these names form a cycle.
-            while let Some((grandparent, name, _)) = self.names.get(&top)
+            while let Some(directory) = self.names.get(&top)
                 && parts.len() <= self.names.len()
             {
-                parts.push(name.as_bytes());
-                top = *grandparent;
+                parts.push(directory.name.as_bytes());
+                top = directory.parent;
             }
 
             let is_known = namespace.tree.linked_inode(top)?.is_some();

@@ -71,7 +71,8 @@ pub(super) fn with_checksum(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
     }
     debug_assert_eq!(prefix.len(), PREFIX_LEN, "the prefix does not match its declared length");
 
-    let mut record = [&prefix, parts[0], parts[1], parts[2]].concat();
+    let [header, rows, data] = parts;
+    let mut record = [&prefix, header, rows, data].concat();
     let checksum = cid::sha256(&record[CHECKED_FROM..]);
     record[MAGIC.len()..CHECKED_FROM].copy_from_slice(&checksum);
     Ok(record.into())
@@ -85,13 +86,15 @@ impl Header {
 
     /// Returns whether all ranges lie within their files, and add up to the length of `data`.
     fn describes(&self, data: &[u8]) -> bool {
-        let mut edits = self.patches.iter().map(|patch| &patch.edit);
-        let is_valid = |edit: &Edit| {
-            edit.ranges.iter().all(|range| range.start <= range.end && range.end <= edit.size)
-        };
-        edits.clone().all(is_valid)
-            && edits.try_fold(data.len() as u64, |left, edit| left.checked_sub(edit.bytes()))
-                == Some(0)
+        let mut remaining = data.len() as u64;
+        for Patch { edit, .. } in &self.patches {
+            if !edit.ranges.iter().all(|range| range.start <= range.end && range.end <= edit.size) {
+                return false;
+            }
+            let Some(rest) = remaining.checked_sub(edit.bytes()) else { return false };
+            remaining = rest;
+        }
+        remaining == 0
     }
 }
 
@@ -126,6 +129,7 @@ impl Prefix {
         Some(Self { format, lengths: std::array::from_fn(|_| fields.get_u32_le() as usize) })
     }
 
+    /// Returns the length of the whole record, including the prefix.
     pub fn record_len(&self) -> usize {
         PREFIX_LEN + self.lengths.iter().sum::<usize>()
     }
@@ -165,6 +169,7 @@ impl Record {
 #[derive(Debug, Default)]
 pub(crate) struct Decoded {
     pub records: Vec<Record>,
+    /// Whether the segment has no intact record, or ends in bytes that are not padding.
     pub is_torn: bool,
     /// The bytes after the last intact record.
     pub rest: Bytes,
@@ -213,15 +218,15 @@ impl Decoded {
         let mut found = Vec::new();
         let mut rest = self.rest.clone();
         while self.is_torn && !rest.is_empty() {
-            let (records, len) = match cipher.and_then(|cipher| cipher.decrypt(&rest)) {
-                Some((plain, len)) => (Self::of(plain.into()).unwrap_or_default().records, len),
-                None => match Record::decode(&rest) {
-                    Ok(Some(record)) => (vec![record.clone()], record.encoded.len()),
-                    Ok(None) | Err(_) => (Vec::new(), 1),
-                },
-            };
-            found.extend(records);
-            rest.advance(len);
+            if let Some((plain, len)) = cipher.and_then(|cipher| cipher.decrypt(&rest)) {
+                found.extend(Self::of(plain.into()).unwrap_or_default().records);
+                rest.advance(len);
+            } else if let Ok(Some(record)) = Record::decode(&rest) {
+                rest.advance(record.encoded.len());
+                found.push(record);
+            } else {
+                rest.advance(1);
+            }
         }
 
         found

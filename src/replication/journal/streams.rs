@@ -24,12 +24,13 @@ use crate::types::{BackendId, WriterId};
 
 /// A backend that falls this far behind ends its run.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
-/// How long a backend gets no records after a failure.
+/// The time for which a backend gets no records after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A segment counts as at least this large, so that the size limit also bounds their number.
 const MIN_SEGMENT_WEIGHT: u64 = 16 << 10;
 /// A paced backend gets its queue at once from this size on.
 const MAX_PACED_BYTES: usize = 4 << 20;
+/// The number of segments per deletion request.
 const DELETE_BATCH: usize = 256;
 
 /// A backend that can take records now.
@@ -66,6 +67,7 @@ pub(super) struct Batch {
 struct ActiveRun {
     backend: Weak<dyn Backend>,
     down: Cancel,
+    /// The run as far as it is durable.
     run: Run,
     /// The run with the records in flight and in `queue`.
     queued: Run,
@@ -94,13 +96,14 @@ impl ActiveRun {
     }
 
     /// Returns how much longer the queue waits, if no caller needs a record after `needed`.
-    fn pause(&self, needed: u64, now: Instant) -> Option<Duration> {
+    fn remaining_pause(&self, needed: u64, now: Instant) -> Option<Duration> {
         let remaining = self.pace.checked_sub(now.duration_since(self.last_write?))?;
         let may_wait = self.queued_bytes() < MAX_PACED_BYTES && needed <= self.run.stored;
         may_wait.then_some(remaining)
     }
 
-    /// A backend that was down or reopened may not be the storage that has the earlier records.
+    /// Returns whether the run can continue at `target`. A backend that was down or reopened may not
+    /// be the storage that has the earlier records.
     fn continues_at(&self, target: &Target) -> bool {
         !self.down.is_cancelled() && self.backend.ptr_eq(&Arc::downgrade(&target.backend))
     }
@@ -122,8 +125,11 @@ impl WrittenSegment {
 #[derive(Default)]
 struct Stream {
     active: Option<ActiveRun>,
+    /// The time of the last failed write.
     failed_at: Option<Instant>,
+    /// Whether a thread is writing this backend's queue.
     has_appender: bool,
+    /// This session's segments that have not been trimmed, oldest first.
     written: Vec<WrittenSegment>,
     /// The total weight of `written`.
     bytes: u64,
@@ -317,7 +323,7 @@ impl Streams {
             };
 
             let now = self.clock.instant();
-            let pause = active.pause(self.needed.load(Ordering::Acquire), now);
+            let pause = active.remaining_pause(self.needed.load(Ordering::Acquire), now);
             if !active.queue.is_empty() && pause.is_none() {
                 active.last_write = Some(now);
                 let target = Target {
@@ -402,7 +408,10 @@ impl Streams {
                 && !found.contains(&(segment.id.number, segment.len))
         });
         if self.end_if(stream, |_| is_lost) {
-            tracing::error!(backend = %id, "journal segments are missing; replicating their files again");
+            tracing::error!(
+                backend = %id,
+                "journal segments are missing; replicating their files again"
+            );
         }
         Ok(listed)
     }
@@ -472,10 +481,10 @@ mod tests {
         let active = paced_run(clock.instant());
 
         clock.advance(Duration::from_secs(4));
-        assert_eq!(active.pause(1, clock.instant()), Some(Duration::from_secs(6)));
-        assert_eq!(active.pause(2, clock.instant()), None);
+        assert_eq!(active.remaining_pause(1, clock.instant()), Some(Duration::from_secs(6)));
+        assert_eq!(active.remaining_pause(2, clock.instant()), None);
 
         clock.advance(Duration::from_secs(7));
-        assert_eq!(active.pause(1, clock.instant()), None);
+        assert_eq!(active.remaining_pause(1, clock.instant()), None);
     }
 }

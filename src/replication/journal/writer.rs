@@ -28,7 +28,7 @@ use crate::replication::shared::Shared;
 use crate::replication::voting::wait::{VoterWait, has_good_copy};
 use crate::runtime::lock_order::{OrderedMutex, Rank};
 use crate::runtime::{Cancel, Worker, failpoint};
-use crate::types::{BackendId, Cid, Ino};
+use crate::types::{BackendId, Cid, Ino, WriterId};
 
 /// Beyond these limits, file data bypasses the journal. They bound the work of a recovery.
 const MAX_BYTES: u64 = 256 << 20;
@@ -65,7 +65,7 @@ impl Ticket {
     }
 }
 
-/// How the wait for a ticket ended.
+/// The result of waiting for a ticket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Receipt {
     /// The quorum has stored the ticket.
@@ -74,6 +74,15 @@ pub(crate) enum Receipt {
     Late,
     /// The journal cannot reach the quorum. Use blocks and a checkpoint instead.
     Refused,
+}
+
+/// The backends that count towards the quorum of a ticket.
+#[derive(Default)]
+struct Holders {
+    /// The backends that have stored the ticket.
+    stored: Vec<Target>,
+    /// The backends to which its records are on their way.
+    expected: Vec<Target>,
 }
 
 /// The patches for the next record.
@@ -279,7 +288,7 @@ impl Journal {
         };
         let record = stores.iter().map(record_at).min()?.unwrap_or(0);
         Some(Watermark {
-            stream: self.checkpointer.segment_id(0).stream,
+            stream: self.stream_id(),
             record: record.max(self.acknowledged.load(Ordering::Acquire)),
             checkpoint: stores.iter().map(|id| self.checkpointer.held_by(id)).min()?,
             stores,
@@ -363,18 +372,18 @@ impl Journal {
         let namespace = &self.shared.namespace;
         // The lock puts the row and its patch into the same record.
         let mut pending = self.pending.lock();
-        let (id, after, index) = match chain {
-            Some(chain) => (chain.id, chain.after, chain.patches),
-            None => (
-                getrandom::u64().map_err(std::io::Error::other)?,
-                namespace.journal.journal_position(),
-                0,
-            ),
+        let id = match &chain {
+            Some(chain) => chain.id,
+            None => getrandom::u64().map_err(std::io::Error::other)?,
         };
+        let after = chain
+            .as_ref()
+            .map_or_else(|| namespace.journal.journal_position(), |chain| chain.after);
+        let index = chain.map_or(0, |chain| chain.patches);
 
         let chain = Chain {
             id,
-            stream: self.checkpointer.segment_id(0).stream,
+            stream: self.stream_id(),
             after,
             patches: index + 1,
             base: inode.content,
@@ -453,7 +462,7 @@ impl Journal {
 
         let stats = namespace.stats();
         let header = Header {
-            stream: self.checkpointer.segment_id(0).stream,
+            stream: self.stream_id(),
             sequence: capture.sequence,
             previous: capture.previous,
             anchor: capture.anchor,
@@ -507,18 +516,9 @@ impl Journal {
             let set_changed = voting.changed();
             self.shared.registry.refuse_if_fenced()?;
 
-            let mut stored = Vec::new();
-            let mut expected = Vec::new();
-            for target in self.targets() {
-                let run = streams.run_at(&target);
-                if ticket.is_stored(run, self.checkpointer.held_by(&target.id)) {
-                    stored.push(target);
-                } else if run.is_some_and(|run| ticket.is_within(&run)) {
-                    expected.push(target);
-                } else if voting.awaited_backends().contains(&target.id) {
-                    return Ok(Receipt::Refused);
-                }
-            }
+            let Some(Holders { stored, mut expected }) = self.holders_of(ticket) else {
+                return Ok(Receipt::Refused);
+            };
 
             let mut requirements = self.requirements(&stored, &expected, quorum);
             if !requirements.iter().copied().all(Requirement::is_attainable) {
@@ -530,8 +530,8 @@ impl Journal {
             // Paced backends write early only in a cluster, or if the quorum needs them.
             if expected.iter().any(|target| !target.pace.is_zero()) {
                 expected.retain(|target| target.pace.is_zero());
-                let unpaced = self.requirements(&stored, &expected, quorum);
-                if workers.is_some() || !unpaced.into_iter().all(Requirement::is_attainable) {
+                let without_paced = self.requirements(&stored, &expected, quorum);
+                if workers.is_some() || !without_paced.into_iter().all(Requirement::is_attainable) {
                     streams.hurry(ticket.record);
                 }
             }
@@ -568,6 +568,28 @@ impl Journal {
         self.acknowledged.fetch_max(ticket.record, Ordering::AcqRel);
         failpoint::reach("journal.record.acknowledged");
         Ok(receipt)
+    }
+
+    /// Returns the backends that have a ticket or will receive it. Returns `None` if a voter that
+    /// writes wait for is not among them, although it takes records.
+    fn holders_of(&self, ticket: Ticket) -> Option<Holders> {
+        let mut holders = Holders::default();
+        for target in self.targets() {
+            let run = self.checkpointer.streams().run_at(&target);
+            if ticket.is_stored(run, self.checkpointer.held_by(&target.id)) {
+                holders.stored.push(target);
+            } else if run.is_some_and(|run| ticket.is_within(&run)) {
+                holders.expected.push(target);
+            } else if self.shared.registry.voting.awaited_backends().contains(&target.id) {
+                return None;
+            }
+        }
+        Some(holders)
+    }
+
+    /// Returns the id of this session's stream.
+    fn stream_id(&self) -> WriterId {
+        self.checkpointer.segment_id(0).stream
     }
 
     /// Returns whether a backend has everything that was acknowledged through the journal: the

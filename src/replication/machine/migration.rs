@@ -16,10 +16,11 @@ use super::planning::planner::{Content, Moment};
 use super::state::Machine;
 use super::time::since;
 use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord, PinState};
+use crate::replication::loss::Tally;
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Contents per metadata page.
-const PAGE: usize = 1024;
+const CONTENTS_PER_PAGE: usize = 1024;
 /// Maximum pages read in one step.
 const MAX_PAGES_PER_STEP: usize = 32;
 /// Delay before rescanning when all remaining contents are waiting for a backend.
@@ -34,6 +35,13 @@ struct Fill<'l> {
     id: &'l BackendId,
     stored: u128,
     capacity: u128,
+}
+
+/// A possible move of one content's replica, and the stage that it has reached.
+struct ContentMove {
+    from: BackendId,
+    to: BackendId,
+    stage: Stage,
 }
 
 /// Returns the excess or deficit of each backend in an unbalanced tier. Fair shares are
@@ -97,7 +105,9 @@ impl Machine {
     /// holds now.
     fn new_job(&self, record: MoveRecord) -> MigrationJob {
         let mut job = MigrationJob::new(record);
-        if let (MoveKind::Replace, Some(from)) = (job.record.kind, &job.record.from) {
+        if job.record.kind == MoveKind::Replace
+            && let Some(from) = &job.record.from
+        {
             let (contents, bytes) =
                 self.namespace.stats().backends.get(from).copied().unwrap_or_default();
             job.last_report = MoveReport { contents, bytes, ..MoveReport::default() };
@@ -105,6 +115,7 @@ impl Machine {
         job
     }
 
+    /// Tells placement the source and the successor of each job that covers the whole volume.
     fn set_pairs(&self, migrations: &BTreeMap<u32, MigrationJob>) {
         let volume_wide = migrations.values().filter(|job| job.record.below.is_none());
         let pairs =
@@ -175,7 +186,7 @@ impl Machine {
             }
         });
         drop(migrations);
-        self.settle_all(&dropped)
+        self.reconcile_all(&dropped)
     }
 
     /// Reports what a job would move, without changing anything.
@@ -188,7 +199,7 @@ impl Machine {
         let moment = self.moment(&locations);
         job.levels = fill_levels(&locations, &self.namespace.stats().backends);
         self.visit_contents(record, &mut None, usize::MAX, &mut |root, content| {
-            self.consider(&mut job, root, content, &moment);
+            self.evaluate_move(&mut job, root, content, &moment);
             true
         })?;
         Ok(job.scan_report)
@@ -212,11 +223,11 @@ impl Machine {
 
             reports.push((number, job.record.clone(), job.last_report.clone()));
             let mut migrations = self.migrations.lock();
-            let Some(known) = migrations.get_mut(&number) else { continue };
+            let Some(stored_job) = migrations.get_mut(&number) else { continue };
             if before != job.record {
                 self.namespace.set_move(number, Some(&job.record))?;
             }
-            *known = job;
+            *stored_job = job;
         }
 
         Ok(reports)
@@ -256,7 +267,7 @@ impl Machine {
         }
 
         for _ in 0..pages {
-            let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
+            let page = self.namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
             if page.is_empty() {
                 *after = None;
                 return Ok(true);
@@ -277,22 +288,29 @@ impl Machine {
         Ok(false)
     }
 
-    /// Returns the source and destination if the content should move now, and updates the report.
-    fn consider(
+    /// Returns the content's move if it should proceed now, and updates the job's scan report.
+    fn evaluate_move(
         &self,
         job: &mut MigrationJob,
         root: &Cid,
         record: &ContentRecord,
         moment: &Moment<'_>,
-    ) -> Option<(BackendId, BackendId)> {
+    ) -> Option<ContentMove> {
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
-        let (route, stage) = match (&job.record.from, &job.record.to) {
-            (Some(from), Some(to)) => ((from.clone(), to.clone()), content.stage(from, to, moment)),
-            _ => balance(&mut job.levels, &content, moment)?,
+        let content_move = if let Some(from) = &job.record.from
+            && let Some(to) = &job.record.to
+        {
+            ContentMove {
+                from: from.clone(),
+                to: to.clone(),
+                stage: content.stage(from, to, moment),
+            }
+        } else {
+            choose_rebalancing_move(&mut job.levels, &content, moment)?
         };
 
-        match stage {
+        match content_move.stage {
             Stage::Done => return None,
             Stage::Stays(reason) => {
                 *job.scan_report.stays.entry(reason).or_default() += 1;
@@ -307,7 +325,7 @@ impl Machine {
 
         job.scan_report.contents += 1;
         job.scan_report.bytes = job.scan_report.bytes.saturating_add(record.size);
-        Some(route)
+        Some(content_move)
     }
 
     /// Advances a migration or a rebalancing: drops the finished contents from the window, and
@@ -317,7 +335,7 @@ impl Machine {
         let locations = self.locations();
         let moment = self.moment(&locations);
         let mut moves = Moves::clone(&locations.moves);
-        let mut changed = self.prune(job, &mut moves, &moment)?;
+        let mut changed = self.prune_window(job, &mut moves, &moment)?;
 
         let now = self.clock.now();
         if !job.running && moves.is_empty() && !is_pausing(job, now) {
@@ -329,53 +347,62 @@ impl Machine {
         }
 
         if job.running && moves.len() < WINDOW / 2 {
-            let mut after = job.after;
-            let mut added = Vec::new();
-            let record = job.record.clone();
-            let is_complete = self.visit_contents(
-                &record,
-                &mut after,
-                MAX_PAGES_PER_STEP,
-                &mut |root, content| {
-                    if moves.of(root).is_some() {
-                        return true;
-                    }
-
-                    let Some((from, to)) = self.consider(job, root, content, &moment) else {
-                        return true;
-                    };
-                    if !moves.add(*root, &from, &to) {
-                        return false;
-                    }
-                    added.push(*root);
-                    true
-                },
-            )?;
-
-            job.after = after;
-            job.added += added.len() as u64;
-            changed.extend(added);
-
-            // A tree walk cannot resume; it restarts from the top.
-            if is_complete || record.below.is_some() {
-                job.running = false;
-                let idle = job.scan_report.waits.is_empty() && is_complete;
-                job.scan_report.finished = job.added == 0 && moves.is_empty() && idle;
-                job.stalled_at = (job.added == 0).then_some(now);
-            }
-            job.last_report = job.scan_report.clone();
+            changed.extend(self.continue_scan(job, &mut moves, &moment, now)?);
         }
 
         if !changed.is_empty() {
             self.backend_table.write().change_moves(|current| *current = moves);
-            self.settle_all(&changed)?;
-            self.queues.lock().request_scan(false);
+            self.reconcile_all(&changed)?;
+            self.queues.lock().request_regular_scan();
         }
         Ok(())
     }
 
+    /// Scans for contents to move until the window is full or the step's pages are read. Returns the
+    /// contents that were added to `moves`.
+    fn continue_scan(
+        &self,
+        job: &mut MigrationJob,
+        moves: &mut Moves,
+        moment: &Moment<'_>,
+        now: Timestamp,
+    ) -> Result<Vec<Cid>, MetadataError> {
+        let record = job.record.clone();
+        let mut after = job.after;
+        let mut added = Vec::new();
+        let mut admit = |root: &Cid, content: &ContentRecord| {
+            if moves.of(root).is_some() {
+                return true;
+            }
+            let Some(ContentMove { from, to, .. }) = self.evaluate_move(job, root, content, moment)
+            else {
+                return true;
+            };
+
+            let fits = moves.add(*root, &from, &to);
+            if fits {
+                added.push(*root);
+            }
+            fits
+        };
+        let is_complete =
+            self.visit_contents(&record, &mut after, MAX_PAGES_PER_STEP, &mut admit)?;
+        job.after = after;
+        job.added += added.len() as u64;
+
+        // A tree walk cannot resume; it restarts from the top.
+        if is_complete || record.below.is_some() {
+            job.running = false;
+            let is_idle = job.scan_report.waits.is_empty() && is_complete;
+            job.scan_report.finished = job.added == 0 && moves.is_empty() && is_idle;
+            job.stalled_at = (job.added == 0).then_some(now);
+        }
+        job.last_report = job.scan_report.clone();
+        Ok(added)
+    }
+
     /// Removes finished and unmovable contents from the window, and returns them.
-    fn prune(
+    fn prune_window(
         &self,
         job: &mut MigrationJob,
         moves: &mut Moves,
@@ -425,7 +452,9 @@ impl Machine {
             }
 
             job.stalled_at = Some(now);
-            (report.contents, report.bytes) = self.count_dependent_on(&from, &locations)?;
+            let dependent = self.count_dependent_on(&from, &locations)?;
+            report.contents = dependent.contents;
+            report.bytes = dependent.bytes;
             report.finished = report.contents == 0;
             if !report.finished {
                 report.waits.insert(TOO_FEW_VERIFIED, report.contents);
@@ -445,42 +474,47 @@ impl Machine {
         &self,
         lost: &BackendId,
         locations: &Locations,
-    ) -> Result<(u64, u64), MetadataError> {
-        let mut contents = 0;
-        let mut bytes = 0;
+    ) -> Result<Tally, MetadataError> {
+        let mut dependent = Tally::default();
         let mut after = None;
         loop {
-            let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok((contents, bytes)) };
+            let page = self.namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
+            let Some((last, _)) = page.last() else { return Ok(dependent) };
             after = Some(*last);
-            for (_, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-                if !record.good_copies().any(|copy| copy.backend == *lost) {
-                    continue;
-                }
 
-                let policy = self.policy_of(record);
-                let mut verified = DomainSet::default();
-                for copy in record.copies.iter().filter(|copy| copy.backend != *lost) {
-                    if let Some((number, Standing::Good)) = locations.standing(copy)
-                        && copy.is_proven()
-                    {
-                        verified.insert(locations.domain(number, policy.distinct));
-                    }
-                }
-
-                let possible = locations.configured(&verified, &policy);
-                if verified.len() < usize::from(policy.target).min(possible)
-                    || record.pin == PinState::BelowMin
-                {
-                    contents += 1;
-                    bytes += record.size;
+            for (_, record) in &page {
+                if record.refs > 0 && self.depends_on(record, lost, locations) {
+                    dependent.contents += 1;
+                    dependent.bytes += record.size;
                 }
             }
 
             if self.is_stopped() {
-                return Ok((contents.max(1), bytes));
+                // An interrupted count must not report that nothing depends on the backend.
+                return Ok(Tally { contents: dependent.contents.max(1), ..dependent });
             }
         }
+    }
+
+    /// Returns whether a content has a replica on `lost`, and too few verified ones elsewhere.
+    fn depends_on(&self, record: &ContentRecord, lost: &BackendId, locations: &Locations) -> bool {
+        if !record.good_copies().any(|copy| copy.backend == *lost) {
+            return false;
+        }
+
+        let policy = self.policy_of(record);
+        let mut verified = DomainSet::default();
+        for copy in record.copies.iter().filter(|copy| copy.backend != *lost) {
+            if let Some((number, Standing::Good)) = locations.standing(copy)
+                && copy.is_proven()
+            {
+                verified.insert(locations.domain(number, policy.distinct));
+            }
+        }
+
+        let possible = locations.configured(&verified, &policy);
+        verified.len() < usize::from(policy.target).min(possible)
+            || record.pin == PinState::BelowMin
     }
 
     /// Returns whether a migration job may move replicas from or to `id`.
@@ -495,11 +529,11 @@ impl Machine {
 }
 
 /// Chooses an overfull source and an underfull destination for a content.
-fn balance(
+fn choose_rebalancing_move(
     levels: &mut [FillLevel],
     content: &Content<'_>,
     moment: &Moment<'_>,
-) -> Option<((BackendId, BackendId), Stage)> {
+) -> Option<ContentMove> {
     let bytes = content.record.size;
     let held = |id: &BackendId| content.record.good_copies().any(|copy| copy.backend == *id);
     let tier = |id: &BackendId| moment.places.get(id)?.settings.tier.clone();
@@ -518,17 +552,18 @@ fn balance(
             continue;
         }
 
-        let route = (source.clone(), destination.clone());
-        match content.stage(source, destination, moment) {
-            stage @ (Stage::Send | Stage::Leave) => {
-                levels[from].excess -= bytes;
-                if stage == Stage::Send {
-                    levels[to].deficit -= bytes;
-                }
-                return Some((route, stage));
-            }
-            Stage::Done | Stage::Stays(_) | Stage::Waits(_) => {}
+        let stage = content.stage(source, destination, moment);
+        match stage {
+            Stage::Send => levels[to].deficit -= bytes,
+            Stage::Leave => {}
+            Stage::Done | Stage::Stays(_) | Stage::Waits(_) => continue,
         }
+        levels[from].excess -= bytes;
+        return Some(ContentMove {
+            from: levels[from].id.clone(),
+            to: levels[to].id.clone(),
+            stage,
+        });
     }
 
     None
@@ -543,7 +578,7 @@ impl super::backend::table::BackendTable {
 
     /// Modifies the set of replicas being migrated.
     pub fn change_moves(&mut self, change: impl FnOnce(&mut Moves)) {
-        self.changed();
+        self.invalidate();
         change(Arc::make_mut(&mut self.moves));
     }
 }

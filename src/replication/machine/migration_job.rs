@@ -36,7 +36,7 @@ pub(super) struct MigrationJob {
     pub(super) last_report: MoveReport,
     /// When a scan last found nothing that it could move.
     pub(super) stalled_at: Option<Timestamp>,
-    /// What a rebalancing scan may still move from or to each backend.
+    /// The bytes that a rebalancing scan may still move from or to each backend.
     pub(super) levels: Vec<FillLevel>,
 }
 

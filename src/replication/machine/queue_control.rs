@@ -1,4 +1,7 @@
-//! User operations on the replication queue: pause, resume, retry and cancel.
+//! User operations on the replication queue: pause, resume, retry, cancel and verify.
+//!
+//! A retry or a cancellation changes the content's durable row first, and the in-memory window
+//! afterwards. A caller that requests a verification can *watch* the content to get its outcomes.
 
 use super::planning::job::{Job, Plan};
 use super::planning::outcome::Outcome;
@@ -30,7 +33,7 @@ impl Machine {
                 queues.empty(&location.id);
             }
         }
-        queues.request_scan(true);
+        queues.request_hurried_scan();
     }
 
     /// Clears the retry delays and cancellations of `roots` and plans them immediately. Contents
@@ -50,7 +53,7 @@ impl Machine {
                     }
                     row.forget_failures();
                 }
-                self.settle(root, record, row, &moment, None);
+                self.reconcile(root, record, row, &moment);
             })?;
         }
 
@@ -133,6 +136,18 @@ impl Machine {
             self.watched.lock().insert(*root, Vec::new());
         }
         is_queued
+    }
+
+    /// Queues a full verification of the replica on `id`, without watching its outcome. Returns false
+    /// in the same cases as [`Machine::ask_for_proofs`].
+    pub(crate) fn assign_verification(
+        &self,
+        id: &BackendId,
+        root: &Cid,
+        record: &ContentRecord,
+    ) -> bool {
+        let watch = false;
+        self.ask_for_proofs(std::slice::from_ref(id), Job::Verify, (root, record), watch)
     }
 
     /// Returns the latest outcome at each location for a watched content.

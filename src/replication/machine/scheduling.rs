@@ -14,6 +14,7 @@ use super::planning::planner::{Content, Moment, Verdict, plan};
 use super::queue::scans::{Scan, Scanned};
 use super::queue::task::Task;
 use super::state::Machine;
+use super::sweep::Sweep;
 use super::time::{apart, plus, since};
 use crate::backends::Scrub;
 use crate::metadata::{
@@ -23,10 +24,10 @@ use crate::types::{BackendId, Cid, Timestamp};
 
 /// Maximum submitted roots planned per scheduler tick.
 const PLAN_BATCH: usize = 512;
-/// How long a cancelled content stays suspended.
+/// The time for which a cancelled content stays suspended.
 pub(super) const CANCEL_DURATION: Duration = Duration::from_hours(24);
 /// Content records per page of a sweep.
-const PAGE: usize = 1024;
+const CONTENTS_PER_PAGE: usize = 1024;
 
 /// The result of a job at one location, to be stored in the queue row.
 pub(crate) struct Attempt<'t> {
@@ -112,6 +113,7 @@ impl Machine {
         plan(&Content { root, record, policy: &policy }, moment)
     }
 
+    /// Plans a batch of submitted roots, and then scans the queue rows if a scan is due.
     pub(super) fn plan_due(&self) -> Result<(), MetadataError> {
         let roots = self.queues.lock().take_incoming(PLAN_BATCH);
         self.plan_all(&roots)?;
@@ -141,25 +143,20 @@ impl Machine {
         }
 
         let locations = self.locations();
-        let mut settled = Vec::new();
+        let mut without_jobs = Vec::new();
         for root in roots {
-            if !self.plan_one(root, &locations, false)? {
-                settled.push(*root);
+            if !self.plan_one(root, &locations)? {
+                without_jobs.push(*root);
             }
         }
-        self.settle_all(&settled)
+        self.reconcile_all(&without_jobs)
     }
 
     /// Plans a content and enqueues its tasks. Returns false if the plan has no jobs.
     ///
-    /// Backends in retry backoff are skipped unless `hurry` is set. A content requested through
-    /// `ask_for` ignores the backoff and has its aged replicas audited.
-    fn plan_one(
-        &self,
-        root: &Cid,
-        locations: &Locations,
-        hurry: bool,
-    ) -> Result<bool, MetadataError> {
+    /// Backends in retry backoff are skipped. A content requested through `ask_for` ignores the
+    /// backoff and has its aged replicas audited.
+    fn plan_one(&self, root: &Cid, locations: &Locations) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(true) };
         if record.refs == 0 {
             return Ok(true);
@@ -172,10 +169,12 @@ impl Machine {
 
         let moment = self.moment(locations);
         let plan = self.plan(root, &record, &moment).plan;
+        let hurry = false;
         Ok(self.enqueue_planned(root, &record, row.as_ref(), plan, &moment, hurry))
     }
 
-    /// Like `plan_one`, for a content already planned from these rows.
+    /// Like `plan_one`, for a content already planned from these rows. With `hurry`, it ignores the
+    /// retry backoff.
     fn enqueue_planned(
         &self,
         root: &Cid,
@@ -193,7 +192,7 @@ impl Machine {
         if !hurry
             && !is_requested
             && let Some(row) = row
-            && let Some(retry_at) = self.withhold(&mut jobs, row, moment.now)
+            && let Some(retry_at) = self.remove_backed_off(&mut jobs, row, moment.now)
         {
             self.queues.lock().due_at(retry_at);
         }
@@ -215,7 +214,7 @@ impl Machine {
     }
 
     /// Removes the jobs whose backend is in retry backoff, and returns the earliest retry time.
-    fn withhold(
+    fn remove_backed_off(
         &self,
         jobs: &mut Vec<(BackendId, Job)>,
         row: &QueueRecord,
@@ -312,6 +311,7 @@ impl Machine {
         }
     }
 
+    /// Queues the jobs, except those on a paused backend and the writes that this session may not do.
     fn assign(
         &self,
         root: &Cid,
@@ -346,7 +346,7 @@ impl Machine {
             let Some((last, _)) = page.last() else { return Ok(scanned) };
             after = Some(last.clone());
 
-            let mut settled = Vec::new();
+            let mut without_jobs = Vec::new();
             let before = scanned;
             for (_, root) in &page {
                 if self.is_stopped() {
@@ -369,27 +369,20 @@ impl Machine {
                 }
 
                 let Some(record) = self.namespace.content(root)? else { continue };
-                let verdict = self.plan(root, &record, &moment);
-                match &verdict.plan {
-                    Plan::Satisfied => settled.push(*root),
-                    Plan::Stuck(reason) if row.last_error != *reason => settled.push(*root),
+                let plan = self.plan(root, &record, &moment).plan;
+                match &plan {
+                    Plan::Satisfied => without_jobs.push(*root),
+                    Plan::Stuck(reason) if row.last_error != *reason => without_jobs.push(*root),
                     Plan::Stuck(_) => {}
                     Plan::Act(_) => {
-                        self.enqueue_planned(
-                            root,
-                            &record,
-                            Some(&row),
-                            verdict.plan,
-                            &moment,
-                            hurry,
-                        );
+                        self.enqueue_planned(root, &record, Some(&row), plan, &moment, hurry);
                         // A row whose queues were full does not use up the scan's budget.
                         scanned.enqueued += usize::from(self.queues.lock().is_busy(root));
                     }
                 }
             }
 
-            self.settle_all(&settled)?;
+            self.reconcile_all(&without_jobs)?;
             if !whole && scanned.examined > before.examined && scanned.enqueued == before.enqueued {
                 scanned.incomplete = true;
                 scanned.stopped_early = true;
@@ -407,33 +400,18 @@ impl Machine {
         let now = self.clock.now();
         let after = {
             let mut sweep = self.sweep.lock();
-            if !sweep.running {
-                let is_overdue = sweep.ended.is_none_or(|ended| {
-                    ended > now || since(ended, now) >= self.options().check_interval
-                });
-                if !sweep.wanted && !is_overdue {
-                    return Ok(false);
-                }
-                sweep.wanted = false;
-                sweep.running = true;
-                sweep.after = None;
+            if !sweep.running && !self.begin_sweep_if_due(&mut sweep, now) {
+                return Ok(false);
             }
-
             sweep.after
         };
 
-        let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
+        let page = self.namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
         let locations = self.locations();
         let moment = self.moment(&locations);
         let mut changed = Vec::new();
         let mut has_due_work = false;
-        let mut newest: HashMap<&BackendId, Timestamp> = HashMap::new();
         for (root, record) in &page {
-            for copy in &record.copies {
-                let time = newest.entry(&copy.backend).or_insert(copy.at);
-                *time = copy.at.max(*time);
-            }
-
             if record.refs == 0 {
                 continue;
             }
@@ -451,27 +429,22 @@ impl Machine {
 
             // Skip writes that change nothing. While a backend is unreachable, this applies to
             // every content stored on it.
-            if self.would_settle_differently(root, record, verdict, &moment)? {
+            if self.would_change(root, record, verdict, &moment)? {
                 changed.push(*root);
             }
         }
 
-        {
-            let mut backend_table = self.backend_table.write();
-            for (id, time) in newest {
-                backend_table.proven(id, time);
-            }
-        }
-        self.settle_all(&changed)?;
+        self.note_newest_verifications(&page);
+        self.reconcile_all(&changed)?;
 
         // The scan handles both existing and newly written rows.
         has_due_work |= !changed.is_empty();
         if has_due_work {
-            self.queues.lock().request_scan(false);
+            self.queues.lock().request_regular_scan();
         }
 
         let mut sweep = self.sweep.lock();
-        let is_full_page = page.len() == PAGE;
+        let is_full_page = page.len() == CONTENTS_PER_PAGE;
         sweep.after = if is_full_page { page.last().map(|(root, _)| *root) } else { None };
         if sweep.after.is_none() {
             sweep.running = false;
@@ -480,8 +453,37 @@ impl Machine {
         Ok(sweep.running || has_due_work)
     }
 
-    /// Returns whether settling a content by `verdict` would change its record or its queue row.
-    fn would_settle_differently(
+    /// Starts a sweep if one was requested or its interval has passed. Returns whether it did.
+    fn begin_sweep_if_due(&self, sweep: &mut Sweep, now: Timestamp) -> bool {
+        let is_overdue = sweep
+            .ended
+            .is_none_or(|ended| ended > now || since(ended, now) >= self.options().check_interval);
+        if !sweep.wanted && !is_overdue {
+            return false;
+        }
+
+        sweep.wanted = false;
+        sweep.running = true;
+        sweep.after = None;
+        true
+    }
+
+    /// Tells the backend table the time of each backend's newest replica record in `page`.
+    fn note_newest_verifications(&self, page: &[(Cid, ContentRecord)]) {
+        let mut newest: HashMap<&BackendId, Timestamp> = HashMap::new();
+        for copy in page.iter().flat_map(|(_, record)| &record.copies) {
+            let time = newest.entry(&copy.backend).or_insert(copy.at);
+            *time = copy.at.max(*time);
+        }
+
+        let mut backend_table = self.backend_table.write();
+        for (id, time) in newest {
+            backend_table.proven(id, time);
+        }
+    }
+
+    /// Returns whether applying `verdict` to a content would change its record or its queue row.
+    fn would_change(
         &self,
         root: &Cid,
         record: &ContentRecord,
@@ -491,7 +493,7 @@ impl Machine {
         let row = self.namespace.queue_row(root)?;
         let mut record_after = record.clone();
         let mut row_after = row.clone();
-        self.settle_by(verdict, root, &mut record_after, &mut row_after, moment, None);
+        self.apply_verdict(verdict, root, &mut record_after, &mut row_after, moment, None);
         Ok(record_after != *record || row_after != row)
     }
 
@@ -531,16 +533,12 @@ impl Machine {
             self.namespace.update_contents(&roots, &mut |root, record, row| {
                 let Some(outcome) = by_root.get(root) else { return };
                 let policy = self.policy_of(record);
-                let is_at_location = |copy: &&CopyRecord| copy.backend == *id;
-                let before = record.copies.iter().find(is_at_location).map(|copy| copy.state);
+                let copy = record.copies.iter().find(|copy| copy.backend == *id);
+                let before = copy.map(|copy| copy.state);
 
                 // A recent full verification is stronger evidence than an audit.
                 let is_superseded = **outcome == Outcome::Audited
-                    && record
-                        .copies
-                        .iter()
-                        .find(is_at_location)
-                        .is_some_and(|copy| is_recently_verified(copy, max_age, &moment));
+                    && copy.is_some_and(|copy| is_recently_verified(copy, max_age, &moment));
                 if is_superseded {
                     superseded_audits.insert(*root);
                 } else {
@@ -554,7 +552,8 @@ impl Machine {
                 }
 
                 let attempt = Attempt::new(id, outcome, before, refused);
-                self.settle(root, record, row, &moment, Some(attempt));
+                let verdict = self.plan(root, record, &moment);
+                self.apply_verdict(verdict, root, record, row, &moment, Some(attempt));
                 on_change(root, before, record);
 
                 let delayed_until =
@@ -621,22 +620,21 @@ impl Machine {
         }
     }
 
-    /// Updates a record's limits, pin state and queue row from its policies, its replicas and the
-    /// latest attempt. A failure starts a backoff for that backend; the whole row is delayed only
-    /// if no other backend has work.
-    pub(crate) fn settle(
+    /// Updates a record's limits, pin state and queue row from its policies and its replicas.
+    pub(crate) fn reconcile(
         &self,
         root: &Cid,
         record: &mut ContentRecord,
         row: &mut Option<QueueRecord>,
         moment: &Moment<'_>,
-        attempt: Option<Attempt<'_>>,
     ) {
         let verdict = self.plan(root, record, moment);
-        self.settle_by(verdict, root, record, row, moment, attempt);
+        self.apply_verdict(verdict, root, record, row, moment, None);
     }
 
-    fn settle_by(
+    /// Writes a verdict and the latest attempt into a content's record and queue row. A failure starts
+    /// a backoff for that backend; the whole row is delayed only if no other backend has work.
+    fn apply_verdict(
         &self,
         verdict: Verdict,
         root: &Cid,
@@ -687,7 +685,7 @@ impl Machine {
         }
 
         // The row is due at once, unless each of its jobs is in backoff.
-        let earliest_retry = self.withhold(&mut jobs, row, now);
+        let earliest_retry = self.remove_backed_off(&mut jobs, row, now);
         row.not_before = match earliest_retry {
             Some(time) if jobs.is_empty() => time,
             _ => Timestamp::default(),
@@ -731,7 +729,7 @@ impl Machine {
 
     /// Stores the reason in the queue rows of stuck contents, and deletes the rows of satisfied
     /// ones.
-    pub(crate) fn settle_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
+    pub(crate) fn reconcile_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
         if roots.is_empty() {
             return Ok(());
         }
@@ -739,7 +737,7 @@ impl Machine {
         let moment = self.moment(&locations);
         let _recording = self.recording.lock();
         self.namespace.update_contents(roots, &mut |root, record, row| {
-            self.settle(root, record, row, &moment, None);
+            self.reconcile(root, record, row, &moment);
         })
     }
 }

@@ -1,5 +1,8 @@
-//! The state machine: its state, its options and one scheduler tick. The sibling modules add the
-//! operations on the queue, on verification and on migrations.
+//! The replication state machine: its state, its options and one scheduler tick.
+//!
+//! The executor drives the [`Machine`]. It calls [`Machine::turn`] to plan the work that is due,
+//! takes tasks with [`Machine::take`], and reports their outcomes with [`Machine::record`]. The
+//! sibling modules add the operations on the queue, on verification and on migrations.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -25,6 +28,9 @@ use crate::types::{BackendId, Cid};
 
 /// Maximum pending `ask_for` requests. A caller that waits for a content repeats its request.
 const MAX_REQUESTED: usize = 16_384;
+
+/// Limit on the exponent of the retry backoff, which keeps its factor from overflowing.
+const MAX_BACKOFF_DOUBLINGS: u32 = 16;
 
 /// Intervals and limits of the replication core and its executor.
 #[derive(Debug, Clone)]
@@ -91,7 +97,7 @@ struct TableCounters {
 }
 
 impl TableCounters {
-    fn of(table: &BackendTable) -> Self {
+    fn read(table: &BackendTable) -> Self {
         Self { epoch: table.epoch(), losses: table.losses() }
     }
 }
@@ -107,9 +113,11 @@ pub struct Machine {
     pub(super) sweep: Mutex<Sweep>,
     pub(super) verifications: Mutex<VerificationQueue>,
     pub(super) migrations: Mutex<ActiveMigrations>,
+    /// The reports of the most recently finished migration jobs.
     pub(super) ended: Mutex<FinishedMigrations>,
     /// Prevents a migration job from starting or ending during a step.
     pub(super) stepping: Mutex<()>,
+    /// The seeded source of backoff jitter and samples.
     pub(super) random: Mutex<fastrand::Rng>,
     /// Contents written by a file since they were last planned.
     pub(super) requested: Mutex<HashSet<Cid>>,
@@ -141,11 +149,11 @@ impl Machine {
             let mut backend_table = backend_table.write();
             backend_table.set_ceiling(options.cost_ceiling);
             backend_table.set_held(&namespace.holdings.stored_per_backend());
-            TableCounters::of(&backend_table)
+            TableCounters::read(&backend_table)
         };
 
         let mut queues = BackendQueues::default();
-        queues.request_scan(true);
+        queues.request_hurried_scan();
         Self {
             namespace,
             backend_table,
@@ -200,7 +208,7 @@ impl Machine {
 
         *self.options.write() = Arc::new(options);
         self.request_sweep();
-        self.queues.lock().request_scan(false);
+        self.queues.lock().request_regular_scan();
     }
 
     /// Marks the backends that have been unreachable for at least `grace` as presumed lost. Lets a
@@ -261,12 +269,11 @@ impl Machine {
     pub fn turn(&self) -> Result<Tick, MetadataError> {
         let now = self.clock.now();
         let held = self.namespace.holdings.stored_per_backend();
-        let (given_up, counters) = {
-            let mut backend_table = self.backend_table.write();
-            backend_table.set_held(&held);
-            let given_up = backend_table.tick(now);
-            (given_up, TableCounters::of(&backend_table))
-        };
+        let mut backend_table = self.backend_table.write();
+        backend_table.set_held(&held);
+        let given_up = backend_table.tick(now);
+        let counters = TableCounters::read(&backend_table);
+        drop(backend_table);
 
         self.save_backends()?;
         let locations = self.locations();
@@ -277,13 +284,13 @@ impl Machine {
         let previous = std::mem::replace(&mut *self.last_counters.lock(), counters);
         if previous.epoch != counters.epoch {
             tick.back = true;
-            self.queues.lock().request_scan(true);
+            self.queues.lock().request_hurried_scan();
         }
         if previous != counters {
             self.request_sweep();
         }
         if self.namespace.catalog.take_requeued() {
-            self.queues.lock().request_scan(false);
+            self.queues.lock().request_regular_scan();
         }
 
         let planned = self.plan_due();
@@ -322,7 +329,8 @@ impl Machine {
     /// Returns the retry delay: capped exponential backoff with jitter.
     pub(super) fn backoff(&self, attempts: u32) -> Duration {
         let (first, longest) = self.options().backoff;
-        let bound = first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(longest);
+        let doublings = attempts.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS);
+        let bound = first.saturating_mul(1 << doublings).min(longest);
         bound.mul_f64(0.5 + self.random.lock().f64() / 2.0)
     }
 }

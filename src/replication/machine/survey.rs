@@ -1,4 +1,7 @@
 //! Surveys and heals contents at an administrator's request.
+//!
+//! A survey plans each content without changing anything, and groups the blocked ones by their
+//! reason. Healing also makes the unhealthy contents due at once; the scheduler then does the work.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +14,7 @@ use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState, VerifyM
 use crate::types::{BackendId, Cid};
 
 /// Contents per metadata page.
-const PAGE: usize = 1024;
+const CONTENTS_PER_PAGE: usize = 1024;
 /// Maximum distinct reasons reported. Further reasons share one extra entry.
 const MAX_REASONS: usize = 16;
 /// Maximum example CIDs per reason.
@@ -104,11 +107,11 @@ impl Machine {
     /// # Errors
     /// Fails if the metadata cannot be read.
     pub fn survey(&self, roots: &[Cid], counts: &mut SurveyCounts) -> Result<(), MetadataError> {
-        self.survey_at(roots, &self.moment(&self.locations()), counts).map(drop)
+        self.find_unhealthy(roots, &self.moment(&self.locations()), counts).map(drop)
     }
 
     /// Like [`Machine::survey`]. Returns the contents that need work, or whose stored state is outdated.
-    fn survey_at(
+    fn find_unhealthy(
         &self,
         roots: &[Cid],
         moment: &Moment<'_>,
@@ -138,7 +141,7 @@ impl Machine {
     pub fn heal(&self, roots: &[Cid], counts: &mut SurveyCounts) -> Result<(), MetadataError> {
         let locations = self.locations();
         let moment = self.moment(&locations);
-        let unhealthy = self.survey_at(roots, &moment, counts)?;
+        let unhealthy = self.find_unhealthy(roots, &moment, counts)?;
         if unhealthy.is_empty() {
             return Ok(());
         }
@@ -148,9 +151,9 @@ impl Machine {
             if let Some(row) = row {
                 row.forget_failures();
             }
-            self.settle(root, record, row, &moment, None);
+            self.reconcile(root, record, row, &moment);
         })?;
-        self.queues.lock().request_scan(false);
+        self.queues.lock().request_regular_scan();
         Ok(())
     }
 
@@ -163,7 +166,7 @@ impl Machine {
         let mut counts = VerificationCounts::default();
         let mut after = None;
         loop {
-            let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
+            let page = self.namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(counts) };
             after = Some(*last);
             for (_, record) in page.iter().filter(|(_, record)| record.refs > 0) {

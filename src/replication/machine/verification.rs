@@ -7,13 +7,13 @@
 
 use std::time::Duration;
 
-use super::planning::locations::{Locations, Standing};
+use super::planning::locations::{Candidate, Locations, Standing};
 use super::planning::planner::Moment;
 use super::queue::verifications::MAX_QUEUED;
 use super::state::Machine;
 use super::time::{apart, plus, since};
 use crate::backends::Scrub;
-use crate::metadata::{ContentRecord, CopyState, MetadataError, VerifyMethod};
+use crate::metadata::{ContentRecord, CopyRecord, CopyState, MetadataError, VerifyMethod};
 use crate::types::{BackendId, Cid, Timestamp, cid};
 
 /// Contents per page of the search for replicas that did not fit in the queue.
@@ -27,6 +27,16 @@ const FIRST_SAMPLE_DELAY: Duration = Duration::from_hours(1);
 const SAMPLE_PAGE: usize = 256;
 const SAMPLE_PAGES: usize = 16;
 
+/// Returns whether a replica lacks the kind of check with which its location is scrubbed.
+fn is_unverified(copy: &CopyRecord, location: &Candidate) -> bool {
+    let is_claimed = copy.state == CopyState::Claimed;
+    let is_audited = copy.method == VerifyMethod::Audit;
+    match location.settings.scrub {
+        Scrub::Full => is_claimed || is_audited,
+        Scrub::Audit => is_claimed && !is_audited,
+    }
+}
+
 /// Returns the locations whose replica of the content is due for verification.
 pub(crate) fn due<'r>(
     record: &'r ContentRecord,
@@ -36,22 +46,12 @@ pub(crate) fn due<'r>(
     record.copies.iter().filter_map(move |copy| {
         let (number, standing) = moment.places.standing(copy)?;
         let location = &moment.places.all[number];
-        let due = match standing {
+        let is_due = match standing {
             Standing::Stale => true,
-            Standing::Good => {
-                let unverified = match location.settings.scrub {
-                    Scrub::Full => {
-                        copy.state == CopyState::Claimed || copy.method == VerifyMethod::Audit
-                    }
-                    Scrub::Audit => {
-                        copy.state == CopyState::Claimed && copy.method != VerifyMethod::Audit
-                    }
-                };
-                unverified || apart(copy.at, moment.now) >= period
-            }
+            Standing::Good => is_unverified(copy, location) || apart(copy.at, moment.now) >= period,
             Standing::Uncounted | Standing::Bad | Standing::Released => false,
         };
-        (location.readable && due).then_some(&copy.backend)
+        (location.readable && is_due).then_some(&copy.backend)
     })
 }
 
@@ -111,6 +111,7 @@ impl Machine {
         self.verifications.lock().due.len()
     }
 
+    /// Queues the replicas of a content that are due for verification.
     pub(super) fn queue_verifications(
         &self,
         root: &Cid,

@@ -36,6 +36,7 @@ const MAX_POLL: Duration = Duration::from_mins(3);
 const ACTIVE_POLL: Duration = Duration::from_secs(20);
 /// Added to the poll intervals when waiting for the response to a ping.
 const PING_SLACK: Duration = Duration::from_secs(3);
+/// The interval between listings while waiting for that response.
 const PING_POLL: Duration = Duration::from_millis(500);
 
 /// Returns the value of a claim that has no record: the CID of a block that is never stored.
@@ -72,7 +73,7 @@ struct HeldClaim {
     is_released: bool,
 }
 
-/// What the owner record tells other sessions about a claim.
+/// The status of a claim, which its owner record publishes to other sessions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClaimStatus {
     /// The owner is using the backend.
@@ -87,10 +88,13 @@ pub(crate) struct Ownership {
     session: String,
     /// If `None`, the session publishes no record, and others never wait for it.
     description: Option<Description>,
+    /// The longest interval between two checks of a claim.
     poll: Duration,
+    /// Whether backends are acquired even from a running owner.
     take_over: bool,
     /// The epoch of an elected leader, which it uses for every claim.
     elected: Option<u64>,
+    /// Shows other sessions on this host that this one is running.
     beacon: Mutex<Option<Beacon>>,
     held: Mutex<HashMap<BackendId, HeldClaim>>,
     /// Orders the writes of each backend's record, so that older settings never replace newer ones.
@@ -162,7 +166,7 @@ impl Ownership {
 
     /// Returns whether this session owns backend `id`, according to its listed `claims`.
     pub fn state<'c>(&self, id: &BackendId, claims: &'c Claims) -> ClaimState<'c> {
-        let Some(epoch) = self.held.lock().get(id).map(|held| held.epoch) else {
+        let Some(epoch) = self.held_epoch(id) else {
             return ClaimState::Missing;
         };
         match claims.highest() {
@@ -195,6 +199,13 @@ impl Ownership {
         self.require_held(id, source, self.claims(id, source)?)
     }
 
+    /// Returns the epoch of this session's claim on a backend, if it has written one.
+    fn held_epoch(&self, id: &BackendId) -> Option<u64> {
+        self.held.lock().get(id).map(|held| held.epoch)
+    }
+
+    /// Returns `claims` if this session has the highest one. Fails with `Fenced` if it has lost the
+    /// backend.
     fn require_held(&self, id: &BackendId, source: &Source<'_>, claims: Claims) -> Result<Claims> {
         let location = source.backend.location();
         match self.state(id, &claims) {
@@ -239,8 +250,8 @@ impl Ownership {
     /// is transient.
     pub fn claim(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<Claims> {
         // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
-        let renewed = self.held.lock().get(id).map(|held| held.epoch);
-        let next = || listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
+        let renewed = self.held_epoch(id);
+
         if let Some(epoch) = self.elected
             && let Some(claim) = listed.highest()
             && claim.epoch >= epoch
@@ -250,12 +261,9 @@ impl Ownership {
             return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
         }
 
-        self.publish(
-            id,
-            source,
-            renewed.or(self.elected).unwrap_or_else(next),
-            ClaimStatus::Active,
-        )?;
+        let next_epoch = listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
+        let epoch = renewed.or(self.elected).unwrap_or(next_epoch);
+        self.publish(id, source, epoch, ClaimStatus::Active)?;
         for claim in &listed.all {
             self.supersede(claim);
         }
@@ -310,7 +318,7 @@ impl Ownership {
             return Ok(());
         }
 
-        let Some(epoch) = self.held.lock().get(id).map(|held| held.epoch) else { return Ok(()) };
+        let Some(epoch) = self.held_epoch(id) else { return Ok(()) };
         self.publish(id, source, epoch, ClaimStatus::Released)
     }
 
@@ -362,10 +370,8 @@ impl Ownership {
 
         let name = claim_name(&self.volume, epoch, &self.session);
         source.call(source.backend.put_name(&name, &value))?;
-        self.held.lock().insert(
-            id.clone(),
-            HeldClaim { epoch, record: value, settings, is_released: released },
-        );
+        let claim = HeldClaim { epoch, record: value, settings, is_released: released };
+        self.held.lock().insert(id.clone(), claim);
         Ok(())
     }
 

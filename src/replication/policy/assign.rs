@@ -59,7 +59,7 @@ impl Replicator {
                 merge_policies(&mut record.policies, numbers);
             }
             shared.policies.keep_strictest(&mut record.policies);
-            shared.machine.settle(root, record, row, &moment, None);
+            shared.machine.reconcile(root, record, row, &moment);
         })?;
 
         shared.submit(&roots);

@@ -8,6 +8,7 @@
 //! affects all contents at once, without a tree walk. This module performs no I/O: the caller that
 //! requests a new number persists it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -68,6 +69,19 @@ struct Entry {
     policy: Arc<Policy>,
 }
 
+/// The result of applying one rule.
+struct AppliedRule {
+    policy: Policy,
+    /// The reason why the rule was partly or wholly ignored.
+    problem: Option<String>,
+}
+
+/// A policy and the number of its expression.
+struct NumberedPolicy {
+    number: u32,
+    policy: Arc<Policy>,
+}
+
 /// The state of a [`PolicyBook`], behind its lock.
 #[derive(Default)]
 struct Inner {
@@ -93,6 +107,7 @@ pub struct PolicyBook {
     inner: RwLock<Inner>,
     /// Serializes the allocation of numbers.
     adding: Mutex<()>,
+    /// The rules whose problem has been logged.
     logged: Mutex<BTreeSet<String>>,
 }
 
@@ -123,7 +138,7 @@ pub fn check_name(name: &str) -> Result<(), InvalidPolicy> {
 /// is not a valid policy.
 pub fn check_definition(base: &Policy, name: &str, text: &str) -> Result<Policy, InvalidPolicy> {
     check_name(name)?;
-    if let (Some(other), _) = split_rule(text) {
+    if let Some(other) = definition_name(text) {
         let reason =
             format!("`{other}` is not key=value; a definition cannot refer to another policy");
         return Err(InvalidPolicy { text: printable(text), reason });
@@ -135,6 +150,12 @@ pub fn check_definition(base: &Policy, name: &str, text: &str) -> Result<Policy,
 fn normalize_rule(rule: &str) -> String {
     let parts = rule.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts.collect::<Vec<_>>().join(",")
+}
+
+/// Returns the name of the definition that a rule starts with, if any.
+fn definition_name(rule: &str) -> Option<&str> {
+    let (name, _) = split_rule(rule);
+    name
 }
 
 /// Joins the mount's rule and the rules from the root down into one expression.
@@ -154,7 +175,7 @@ pub fn expression(mount: &str, rules: &[String]) -> String {
 
     let length = |sequence: &[String]| sequence.iter().map(|rule| rule.len() + 1).sum::<usize>();
     if length(&sequence) > MAX_EXPRESSION_BYTES
-        && let Some(reset) = sequence.iter().rposition(|rule| split_rule(rule).0.is_some())
+        && let Some(reset) = sequence.iter().rposition(|rule| definition_name(rule).is_some())
     {
         // A named policy overrides all earlier rules, except the mount's.
         let first = usize::from(sequence[0].starts_with('@')).min(reset);
@@ -171,6 +192,7 @@ pub fn expression(mount: &str, rules: &[String]) -> String {
     sequence.join(";")
 }
 
+/// Merges two rules into one. Where both set a key, `second` wins.
 fn join_rules(first: &str, second: &str) -> String {
     let key = |part: &str| part.split_once('=').map(|(key, _)| key.to_owned());
     let later: BTreeSet<String> = second.split(',').filter_map(key).collect();
@@ -181,35 +203,35 @@ fn join_rules(first: &str, second: &str) -> String {
 impl Inner {
     /// Applies a rule to the inherited policy. If the rule has a problem, applies its valid portion
     /// and returns a description of the problem.
-    fn apply_rule(
-        &self,
-        base: &Policy,
-        inherited: &Policy,
-        rule: &str,
-    ) -> (Policy, Option<String>) {
+    fn apply_rule(&self, base: &Policy, inherited: &Policy, rule: &str) -> AppliedRule {
         let (name, parts) = split_rule(rule);
-        let (start, problem) = match name.map(|name| (name, self.definitions.get(name))) {
-            None => (inherited.clone(), None),
-            Some((name, None)) => {
-                let text = format!("policy `{name}` is not defined; the inherited policy applies");
-                (inherited.clone(), Some(text))
-            }
-            Some((_, Some(definition))) => match base.overridden_by(&definition.text) {
-                Ok(policy) => (policy, None),
-                Err(error) => (inherited.clone(), Some(error.to_string())),
-            },
+        let start = match name {
+            Some(name) => self.apply_definition(base, inherited, name),
+            None => AppliedRule { policy: inherited.clone(), problem: None },
         };
 
-        match start.overridden_by(parts) {
-            Ok(policy) => (policy, problem),
+        match start.policy.overridden_by(parts) {
+            Ok(policy) => AppliedRule { policy, ..start },
             Err(error) => {
-                let problem = match problem {
+                let problem = match start.problem {
                     Some(first) => format!("{first}; ignored: {error}"),
                     None => format!("ignored: {error}"),
                 };
-                (start, Some(problem))
+                AppliedRule { policy: start.policy, problem: Some(problem) }
             }
         }
+    }
+
+    /// Applies the definition `name` to `base`. If that fails, the inherited policy stays in effect.
+    fn apply_definition(&self, base: &Policy, inherited: &Policy, name: &str) -> AppliedRule {
+        let problem = match self.definitions.get(name) {
+            None => format!("policy `{name}` is not defined; the inherited policy applies"),
+            Some(definition) => match base.overridden_by(&definition.text) {
+                Ok(policy) => return AppliedRule { policy, problem: None },
+                Err(error) => error.to_string(),
+            },
+        };
+        AppliedRule { policy: inherited.clone(), problem: Some(problem) }
     }
 
     fn resolve(&self, expression: &str) -> Policy {
@@ -219,10 +241,10 @@ impl Inner {
             base = base.overridden_by(mount).unwrap_or(base);
             rules.next();
         }
-        rules.fold(base.clone(), |policy, rule| self.apply_rule(&base, &policy, rule).0)
+        rules.fold(base.clone(), |policy, rule| self.apply_rule(&base, &policy, rule).policy)
     }
 
-    fn of_number(&self, number: u32) -> Option<Arc<Policy>> {
+    fn policy_numbered(&self, number: u32) -> Option<Arc<Policy>> {
         match number {
             0 => Some(Arc::clone(&self.base)),
             _ => self.entries.get(&number).map(|entry| Arc::clone(&entry.policy)),
@@ -230,21 +252,29 @@ impl Inner {
     }
 
     /// Returns the policies of `numbers`, strictest first.
-    fn by_strictness(&self, numbers: &[u32]) -> Vec<(u32, Arc<Policy>)> {
-        let mut policies: Vec<_> =
-            numbers.iter().filter_map(|number| Some((*number, self.of_number(*number)?))).collect();
-        policies.sort_by_key(|(number, policy)| {
-            (std::cmp::Reverse((policy.min, policy.target)), *number)
+    fn by_strictness(&self, numbers: &[u32]) -> Vec<NumberedPolicy> {
+        let mut policies: Vec<_> = numbers
+            .iter()
+            .filter_map(|&number| {
+                Some(NumberedPolicy { number, policy: self.policy_numbered(number)? })
+            })
+            .collect();
+        policies.sort_by_key(|NumberedPolicy { number, policy }| {
+            (Reverse(policy.min), Reverse(policy.target), *number)
         });
-        policies.dedup_by_key(|(number, _)| *number);
+        policies.dedup_by_key(|entry| entry.number);
         policies
     }
 
+    /// Merges the policies of `numbers`, as [`PolicyBook::of`] describes.
     fn merge(&self, numbers: &[u32]) -> Arc<Policy> {
         let policies = self.by_strictness(numbers);
-        let Some((_, strictest)) = policies.first() else { return Arc::clone(&self.base) };
-        let mut merged = (**strictest).clone();
-        for (_, policy) in &policies[1..] {
+        let Some((strictest, others)) = policies.split_first() else {
+            return Arc::clone(&self.base);
+        };
+
+        let mut merged = Policy::clone(&strictest.policy);
+        for NumberedPolicy { policy, .. } in others {
             merged.min = merged.min.max(policy.min);
             merged.target = merged.target.max(policy.target);
             merged.max = merged.max.max(policy.max);
@@ -256,6 +286,15 @@ impl Inner {
         merged.prefer.retain(|id| !merged.exclude.contains(id));
         Arc::new(merged)
     }
+
+    /// Resolves an expression, and stores it under `number`.
+    fn insert(&mut self, number: u32, expression: String) {
+        let policy = Arc::new(self.resolve(&expression));
+        self.bytes += expression.len();
+        self.by_access |= counts_access(&policy);
+        self.numbers.insert(expression.clone(), number);
+        self.entries.insert(number, Entry { expression, policy });
+    }
 }
 
 impl PolicyBook {
@@ -264,11 +303,7 @@ impl PolicyBook {
     pub fn new(expressions: Vec<(u32, String)>) -> Self {
         let mut inner = Inner::default();
         for (number, expression) in expressions {
-            let policy = Arc::new(inner.resolve(&expression));
-            inner.bytes += expression.len();
-            inner.by_access |= counts_access(&policy);
-            inner.numbers.insert(expression.clone(), number);
-            inner.entries.insert(number, Entry { expression, policy });
+            inner.insert(number, expression);
         }
         Self { inner: RwLock::new(inner), ..Self::default() }
     }
@@ -358,8 +393,7 @@ impl PolicyBook {
     pub fn undefined(&self) -> BTreeSet<String> {
         let inner = self.inner.read();
         let rules = inner.entries.values().flat_map(|entry| entry.expression.split(';'));
-        let names =
-            rules.filter_map(|rule| split_rule(rule).0).filter(|name| !name.starts_with('@'));
+        let names = rules.filter_map(definition_name).filter(|name| !name.starts_with('@'));
         names.filter(|name| !inner.definitions.contains_key(*name)).map(str::to_owned).collect()
     }
 
@@ -388,7 +422,7 @@ impl PolicyBook {
             [] => return Arc::clone(&inner.base),
             [number] => {
                 // Treat an unknown number as if no policy were set.
-                return inner.of_number(*number).unwrap_or_else(|| Arc::clone(&inner.base));
+                return inner.policy_numbered(*number).unwrap_or_else(|| Arc::clone(&inner.base));
             }
             _ => {}
         }
@@ -436,13 +470,13 @@ impl PolicyBook {
             return Ok(0);
         }
 
-        let known = || self.inner.read().numbers.get(expression).copied();
-        if let Some(number) = known() {
+        let existing = || self.inner.read().numbers.get(expression).copied();
+        if let Some(number) = existing() {
             return Ok(number);
         }
 
         let _adding = self.adding.lock();
-        if let Some(number) = known() {
+        if let Some(number) = existing() {
             return Ok(number);
         }
 
@@ -461,11 +495,7 @@ impl PolicyBook {
 
         let mut inner = self.inner.write();
         debug_assert!(!inner.entries.contains_key(&number), "a policy number was given out twice");
-        let policy = Arc::new(inner.resolve(expression));
-        inner.by_access |= counts_access(&policy);
-        inner.bytes += expression.len();
-        inner.numbers.insert(expression.to_owned(), number);
-        inner.entries.insert(number, Entry { expression: expression.to_owned(), policy });
+        inner.insert(number, expression.to_owned());
         Ok(number)
     }
 
@@ -475,7 +505,7 @@ impl PolicyBook {
             return false;
         }
         let policies = self.inner.read().by_strictness(numbers);
-        *numbers = policies.into_iter().take(MAX_NUMBERS).map(|(number, _)| number).collect();
+        *numbers = policies.into_iter().take(MAX_NUMBERS).map(|entry| entry.number).collect();
         numbers.sort_unstable();
         self.log_once("", "too many policies apply to the same content; keeping the strictest");
         true
@@ -489,7 +519,7 @@ impl PolicyBook {
         let mut policy = base.clone();
         let mut steps = Vec::with_capacity(rules.len());
         for rule in rules {
-            let (next, problem) = inner.apply_rule(base, &policy, rule);
+            let AppliedRule { policy: next, problem } = inner.apply_rule(base, &policy, rule);
             if let Some(problem) = &problem {
                 self.log_once(rule, problem);
             }

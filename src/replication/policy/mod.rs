@@ -1,5 +1,9 @@
 //! Replication policies: how many replicas a content has, where they are, and what an
 //! acknowledgement waits for.
+//!
+//! This file defines [`Policy`] and its parts. `text` and `syntax` parse and print the text form,
+//! `book` resolves the rules on files and directories into effective policies, and `assign` applies
+//! them to contents.
 
 pub(super) mod assign;
 pub(super) mod book;

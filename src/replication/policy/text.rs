@@ -1,4 +1,8 @@
-//! Parses, formats and validates the text form of a policy.
+//! Parses, formats and validates the text form of a policy, such as `min=2,target=3,level=QUORUM`.
+//!
+//! A text is a list of `key=value` parts that override the fields of an existing policy. Each value
+//! is checked as it is parsed. The result is then checked as a whole, because a part can contradict
+//! a field that was inherited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,6 +30,9 @@ pub(crate) const MAX_TEXT_BYTES: usize = 2048;
 const MAX_TIER_NAME_BYTES: usize = 32;
 /// Maximum backend weight.
 const MAX_WEIGHT: u32 = 1_000_000;
+
+/// The number of leading keys that are printed even if they have their default value.
+const ALWAYS_PRINTED_KEYS: usize = 6;
 
 const LEVELS: &[(&str, Level)] = &[
     ("LOCAL_DURABILITY", Level::LocalDurability),
@@ -58,7 +65,7 @@ const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, str
                     prefer, exclude or tiers";
 
 /// Looks up a keyword, ignoring case. The error lists the accepted keywords.
-fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T> {
+fn parse_keyword<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T> {
     if let Some((_, value)) = words.iter().find(|(name, _)| keyword(name) == keyword(word)) {
         return Ok(*value);
     }
@@ -70,25 +77,25 @@ fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T> {
     Err(usage(format!("{key}={word}: use {} or {last}", first.join(", "))))
 }
 
-fn word_of<T: Copy + PartialEq>(value: T, words: &[(&'static str, T)]) -> &'static str {
+fn keyword_of<T: Copy + PartialEq>(value: T, words: &[(&'static str, T)]) -> &'static str {
     words.iter().find(|(_, known)| *known == value).map_or("", |(name, _)| name)
 }
 
-fn count(key: &str, value: &str) -> Result<u8> {
+fn parse_count(key: &str, value: &str) -> Result<u8> {
     match value.parse::<u8>() {
         Ok(n) if (1..=MAX_COPIES).contains(&n) => Ok(n),
         _ => Err(usage(format!("{key}={value}: expected a number from 1 to {MAX_COPIES}"))),
     }
 }
 
-fn backend(key: &str, id: &str) -> Result<BackendId> {
+fn parse_backend(key: &str, id: &str) -> Result<BackendId> {
     id.parse().map_err(|e| usage(format!("{key}: {e}")))
 }
 
 /// Parses a backend list such as `a/b`, which may be empty.
-fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>> {
+fn parse_backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>> {
     let ids: Result<BTreeSet<_>, _> =
-        value.split('/').filter(|id| !id.is_empty()).map(|id| backend(key, id)).collect();
+        value.split('/').filter(|id| !id.is_empty()).map(|id| parse_backend(key, id)).collect();
     let ids = ids?;
     if ids.len() > MAX_BACKENDS {
         return Err(usage(format!("{key}: {} backends; at most {MAX_BACKENDS}", ids.len())));
@@ -97,7 +104,7 @@ fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>> {
 }
 
 /// Parses a weight list such as `a:3/b:1`, which may be empty.
-fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>> {
+fn parse_weights(value: &str) -> Result<BTreeMap<BackendId, u32>> {
     let mut weights = BTreeMap::new();
     for part in value.split('/').filter(|part| !part.is_empty()) {
         let bad = || {
@@ -107,7 +114,7 @@ fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>> {
         };
         let (id, weight) = part.split_once(':').ok_or_else(bad)?;
         let weight = weight.parse().ok().filter(|n| *n <= MAX_WEIGHT).ok_or_else(bad)?;
-        if weights.insert(backend("weights", id)?, weight).is_some() {
+        if weights.insert(parse_backend("weights", id)?, weight).is_some() {
             return Err(usage(format!("weights: `{id}` is listed twice")));
         }
     }
@@ -118,7 +125,7 @@ fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>> {
     Ok(weights)
 }
 
-fn age_of(text: &str) -> Result<Duration> {
+fn parse_age(text: &str) -> Result<Duration> {
     let age = parse_duration(text)?;
     if age.subsec_nanos() > 0 {
         return Err(usage(format!("`{text}`: use whole seconds")));
@@ -126,21 +133,21 @@ fn age_of(text: &str) -> Result<Duration> {
     Ok(age)
 }
 
-/// Formats an age without spaces, such as `1d12h`. The inverse of `age_of`.
-fn age_text(age: Duration) -> String {
-    let mut left = age.as_secs();
+/// Formats an age without spaces, such as `1d12h`. The inverse of `parse_age`.
+fn format_age(age: Duration) -> String {
+    let mut remaining = age.as_secs();
     let mut parts = Vec::new();
     for (unit, seconds) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
-        if left >= seconds {
-            parts.push(format!("{}{unit}", left / seconds));
-            left %= seconds;
+        if remaining >= seconds {
+            parts.push(format!("{}{unit}", remaining / seconds));
+            remaining %= seconds;
         }
     }
     if parts.is_empty() { "0s".into() } else { parts.concat() }
 }
 
 /// Parses a tier rule such as `ssd:1:until=30d` or `archive:1:after=90d:by=access`.
-fn tier(text: &str) -> Result<TierRule> {
+fn parse_tier(text: &str) -> Result<TierRule> {
     let mut parts = text.split(':');
     let name = parts.next().unwrap_or_default();
     let copies = parts.next().unwrap_or_default();
@@ -151,7 +158,7 @@ fn tier(text: &str) -> Result<TierRule> {
         )));
     }
 
-    let copies = count(&format!("tiers: {name}"), copies)?;
+    let copies = parse_count(&format!("tiers: {name}"), copies)?;
     let mut rule = TierRule {
         tier: name.to_owned(),
         copies,
@@ -161,14 +168,14 @@ fn tier(text: &str) -> Result<TierRule> {
     };
 
     for part in parts {
-        let of_tier = |reason: Error| usage(format!("tiers: {name}: {reason}"));
+        let in_tier = |reason: Error| usage(format!("tiers: {name}: {reason}"));
         let option = part.split_once('=').map(|(key, value)| (keyword(key), value));
         match option.as_ref().map(|(key, value)| (key.as_str(), *value)) {
-            Some(("after", value)) => rule.after = age_of(value).map_err(of_tier)?,
-            Some(("until", value)) => rule.until = Some(age_of(value).map_err(of_tier)?),
-            Some(("by", value)) => rule.by = value_of("by", value, CLOCKS).map_err(of_tier)?,
+            Some(("after", value)) => rule.after = parse_age(value).map_err(in_tier)?,
+            Some(("until", value)) => rule.until = Some(parse_age(value).map_err(in_tier)?),
+            Some(("by", value)) => rule.by = parse_keyword("by", value, CLOCKS).map_err(in_tier)?,
             _ => {
-                return Err(of_tier(usage(format!(
+                return Err(in_tier(usage(format!(
                     "`{part}` is not after=TIME, until=TIME or by=age|access"
                 ))));
             }
@@ -178,16 +185,19 @@ fn tier(text: &str) -> Result<TierRule> {
     Ok(rule)
 }
 
-fn tiers(value: &str) -> Result<Vec<TierRule>> {
-    let rules: Vec<TierRule> =
-        value.split('/').filter(|part| !part.is_empty()).map(tier).collect::<Result<_, _>>()?;
+fn parse_tiers(value: &str) -> Result<Vec<TierRule>> {
+    let rules: Vec<TierRule> = value
+        .split('/')
+        .filter(|part| !part.is_empty())
+        .map(parse_tier)
+        .collect::<Result<_, _>>()?;
     if rules.len() > MAX_TIERS {
         return Err(usage(format!("tiers: {} tiers; at most {MAX_TIERS}", rules.len())));
     }
     Ok(rules)
 }
 
-fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
+fn join_list<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
     items.into_iter().map(text).collect::<Vec<_>>().join("/")
 }
 
@@ -196,22 +206,23 @@ impl fmt::Display for TierRule {
         let Self { tier, copies, after, until, by } = self;
         write!(f, "{tier}:{copies}")?;
         if !after.is_zero() {
-            write!(f, ":after={}", age_text(*after))?;
+            write!(f, ":after={}", format_age(*after))?;
         }
 
         if let Some(until) = until {
-            write!(f, ":until={}", age_text(*until))?;
+            write!(f, ":until={}", format_age(*until))?;
         }
 
         match by {
             TierClock::Age => Ok(()),
-            TierClock::Access => write!(f, ":by={}", word_of(*by, CLOCKS)),
+            TierClock::Access => write!(f, ":by={}", keyword_of(*by, CLOCKS)),
         }
     }
 }
 
 impl TierRule {
-    fn is_wanted(&self, age: Duration, access: Duration) -> bool {
+    /// Returns whether the rule applies to a content of this `age`, last read `access` ago.
+    fn applies_at(&self, age: Duration, access: Duration) -> bool {
         let elapsed = match self.by {
             TierClock::Age => age,
             TierClock::Access => access,
@@ -263,18 +274,18 @@ impl Policy {
 
     fn set(&mut self, key: &str, value: &str) -> Result<()> {
         match key {
-            "min" => self.min = count(key, value)?,
-            "target" => self.target = count(key, value)?,
-            "max" => self.max = count(key, value)?,
-            "level" => self.level = value_of(key, value, LEVELS)?,
-            "wait_on" => self.wait_on = value_of(key, value, WAITS)?,
-            "on_degraded" => self.on_degraded = value_of(key, value, DEGRADED)?,
-            "distinct" => self.distinct = value_of(key, value, DOMAINS)?,
-            "strategy" => self.strategy = value_of(key, value, STRATEGIES)?,
-            "weights" => self.weights = weights(value)?,
-            "prefer" => self.prefer = backends(key, value)?,
-            "exclude" => self.exclude = backends(key, value)?,
-            "tiers" => self.tiers = tiers(value)?,
+            "min" => self.min = parse_count(key, value)?,
+            "target" => self.target = parse_count(key, value)?,
+            "max" => self.max = parse_count(key, value)?,
+            "level" => self.level = parse_keyword(key, value, LEVELS)?,
+            "wait_on" => self.wait_on = parse_keyword(key, value, WAITS)?,
+            "on_degraded" => self.on_degraded = parse_keyword(key, value, DEGRADED)?,
+            "distinct" => self.distinct = parse_keyword(key, value, DOMAINS)?,
+            "strategy" => self.strategy = parse_keyword(key, value, STRATEGIES)?,
+            "weights" => self.weights = parse_weights(value)?,
+            "prefer" => self.prefer = parse_backends(key, value)?,
+            "exclude" => self.exclude = parse_backends(key, value)?,
+            "tiers" => self.tiers = parse_tiers(value)?,
             _ => {
                 let known = self.parts().map(|(known, _)| known);
                 let guess = closest(key, known).map(|key| format!(" (did you mean `{key}`?)"));
@@ -341,6 +352,8 @@ impl Policy {
         self.inconsistent_tiers()
     }
 
+    /// Like [`Self::inconsistency`], for the tier rules. At every age, they must require between `min`
+    /// and `max` copies.
     fn inconsistent_tiers(&self) -> Option<String> {
         for rule in &self.tiers {
             if rule.until.is_some_and(|until| until <= rule.after) {
@@ -355,21 +368,24 @@ impl Policy {
             ));
         }
 
-        let times: BTreeSet<Duration> =
-            self.tiers.iter().flat_map(|rule| [Some(rule.after), rule.until]).flatten().collect();
-        let times: Vec<Duration> = std::iter::once(Duration::ZERO)
-            .chain(times.into_iter().filter(|time| !time.is_zero()))
-            .collect();
+        // The rules in effect change only at these times.
+        let mut boundaries = BTreeSet::from([Duration::ZERO]);
+        for rule in &self.tiers {
+            boundaries.insert(rule.after);
+            boundaries.extend(rule.until);
+        }
+
+        let times = Vec::from_iter(boundaries);
         for (index, age) in times.iter().enumerate() {
             // The time since the last access never exceeds the age.
             for access in &times[..=index] {
-                let wanted = self.tiers.iter().filter(|rule| rule.is_wanted(*age, *access));
+                let wanted = self.tiers.iter().filter(|rule| rule.applies_at(*age, *access));
                 let copies: u32 = wanted.map(|rule| u32::from(rule.copies)).sum();
                 let requirement = || {
                     format!(
                         "tiers: {copies} copies are required for a file that is {} old and was read {} ago",
-                        age_text(*age),
-                        age_text(*access)
+                        format_age(*age),
+                        format_age(*access)
                     )
                 };
                 if copies > u32::from(self.max) {
@@ -392,14 +408,14 @@ impl Policy {
             ("target", self.target.to_string()),
             ("max", self.max.to_string()),
             ("level", self.level.as_str().to_owned()),
-            ("wait_on", word_of(self.wait_on, WAITS).to_owned()),
-            ("on_degraded", word_of(self.on_degraded, DEGRADED).to_owned()),
-            ("distinct", word_of(self.distinct, DOMAINS).to_owned()),
-            ("strategy", word_of(self.strategy, STRATEGIES).to_owned()),
-            ("weights", joined(&self.weights, |(id, weight)| format!("{id}:{weight}"))),
-            ("prefer", joined(&self.prefer, ToString::to_string)),
-            ("exclude", joined(&self.exclude, ToString::to_string)),
-            ("tiers", joined(&self.tiers, ToString::to_string)),
+            ("wait_on", keyword_of(self.wait_on, WAITS).to_owned()),
+            ("on_degraded", keyword_of(self.on_degraded, DEGRADED).to_owned()),
+            ("distinct", keyword_of(self.distinct, DOMAINS).to_owned()),
+            ("strategy", keyword_of(self.strategy, STRATEGIES).to_owned()),
+            ("weights", join_list(&self.weights, |(id, weight)| format!("{id}:{weight}"))),
+            ("prefer", join_list(&self.prefer, ToString::to_string)),
+            ("exclude", join_list(&self.exclude, ToString::to_string)),
+            ("tiers", join_list(&self.tiers, ToString::to_string)),
         ]
     }
 }
@@ -417,7 +433,7 @@ impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let default = Self::default().parts();
         for (index, (part, built_in)) in self.parts().iter().zip(&default).enumerate() {
-            if index >= 6 && part == built_in {
+            if index >= ALWAYS_PRINTED_KEYS && part == built_in {
                 continue;
             }
             let comma = if index == 0 { "" } else { "," };
@@ -435,11 +451,11 @@ pub(crate) mod age {
     use serde::{Deserialize, Deserializer, Serializer, de};
 
     pub(crate) fn serialize<S: Serializer>(age: &Duration, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&super::age_text(*age))
+        to.serialize_str(&super::format_age(*age))
     }
 
     pub(crate) fn deserialize<'d, D: Deserializer<'d>>(from: D) -> Result<Duration, D::Error> {
-        super::age_of(&String::deserialize(from)?).map_err(de::Error::custom)
+        super::parse_age(&String::deserialize(from)?).map_err(de::Error::custom)
     }
 }
 
@@ -454,13 +470,13 @@ pub(crate) mod age_or_none {
         age: &Option<Duration>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        age.map(super::age_text).serialize(to)
+        age.map(super::format_age).serialize(to)
     }
 
     pub(crate) fn deserialize<'d, D: Deserializer<'d>>(
         from: D,
     ) -> Result<Option<Duration>, D::Error> {
         let text = Option::<String>::deserialize(from)?;
-        text.map(|text| super::age_of(&text).map_err(de::Error::custom)).transpose()
+        text.map(|text| super::parse_age(&text).map_err(de::Error::custom)).transpose()
     }
 }

@@ -17,7 +17,7 @@ use crate::replication::error::Result;
 use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
 
 /// Number of pins per presence query.
-const PAGE: usize = 1000;
+const PINS_PER_QUERY: usize = 1000;
 /// Maximum number of unreadable files listed by path.
 const MAX_LISTED_PATHS: usize = 100;
 
@@ -45,6 +45,75 @@ pub(crate) struct CheckedCopies {
     pub unsent: HashSet<Cid>,
     /// Whether every backend has answered every query.
     pub is_conclusive: bool,
+}
+
+/// Selects the pins about which a backend is queried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Query {
+    /// The pins that record a good replica there.
+    Recorded,
+    /// The referenced pins that have not been found anywhere yet.
+    Unrecorded,
+}
+
+/// The responses of the backends about one page of pins.
+#[derive(Default)]
+struct Findings {
+    /// The pins that some backend has, or may have.
+    found: HashSet<Cid>,
+    /// The replica records to write for each pin.
+    corrections: HashMap<Cid, Vec<CopyRecord>>,
+}
+
+impl Findings {
+    /// Returns the roots in `page` about which `backend` is to be queried.
+    fn roots_to_query(
+        &self,
+        page: &[(Cid, ContentRecord)],
+        backend: &BackendId,
+        query: Query,
+    ) -> Vec<Cid> {
+        let mut roots = Vec::new();
+        for (root, record) in page {
+            let has_record = record.good_copies().any(|copy| copy.backend == *backend);
+            let is_selected = match query {
+                Query::Recorded => has_record,
+                Query::Unrecorded => {
+                    !has_record
+                        && record.refs > 0
+                        && !record.is_here()
+                        && !self.found.contains(root)
+                }
+            };
+            if is_selected {
+                roots.push(*root);
+            }
+        }
+        roots
+    }
+
+    /// Records a backend's response, with a correction if it contradicts the pin's record.
+    fn add(
+        &mut self,
+        root: Cid,
+        backend: &BackendId,
+        query: Query,
+        response: Presence,
+        now: Timestamp,
+    ) {
+        if response != Presence::Absent {
+            self.found.insert(root);
+        }
+
+        let state = match (query, response) {
+            (Query::Recorded, Presence::Absent) => CopyState::Lost,
+            (Query::Unrecorded, Presence::Present(_)) => CopyState::Claimed,
+            _ => return,
+        };
+        let copy =
+            CopyRecord { backend: backend.clone(), state, at: now, method: VerifyMethod::None };
+        self.corrections.entry(root).or_default().push(copy);
+    }
 }
 
 /// Corrects the replica records by querying the surveyed backends for each pin's root, which is
@@ -79,60 +148,39 @@ fn check_pins(
     let mut after = None;
     let mut unsent = HashSet::new();
     loop {
-        let mut page = namespace.contents_page(after.as_ref(), PAGE)?;
+        let mut page = namespace.contents_page(after.as_ref(), PINS_PER_QUERY)?;
         let Some((last, _)) = page.last() else {
             return Ok(CheckedCopies { unsent, is_conclusive: failed.is_empty() });
         };
         after = Some(*last);
         page.retain(|(root, record)| is_wanted(record) && inline_block(root).is_none());
 
-        let mut found = HashSet::new();
-        let mut changes = HashMap::<_, Vec<_>>::new();
         // First confirm the recorded replicas. Then search the other backends for the pins that are
         // still missing.
-        for recorded in [true, false] {
+        let mut findings = Findings::default();
+        for query in [Query::Recorded, Query::Unrecorded] {
             for surveyed in &survey.backends {
-                let wanted = |(root, record): &&(Cid, ContentRecord)| {
-                    let has_record = record.good_copies().any(|copy| copy.backend == surveyed.id);
-                    if recorded {
-                        return has_record;
-                    }
-                    !has_record && record.refs > 0 && !record.is_here() && !found.contains(root)
-                };
-                let roots: Vec<Cid> = page.iter().filter(wanted).map(|(root, _)| *root).collect();
+                let roots = findings.roots_to_query(&page, &surveyed.id, query);
                 if roots.is_empty() {
                     continue;
                 }
 
                 let responses = presence(survey, surveyed, &roots, &mut failed);
                 for (root, response) in roots.into_iter().zip(responses) {
-                    let state = match (response, recorded) {
-                        (Presence::Absent, true) => Some(CopyState::Lost),
-                        (Presence::Present(_), false) => Some(CopyState::Claimed),
-                        _ => None,
-                    };
-                    if response != Presence::Absent {
-                        found.insert(root);
-                    }
-
-                    if let Some(state) = state {
-                        let backend = surveyed.id.clone();
-                        let method = VerifyMethod::None;
-                        let copy = CopyRecord { backend, state, at: now, method };
-                        changes.entry(root).or_default().push(copy);
-                    }
+                    findings.add(root, &surveyed.id, query, response, now);
                 }
             }
         }
 
+        let Findings { found, corrections } = findings;
         let never_sent = page.iter().filter(|(root, record)| {
             record.refs > 0 && !found.contains(root) && record.good_copies().next().is_none()
         });
         unsent.extend(never_sent.map(|(root, _)| *root));
 
-        let changed: Vec<Cid> = changes.keys().copied().collect();
+        let changed: Vec<Cid> = corrections.keys().copied().collect();
         namespace.update_contents(&changed, &mut |root, record, _| {
-            for copy in changes.get(root).into_iter().flatten() {
+            for copy in corrections.get(root).into_iter().flatten() {
                 record.copies.retain(|old| old.backend != copy.backend);
                 record.copies.push(copy.clone());
             }
@@ -152,7 +200,11 @@ fn presence<'s>(
         match survey.source(surveyed).call(surveyed.backend.presence(roots)) {
             Ok(responses) => return responses,
             Err(error) => {
-                tracing::warn!(%error, backend = %surveyed.id, "cannot check the backend's replicas; keeping their records");
+                tracing::warn!(
+                    %error,
+                    backend = %surveyed.id,
+                    "cannot check the backend's replicas; keeping their records"
+                );
             }
         }
         failed.insert(&surveyed.id);

@@ -22,6 +22,15 @@ const PAGE: usize = 1000;
 const CONCURRENCY: usize = 16;
 const CALL_DEADLINE: Duration = Duration::from_secs(30);
 
+/// The check reads the nodes of a file, but none of its leaves.
+const SAMPLED_LEAVES: usize = 0;
+
+/// A replica that the check has found corrupt or lost.
+struct BadCopy {
+    backend: BackendId,
+    state: CopyState,
+}
+
 /// The check of one tree. Its position is stored with the tree.
 pub(crate) struct BlockCheck<'c> {
     pub namespace: &'c Namespace,
@@ -113,7 +122,7 @@ impl BlockCheck<'_> {
         &self,
         root: &Cid,
         record: &ContentRecord,
-    ) -> Result<Vec<(BackendId, CopyState)>, ReplicationError> {
+    ) -> Result<Vec<BadCopy>, ReplicationError> {
         let calls = BackendCalls {
             bridge: self.bridge.clone(),
             stop: Cancel::default(),
@@ -126,30 +135,29 @@ impl BlockCheck<'_> {
             if record.good_copies().all(|copy| copy.backend != *id) {
                 continue;
             }
-            match audit_sample(backend, &calls, root, 0, &mut fastrand::Rng::new())?.0 {
+            let audit =
+                audit_sample(backend, &calls, root, SAMPLED_LEAVES, &mut fastrand::Rng::new())?;
+            let state = match audit.found {
                 Found::Good | Found::Sound => break,
-                Found::Wrong => bad.push((id.clone(), CopyState::Corrupt)),
-                Found::Missing => bad.push((id.clone(), CopyState::Lost)),
-            }
+                Found::Wrong => CopyState::Corrupt,
+                Found::Missing => CopyState::Lost,
+            };
+            bad.push(BadCopy { backend: id.clone(), state });
         }
 
         Ok(bad)
     }
 
     /// Marks the `bad` copies of a content in its record. Returns whether there were any.
-    fn record_bad_copies(
-        &self,
-        root: &Cid,
-        bad: &[(BackendId, CopyState)],
-    ) -> Result<bool, MetadataError> {
+    fn record_bad_copies(&self, root: &Cid, bad: &[BadCopy]) -> Result<bool, MetadataError> {
         if bad.is_empty() {
             return Ok(false);
         }
 
         self.namespace.update_contents(&[*root], &mut |_, record, _| {
             for copy in &mut record.copies {
-                if let Some((_, state)) = bad.iter().find(|(id, _)| *id == copy.backend) {
-                    copy.state = *state;
+                if let Some(found) = bad.iter().find(|found| found.backend == copy.backend) {
+                    copy.state = found.state;
                     copy.at = self.now;
                 }
             }

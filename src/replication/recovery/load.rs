@@ -1,4 +1,9 @@
 //! Finds the newest complete checkpoint on the backends and loads it. Writes to no backend.
+//!
+//! Heads are tried newest first, each with the journal records that follow it. A damaged one is
+//! skipped, but a backend's transient error ends the recovery, because that checkpoint may be intact.
+//! [`Loaded::check`] then compares the loaded replica records with the backends, and rolls back the
+//! files whose data never arrived there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,7 +14,7 @@ use super::availability::{CheckedCopies, check_copies};
 use super::loss_list::LossList;
 use super::pending::PendingRollback;
 use super::rollback::{Unsent, rewind_to_chains, roll_back};
-use super::survey::{Survey, Surveyed, ranked};
+use super::survey::{JournalFailure, Survey, Surveyed, ranked};
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::checkpoint::{Manifest, Table, load_tables};
 use crate::metadata::{Change, Namespace};
@@ -208,12 +213,26 @@ impl Loaded {
     }
 }
 
+/// A manifest that could not be read, or whose files could not be downloaded.
+struct FailedManifest {
+    sequence: u64,
+    error: ReplicationError,
+}
+
+/// Describes the `failures` of the manifests that are newer than the sequence `after`.
+fn describe_failures(volume: &VolumeId, failures: &[FailedManifest], after: u64) -> Vec<String> {
+    failures
+        .iter()
+        .filter(|failure| failure.sequence > after)
+        .map(|failure| format!("{}: {}", manifest_name(volume, failure.sequence), failure.error))
+        .collect()
+}
+
 /// The manifests that the surveyed backends have names for.
 #[derive(Default)]
 struct ListedHeads {
     heads: Vec<Head>,
-    /// The sequence of each manifest that could not be read, with the error.
-    failures: Vec<(u64, ReplicationError)>,
+    failures: Vec<FailedManifest>,
     /// The highest sequence whose manifest is damaged, or 0.
     newest_damaged: u64,
 }
@@ -234,7 +253,7 @@ impl ListedHeads {
                         if is_damage(&error) && *id != cid::of_nothing() {
                             listed.newest_damaged = listed.newest_damaged.max(*sequence);
                         }
-                        listed.failures.push((*sequence, error));
+                        listed.failures.push(FailedManifest { sequence: *sequence, error });
                     }
                 }
             }
@@ -254,27 +273,24 @@ pub(crate) fn load_newest(
 ) -> Result<Loaded> {
     let journal = survey.read_journal();
     let mut unread = Vec::new();
-    for (id, error) in journal.failures {
+    for JournalFailure { id, error } in journal.failures {
         if survey.backends.first().is_some_and(|first| first.id == id) {
             return Err(error);
         }
         unread.push(format!("the journal of backend \"{id}\": {error}"));
     }
 
-    let name = |sequence: u64| manifest_name(&survey.volume, sequence);
     let ListedHeads { heads, mut failures, mut newest_damaged } = ListedHeads::read(survey);
-    let describe = |failures: &[(u64, ReplicationError)], after: u64| -> Vec<String> {
-        let newer = failures.iter().filter(|(sequence, _)| *sequence > after);
-        newer.map(|(sequence, error)| format!("{}: {error}", name(*sequence))).collect()
-    };
 
     for head in ranked(heads) {
         let tip = head.with_journal(&journal.copy)?;
         match tip.download_essentials(&survey.sources_of(&head), checkpoints) {
             Ok(()) => {
                 failpoint::reach("recover.fetched");
-                let mut loaded = load_head(&tip, namespace, checkpoints, false)?;
-                loaded.recovered.skipped = describe(&failures, head.manifest.sequence);
+                let own = false;
+                let mut loaded = load_head(&tip, namespace, checkpoints, own)?;
+                loaded.recovered.skipped =
+                    describe_failures(&survey.volume, &failures, head.manifest.sequence);
                 loaded.has_lost_checkpoint = newest_damaged > tip.manifest.sequence;
                 loaded.recovered.skipped.extend(unread);
                 if let Some(journal) = tip.journal {
@@ -292,12 +308,12 @@ pub(crate) fn load_newest(
                 if is_damage(&error) {
                     newest_damaged = newest_damaged.max(head.manifest.sequence);
                 }
-                failures.push((head.manifest.sequence, error));
+                failures.push(FailedManifest { sequence: head.manifest.sequence, error });
             }
         }
     }
 
-    let reasons = describe(&failures, 0);
+    let reasons = describe_failures(&survey.volume, &failures, 0);
     let reason = if reasons.is_empty() {
         format!("none found for volume {}", survey.volume)
     } else {
@@ -338,34 +354,13 @@ pub(crate) fn load_head(
     replace_file(&path, &head.bytes, 0o644)?;
 
     // Creating the empty tree marked its root as changed.
-    namespace.clear_marks(&namespace.snapshot_rows(true, &mut |_| Ok(()))?)?;
+    let only_marked = true;
+    namespace.clear_marks(&namespace.snapshot_rows(only_marked, &mut |_| Ok(()))?)?;
     if !own {
         fs::write(checkpoints.join(INHERITED), "")?;
     }
 
-    let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
-    let deltas: Vec<_> =
-        manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
-    let mut ruled = false;
-    let load_tree = || {
-        let rows = load_tables(&base, &deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs])?;
-        namespace.load_rows(&mut rows.inspect(|row| {
-            ruled |= matches!(row, Ok(Change::Inode(_, Some(inode))) if !inode.policy.is_empty());
-        }))
-    };
-
-    let load_contents = || {
-        let rows = load_tables(&base, &deltas, &[Table::Contents])?;
-        namespace.load_in_bulk(&mut rows.map(|mut row| {
-            if let Ok(Change::Content(_, Some(record))) = &mut row {
-                record.copies.retain(|copy| own || !copy.backend.is_local());
-            }
-            row
-        }))
-    };
-
-    let (tree_rows, content_rows) = side_by_side(load_tree, load_contents)?;
-    let count = tree_rows? + content_rows?;
+    let LoadedRows { count, ruled } = load_rows(&manifest, namespace, checkpoints, own)?;
     failpoint::reach("recover.loaded");
     LocalHistory::of(&manifest).store(namespace)?;
     namespace.note_checkpoint(manifest.sequence)?;
@@ -402,4 +397,44 @@ pub(crate) fn load_head(
         lost_creations: Vec::new(),
         has_lost_checkpoint: false,
     })
+}
+
+/// The result of loading a checkpoint's tables.
+struct LoadedRows {
+    count: u64,
+    /// Whether any inode has its own policy.
+    ruled: bool,
+}
+
+/// Loads the tree and the content records of a checkpoint in parallel. The records of local
+/// replicas are dropped, unless the checkpoint is this volume directory's `own`.
+fn load_rows(
+    manifest: &Manifest,
+    namespace: &Namespace,
+    checkpoints: &Path,
+    own: bool,
+) -> Result<LoadedRows> {
+    let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
+    let deltas: Vec<_> =
+        manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
+
+    let mut ruled = false;
+    let load_tree = || {
+        let rows = load_tables(&base, &deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs])?;
+        namespace.load_rows(&mut rows.inspect(|row| {
+            ruled |= matches!(row, Ok(Change::Inode(_, Some(inode))) if !inode.policy.is_empty());
+        }))
+    };
+    let load_contents = || {
+        let rows = load_tables(&base, &deltas, &[Table::Contents])?;
+        namespace.load_in_bulk(&mut rows.map(|mut row| {
+            if let Ok(Change::Content(_, Some(record))) = &mut row {
+                record.copies.retain(|copy| own || !copy.backend.is_local());
+            }
+            row
+        }))
+    };
+
+    let (tree_rows, content_rows) = side_by_side(load_tree, load_contents)?;
+    Ok(LoadedRows { count: tree_rows? + content_rows?, ruled })
 }

@@ -54,13 +54,13 @@ impl Unsent {
 /// such file gets the base content of its chain, so that the chain's patches are replayed. Returns
 /// the files that will still lack their latest changes.
 ///
-/// `is_whole` says that the journal of every backend was read. Otherwise a chain that lacks patches
+/// `has_whole_journal` says that the journal of every backend was read. Otherwise a chain that lacks patches
 /// is left as it is, because they may still be found.
 pub(crate) fn rewind_to_chains(
     namespace: &Namespace,
     patches: &SavedPatches,
     survey: &Survey,
-    is_whole: bool,
+    has_whole_journal: bool,
 ) -> Result<HashSet<Ino>> {
     let mut incomplete = HashSet::new();
     for (ino, mut chain) in namespace.chains.all() {
@@ -88,7 +88,7 @@ pub(crate) fn rewind_to_chains(
             chain = rewound;
         }
 
-        if has_all_patches || is_whole {
+        if has_all_patches || has_whole_journal {
             patches.settle(&namespace.chains, ino, &chain)?;
             if !has_all_changes {
                 incomplete.insert(ino);
@@ -284,15 +284,20 @@ pub(crate) fn restore_fallback(
         return Ok(true);
     }
 
-    let mut stored = Vec::new();
+    let mut newest = None;
+    let mut newest_created_s = i64::MIN;
     for root in fallbacks.earlier_contents(ino)? {
-        if let Some(record) = catalog.content(&root)?.filter(ContentRecord::is_elsewhere) {
-            stored.push((record.created_s, root));
+        // Of equally old contents, the first is the newest.
+        if let Some(record) = catalog.content(&root)?.filter(ContentRecord::is_elsewhere)
+            && (newest.is_none() || record.created_s > newest_created_s)
+        {
+            newest = Some(root);
+            newest_created_s = record.created_s;
         }
     }
-    // Of equally old contents, the first is the newest, and `max_by_key` takes the last.
-    match stored.into_iter().rev().max_by_key(|(created_s, _)| *created_s) {
-        Some((_, root)) => restore_content(catalog, ino, inode, root),
+
+    match newest {
+        Some(root) => restore_content(catalog, ino, inode, root),
         None => Ok(false),
     }
 }
@@ -305,10 +310,10 @@ fn restore_content(
     earlier: Cid,
 ) -> Result<bool, MetadataError> {
     let former = (earlier != cid::of_nothing()).then_some(earlier);
-    let known = match (former, inode.content) {
-        (Some(root), _) => {
-            catalog.content(&root)?.filter(|known| known.is_elsewhere() || is_self_contained(&root))
-        }
+    let stored = match (former, inode.content) {
+        (Some(root), _) => catalog
+            .content(&root)?
+            .filter(|stored| stored.is_elsewhere() || is_self_contained(&root)),
         // The file was last acknowledged as empty.
         (None, Some(lost)) => {
             catalog.content(&lost)?.map(|record| ContentRecord { size: 0, holes: 0, ..record })
@@ -316,7 +321,7 @@ fn restore_content(
         (None, None) => None,
     };
 
-    let Some(record) = known else { return Ok(false) };
+    let Some(record) = stored else { return Ok(false) };
     let commit = ContentCommit {
         ino,
         version: inode.version,
@@ -344,6 +349,7 @@ impl NamedFiles {
         self.paths.iter().map(|path| (path.as_str(), detail.to_owned())).chain(others)
     }
 
+    /// Counts a file, and lists its path if the list is not full.
     pub(crate) fn add_path(&mut self, path: &[u8]) {
         self.count += 1;
         if self.paths.len() < MAX_LISTED_PATHS {
@@ -351,6 +357,7 @@ impl NamedFiles {
         }
     }
 
+    /// Like [`Self::add_path`], for a directory entry. The path is resolved only if it is listed.
     pub(crate) fn add(
         &mut self,
         namespace: &Namespace,

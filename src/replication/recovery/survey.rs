@@ -1,5 +1,9 @@
 //! Reads a volume's claims and heads from all its backends before a session starts, without copying
 //! any data. The caller uses the result to refuse, fast-forward or proceed.
+//!
+//! The backends are read in parallel, and one that fails or stays silent is left out of the
+//! [`Survey`]. Its heads are provisional while another session owns the backends, so a takeover
+//! fences that session first, and then surveys them again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +24,11 @@ use crate::runtime::progress::{self, unless_stalled_blocking};
 use crate::runtime::{Bridge, Shutdown, in_parallel, side_by_side};
 use crate::types::{BackendId, Cid, VolumeId};
 
+/// The number of journal downloads after which the heads are checked for a newer checkpoint.
 const JOURNAL_ATTEMPTS: usize = 4;
 
-/// How much a cluster node's survey reads from each backend. An election waits for every backend,
-/// so each round trip to the slowest one delays it.
+/// The extent of a cluster node's survey of each backend. An election waits for every backend, so
+/// each round trip to the slowest one delays it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reading {
     /// Reads the claims and the tombstone, but no head, in one round trip.
@@ -119,6 +124,25 @@ fn last_record(
     Ok((sequence > 0).then(|| Version { writer: stream.to_string(), sequence }))
 }
 
+/// Adds a backend's journal to `copy`. If a newer checkpoint has appeared meanwhile, updates `heads`
+/// and downloads the journal again.
+fn download_journal(
+    source: &Source<'_>,
+    volume: VolumeId,
+    heads: &mut Heads,
+    copy: &mut JournalCopy,
+) -> Result<()> {
+    for _ in 0..JOURNAL_ATTEMPTS {
+        copy.download(source, volume)?;
+        let current = Heads::read(source, &volume)?;
+        if current.highest() <= heads.highest() {
+            return Ok(());
+        }
+        *heads = current;
+    }
+    copy.download(source, volume)
+}
+
 /// Reads the newest manifest that a backend's names point to. Unlike a recovery, it does not fall
 /// back on an older one. `before_read` receives its CID.
 pub(crate) fn read_newest_manifest(
@@ -132,6 +156,13 @@ pub(crate) fn read_newest_manifest(
     let Some((_, id)) = manifest_names(volume, &names).pop() else { return Ok(None) };
     before_read(&id)?;
     Head::read(&source, &id).map(Some)
+}
+
+/// The highest claim on a surveyed backend.
+#[derive(Clone, Copy)]
+struct BackendClaim<'s> {
+    surveyed: &'s Surveyed,
+    claim: &'s Claim,
 }
 
 /// The claims and heads of every backend that responded.
@@ -248,22 +279,11 @@ impl Survey {
             self.backends.iter_mut().filter(|surveyed| surveyed.backend.journal().is_some())
         {
             let source = Source { backend: &surveyed.backend, bridge: &self.bridge };
-            let mut read = || {
-                for _ in 0..JOURNAL_ATTEMPTS {
-                    copy.download(&source, self.volume)?;
-                    let heads = Heads::read(&source, &self.volume)?;
-                    if heads.highest() <= surveyed.heads.highest() {
-                        return Ok(());
-                    }
-                    surveyed.heads = heads;
-                }
-                copy.download(&source, self.volume)
-            };
-
-            if let Err(error) = read() {
+            let heads = &mut surveyed.heads;
+            if let Err(error) = download_journal(&source, self.volume, heads, &mut copy) {
                 tracing::warn!(%error, backend = %surveyed.id, "cannot read the journal");
                 copy.mark_partial();
-                failures.push((surveyed.id.clone(), error));
+                failures.push(JournalFailure { id: surveyed.id.clone(), error });
             }
         }
 
@@ -284,10 +304,24 @@ impl Survey {
         owners
     }
 
-    fn writable_claims(&self) -> Vec<(&Surveyed, &Claim)> {
-        let writable =
-            self.backends.iter().filter(|surveyed| !surveyed.backend.capabilities().read_only);
-        writable.filter_map(|surveyed| Some((surveyed, surveyed.claims.highest()?))).collect()
+    /// Returns the highest claim on each backend that accepts writes.
+    fn writable_claims(&self) -> Vec<BackendClaim<'_>> {
+        self.backends
+            .iter()
+            .filter(|surveyed| !surveyed.backend.capabilities().read_only)
+            .filter_map(|surveyed| {
+                Some(BackendClaim { surveyed, claim: surveyed.claims.highest()? })
+            })
+            .collect()
+    }
+
+    /// Returns whether a claim has not been released. A session whose record cannot be read may not
+    /// have ended, so its claim counts as open.
+    fn is_open(&self, owned: BackendClaim<'_>) -> bool {
+        match OwnerRecord::read(&self.source(owned.surveyed), owned.claim) {
+            Ok(record) => record.is_some_and(|record| !record.released),
+            Err(_) => true,
+        }
     }
 
     /// Acquires the backends from sessions of other volume directories, or returns the owner if one
@@ -301,21 +335,16 @@ impl Survey {
         deadline: Duration,
     ) -> Result<Takeover> {
         let claims = self.writable_claims();
-        let check = |(surveyed, claim): &(&Surveyed, &Claim)| {
-            ownership.live_owner(
-                &self.source(surveyed),
-                claim,
-                own_sessions,
-                &Shutdown::default(),
-                on_wait,
-            )
-        };
+        let owners = in_parallel(&claims, |owned| {
+            let source = self.source(owned.surveyed);
+            ownership.live_owner(&source, owned.claim, own_sessions, &Shutdown::default(), on_wait)
+        });
 
         let mut dead = Vec::new();
-        for ((surveyed, claim), owner) in claims.iter().zip(in_parallel(&claims, check)) {
+        for (BackendClaim { surveyed, claim }, owner) in claims.into_iter().zip(owners) {
             match owner {
                 Ok(Some(owner)) => return Ok(Takeover::Refused(Box::new(owner))),
-                Ok(None) => dead.push((*surveyed, *claim)),
+                Ok(None) => dead.push(BackendClaim { surveyed, claim }),
                 // The backend's publisher checks again before it claims.
                 Err(error) => {
                     tracing::warn!(%error, backend = %surveyed.id, "cannot check the owner");
@@ -323,26 +352,17 @@ impl Survey {
             }
         }
 
-        for (_, claim) in &dead {
-            ownership.supersede(claim);
+        for owned in &dead {
+            ownership.supersede(owned.claim);
         }
 
-        let abandoned = |(surveyed, claim): &(&Surveyed, &Claim)| {
-            // A session whose record cannot be read may not have ended, so it is fenced too.
-            let is_open = match OwnerRecord::read(&self.source(surveyed), claim) {
-                Ok(record) => record.is_some_and(|record| !record.released),
-                Err(_) => true,
-            };
-            is_open && !own_sessions.contains(&claim.session)
-        };
-        dead.retain(abandoned);
+        dead.retain(|owned| self.is_open(*owned) && !own_sessions.contains(&owned.claim.session));
         if dead.is_empty() {
             return Ok(Takeover::Unowned);
         }
 
-        let acquire =
-            |(surveyed, _): &(&Surveyed, &Claim)| self.claim_and_fence(ownership, surveyed);
-        for ((surveyed, _), result) in dead.iter().zip(in_parallel(&dead, acquire)) {
+        let results = in_parallel(&dead, |owned| self.claim_and_fence(ownership, owned.surveyed));
+        for (BackendClaim { surveyed, .. }, result) in dead.iter().zip(results) {
             match result {
                 Err(error @ ReplicationError::Fenced { .. }) => return Err(error),
                 Err(error) => {
@@ -370,6 +390,7 @@ impl Survey {
         Ok(())
     }
 
+    /// Claims a backend, then fences the journals of other sessions and removes their claims.
     fn claim_and_fence(&self, ownership: &Ownership, surveyed: &Surveyed) -> Result<()> {
         let source = self.source(surveyed);
         let claims = ownership.claim(&surveyed.id, &source, &surveyed.claims)?;
@@ -406,7 +427,13 @@ impl Survey {
 pub(crate) struct SurveyedJournal {
     pub copy: Arc<JournalCopy>,
     /// The backends whose records may be missing from the copy.
-    pub failures: Vec<(BackendId, ReplicationError)>,
+    pub failures: Vec<JournalFailure>,
+}
+
+/// A backend whose journal could not be read.
+pub(crate) struct JournalFailure {
+    pub id: BackendId,
+    pub error: ReplicationError,
 }
 
 /// The outcome of [`Survey::take_ownership`].

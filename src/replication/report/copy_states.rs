@@ -11,11 +11,13 @@ use crate::replication::machine::{Locations, Standing};
 use crate::replication::replicator::Replicator;
 
 /// A snapshot of the backends' state, from which the status of any replica can be derived.
-pub(crate) struct CopyStates(Arc<Locations>);
+pub(crate) struct CopyStates {
+    locations: Arc<Locations>,
+}
 
 impl Replicator {
     pub(crate) fn copy_states(&self) -> CopyStates {
-        CopyStates(self.shared.registry.locations())
+        CopyStates { locations: self.shared.registry.locations() }
     }
 }
 
@@ -23,14 +25,15 @@ impl CopyStates {
     /// Returns the status that `cairn pin status` shows. Returns `None` for a replica that was
     /// released, or whose backend has left the volume.
     pub fn status(&self, copy: &CopyRecord) -> Option<CopyStatus> {
-        let (number, standing) = self.0.standing(copy)?;
-        let is_draining = self.0.all.get(number)?.draining;
+        let (number, standing) = self.locations.standing(copy)?;
+        let is_draining = self.locations.all.get(number)?.draining;
         if standing == Standing::Released {
             return None;
         }
 
-        let (status, _) = recorded_status(copy, standing, None, is_draining, "");
-        Some(status)
+        let job = None;
+        let stuck = "";
+        Some(recorded_status(copy, standing, job, is_draining, stuck).status)
     }
 
     /// Returns the name of the status, or `released` for a replica that has none.

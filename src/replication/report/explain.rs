@@ -1,4 +1,7 @@
 //! Explains placement: why each location does or does not hold a replica.
+//!
+//! The explanation comes from the planner itself. A [`Forecast`] plans the content repeatedly, as if
+//! every job succeeded, and records the jobs and the reason why each location was skipped.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +15,7 @@ use crate::replication::error::ReplicationError;
 use crate::replication::machine::{
     Candidate, Content, Forecast, Job, LevelProgress, Locations, copy_count, forecast,
 };
-use crate::replication::policy::{Level, Policy};
+use crate::replication::policy::{Domain, Level, Policy};
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid, Timestamp};
 
@@ -129,25 +132,14 @@ impl Replicator {
         let predicted =
             forecast(&Content { root: &root, record: &initial, policy: effective }, &moment);
 
-        let mut explained = Vec::new();
-        for (number, location) in locations.all.iter().enumerate() {
-            let gets_copy = predicted.record.good_copies().any(|copy| copy.backend == location.id);
-            let steps = predicted.steps.iter().filter(|step| step.place == location.id);
-            let steps =
-                steps.map(|step| ExplainedStep { round: step.round, job: step.job.as_str() });
-            explained.push(ExplainedPlace {
-                id: location.id.clone(),
-                state: (!location.id.is_local()).then_some(location.state),
-                domain: location.domains[policy.distinct as usize].clone(),
-                tier: location.settings.tier.clone(),
-                preferred: effective.prefer.contains(&location.id),
-                excluded: effective.exclude.contains(&location.id),
-                chosen: gets_copy && !location.cache,
-                why_not: why_not(&predicted, number, location, gets_copy),
-                steps: steps.collect(),
-                copy: copies.iter().find(|copy| copy.backend == location.id).cloned(),
-            });
-        }
+        let explained = locations
+            .all
+            .iter()
+            .enumerate()
+            .map(|(number, location)| {
+                explain_location(number, location, copies, &predicted, policy.distinct, effective)
+            })
+            .collect();
 
         let cost = self.cost_of(&predicted, &locations);
         let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
@@ -157,7 +149,7 @@ impl Replicator {
         Ok(Explanation {
             places: explained,
             unknown: unknown.into_iter().collect(),
-            wait: wait(
+            wait: explain_wait(
                 &LevelProgress::of(record, policy, &locations),
                 policy,
                 record.is_some(),
@@ -170,6 +162,7 @@ impl Replicator {
         })
     }
 
+    /// Estimates the cost of the predicted replicas, and of the uploads that create them.
     fn cost_of(&self, predicted: &Forecast, locations: &Locations) -> ExplainedCost {
         let mut per_month = 0u64;
         let mut once = 0u64;
@@ -177,14 +170,16 @@ impl Replicator {
             |id: &BackendId| predicted.record.good_copies().any(|copy| copy.backend == *id);
         for location in locations.all.iter().filter(|location| keeps_copy(&location.id)) {
             let price = &location.settings.price;
-            let month = price.of_month(predicted.record.stored_bytes()).0;
-            per_month = per_month.saturating_add(month);
+            let Micros(storage) = price.of_month(predicted.record.stored_bytes());
+            per_month = per_month.saturating_add(storage);
             let sent = predicted
                 .steps
                 .iter()
                 .any(|step| step.place == location.id && step.job == Job::Send);
             let blocks = if sent { predicted.record.blocks } else { 0 };
-            once = once.saturating_add(price.of_use(0, blocks).0);
+            let egress_bytes = 0;
+            let Micros(requests) = price.of_use(egress_bytes, blocks);
+            once = once.saturating_add(requests);
         }
 
         let registry = &self.shared.registry;
@@ -196,6 +191,38 @@ impl Replicator {
             ceiling: ceiling.map(|ceiling| ceiling.to_string()),
             above: locations.thrifty,
         }
+    }
+}
+
+/// Explains the location with this `number`. `copies` are the content's current replicas, and
+/// `distinct` is the kind of failure domain to name.
+fn explain_location(
+    number: usize,
+    location: &Candidate,
+    copies: &[CopyRecord],
+    predicted: &Forecast,
+    distinct: Domain,
+    effective: &Policy,
+) -> ExplainedPlace {
+    let gets_copy = predicted.record.good_copies().any(|copy| copy.backend == location.id);
+    let steps = predicted
+        .steps
+        .iter()
+        .filter(|step| step.place == location.id)
+        .map(|step| ExplainedStep { round: step.round, job: step.job.as_str() })
+        .collect();
+
+    ExplainedPlace {
+        id: location.id.clone(),
+        state: (!location.id.is_local()).then_some(location.state),
+        domain: location.domains[distinct as usize].clone(),
+        tier: location.settings.tier.clone(),
+        preferred: effective.prefer.contains(&location.id),
+        excluded: effective.exclude.contains(&location.id),
+        chosen: gets_copy && !location.cache,
+        why_not: why_not(predicted, number, location, gets_copy),
+        steps,
+        copy: copies.iter().find(|copy| copy.backend == location.id).cloned(),
     }
 }
 
@@ -259,7 +286,8 @@ pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> 
     }
 }
 
-fn wait(
+/// Describes the replicas that an `fsync` waits for.
+fn explain_wait(
     progress: &LevelProgress,
     policy: &Policy,
     has_content: bool,

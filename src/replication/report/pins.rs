@@ -1,4 +1,8 @@
 //! Lists pins, with the status of each replica and the reason for it.
+//!
+//! Statuses such as `queued` and `blocked` are not stored, but derived by planning the pin. A query
+//! therefore filters in three steps of rising cost: an index range, a check of each record, and a
+//! check of the planned result. A page examines and plans a bounded number of pins.
 
 use std::fmt;
 use std::str::FromStr;
@@ -96,14 +100,16 @@ impl FromStr for PinFilter {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let pin = PIN_STATES.into_iter().find(|state| state.as_str() == text).map(Self::Pin);
-        let copy =
-            || COPY_STATES.iter().find(|(name, _)| *name == text).map(|(_, s)| Self::Copy(*s));
-        pin.or_else(copy).ok_or_else(|| {
-            let pins = PIN_STATES.into_iter().map(PinState::as_str);
-            let names: Vec<&str> = pins.chain(COPY_STATES.iter().map(|(name, _)| *name)).collect();
-            format!("`{text}` is not a state: use one of {}", names.join(", "))
-        })
+        if let Some(state) = PIN_STATES.into_iter().find(|state| state.as_str() == text) {
+            return Ok(Self::Pin(state));
+        }
+        if let Some((_, status)) = COPY_STATES.iter().find(|(name, _)| *name == text) {
+            return Ok(Self::Copy(*status));
+        }
+
+        let pins = PIN_STATES.into_iter().map(PinState::as_str);
+        let names: Vec<&str> = pins.chain(COPY_STATES.iter().map(|(name, _)| *name)).collect();
+        Err(format!("`{text}` is not a state: use one of {}", names.join(", ")))
     }
 }
 
@@ -193,6 +199,24 @@ pub struct ShownRow {
     pub waits: String,
 }
 
+impl ShownRow {
+    /// Builds the entry for the queue row in `input`, with its estimate.
+    fn new(input: &EstimateInput<'_>) -> Self {
+        let row = input.row;
+        let estimate = input.estimate();
+        Self {
+            since: row.since,
+            attempts: row.attempts,
+            next_try: (row.not_before > input.moment.now).then_some(row.not_before),
+            cancelled: input.cancelled,
+            eta_s: estimate.eta.and_then(whole_seconds),
+            waits_for: estimate.waits_for,
+            waits: estimate.waits,
+            reason: row.last_error.clone(),
+        }
+    }
+}
+
 /// Converts a duration to seconds, rounding up.
 pub(crate) fn whole_seconds(time: Duration) -> Option<u64> {
     u64::try_from(time.as_millis().div_ceil(1000)).ok()
@@ -211,6 +235,39 @@ pub struct ShownPins {
     pub examined: usize,
     /// Cursor for the next page; `None` on the last page.
     pub next: Option<Vec<u8>>,
+}
+
+/// The status of a replica, and its human-readable reason, which may be empty.
+pub(super) struct ExplainedStatus {
+    pub status: CopyStatus,
+    reason: String,
+}
+
+impl CopyStatus {
+    fn because(self, reason: impl Into<String>) -> ExplainedStatus {
+        ExplainedStatus { status: self, reason: reason.into() }
+    }
+
+    fn without_reason(self) -> ExplainedStatus {
+        self.because(String::new())
+    }
+}
+
+impl ShownCopy {
+    /// Returns the entry for a replica that has no record yet.
+    fn unrecorded(backend: Option<BackendId>, explained: ExplainedStatus) -> Self {
+        Self { backend, state: explained.status, at: None, method: None, reason: explained.reason }
+    }
+
+    fn recorded(copy: &CopyRecord, explained: ExplainedStatus) -> Self {
+        Self {
+            backend: Some(copy.backend.clone()),
+            state: explained.status,
+            at: Some(copy.at),
+            method: Some(copy.method),
+            reason: explained.reason,
+        }
+    }
 }
 
 /// Returns the status of each existing, former and planned replica of a content. Statuses that are
@@ -233,46 +290,30 @@ pub(crate) fn copy_statuses(
     let mut shown = Vec::new();
     for location in &moment.places.all {
         let copy = content.record.copies.iter().find(|copy| copy.backend == location.id);
-        let standing = copy.and_then(|copy| Some((copy, moment.places.standing(copy)?.1)));
         let task = work.iter().find(|work| work.place == location.id);
-        let job = task.map(|work| work.job);
-        let job =
-            job.or_else(|| jobs.iter().find(|(id, _)| *id == location.id).map(|(_, job)| *job));
-        let (state, reason) = match standing {
-            None | Some((_, Standing::Released)) => match job {
-                None | Some(Job::Release) => continue,
-                Some(_) => planned_status(task, location, row, moment.now),
-            },
-            Some((copy, standing)) => {
-                recorded_status(copy, standing, job, location.draining, stuck)
-            }
+        let job = match task {
+            Some(task) => Some(task.job),
+            None => jobs.iter().find(|(id, _)| *id == location.id).map(|(_, job)| *job),
         };
 
-        let recorded = standing.filter(|(_, standing)| *standing != Standing::Released);
-        shown.push(ShownCopy {
-            backend: Some(location.id.clone()),
-            state,
-            at: recorded.map(|(copy, _)| copy.at),
-            method: recorded.map(|(copy, _)| copy.method),
-            reason,
-        });
+        if let Some(copy) = copy
+            && let Some((_, standing)) = moment.places.standing(copy)
+            && standing != Standing::Released
+        {
+            let status = recorded_status(copy, standing, job, location.draining, stuck);
+            shown.push(ShownCopy::recorded(copy, status));
+        } else if job.is_some_and(|job| job != Job::Release) {
+            let status = planned_status(task, location, row, moment.now);
+            shown.push(ShownCopy::unrecorded(Some(location.id.clone()), status));
+        }
     }
 
     // No backend is available for the remaining replicas.
     let missing = if jobs.is_empty() { target.saturating_sub(verdict.copies) } else { 0 };
+    let reason =
+        if stuck.is_empty() { "every eligible location has one: add a backend" } else { stuck };
     for _ in 0..missing {
-        let reason = match stuck {
-            "" => "every eligible location has one: add a backend",
-            reason => reason,
-        };
-        let reason = reason.to_owned();
-        shown.push(ShownCopy {
-            backend: None,
-            state: CopyStatus::Blocked,
-            at: None,
-            method: None,
-            reason,
-        });
+        shown.push(ShownCopy::unrecorded(None, CopyStatus::Blocked.because(reason)));
     }
 
     shown
@@ -284,15 +325,15 @@ fn planned_status(
     location: &Candidate,
     row: Option<&QueueRecord>,
     now: Timestamp,
-) -> (CopyStatus, String) {
+) -> ExplainedStatus {
     match task {
-        Some(work) if work.in_hand => return (CopyStatus::Sending, String::new()),
-        Some(_) => return (CopyStatus::Queued, String::new()),
+        Some(work) if work.in_hand => return CopyStatus::Sending.without_reason(),
+        Some(_) => return CopyStatus::Queued.without_reason(),
         None => {}
     }
 
     if location.paused {
-        return (CopyStatus::Blocked, "paused (`cairn queue resume`)".into());
+        return CopyStatus::Blocked.because("paused (`cairn queue resume`)");
     }
 
     if let Some(row) = row
@@ -300,15 +341,17 @@ fn planned_status(
         && let Some(tries) = row.tried(&location.id)
         && tries.not_before > now
     {
-        return (CopyStatus::Blocked, tries.error.clone());
+        return CopyStatus::Blocked.because(tries.error.clone());
     }
 
     match row.filter(|row| row.not_before > now) {
         Some(row) if row.cancelled => {
-            (CopyStatus::Blocked, format!("{CANCELLED} (`cairn queue retry`)"))
+            CopyStatus::Blocked.because(format!("{CANCELLED} (`cairn queue retry`)"))
         }
-        Some(row) if !row.last_error.is_empty() => (CopyStatus::Blocked, row.last_error.clone()),
-        _ => (CopyStatus::Wanted, String::new()),
+        Some(row) if !row.last_error.is_empty() => {
+            CopyStatus::Blocked.because(row.last_error.clone())
+        }
+        _ => CopyStatus::Wanted.without_reason(),
     }
 }
 
@@ -319,7 +362,7 @@ pub(super) fn recorded_status(
     job: Option<Job>,
     draining: bool,
     stuck: &str,
-) -> (CopyStatus, String) {
+) -> ExplainedStatus {
     let pending = match job {
         Some(Job::Verify) => "verification pending",
         Some(Job::Audit) => "audit pending",
@@ -331,20 +374,20 @@ pub(super) fn recorded_status(
     match (standing, copy.state) {
         (Standing::Stale, _) => {
             let text = "its backend was unreachable for too long; it counts again once verified";
-            (CopyStatus::Stale, text.into())
+            CopyStatus::Stale.because(text)
         }
         (Standing::Uncounted, _) => {
             let text = "its backend has been unreachable for too long, or is not durable";
-            (CopyStatus::Stale, text.into())
+            CopyStatus::Stale.because(text)
         }
-        (_, CopyState::Corrupt) => (CopyStatus::Corrupt, pending.into()),
-        (_, CopyState::Lost) => (CopyStatus::Lost, pending.into()),
+        (_, CopyState::Corrupt) => CopyStatus::Corrupt.because(pending),
+        (_, CopyState::Lost) => CopyStatus::Lost.because(pending),
         (_, CopyState::Claimed | CopyState::Verified | CopyState::Released) if draining => {
             let reason = if pending.is_empty() { stuck } else { pending };
-            (CopyStatus::Draining, reason.into())
+            CopyStatus::Draining.because(reason)
         }
-        (_, CopyState::Verified) => (CopyStatus::Verified, pending.into()),
-        (_, CopyState::Claimed | CopyState::Released) => (CopyStatus::Claimed, pending.into()),
+        (_, CopyState::Verified) => CopyStatus::Verified.because(pending),
+        (_, CopyState::Claimed | CopyState::Released) => CopyStatus::Claimed.because(pending),
     }
 }
 
@@ -384,7 +427,7 @@ impl PinQuery {
     }
 
     /// Returns whether `root` is within the CID filter.
-    fn names(&self, root: &Cid) -> bool {
+    fn is_in_cid_range(&self, root: &Cid) -> bool {
         self.cids.as_ref().is_none_or(|(from, to)| (from..to).contains(&&root.to_bytes()))
     }
 
@@ -462,10 +505,10 @@ impl Replicator {
         let locations = shared.registry.locations();
         let moment = shared.machine.moment(&locations);
         let roots: Vec<Cid> = pins.iter().map(|(root, _)| *root).collect();
-        let (work, paces) = {
-            let queues = shared.machine.queues().lock();
-            (queues.work(&roots), queues.paces())
-        };
+        let queues = shared.machine.queues().lock();
+        let work = queues.work(&roots);
+        let paces = queues.paces();
+        drop(queues);
 
         let mut shown = Vec::with_capacity(pins.len());
         for (root, record) in pins {
@@ -486,29 +529,16 @@ impl Replicator {
                 target,
                 copies: copy_statuses(&content, &verdict, row.as_ref(), work, &moment),
                 missing: missing(verdict.copies, target, row.as_ref()),
-                queue: row.map(|row| {
-                    let cancelled = shared.machine.is_cancelled(&row);
-                    let input = EstimateInput {
+                queue: row.as_ref().map(|row| {
+                    ShownRow::new(&EstimateInput {
                         content: &content,
                         verdict: &verdict,
-                        row: &row,
+                        row,
                         work,
                         paces: &paces,
                         moment: &moment,
-                        cancelled,
-                    };
-
-                    let estimate = input.estimate();
-                    ShownRow {
-                        since: row.since,
-                        attempts: row.attempts,
-                        next_try: Some(row.not_before).filter(|time| *time > moment.now),
-                        cancelled,
-                        eta_s: estimate.eta.and_then(whole_seconds),
-                        waits_for: estimate.waits_for,
-                        waits: estimate.waits,
-                        reason: row.last_error,
-                    }
+                        cancelled: shared.machine.is_cancelled(row),
+                    })
                 }),
             });
         }
@@ -524,7 +554,7 @@ impl Replicator {
     pub fn list_pins(&self, query: &PinQuery) -> Result<ShownPins, ReplicationError> {
         let shared = &self.shared;
         let mut list = ShownPins::default();
-        if self.has_none(query) {
+        if self.is_known_empty(query) {
             return Ok(list);
         }
 
@@ -545,7 +575,7 @@ impl Replicator {
             let capacity = (limit - list.pins.len()).min(MAX_PLANNED_PINS - planned);
             let bounds = (capacity, MAX_EXAMINED_ROWS - list.examined);
             let mut may_match = |root: &Cid, record: &ContentRecord| {
-                query.names(root) && query.may_match(record, &moment)
+                query.is_in_cid_range(root) && query.may_match(record, &moment)
             };
             let page =
                 shared.namespace.pins_page(&order, after.as_deref(), bounds, &mut may_match)?;
@@ -555,7 +585,7 @@ impl Replicator {
             let pins: Vec<(Cid, ContentRecord)> = page
                 .pins
                 .into_iter()
-                .filter(|pin| is_first(pin, &order))
+                .filter(|pin| is_first_entry(pin, &order))
                 .map(|pin| (pin.root, pin.record))
                 .collect();
             list.pins.extend(self.show_pins(&pins)?.into_iter().filter(|pin| query.matches(pin)));
@@ -574,7 +604,7 @@ impl Replicator {
 
     /// Returns true if the counters show that nothing matches. This avoids reading a recently
     /// emptied index, which is slow until it is compacted.
-    fn has_none(&self, query: &PinQuery) -> bool {
+    fn is_known_empty(&self, query: &PinQuery) -> bool {
         let stats = self.shared.namespace.stats();
         let is_planned = matches!(
             query.state,
@@ -605,7 +635,7 @@ impl Replicator {
 
 /// Returns whether this index entry is the pin's first, so that a pin with bad replicas on several
 /// backends is listed once.
-fn is_first(pin: &PinRow, order: &PinOrder) -> bool {
+fn is_first_entry(pin: &PinRow, order: &PinOrder) -> bool {
     let PinOrder::Damaged(state, None) = order else { return true };
     let bad = pin.record.copies.iter().filter(|copy| copy.state == *state);
     let first = bad.map(|copy| copy.backend.as_str()).min().unwrap_or_default();

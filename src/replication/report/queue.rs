@@ -66,7 +66,7 @@ impl Replicator {
 
     /// Requests a queue scan that ignores all retry delays.
     pub fn hurry(&self) {
-        self.shared.request_scan(true);
+        self.shared.request_hurried_scan();
     }
 
     /// Applies pause flags that have changed in the backend table.

@@ -1,5 +1,8 @@
-//! Estimates when a queued content will be replicated, and describes its pending work. Performs no
-//! I/O.
+//! Estimates when a queued content will be replicated, and describes its pending work.
+//!
+//! Each job gets its own estimate, from its backend's backlog and throughput and from any retry
+//! delay. The content is finished with its slowest job, so its time is unknown if that of any job is,
+//! or if it waits for an unavailable backend. Nothing here performs I/O.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -35,7 +38,7 @@ pub(crate) struct EstimateInput<'s> {
     pub cancelled: bool,
 }
 
-fn noun(job: Job) -> &'static str {
+fn job_noun(job: Job) -> &'static str {
     match job {
         Job::Send => "the copy",
         Job::Repair => "the repair",
@@ -63,13 +66,29 @@ fn unavailable_reason(location: &Candidate, bytes: u64) -> Option<&'static str> 
         BackendState::Full => Some("full"),
         _ if location.stopped => Some("above its stop threshold"),
         _ if !location.available => Some("not open"),
-        _ if location.space.is_some_and(|(_, free)| free < bytes) => Some("too little space"),
+        _ if location.free_bytes().is_some_and(|free| free < bytes) => Some("too little space"),
         _ => None,
     }
 }
 
-/// The remaining time of one job, and its description.
-type JobEstimate = (Option<Duration>, String);
+/// The estimate for one job, or for one reason to wait.
+struct JobEstimate {
+    /// The remaining time; `None` if unknown.
+    eta: Option<Duration>,
+    text: String,
+}
+
+impl JobEstimate {
+    fn unknown(text: String) -> Self {
+        Self { eta: None, text }
+    }
+}
+
+/// A backend that could hold a missing replica once it is available.
+struct AwaitedBackend {
+    id: BackendId,
+    reason: &'static str,
+}
 
 impl EstimateInput<'_> {
     fn bytes(&self) -> u64 {
@@ -82,8 +101,8 @@ impl EstimateInput<'_> {
     }
 
     /// Estimates a queued or running task.
-    fn of_work(work: &Work) -> JobEstimate {
-        let job_name = noun(work.job);
+    fn estimate_task(work: &Work) -> JobEstimate {
+        let job_name = job_noun(work.job);
         let location = &work.place;
         let text = match (work.in_hand, work.eta) {
             (true, _) => format!("{job_name} at {location} is under way"),
@@ -92,37 +111,43 @@ impl EstimateInput<'_> {
                 format!("{job_name} at {location} is queued, no throughput measured yet")
             }
         };
-        (work.eta, text)
+        JobEstimate { eta: work.eta, text }
     }
 
-    fn of_failed(&self, job: Job, tries: &TryRecord) -> JobEstimate {
+    /// Estimates a job that has failed and is in its retry backoff.
+    fn estimate_retry(&self, job: Job, tries: &TryRecord) -> JobEstimate {
         let pause = time_until(self.moment.now, tries.not_before);
         let eta = self.time_after_backlog(&tries.backend).map(|transfer| transfer + pause);
-        let job_name = noun(job);
+        let job_name = job_noun(job);
         let backend = &tries.backend;
         let seconds = pause.as_secs() + 1;
         let times = if tries.attempts == 1 { "once" } else { "repeatedly" };
-        (eta, format!("{job_name} at {backend} failed {times}; retrying in {seconds} s"))
+        let text = format!("{job_name} at {backend} failed {times}; retrying in {seconds} s");
+        JobEstimate { eta, text }
     }
 
     /// Estimates a job that is planned but not yet queued.
-    fn of_job(&self, id: &BackendId, job: Job) -> JobEstimate {
+    fn estimate_planned(&self, id: &BackendId, job: Job) -> JobEstimate {
         let now = self.moment.now;
         if self.moment.places.get(id).is_some_and(|location| location.paused) {
-            return (None, format!("{} waits for backend {id}: paused", noun(job)));
+            return JobEstimate::unknown(format!(
+                "{} waits for backend {id}: paused",
+                job_noun(job)
+            ));
         }
         if let Some(tries) = self.row.tried(id).filter(|tries| tries.not_before > now) {
-            return self.of_failed(job, tries);
+            return self.estimate_retry(job, tries);
         }
 
         let pause = time_until(now, self.row.not_before);
         let eta = self.time_after_backlog(id).map(|transfer| transfer + pause);
         let measured = if eta.is_none() { ", no throughput measured yet" } else { "" };
-        (eta, format!("{} at {id} is waiting to be queued{measured}", noun(job)))
+        let text = format!("{} at {id} is waiting to be queued{measured}", job_noun(job));
+        JobEstimate { eta, text }
     }
 
     /// Returns the unavailable backends that could hold the replicas for which no job is planned.
-    fn awaited(&self, jobs: &[(BackendId, Job)]) -> Vec<(BackendId, &'static str)> {
+    fn awaited(&self, jobs: &[(BackendId, Job)]) -> Vec<AwaitedBackend> {
         let locations = self.moment.places;
         let policy = self.content.policy;
         let planned = jobs.iter().filter(|(_, job)| *job != Job::Release).count();
@@ -142,7 +167,7 @@ impl EstimateInput<'_> {
                 && !policy.exclude.contains(&location.id)
                 && jobs.iter().all(|(id, _)| *id != location.id);
             if is_eligible && let Some(reason) = unavailable_reason(location, self.bytes()) {
-                awaited.push((location.id.clone(), reason));
+                awaited.push(AwaitedBackend { id: location.id.clone(), reason });
             }
         }
 
@@ -161,21 +186,23 @@ impl EstimateInput<'_> {
             Plan::Satisfied | Plan::Stuck(_) => &[],
         };
 
-        let mut pieces: Vec<JobEstimate> = self.work.iter().map(Self::of_work).collect();
+        let mut pieces: Vec<JobEstimate> = self.work.iter().map(Self::estimate_task).collect();
         for (id, job) in jobs {
             if self.work.iter().all(|work| work.place != *id) {
-                pieces.push(self.of_job(id, *job));
+                pieces.push(self.estimate_planned(id, *job));
             }
         }
 
         let awaited = self.awaited(jobs);
         if !awaited.is_empty() {
-            let named: Vec<String> =
-                awaited.iter().map(|(id, reason)| format!("{id} ({reason})")).collect();
+            let named: Vec<String> = awaited
+                .iter()
+                .map(|AwaitedBackend { id, reason }| format!("{id} ({reason})"))
+                .collect();
             let backends = if named.len() == 1 { "backend" } else { "one of the backends" };
-            pieces.push((None, format!("waits for {backends} {}", named.join(", "))));
+            pieces.push(JobEstimate::unknown(format!("waits for {backends} {}", named.join(", "))));
         } else if let Plan::Stuck(reason) = &self.verdict.plan {
-            pieces.push((None, reason.clone()));
+            pieces.push(JobEstimate::unknown(reason.clone()));
         }
 
         if pieces.is_empty() {
@@ -185,12 +212,12 @@ impl EstimateInput<'_> {
             return QueueEstimate { eta, waits, ..QueueEstimate::default() };
         }
 
-        let is_known = pieces.iter().all(|(eta, _)| eta.is_some());
-        let eta = if is_known { pieces.iter().filter_map(|(eta, _)| *eta).max() } else { None };
-        let texts: Vec<String> = pieces.into_iter().map(|(_, text)| text).collect();
+        let is_known = pieces.iter().all(|piece| piece.eta.is_some());
+        let eta = if is_known { pieces.iter().filter_map(|piece| piece.eta).max() } else { None };
+        let texts: Vec<String> = pieces.into_iter().map(|piece| piece.text).collect();
         QueueEstimate {
             eta,
-            waits_for: awaited.into_iter().map(|(id, _)| id).collect(),
+            waits_for: awaited.into_iter().map(|backend| backend.id).collect(),
             waits: texts.join("; "),
         }
     }

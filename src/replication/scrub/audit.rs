@@ -1,13 +1,18 @@
 //! Audits a replica: checks its structure and reads only a random sample of its leaves.
+//!
+//! An audit downloads every node, and asks the backend for the length of each leaf. That finds any
+//! missing or truncated block at a fraction of the cost of a full verification. Only the sample can
+//! find a leaf with the right length and the wrong bytes.
 
-use std::cell::RefCell;
 use std::sync::Arc;
 
-use super::read_back::Found;
+use bytes::Bytes;
+
+use super::read_back::{Found, Inspection};
 use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::content::{ContentError, parse_node, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
-use crate::replication::dag_walk::{VisitedBlocks, children, stopped};
+use crate::replication::dag_walk::{Child, VisitedBlocks, children, stopped};
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, cid};
 
@@ -36,13 +41,13 @@ impl Sample {
 
 /// Reads every node of a replica, checks the presence and length of every leaf, and reads a random
 /// sample of the leaves. An intact replica is `Good` if the sample covered all leaves, and `Sound`
-/// otherwise. Also returns the number of bytes read.
+/// otherwise.
 pub(crate) fn audit(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
     root: &Cid,
     random: &mut fastrand::Rng,
-) -> Result<(Found, u64), ReplicationError> {
+) -> Result<Inspection, ReplicationError> {
     audit_sample(backend, calls, root, SAMPLE_LEAVES, random)
 }
 
@@ -53,84 +58,112 @@ pub(crate) fn audit_sample(
     root: &Cid,
     leaves: usize,
     random: &mut fastrand::Rng,
-) -> Result<(Found, u64), ReplicationError> {
+) -> Result<Inspection, ReplicationError> {
     // A file of one block needs no read if no sample is wanted and the block is reported present.
     if leaves == 0
         && root.codec() == cid::RAW
         && matches!(calls.wait(backend.presence(&[*root]))?[..], [Presence::Present(_)])
     {
-        return Ok((Found::Sound, 0));
+        return Ok(Inspection { found: Found::Sound, bytes_read: 0 });
     }
 
-    let failure = RefCell::new(None);
-    let fail = |error| {
-        *failure.borrow_mut() = Some(error);
-        stopped()
-    };
+    let sample = Sample { leaves: Vec::new(), population: 0, size: leaves };
+    let mut auditor = Auditor { backend, calls, random, sample, bytes_read: 0, failure: None };
+    let walked = auditor.walk(root);
+    if let Some(error) = auditor.failure {
+        return Err(error);
+    }
 
-    let bytes = RefCell::new(0);
-    let read = |id: &Cid| match calls.wait(backend.get(id, None)) {
-        Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => {
-            *bytes.borrow_mut() += data.len() as u64;
-            Ok(data)
-        }
-        Ok(_) => Err(ContentError::Mismatch(*id)),
-        Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
-            Err(ContentError::Mismatch(*id))
-        }
-        Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
-            Err(ContentError::Missing(*id))
-        }
-        Err(error) => Err(fail(error)),
+    let found = match walked {
+        Ok(()) if auditor.sample.population <= leaves => Found::Good,
+        Ok(()) => Found::Sound,
+        Err(ContentError::Mismatch(_)) => Found::Wrong,
+        Err(ContentError::Missing(_)) => Found::Missing,
+        Err(error) => return Err(ReplicationError::Io(std::io::Error::other(error))),
     };
+    Ok(Inspection { found, bytes_read: auditor.bytes_read })
+}
 
-    let mut visited = VisitedBlocks::default();
-    let mut sample = Sample { leaves: Vec::new(), population: 0, size: leaves };
-    let mut walk = || -> Result<(), ContentError> {
+/// The state of one audit. Its methods report damage as `Mismatch` or `Missing`.
+struct Auditor<'a> {
+    backend: &'a Arc<dyn Backend>,
+    calls: &'a BackendCalls,
+    random: &'a mut fastrand::Rng,
+    sample: Sample,
+    bytes_read: u64,
+    /// The error of a failed call, which says nothing about the replica.
+    failure: Option<ReplicationError>,
+}
+
+impl Auditor<'_> {
+    /// Reads every node below `root`, and then the sampled leaves.
+    fn walk(&mut self, root: &Cid) -> Result<(), ContentError> {
+        let mut visited = VisitedBlocks::default();
         walk_post_order(
             root,
-            &mut |id| Ok(id == root || (id.codec() != cid::RAW && visited.first(id))),
+            &mut |id| Ok(id == root || (id.codec() != cid::RAW && visited.insert(id))),
             &mut |id| {
-                let data = read(id)?;
+                let data = self.read(id)?;
                 if id.codec() != cid::RAW {
-                    let mut leaves = children(&parse_node(id, &data)?);
-                    leaves.retain(|(id, _)| id.codec() == cid::RAW);
-                    let ids: Vec<Cid> = leaves.iter().map(|(id, _)| *id).collect();
-                    let found = calls.wait(backend.presence(&ids)).map_err(fail)?;
-                    for ((leaf, len), presence) in leaves.iter().zip(found) {
-                        match presence {
-                            Presence::Present(stored) if len.is_none_or(|len| len == stored) => {}
-                            Presence::Present(_) => return Err(ContentError::Mismatch(*leaf)),
-                            Presence::Absent => return Err(ContentError::Missing(*leaf)),
-                            Presence::Unknown => {
-                                let unknown = "the backend cannot report whether a block exists";
-                                let error = BackendError::new(ErrorKind::Unavailable, unknown);
-                                return Err(fail(error.into()));
-                            }
-                        }
-                        sample.add(*leaf, random);
-                    }
+                    self.check_leaves(id, &data)?;
                 }
-
                 Ok(data)
             },
             &mut |_, _| Ok(()),
         )?;
 
-        for leaf in &sample.leaves {
-            read(leaf)?;
+        for leaf in std::mem::take(&mut self.sample.leaves) {
+            self.read(&leaf)?;
         }
         Ok(())
-    };
+    }
 
-    let walked = walk();
-    let has_read_all = sample.population <= leaves;
-    let bytes = bytes.into_inner();
-    match (failure.into_inner(), walked) {
-        (Some(error), _) => Err(error),
-        (None, Ok(())) => Ok((if has_read_all { Found::Good } else { Found::Sound }, bytes)),
-        (None, Err(ContentError::Mismatch(_))) => Ok((Found::Wrong, bytes)),
-        (None, Err(ContentError::Missing(_))) => Ok((Found::Missing, bytes)),
-        (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
+    /// Downloads a block and checks its hash.
+    fn read(&mut self, id: &Cid) -> Result<Bytes, ContentError> {
+        match self.calls.wait(self.backend.get(id, None)) {
+            Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => {
+                self.bytes_read += data.len() as u64;
+                Ok(data)
+            }
+            Ok(_) => Err(ContentError::Mismatch(*id)),
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
+                Err(ContentError::Mismatch(*id))
+            }
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
+                Err(ContentError::Missing(*id))
+            }
+            Err(error) => Err(self.fail(error)),
+        }
+    }
+
+    /// Checks the presence and length of a node's leaves, and offers them to the sample.
+    fn check_leaves(&mut self, node: &Cid, data: &Bytes) -> Result<(), ContentError> {
+        let mut leaves = children(&parse_node(node, data)?);
+        leaves.retain(Child::is_raw_leaf);
+        let ids: Vec<Cid> = leaves.iter().map(|leaf| leaf.cid).collect();
+        let response = self.calls.wait(self.backend.presence(&ids));
+        let presences = response.map_err(|error| self.fail(error))?;
+
+        for (leaf, presence) in leaves.iter().zip(presences) {
+            match presence {
+                Presence::Present(len) if leaf.matches_len(len) => {
+                    self.sample.add(leaf.cid, self.random);
+                }
+                Presence::Present(_) => return Err(ContentError::Mismatch(leaf.cid)),
+                Presence::Absent => return Err(ContentError::Missing(leaf.cid)),
+                Presence::Unknown => {
+                    let message = "the backend cannot report whether a block exists";
+                    let error = BackendError::new(ErrorKind::Unavailable, message);
+                    return Err(self.fail(error.into()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves the error of a failed call, and returns the one that ends the walk.
+    fn fail(&mut self, error: ReplicationError) -> ContentError {
+        self.failure = Some(error);
+        stopped()
     }
 }

@@ -10,7 +10,7 @@ use crate::replication::error::ReplicationError;
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
-/// How thoroughly a replica is verified.
+/// The thoroughness of a replica's verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
     /// Read and hash every block.

@@ -75,7 +75,7 @@ fn blocks_along_changes(shared: &Shared, old: Cid, new: Cid) -> Result<HashSet<C
                 break;
             }
             let links = children(&parse_node(node, &shared.fetcher.block(node)?)?);
-            next.extend(links.into_iter().map(|(child, _)| child));
+            next.extend(links.into_iter().map(|child| child.cid));
         }
         Ok::<_, ReplicationError>(next)
     };

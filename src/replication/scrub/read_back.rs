@@ -31,6 +31,13 @@ pub(crate) enum Found {
     Missing,
 }
 
+/// The result of reading a replica, in full or in part.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Inspection {
+    pub found: Found,
+    pub bytes_read: u64,
+}
+
 /// Raw leaves that wait to be hashed in one batch. They have no links that the walk would follow.
 struct UnhashedLeaves<'a> {
     shared: &'a Shared,
@@ -41,7 +48,9 @@ struct UnhashedLeaves<'a> {
 
 impl<'a> UnhashedLeaves<'a> {
     fn new(shared: &'a Shared, calls: &'a BackendCalls) -> Self {
-        Self { shared, calls, blocks: Vec::new(), max_bytes: shared.worker_memory(false).bytes }
+        let is_large_upload = false;
+        let max_bytes = shared.worker_memory(is_large_upload).bytes;
+        Self { shared, calls, blocks: Vec::new(), max_bytes }
     }
 
     /// Returns `data`, unless this block or an earlier one has been found corrupt.
@@ -70,24 +79,23 @@ impl<'a> UnhashedLeaves<'a> {
 }
 
 /// Downloads a replica and hashes every block, except the `verified` ones and their descendants.
-/// Returns the result and the number of bytes read.
 pub(in crate::replication) fn read_back(
     shared: &Shared,
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
     root: &Cid,
     verified: &HashSet<Cid>,
-) -> Result<(Found, u64)> {
+) -> Result<Inspection> {
     let failure = RefCell::new(None);
-    let mut bytes = 0;
+    let mut bytes_read = 0;
     let mut visited = VisitedBlocks::default();
     let mut leaves = UnhashedLeaves::new(shared, calls);
     let walked = walk_post_order(
         root,
-        &mut |id| Ok((id == root || !verified.contains(id)) && visited.first(id)),
+        &mut |id| Ok((id == root || !verified.contains(id)) && visited.insert(id)),
         &mut |id| match calls.wait(backend.get(id, None)).and_then(|data| leaves.check(id, data)) {
             Ok(Some(data)) => {
-                bytes += data.len() as u64;
+                bytes_read += data.len() as u64;
                 Ok(data)
             }
             Ok(None) => Err(ContentError::Mismatch(*id)),
@@ -105,14 +113,15 @@ pub(in crate::replication) fn read_back(
         &mut |_, _| Ok(()),
     );
 
-    match (failure.into_inner(), walked) {
-        (Some(error), _) => Err(error),
-        (None, Ok(()) | Err(ContentError::Missing(_))) if !leaves.hash()? => {
-            Ok((Found::Wrong, bytes))
-        }
-        (None, Ok(())) => Ok((Found::Good, bytes)),
-        (None, Err(ContentError::Mismatch(_))) => Ok((Found::Wrong, bytes)),
-        (None, Err(ContentError::Missing(_))) => Ok((Found::Missing, bytes)),
-        (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
+    if let Some(error) = failure.into_inner() {
+        return Err(error);
     }
+    let found = match walked {
+        Ok(()) | Err(ContentError::Missing(_)) if !leaves.hash()? => Found::Wrong,
+        Ok(()) => Found::Good,
+        Err(ContentError::Mismatch(_)) => Found::Wrong,
+        Err(ContentError::Missing(_)) => Found::Missing,
+        Err(error) => return Err(ReplicationError::Io(std::io::Error::other(error))),
+    };
+    Ok(Inspection { found, bytes_read })
 }

@@ -14,12 +14,13 @@ use crate::backends::{Backend, ErrorKind};
 use crate::content::{is_self_contained, parse_node};
 use crate::metadata::{ContentRecord, EventKind};
 use crate::replication::backend::calls::BackendCalls;
-use crate::replication::dag_walk::{VisitedBlocks, children};
+use crate::replication::dag_walk::{Child, VisitedBlocks, children};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::shared::Shared;
 use crate::store::MarkSet;
 use crate::types::{BackendId, Cid, cid};
 
+/// The number of blocks per listing page, and of contents per metadata page.
 const PAGE: usize = 1000;
 /// The filter of listed blocks is this many times larger than a GC's, because a false positive hides
 /// a missing block.
@@ -64,7 +65,11 @@ pub(super) fn check_returned(shared: &Shared) -> Result<()> {
             Err(ReplicationError::WentDown) => continue,
             Err(ReplicationError::ShuttingDown) => return Err(ReplicationError::ShuttingDown),
             Err(error) => {
-                tracing::warn!(backend = %id, %error, "cannot check the backend; verifying each copy");
+                tracing::warn!(
+                    backend = %id,
+                    %error,
+                    "cannot check the backend; verifying each copy"
+                );
                 shared.registry.distrust(&id);
             }
         }
@@ -74,10 +79,16 @@ pub(super) fn check_returned(shared: &Shared) -> Result<()> {
     Ok(())
 }
 
-/// A uniform sample of blocks, each with the root of its content.
+/// A block of the sample, and the root of its content.
+struct SampledBlock {
+    root: Cid,
+    block: Cid,
+}
+
+/// A uniform random sample of the blocks that were offered to it.
 #[derive(Default)]
 struct Sample {
-    blocks: Vec<(Cid, Cid)>,
+    blocks: Vec<SampledBlock>,
     offered: usize,
     offered_bytes: u64,
 }
@@ -87,9 +98,9 @@ impl Sample {
         self.offered += 1;
         self.offered_bytes += len;
         if self.blocks.len() < SAMPLE_BLOCKS {
-            self.blocks.push((*root, block));
+            self.blocks.push(SampledBlock { root: *root, block });
         } else if let Some(slot) = self.blocks.get_mut(fastrand::usize(..self.offered)) {
-            *slot = (*root, block);
+            *slot = SampledBlock { root: *root, block };
         }
     }
 }
@@ -115,7 +126,7 @@ impl ReturnCheck<'_> {
             return Ok(Some("it was unreachable for a long time, and cannot be listed"));
         }
 
-        let listed = self.list()?;
+        let listed = self.list_blocks()?;
         if self.has_incomplete_content(&listed)? {
             return Ok(Some("it has lost blocks while it was unreachable"));
         }
@@ -126,7 +137,8 @@ impl ReturnCheck<'_> {
         Ok(None)
     }
 
-    fn list(&self) -> Result<MarkSet> {
+    /// Lists the backend's blocks into a Bloom filter of their [`filter_key`]s.
+    fn list_blocks(&self) -> Result<MarkSet> {
         let blocks = self.shared.namespace.stats().blocks_estimate().max(FILTER_MIN_BLOCKS);
         let listed = MarkSet::new(blocks.saturating_mul(FILTER_FACTOR), FILTER_BYTES);
         let mut cursor: Option<String> = None;
@@ -142,6 +154,7 @@ impl ReturnCheck<'_> {
         }
     }
 
+    /// Returns whether a replica lacks a block, according to the listing and then to an audit.
     fn has_incomplete_content(&mut self, listed: &MarkSet) -> Result<bool> {
         let mut after = None;
         loop {
@@ -170,13 +183,13 @@ impl ReturnCheck<'_> {
         record: &ContentRecord,
         listed: &MarkSet,
     ) -> Result<ControlFlow<()>> {
-        let mut stack = vec![(*root, (root.codec() == cid::RAW).then_some(record.size))];
+        let mut stack = vec![Child::with_file_size(*root, record.size)];
         let mut visited = VisitedBlocks::default();
-        while let Some((block, len)) = stack.pop() {
+        while let Some(Child { cid: block, len }) = stack.pop() {
             if self.shared.is_stopped() {
                 return Err(ReplicationError::ShuttingDown);
             }
-            if !visited.first(&block) {
+            if !visited.insert(&block) {
                 continue;
             }
 
@@ -202,9 +215,15 @@ impl ReturnCheck<'_> {
     /// Audits a replica that the listing suggests is incomplete, and returns whether it really is
     /// damaged.
     fn is_damaged(&self, root: &Cid) -> Result<bool> {
-        let (found, _) =
-            audit_sample(&self.backend, &self.calls, root, 1, &mut fastrand::Rng::new())?;
-        Ok(matches!(found, Found::Missing | Found::Wrong) && self.is_recorded(root)?)
+        let sampled_leaves = 1;
+        let audit = audit_sample(
+            &self.backend,
+            &self.calls,
+            root,
+            sampled_leaves,
+            &mut fastrand::Rng::new(),
+        )?;
+        Ok(matches!(audit.found, Found::Missing | Found::Wrong) && self.is_recorded(root)?)
     }
 
     /// Returns whether the backend should still have the replica. The blocks of a file that was
@@ -213,11 +232,12 @@ impl ReturnCheck<'_> {
         Ok(current_copy(self.shared, self.id, root)?.is_some())
     }
 
+    /// Reads sampled blocks up to the byte budget, and returns whether one is corrupt or missing.
     fn has_corrupt_sample(&mut self) -> Result<bool> {
         let mut remaining_bytes =
             (self.sample.offered_bytes / SAMPLE_DIVISOR).max(SAMPLE_MIN_BYTES);
         fastrand::shuffle(&mut self.sample.blocks);
-        for (root, block) in &self.sample.blocks {
+        for SampledBlock { root, block } in &self.sample.blocks {
             match self.calls.wait(self.backend.get(block, None)) {
                 Ok(data) if cid::verify(block, &data) == cid::Verdict::Match => {
                     remaining_bytes = remaining_bytes.saturating_sub(data.len() as u64);

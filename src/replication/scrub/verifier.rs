@@ -14,12 +14,13 @@ use std::time::{Duration, Instant};
 use super::audit::audit_sample;
 use super::budget::{Depth, depth};
 use super::edits::verified_blocks;
-use super::read_back::{Found, read_back};
+use super::read_back::{Found, Inspection, read_back};
 use super::return_check::check_returned;
 use super::summary::ScrubSummary;
 use crate::backends::Backend;
 use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 use crate::replication::error::{ReplicationError, Result};
+use crate::replication::fetch::fetcher::LocalReplica;
 use crate::replication::machine::Outcome;
 use crate::replication::shared::Shared;
 use crate::runtime::Worker;
@@ -57,7 +58,7 @@ struct LargeReadPacing {
 
 impl LargeReadPacing {
     /// Returns whether the thread has rested enough to read `bytes` while the queues are busy.
-    fn is_enough(&self, bytes: u64, now: Instant) -> bool {
+    fn has_rested_for(&self, bytes: u64, now: Instant) -> bool {
         let rest =
             bytes.saturating_mul(1000 * u64::from(BUSY_REST_FACTOR)) / LARGE_BYTES_PER_SECOND;
         bytes <= LARGE_BYTES || now.duration_since(self.since) >= Duration::from_millis(rest)
@@ -79,11 +80,13 @@ fn run(shared: &Shared) {
         }
 
         rest = match verification {
-            Ok((0, _)) if pacing.deferred => LONG_PAUSE,
-            Ok((0, _)) if shared.registry.activity().sleep() => Duration::ZERO,
-            Ok((0, _)) => PAUSE,
-            Ok((_, bytes)) => {
-                last_slice_bytes = bytes;
+            Ok(SliceTotals { replicas: 0, .. }) if pacing.deferred => LONG_PAUSE,
+            Ok(SliceTotals { replicas: 0, .. }) if shared.registry.activity().sleep() => {
+                Duration::ZERO
+            }
+            Ok(SliceTotals { replicas: 0, .. }) => PAUSE,
+            Ok(SliceTotals { bytes_read, .. }) => {
+                last_slice_bytes = bytes_read;
                 start.elapsed() * if shared.is_idle() { REST_FACTOR } else { BUSY_REST_FACTOR }
             }
             Err(ReplicationError::ShuttingDown) => return,
@@ -113,81 +116,115 @@ fn pause(shared: &Shared, min_duration: Duration, bytes: u64) -> bool {
     }
 }
 
-/// Verifies replicas for one time slice. Returns their number and the bytes read.
+/// Verifies replicas for one time slice, and records the outcomes.
 fn verify_slice(
     shared: &Shared,
     summary: &mut ScrubSummary,
     pacing: &mut LargeReadPacing,
-) -> Result<(usize, u64)> {
+) -> Result<SliceTotals> {
     let start = Instant::now();
     pacing.deferred = false;
     let mut batch = shared.machine.take_proofs(BATCH);
-    batch.sort_by(|a, b| a.0.cmp(&b.0));
+    batch.sort_by(|(a, _), (b, _)| a.cmp(b));
 
-    let mut count = 0;
-    let mut total_bytes = 0;
-    let mut postponed = Vec::new();
-    for replicas in batch.chunk_by(|a, b| a.0 == b.0) {
-        let Some(id) = replicas.first().map(|(id, _)| id.clone()) else { continue };
-        if shared.machine.locations().get(&id).is_some_and(|location| location.paused) {
+    let mut slice =
+        Slice { shared, pacing, start, totals: SliceTotals::default(), postponed: Vec::new() };
+    for replicas in batch.chunk_by(|(a, _), (b, _)| a == b) {
+        let Some((id, _)) = replicas.first() else { continue };
+        if shared.machine.locations().get(id).is_some_and(|location| location.paused) {
             // The next full scan finds these replicas again.
             continue;
         }
 
-        let mut outcomes = Vec::new();
-        let mut bytes = 0;
+        let Verification { outcomes, bytes_read } = slice.verify_at(id, replicas)?;
+        shared.record(id, &outcomes)?;
+        summary.add(id, &outcomes, bytes_read);
+        let bad = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Bad(_)));
+        let bad: Vec<&Cid> = bad.map(|(root, _)| root).collect();
+        shared.options.events.emit_many(EventKind::ScrubMismatch, id, bad, "");
+    }
+
+    shared.machine.put_back_proofs(slice.postponed);
+    Ok(slice.totals)
+}
+
+/// The work that one time slice has done.
+#[derive(Default)]
+struct SliceTotals {
+    replicas: usize,
+    bytes_read: u64,
+}
+
+/// A time slice in progress.
+struct Slice<'s> {
+    shared: &'s Shared,
+    pacing: &'s mut LargeReadPacing,
+    start: Instant,
+    totals: SliceTotals,
+    /// The replicas for which no time was left.
+    postponed: Vec<(BackendId, Cid)>,
+}
+
+impl Slice<'_> {
+    /// Verifies `replicas`, which are all at the location `id`, until the slice ends or a call fails.
+    fn verify_at(&mut self, id: &BackendId, replicas: &[(BackendId, Cid)]) -> Result<Verification> {
+        let shared = self.shared;
+        let mut combined = Verification::default();
         for (index, (_, root)) in replicas.iter().enumerate() {
-            if start.elapsed() >= SLICE {
-                postponed.extend_from_slice(&replicas[index..]);
+            let remaining = &replicas[index..];
+            if self.start.elapsed() >= SLICE {
+                self.postponed.extend_from_slice(remaining);
                 break;
             }
-
-            if !shared.is_idle() {
-                let size =
-                    shared.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
-                if !pacing.is_enough(size, Instant::now()) {
-                    shared.machine.look_again(&id, [root]);
-                    pacing.deferred = true;
-                    continue;
-                }
+            if self.must_defer(root)? {
+                shared.machine.look_again(id, [root]);
+                self.pacing.deferred = true;
+                continue;
             }
 
-            let (results, bytes_read) = if id.is_local() {
+            let verification = if id.is_local() {
                 verify_local_copy(shared, &[*root])?
             } else {
                 // The backend is unreachable. Its replicas are verified when it returns.
-                let Some(backend) = shared.registry.get(&id) else { break };
-                let Some(verification) = verify_remote(shared, &id, &backend, root)? else {
+                let Some(backend) = shared.registry.get(id) else { break };
+                let Some(verification) = verify_remote(shared, id, &backend, root)? else {
                     // Requeue these directly: a backend may fail every second, too often for a full
                     // scan.
-                    shared.machine.look_again(&id, replicas[index..].iter().map(|(_, root)| root));
+                    shared.machine.look_again(id, remaining.iter().map(|(_, root)| root));
                     break;
                 };
                 verification
             };
-            if bytes_read > LARGE_BYTES {
-                pacing.since = Instant::now();
+            if verification.bytes_read > LARGE_BYTES {
+                self.pacing.since = Instant::now();
             }
 
-            count += 1;
-            outcomes.extend(results);
-            bytes += bytes_read;
+            self.totals.replicas += 1;
+            combined.outcomes.extend(verification.outcomes);
+            combined.bytes_read += verification.bytes_read;
         }
 
-        total_bytes += bytes;
-        shared.record(&id, &outcomes)?;
-        summary.add(&id, &outcomes, bytes);
-        let bad = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Bad(_)));
-        let bad: Vec<&Cid> = bad.map(|(root, _)| root).collect();
-        shared.options.events.emit_many(EventKind::ScrubMismatch, &id, bad, "");
+        self.totals.bytes_read += combined.bytes_read;
+        Ok(combined)
     }
 
-    shared.machine.put_back_proofs(postponed);
-    Ok((count, total_bytes))
+    /// Returns whether a content is too large to read yet, because the queues are busy.
+    fn must_defer(&self, root: &Cid) -> Result<bool> {
+        if self.shared.is_idle() {
+            return Ok(false);
+        }
+        let size = self.shared.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
+        Ok(!self.pacing.has_rested_for(size, Instant::now()))
+    }
 }
 
-/// The outcomes of a verification and the number of bytes read.
-type Verification = (Vec<(Cid, Outcome)>, u64);
+/// The result of verifying replicas at one location.
+#[derive(Default)]
+pub(crate) struct Verification {
+    /// The outcome for each root. A replica about which nothing was learned has none.
+    pub outcomes: Vec<(Cid, Outcome)>,
+    pub bytes_read: u64,
+}
 
 /// Verifies a replica on a backend. Returns `None` if the backend call fails.
 fn verify_remote(
@@ -196,7 +233,9 @@ fn verify_remote(
     backend: &Arc<dyn Backend>,
     root: &Cid,
 ) -> Result<Option<Verification>> {
-    let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };
+    let Some(before) = current_copy(shared, id, root)? else {
+        return Ok(Some(Verification::default()));
+    };
     let verification = match depth(shared, id, root)? {
         Depth::Full => {
             read_back(shared, backend, &shared.calls, root, &verified_blocks(shared, root, &before))
@@ -207,12 +246,12 @@ fn verify_remote(
     };
 
     match verification {
-        Ok((found, bytes)) => {
+        Ok(Inspection { found, bytes_read }) => {
             let mut outcomes = Vec::new();
             if current_copy(shared, id, root)?.as_ref() == Some(&before) {
                 outcomes.push((*root, outcome_of(id, root, found)));
             }
-            Ok(Some((outcomes, bytes)))
+            Ok(Some(Verification { outcomes, bytes_read }))
         }
         Err(ReplicationError::Backend(error)) => {
             shared.registry.unread(id, &error);
@@ -221,28 +260,23 @@ fn verify_remote(
         Err(ReplicationError::ShuttingDown) => Err(ReplicationError::ShuttingDown),
         Err(error) => {
             tracing::warn!(%error, cid = %root, backend = %id, "cannot verify a replica");
-            Ok(Some((Vec::new(), 0)))
+            Ok(Some(Verification::default()))
         }
     }
 }
 
 /// Verifies local replicas by reading and hashing every block from disk. Corrupt blocks are
 /// replaced from a backend.
-pub(crate) fn verify_local_copy(
-    shared: &Shared,
-    roots: &[Cid],
-) -> Result<(Vec<(Cid, Outcome)>, u64)> {
+pub(crate) fn verify_local_copy(shared: &Shared, roots: &[Cid]) -> Result<Verification> {
     let mut outcomes = Vec::new();
     let mut total_bytes = 0;
     for root in roots {
         match shared.fetcher.verify_local(root) {
-            Ok((true, bytes)) => {
-                total_bytes += bytes;
+            Ok(LocalReplica::Intact { bytes_read }) => {
+                total_bytes += bytes_read;
                 outcomes.push((*root, Outcome::Verified(VerifyMethod::ReadBack)));
             }
-            Ok((false, bytes)) => {
-                total_bytes += bytes;
-
+            Ok(LocalReplica::Absent) => {
                 // Unless the record still counts and the root is absent, the replica was just
                 // removed or is being written.
                 let copy = current_copy(shared, &BackendId::local(), root)?;
@@ -256,7 +290,11 @@ pub(crate) fn verify_local_copy(
             }
             Err(ReplicationError::ShuttingDown) => return Err(ReplicationError::ShuttingDown),
             Err(error @ ReplicationError::NoGoodCopy { .. }) => {
-                tracing::error!(cid = %root, %error, "the local replica is corrupt and no good replica is reachable");
+                tracing::error!(
+                    cid = %root,
+                    %error,
+                    "the local replica is corrupt and no good replica is reachable"
+                );
                 outcomes.push((*root, Outcome::Bad(CopyState::Corrupt)));
             }
             Err(error) => {
@@ -265,7 +303,7 @@ pub(crate) fn verify_local_copy(
         }
     }
 
-    Ok((outcomes, total_bytes))
+    Ok(Verification { outcomes, bytes_read: total_bytes })
 }
 
 /// Returns the replica record that a verification applies to, or `None` if the replica is released
@@ -281,6 +319,7 @@ pub(crate) fn current_copy(
     Ok(copies.find(|copy| copy.backend == *id && copy.state != CopyState::Released))
 }
 
+/// Converts the result of a verification into an outcome, and logs any damage.
 pub(crate) fn outcome_of(id: &BackendId, root: &Cid, found: Found) -> Outcome {
     match found {
         Found::Good => Outcome::Verified(VerifyMethod::ReadBack),
@@ -306,10 +345,10 @@ mod tests {
         let start = Instant::now();
         let pacing = LargeReadPacing { since: start, deferred: false };
         let after = |seconds| start + Duration::from_secs(seconds);
-        assert!(pacing.is_enough(LARGE_BYTES, start), "small content is not delayed");
+        assert!(pacing.has_rested_for(LARGE_BYTES, start), "small content is not delayed");
         let gibibyte = 1 << 30;
-        assert!(!pacing.is_enough(gibibyte, after(75)));
-        assert!(pacing.is_enough(gibibyte, after(76)));
-        assert!(!pacing.is_enough(u64::MAX, after(3600)));
+        assert!(!pacing.has_rested_for(gibibyte, after(75)));
+        assert!(pacing.has_rested_for(gibibyte, after(76)));
+        assert!(!pacing.has_rested_for(u64::MAX, after(3600)));
     }
 }

@@ -1,4 +1,8 @@
 //! Waits until a pin has the replicas that its policy's consistency level requires.
+//!
+//! The waiter uploads nothing itself. It moves the pin ahead of the backlog, and checks the pin's
+//! record after each change and at a fixed interval. Once no further replica can arrive in time, the
+//! policy decides whether the write is degraded or fails.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_ATTEMPTS: u32 = 3;
 /// After this time, a wait also ends the long batching delays.
 const PROMPT_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a wait outlasts its uploads while the voters lack the space.
+/// The time by which a wait outlasts its uploads while the voters lack the space.
 const SPACE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A guard that moves a content ahead of the backlog for as long as a caller waits for it.
@@ -86,27 +90,11 @@ pub(crate) async fn wait(
             let locations = shared.registry.locations();
             let progress = measure(&record, &policy, &locations);
             let level = Requirement::from(&progress);
-            let is_on_backend = level.have > usize::from(!locations.is_local_cache());
             let is_in_sync = voters.is_met(|id| has_good_copy(&record, id, &locations), is_late)?;
-            let waiter = shared.registry.waiter(&policy, is_on_backend, is_late && !level.is_met());
-            let decision = if is_in_sync { waiter.decide(&[level]) } else { Decision::Wait };
-            if matches!(decision, Decision::Degrade | Decision::Fail(_)) {
-                shared.registry.refuse_if_fenced()?;
-            }
-
-            if decision == Decision::Degrade {
-                shared.note_unreplicated_acknowledgement()?;
-            }
-
-            match decision {
-                Decision::Wait => {}
-                Decision::Succeed if progress.held >= usize::from(policy.target) => {
-                    return Ok(WriteResult::TargetAchieved);
-                }
-                Decision::Succeed => return Ok(WriteResult::QuorumAchieved),
-                Decision::Degrade if is_on_backend => return Ok(WriteResult::BelowQuorum),
-                Decision::Degrade => return Ok(WriteResult::NoReplication),
-                Decision::Fail(level) => return Err(failure(&shared, level, &locations)),
+            if is_in_sync
+                && let Some(result) = conclude(&shared, &policy, &progress, &locations, is_late)?
+            {
+                return Ok(result);
             }
 
             level.want > prompt_locations(&locations) || start.elapsed() >= PROMPT_PATIENCE
@@ -125,6 +113,40 @@ pub(crate) async fn wait(
         polls += 1;
         changes.changed(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the result of a wait that has made this `progress`, or `None` if it should continue.
+///
+/// # Errors
+/// Fails if the level cannot be met and the policy fails degraded writes, or if the session is fenced.
+fn conclude(
+    shared: &Shared,
+    policy: &Policy,
+    progress: &LevelProgress,
+    locations: &Locations,
+    is_late: bool,
+) -> Result<Option<WriteResult>, ReplicationError> {
+    let level = Requirement::from(progress);
+    let is_on_backend = level.have > usize::from(!locations.is_local_cache());
+    let waiter = shared.registry.waiter(policy, is_on_backend, is_late && !level.is_met());
+
+    let result = match waiter.decide(&[level]) {
+        Decision::Wait => return Ok(None),
+        Decision::Succeed if progress.held >= usize::from(policy.target) => {
+            WriteResult::TargetAchieved
+        }
+        Decision::Succeed => WriteResult::QuorumAchieved,
+        Decision::Degrade => {
+            shared.registry.refuse_if_fenced()?;
+            shared.note_unreplicated_acknowledgement()?;
+            if is_on_backend { WriteResult::BelowQuorum } else { WriteResult::NoReplication }
+        }
+        Decision::Fail(level) => {
+            shared.registry.refuse_if_fenced()?;
+            return Err(failure(shared, level, locations));
+        }
+    };
+    Ok(Some(result))
 }
 
 /// Counts the locations that take a copy without a long batching delay.
@@ -148,6 +170,7 @@ struct Lateness {
 }
 
 impl Lateness {
+    /// Returns whether the pin was cancelled, the session cannot upload, or a deadline has expired.
     fn is_late(
         &mut self,
         shared: &Shared,

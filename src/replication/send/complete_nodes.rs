@@ -27,12 +27,14 @@ struct NodeCache {
 
 /// The caches of all backends.
 #[derive(Default)]
-pub(crate) struct CompleteNodes(Mutex<HashMap<BackendId, NodeCache>>);
+pub(crate) struct CompleteNodes {
+    caches: Mutex<HashMap<BackendId, NodeCache>>,
+}
 
 impl CompleteNodes {
     /// Clears a backend's cache, so that uploads check below every node again.
     pub fn forget(&self, id: &BackendId) {
-        self.0.lock().remove(id);
+        self.caches.lock().remove(id);
     }
 }
 
@@ -42,14 +44,14 @@ pub(crate) struct BackendNodes<'b> {
     pub backend: &'b Arc<dyn Backend>,
     pub complete: &'b CompleteNodes,
     pub evidence: &'b Evidence,
-    /// How long a cache entry stays valid.
+    /// The time for which a cache entry stays valid.
     pub age: Duration,
 }
 
 impl BackendNodes<'_> {
     /// Returns whether the node's subtree was recently found complete.
     pub fn is_complete(&self, node: &Cid) -> bool {
-        let caches = self.complete.0.lock();
+        let caches = self.complete.caches.lock();
         let Some(cache) = caches.get(self.id).filter(|cache| cache.is_of(self.backend)) else {
             return false;
         };
@@ -62,7 +64,7 @@ impl BackendNodes<'_> {
             return;
         }
 
-        let mut caches = self.complete.0.lock();
+        let mut caches = self.complete.caches.lock();
         let cache = caches.entry(self.id.clone()).or_default();
         if !cache.is_of(self.backend) {
             *cache =

@@ -128,8 +128,8 @@ impl Evidence {
             &mut |block| Ok(block.codec() != cid::RAW),
             &mut |node| load(node).ok_or_else(stopped),
             &mut |node, data| {
-                for (child, _) in children(&parse_node(node, data)?) {
-                    skipped.blocks.remove(&self.key(id, &child));
+                for child in children(&parse_node(node, data)?) {
+                    skipped.blocks.remove(&self.key(id, &child.cid));
                 }
                 Ok(())
             },

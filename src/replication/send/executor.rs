@@ -27,16 +27,15 @@ use crate::replication::machine::{
 };
 use crate::replication::notifier::Notifier;
 use crate::replication::scrub::audit::audit;
-use crate::replication::scrub::edits::is_scrub_due;
-use crate::replication::scrub::edits::verified_blocks;
-use crate::replication::scrub::read_back::read_back;
+use crate::replication::scrub::edits::{is_scrub_due, verified_blocks};
+use crate::replication::scrub::read_back::{Inspection, read_back};
 use crate::replication::scrub::verifier;
 use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, failpoint};
 use crate::telemetry;
 use crate::types::{BackendId, Cid};
 
-/// How long a worker waits for a task before checking whether it should exit.
+/// The interval at which a worker without a task checks whether it should exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Replaces [`POLL_INTERVAL`] while the volume is idle. The scheduler wakes a worker that has a
 /// task.
@@ -44,6 +43,14 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// For each backend, which worker slots have a running thread.
 pub(super) type WorkerSlots = Mutex<HashMap<BackendId, HashSet<usize>>>;
+
+/// The class of an upload, which decides whether it may overtake others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::replication) enum UploadClass {
+    Regular,
+    /// A very small batch that must not wait behind large uploads.
+    Express,
+}
 
 /// A worker's slot in its backend's pool, freed on drop.
 pub(super) struct Slot {
@@ -103,6 +110,7 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
     let id = &slot.id;
     let notifier = shared.workers.of(&slot.id);
     let is_express = slot.number == EXPRESS_WORKER;
+    let class = if is_express { UploadClass::Express } else { UploadClass::Regular };
     while !shared.is_stopped() && (id.is_local() || shared.registry.contains(id)) {
         let tasks = next_tasks(shared, slot, &notifier);
         let Some(first) = tasks.first() else { continue };
@@ -117,13 +125,13 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
                 Some((backend, down)) if matches!(job, Job::Verify | Job::Audit) => {
                     verify(shared, id, &backend, down, &tasks)
                 }
-                Some((_, down)) => send(shared, id, down, &tasks, is_express),
+                Some((_, down)) => send(shared, id, down, &tasks, class),
                 None => Vec::new(),
             },
         };
 
         if !is_express && !matches!(first.job, Job::Release | Job::Audit) {
-            let bytes = done_bytes(&tasks, &outcomes);
+            let bytes = succeeded_bytes(&tasks, &outcomes);
             if bytes > 0 {
                 shared.machine.queues().lock().moved(id, bytes, start.elapsed());
             }
@@ -131,8 +139,12 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
         failpoint::reach("replication.send.sent");
 
         if let Err(error) = shared.record(id, &outcomes) {
-            tracing::error!(%error, backend = %id, "cannot record replication results; the work will be repeated");
-            shared.request_scan(false);
+            tracing::error!(
+                %error,
+                backend = %id,
+                "cannot record replication results; the work will be repeated"
+            );
+            shared.request_regular_scan();
         }
         failpoint::reach("replication.send.recorded");
         drop(taken);
@@ -153,18 +165,18 @@ fn resubmit_failed(shared: &Shared, outcomes: &[(Cid, Outcome)]) {
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, cid = %root, "cannot read a queue row; rescanning the queue");
-                shared.request_scan(false);
+                shared.request_regular_scan();
             }
         }
     }
 }
 
 /// Returns the bytes of the tasks that did not fail. Fast failures would distort the measured rate.
-fn done_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
+fn succeeded_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
     let failed = |outcome: &Outcome| matches!(outcome, Outcome::Failed(_));
-    let done: HashSet<&Cid> =
+    let succeeded: HashSet<&Cid> =
         outcomes.iter().filter(|(_, outcome)| !failed(outcome)).map(|(root, _)| root).collect();
-    tasks.iter().filter(|task| done.contains(&task.root)).map(|task| task.bytes).sum()
+    tasks.iter().filter(|task| succeeded.contains(&task.root)).map(|task| task.bytes).sum()
 }
 
 /// Verifies replicas that other work is waiting for. If a replica known to be bad is still bad, a
@@ -184,17 +196,12 @@ fn verify(
         let checked = if task.job == Job::Audit {
             audit(backend, &calls, &task.root, &mut fastrand::Rng::new())
         } else {
-            read_back(
-                shared,
-                backend,
-                &calls,
-                &task.root,
-                &verified_blocks(shared, &task.root, &before),
-            )
+            let verified = verified_blocks(shared, &task.root, &before);
+            read_back(shared, backend, &calls, &task.root, &verified)
         };
 
         let outcome = match checked {
-            Ok((found, _)) => match verifier::current_copy(shared, id, &task.root) {
+            Ok(Inspection { found, .. }) => match verifier::current_copy(shared, id, &task.root) {
                 Ok(after) if after.as_ref() == Some(&before) => {
                     verifier::outcome_of(id, &task.root, found)
                 }
@@ -218,7 +225,7 @@ fn verify(
             && has_space()
         {
             let repair_task = Task { job: Job::Repair, ..*task };
-            let repaired = send(shared, id, down.clone(), &[repair_task], false);
+            let repaired = send(shared, id, down.clone(), &[repair_task], UploadClass::Regular);
             if let Some((_, stored @ Outcome::Stored(..))) = repaired.into_iter().next() {
                 outcomes.push((task.root, stored));
                 continue;
@@ -296,21 +303,26 @@ pub(crate) fn confirm(
 fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let mut outcomes = Vec::new();
     for task in tasks {
-        match verifier::verify_local_copy(shared, &[task.root]) {
-            Ok((verified, _))
-                if matches!(verified.first(), None | Some((_, Outcome::Bad(CopyState::Lost)))) =>
-            {
-                match fetch_local(shared, std::slice::from_ref(task)).pop() {
-                    // Record the loss even though the download failed.
-                    Some((_, Outcome::Failed(_))) if !verified.is_empty() => {
-                        outcomes.extend(verified);
-                    }
-                    fetched => outcomes.extend(fetched),
-                }
-            }
-            Ok((verified, _)) => outcomes.extend(verified),
+        let verified = match verifier::verify_local_copy(shared, &[task.root]) {
+            Ok(verification) => verification.outcomes,
             Err(ReplicationError::ShuttingDown) => break,
-            Err(error) => outcomes.push((task.root, Outcome::Failed(error.to_string()))),
+            Err(error) => {
+                outcomes.push((task.root, Outcome::Failed(error.to_string())));
+                continue;
+            }
+        };
+
+        let may_be_missing =
+            matches!(verified.first(), None | Some((_, Outcome::Bad(CopyState::Lost))));
+        if !may_be_missing {
+            outcomes.extend(verified);
+            continue;
+        }
+
+        match fetch_local(shared, std::slice::from_ref(task)).pop() {
+            // Record the loss even though the download failed.
+            Some((_, Outcome::Failed(_))) if !verified.is_empty() => outcomes.extend(verified),
+            fetched => outcomes.extend(fetched),
         }
     }
 
@@ -336,12 +348,13 @@ fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     outcomes
 }
 
-/// Why the upload of a pin failed.
+/// The failure of one pin's upload.
 #[derive(Debug, Default)]
 struct Failure {
     reason: String,
     /// The backend's error, if the backend caused the failure.
     backend_error: Option<BackendError>,
+    /// Whether a shutdown interrupted the upload, so that its result is unknown.
     stopped: bool,
 }
 
@@ -392,10 +405,10 @@ pub(in crate::replication) fn send(
     id: &BackendId,
     down: Cancel,
     tasks: &[Task],
-    is_express: bool,
+    class: UploadClass,
 ) -> Vec<(Cid, Outcome)> {
     let Some(mut backend) = shared.registry.paced(id) else { return Vec::new() };
-    if is_express {
+    if class == UploadClass::Express {
         backend = Arc::new(Wrapped::new(backend, Express));
     }
 
@@ -458,18 +471,11 @@ fn send_batch(
     gate: Option<SpaceGate>,
     tasks: &[Task],
 ) -> Vec<Result<Skipped, Failure>> {
-    let max_puts = backend.capabilities().parallel_puts.clamp(1, 4);
-    // Each worker fills one batch while others are in flight. Lazily read leaves need no budget.
+    // Lazily read leaves need no budget.
     let large =
         tasks.iter().any(|task| task.bytes > BATCH_BYTES as u64) && backend.leaves_from().is_none();
     let memory = shared.worker_memory(large);
-    let share = memory.bytes;
-    let in_flight = (share / BATCH_BYTES).saturating_sub(1).clamp(1, max_puts);
-
-    // A backend that keeps a record per batch prefers larger batches, if memory allows.
-    let batches = backend.capabilities().layout == Layout::Batches;
-    let max_batch_bytes = if batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
-    let batch_bytes = max_batch_bytes.min(share / (in_flight + 1));
+    let BatchLimits { in_flight, batch_bytes } = BatchLimits::new(backend.as_ref(), memory.bytes);
     let age = shared.machine.options().dedup_proof;
     let nodes = BackendNodes {
         id,
@@ -497,49 +503,72 @@ fn send_batch(
                 sender.add(&task.root).and_then(|skipped| sender.finish().map(|()| skipped))
             }
         };
-        result.map_err(|error| Failure::from(sender.fault().unwrap_or(error)))
+        result.map_err(|error| Failure::from(sender.take_read_error().unwrap_or(error)))
     };
     if tasks.len() == 1 || tasks.iter().any(|task| task.job == Job::Repair) {
         return tasks.iter().map(send_alone).collect();
     }
 
     let mut together = sender();
+    match send_together(&mut together, tasks) {
+        Ok(results) => results,
+        Err(ReplicationError::Backend(error)) if may_be_content_specific(error.kind) => {
+            tasks.iter().map(send_alone).collect()
+        }
+        Err(error) => {
+            // Count one failure against the backend, however many pins the call covered.
+            let Failure { reason, mut backend_error, stopped } = error.into();
+            let mut results = Vec::new();
+            for _ in tasks {
+                let backend_error = backend_error.take();
+                results.push(Err(Failure { reason: reason.clone(), backend_error, stopped }));
+            }
+            results
+        }
+    }
+}
+
+/// Uploads all tasks through one sender, and returns the result of each. Fails as a whole if a backend
+/// call fails, because that also fails everything else in flight.
+fn send_together(
+    sender: &mut Sender<'_>,
+    tasks: &[Task],
+) -> Result<Vec<Result<Skipped, Failure>>, ReplicationError> {
     let mut results = Vec::new();
-    let mut failed = None;
     for task in tasks {
-        match together.add(&task.root) {
+        match sender.add(&task.root) {
             Ok(skipped) => results.push(Ok(skipped)),
-            // A backend call failed, which also fails everything else in flight.
             Err(
                 error @ (ReplicationError::Backend(_)
                 | ReplicationError::WentDown
                 | ReplicationError::ShuttingDown),
-            ) => {
-                failed = Some(error);
-                break;
-            }
+            ) => return Err(error),
             // This pin cannot be read locally; continue with the others.
             Err(error) => results.push(Err(error.into())),
         }
     }
 
-    match failed.or_else(|| together.finish().err()) {
-        None => results,
-        Some(ReplicationError::Backend(error)) if may_be_content_specific(error.kind) => {
-            tasks.iter().map(send_alone).collect()
-        }
-        Some(error) => {
-            // Count one failure against the backend, however many pins the call covered.
-            let Failure { reason, mut backend_error, stopped } = error.into();
-            let failure = |_| {
-                Err(Failure {
-                    reason: reason.clone(),
-                    backend_error: backend_error.take(),
-                    stopped,
-                })
-            };
-            tasks.iter().map(failure).collect()
-        }
+    sender.finish()?;
+    Ok(results)
+}
+
+/// The division of a worker's memory into batches.
+struct BatchLimits {
+    /// The number of batches that may be uploading while the next one is filled.
+    in_flight: usize,
+    batch_bytes: usize,
+}
+
+impl BatchLimits {
+    fn new(backend: &dyn Backend, memory_bytes: usize) -> Self {
+        let capabilities = backend.capabilities();
+        let max_puts = capabilities.parallel_puts.clamp(1, 4);
+        let in_flight = (memory_bytes / BATCH_BYTES).saturating_sub(1).clamp(1, max_puts);
+
+        // A backend that keeps a record per batch prefers larger batches, if memory allows.
+        let max_batch_bytes =
+            if capabilities.layout == Layout::Batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
+        Self { in_flight, batch_bytes: max_batch_bytes.min(memory_bytes / (in_flight + 1)) }
     }
 }
 

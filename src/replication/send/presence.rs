@@ -4,14 +4,12 @@ use std::collections::{HashMap, HashSet, VecDeque};
 
 use crate::backends::{Backend, Presence};
 use crate::replication::backend::calls::BackendCalls;
+use crate::replication::dag_walk::Child;
 use crate::replication::error::Result;
 use crate::types::Cid;
 
 /// Number of blocks per presence query. Later blocks are queried while earlier ones upload.
 const PRESENCE_BATCH: usize = 128;
-
-/// A block, and its length if its parent records that.
-type Child = (Cid, Option<u64>);
 
 /// The presence queries of one walk.
 pub(super) struct PresenceQueries<'q> {
@@ -54,8 +52,8 @@ impl<'q> PresenceQueries<'q> {
 
         let count = self.upcoming.len().min(PRESENCE_BATCH);
         let mut batch: Vec<Child> = self.upcoming.drain(..count).collect();
-        if !batch.iter().any(|(next, _)| next == id) {
-            batch.push((*id, None));
+        if !batch.iter().any(|child| child.cid == *id) {
+            batch.push(Child { cid: *id, len: None });
         }
 
         self.query(&batch)?;
@@ -66,17 +64,17 @@ impl<'q> PresenceQueries<'q> {
         // Deduplicate: a sparse file's node may link to the same zero leaf a thousand times.
         let mut distinct = HashSet::new();
         let batch: Vec<Child> =
-            batch.iter().filter(|(id, _)| distinct.insert(*id)).copied().collect();
+            batch.iter().filter(|child| distinct.insert(child.cid)).copied().collect();
 
-        for ((id, len), presence) in batch.iter().zip(self.presences(&batch)?) {
-            let is_present = matches!(presence, Presence::Present(stored) if len.is_none_or(|len| len == stored));
-            self.results.insert(*id, is_present);
+        for (child, presence) in batch.iter().zip(self.presences(&batch)?) {
+            let is_present = matches!(presence, Presence::Present(len) if child.matches_len(len));
+            self.results.insert(child.cid, is_present);
 
-            if let Some(len) = *len
+            if let Some(len) = child.len
                 && len >= self.lazy_from
                 && presence == Presence::Absent
             {
-                self.lazy_leaves.insert(*id, len);
+                self.lazy_leaves.insert(child.cid, len);
             }
         }
 
@@ -85,9 +83,9 @@ impl<'q> PresenceQueries<'q> {
 
     fn presences(&self, batch: &[Child]) -> Result<Vec<Presence>> {
         let request = |cids: &[Cid]| self.calls.wait(self.backend.presence_for_upload(cids));
-        let cids: Vec<Cid> = batch.iter().map(|(id, _)| *id).collect();
+        let cids: Vec<Cid> = batch.iter().map(|child| child.cid).collect();
         let are_all_lazy =
-            batch.iter().all(|(_, len)| len.is_some_and(|len| len >= self.lazy_from));
+            batch.iter().all(|child| child.len.is_some_and(|len| len >= self.lazy_from));
 
         // Leaves are uploaded in order, so if both ends of a run are missing, assume that all of it is.
         if let [first, _, .., last] = cids.as_slice()

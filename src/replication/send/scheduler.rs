@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::executor::{Slot, WorkerSlots, work};
 use crate::backends::PlaceSettings;
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::{EXPRESS_WORKER, Job};
+use crate::replication::machine::EXPRESS_WORKER;
 use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::types::BackendId;
@@ -34,13 +34,16 @@ fn schedule(shared: &Arc<Shared>) {
                     shared.waiters.notify_all();
                 }
                 for id in tick.given_up {
-                    tracing::warn!(backend = %id, "backend unreachable for longer than the grace period; replacing its replicas");
+                    tracing::warn!(
+                        backend = %id,
+                        "backend unreachable for longer than the grace period; replacing its replicas"
+                    );
                 }
                 tick.more
             }
             Err(error) => {
                 tracing::error!(%error, "cannot process the replication queue; retrying");
-                shared.request_scan(false);
+                shared.request_regular_scan();
                 shared.calls.pause(Duration::from_secs(1));
                 false
             }
@@ -69,12 +72,15 @@ fn verify_suspects(shared: &Shared) {
             Ok(Some(record))
                 if record.refs > 0 && record.good_copies().any(|copy| copy.backend == *id) =>
             {
-                let id = std::slice::from_ref(id);
-                shared.machine.ask_for_proofs(id, Job::Verify, (root, &record), false)
+                shared.machine.assign_verification(id, root, &record)
             }
             Ok(_) => true,
             Err(error) => {
-                tracing::warn!(%error, cid = %root, "cannot read the record of a suspect replica; retrying");
+                tracing::warn!(
+                    %error,
+                    cid = %root,
+                    "cannot read the record of a suspect replica; retrying"
+                );
                 false
             }
         }

@@ -32,7 +32,7 @@ use crate::types::{Block, Cid, cid};
 pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
 /// Limit on the blocks remembered as uploaded. A forgotten block may be uploaded again.
-const REMEMBERED: usize = 65_536;
+const MAX_REMEMBERED_BLOCKS: usize = 65_536;
 
 /// Limits, in count and in bytes, on one put of lazy leaves, which are read as they are uploaded.
 const LAZY_LEAVES: usize = 128;
@@ -42,8 +42,8 @@ const MAX_LAZY_PUTS: usize = 2;
 
 /// The upload pipeline to one backend, driven by a single worker thread.
 pub(crate) struct Sender<'s> {
-    pub(crate) backend: &'s Arc<dyn Backend>,
-    pub(crate) calls: &'s BackendCalls,
+    backend: &'s Arc<dyn Backend>,
+    calls: &'s BackendCalls,
     fetcher: &'s Arc<Fetcher>,
     nodes: &'s BackendNodes<'s>,
     batch: Vec<Block>,
@@ -52,12 +52,14 @@ pub(crate) struct Sender<'s> {
     source: Arc<LocalLeaves>,
     /// The blocks already added to `batch` or `lazy_leaves`.
     pushed: HashSet<Cid>,
-    pub(crate) bytes: usize,
+    /// The total size of `batch`.
+    bytes: usize,
+    /// The count and the size at which a batch is full.
     batch_blocks: usize,
     batch_bytes: usize,
     /// The sequence number of `batch`.
     number: u64,
-    in_flight: JoinSet<(u64, Result<(), BackendError>)>,
+    in_flight: JoinSet<FinishedPut>,
     /// The sequence numbers of the batches in flight.
     in_flight_batches: BTreeSet<u64>,
     max_in_flight: usize,
@@ -66,15 +68,27 @@ pub(crate) struct Sender<'s> {
     waiting_bytes: usize,
     /// Whether `batch` contains a node taken from `waiting`.
     released: bool,
-    /// Nodes whose subtree is complete once the given batch and all earlier ones are stored.
-    pub(crate) walked: VecDeque<(u64, Cid)>,
+    /// Nodes whose subtree is not known to be stored yet, in upload order.
+    walked: VecDeque<WalkedNode>,
+}
+
+/// A node whose subtree is complete once `last_batch` and all earlier batches are stored.
+struct WalkedNode {
+    cid: Cid,
+    last_batch: u64,
+}
+
+/// The result of uploading the batch with this sequence number.
+struct FinishedPut {
+    number: u64,
+    result: Result<(), BackendError>,
 }
 
 /// Reads lazy leaves on demand. Saves the first read error, so that it is not attributed to the
 /// backend.
 struct LocalLeaves {
     fetcher: Arc<Fetcher>,
-    pub(crate) failure: Mutex<Option<ReplicationError>>,
+    failure: Mutex<Option<ReplicationError>>,
 }
 
 impl Source for LocalLeaves {
@@ -91,9 +105,9 @@ impl Source for LocalLeaves {
 struct PendingNode {
     /// The last batch that may contain a descendant.
     last_batch: u64,
-    pub(crate) cid: Cid,
+    cid: Cid,
     /// The node's bytes, or `None` if the backend already has the node.
-    pub(crate) data: Option<Bytes>,
+    data: Option<Bytes>,
 }
 
 impl<'s> Sender<'s> {
@@ -172,11 +186,10 @@ impl<'s> Sender<'s> {
             root,
             &mut |id| {
                 let held = queries.borrow_mut().is_present(id).map_err(fail)?;
-                let is_node = id.codec() != cid::RAW;
-                let descends = held && is_node && !nodes.is_complete(id);
+                let descends = held && id.codec() != cid::RAW && !nodes.is_complete(id);
                 if !held {
                     nodes.evidence.note_upload(nodes.id, id, nodes.age);
-                } else if descends || !is_node {
+                } else if descends || id.codec() == cid::RAW {
                     nodes.evidence.note_skip(nodes.id, id, nodes.age, &mut skipped);
                 } else {
                     // This session may have uploaded the node without all of its descendants.
@@ -205,13 +218,16 @@ impl<'s> Sender<'s> {
                     return sender.push_lazy(*id, len).map_err(fail);
                 }
 
-                let held = held_nodes.borrow_mut().remove(id);
-                // Some profiles encode leaves as nodes.
-                if !held && (id.codec() == cid::RAW || parse_node(id, data)?.children().is_empty())
-                {
-                    return sender.push(Block { cid: *id, data: data.clone() }).map_err(fail);
+                if held_nodes.borrow_mut().remove(id) {
+                    return sender.queue_node(id, None).map_err(fail);
                 }
-                sender.queue_node(id, (!held).then(|| data.clone())).map_err(fail)
+
+                // Some profiles encode leaves as nodes.
+                if id.codec() == cid::RAW || parse_node(id, data)?.children().is_empty() {
+                    sender.push(Block { cid: *id, data: data.clone() }).map_err(fail)
+                } else {
+                    sender.queue_node(id, Some(data.clone())).map_err(fail)
+                }
             },
         );
         outcome(failure.into_inner(), walked).map(|()| skipped)
@@ -225,17 +241,17 @@ impl<'s> Sender<'s> {
 
         self.waiting_bytes += data.as_ref().map_or(0, Bytes::len);
         self.waiting.push_back(PendingNode { last_batch: self.number, cid: *id, data });
-        self.release()?;
+        self.release_nodes()?;
         while self.waiting_bytes > self.batch_bytes {
             self.flush()?;
             self.drain()?;
-            self.release()?;
+            self.release_nodes()?;
         }
         Ok(())
     }
 
     /// Moves waiting nodes into the batch once their children are stored or precede them in it.
-    fn release(&mut self) -> Result<()> {
+    fn release_nodes(&mut self) -> Result<()> {
         let is_due = |next: &PendingNode, in_flight_batches: &BTreeSet<u64>| {
             in_flight_batches.first().is_none_or(|first| *first > next.last_batch)
         };
@@ -243,13 +259,13 @@ impl<'s> Sender<'s> {
             self.waiting.pop_front_if(|next| is_due(next, &self.in_flight_batches))
         {
             // A node that is already stored does not depend on an empty batch.
-            let last = self.number - u64::from(next.data.is_none() && self.is_empty());
-            self.walked.push_back((last, next.cid));
+            let last_batch = self.number - u64::from(next.data.is_none() && self.is_empty());
+            self.walked.push_back(WalkedNode { cid: next.cid, last_batch });
             if let Some(data) = next.data {
                 debug_assert!(self.waiting_bytes >= data.len(), "a waiting node was not counted");
                 self.waiting_bytes -= data.len();
                 self.released = true;
-                self.gather(Block { cid: next.cid, data })?;
+                self.add_to_batch(Block { cid: next.cid, data })?;
             }
         }
 
@@ -260,21 +276,21 @@ impl<'s> Sender<'s> {
     /// Records complete subtrees as soon as they are durable, so that a retry resumes from there.
     fn record_complete_subtrees(&mut self) {
         let open = self.in_flight_batches.first().copied().unwrap_or(self.number);
-        let done = self.walked.partition_point(|(last, _)| *last < open);
-        let nodes: Vec<Cid> = self.walked.drain(..done).map(|(_, id)| id).collect();
+        let complete = self.walked.partition_point(|node| node.last_batch < open);
+        let nodes: Vec<Cid> = self.walked.drain(..complete).map(|node| node.cid).collect();
         self.nodes.note(&nodes);
     }
 
     /// Records a leaf. Returns false if it is remembered as already added.
     fn is_new(&mut self, id: &Cid) -> bool {
-        if self.pushed.len() >= REMEMBERED {
+        if self.pushed.len() >= MAX_REMEMBERED_BLOCKS {
             self.pushed.clear();
         }
         self.pushed.insert(*id)
     }
 
     fn push(&mut self, block: Block) -> Result<()> {
-        if self.is_new(&block.cid) { self.gather(block) } else { Ok(()) }
+        if self.is_new(&block.cid) { self.add_to_batch(block) } else { Ok(()) }
     }
 
     fn push_lazy(&mut self, id: Cid, len: u64) -> Result<()> {
@@ -317,12 +333,12 @@ impl<'s> Sender<'s> {
     }
 
     /// Takes the error of a lazy leaf that could not be read, if any.
-    pub fn fault(&self) -> Option<ReplicationError> {
+    pub fn take_read_error(&self) -> Option<ReplicationError> {
         self.source.failure.lock().take()
     }
 
     /// Adds a block to the batch, and starts its upload once it is full.
-    fn gather(&mut self, block: Block) -> Result<()> {
+    fn add_to_batch(&mut self, block: Block) -> Result<()> {
         self.bytes += block.data.len();
         self.batch.push(block);
         if self.bytes >= self.batch_bytes || self.batch.len() >= self.batch_blocks {
@@ -355,11 +371,12 @@ impl<'s> Sender<'s> {
             while in_flight.len() >= max_puts {
                 finish_put(in_flight.join_next().await, in_flight_batches)?;
             }
-            while let Some(done) = in_flight.try_join_next() {
-                finish_put(Some(done), in_flight_batches)?;
+            while let Some(finished) = in_flight.try_join_next() {
+                finish_put(Some(finished), in_flight_batches)?;
             }
             in_flight_batches.insert(number);
-            in_flight.spawn(inherit_in_task(async move { (number, put.await) }));
+            in_flight
+                .spawn(inherit_in_task(async move { FinishedPut { number, result: put.await } }));
             Ok(())
         })
     }
@@ -379,7 +396,7 @@ impl<'s> Sender<'s> {
     /// Blocks until everything added is durable on the backend.
     pub fn finish(&mut self) -> Result<()> {
         loop {
-            self.release()?;
+            self.release_nodes()?;
             if self.in_flight.is_empty() && self.waiting.is_empty() {
                 break;
             }
@@ -394,7 +411,7 @@ impl<'s> Sender<'s> {
             self.calls.wait(put)?;
         }
 
-        let nodes: Vec<Cid> = self.walked.drain(..).map(|(_, id)| id).collect();
+        let nodes: Vec<Cid> = self.walked.drain(..).map(|node| node.cid).collect();
         self.nodes.note(&nodes);
         Ok(())
     }
@@ -411,24 +428,26 @@ impl<'s> Sender<'s> {
             root,
             &mut |_| Ok(true),
             &mut |id| self.fetcher.block(id).map_err(fail),
-            &mut |id, data| {
-                match self.check_block(id).map_err(fail)? {
-                    Found::Good | Found::Sound => return Ok(()),
-                    Found::Wrong => {
-                        self.calls
-                            .wait(discard_damaged(self.backend.as_ref(), id))
-                            .map_err(fail)?;
-                    }
-                    Found::Missing => {}
-                }
-
-                let block = Block { cid: *id, data: data.clone() };
-                self.calls.wait(self.backend.put(&block)).map_err(fail)
-            },
+            &mut |id, data| self.repair_block(id, data).map_err(fail),
         );
         outcome(failure.into_inner(), walked)
     }
 
+    /// Uploads a block unless the backend has it intact. A corrupt copy is discarded first.
+    fn repair_block(&self, id: &Cid, data: &Bytes) -> Result<()> {
+        match self.check_block(id)? {
+            Found::Good | Found::Sound => return Ok(()),
+            Found::Wrong => {
+                self.calls.wait(discard_damaged(self.backend.as_ref(), id))?;
+            }
+            Found::Missing => {}
+        }
+
+        let block = Block { cid: *id, data: data.clone() };
+        self.calls.wait(self.backend.put(&block))
+    }
+
+    /// Downloads a block from the backend and checks its hash.
     fn check_block(&self, id: &Cid) -> Result<Found> {
         match self.calls.wait(self.backend.get(id, None)) {
             Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => Ok(Found::Good),
@@ -444,12 +463,14 @@ impl<'s> Sender<'s> {
     }
 }
 
-type Put = Result<(u64, Result<(), BackendError>), JoinError>;
-
-fn finish_put(put: Option<Put>, in_flight_batches: &mut BTreeSet<u64>) -> Result<(), BackendError> {
+/// Removes a successful put's batch from `in_flight_batches`, or returns the put's error.
+fn finish_put(
+    put: Option<Result<FinishedPut, JoinError>>,
+    in_flight_batches: &mut BTreeSet<u64>,
+) -> Result<(), BackendError> {
     match put {
         None => Ok(()),
-        Some(Ok((number, result))) => {
+        Some(Ok(FinishedPut { number, result })) => {
             // A failed batch stays in the set, so it never counts as stored.
             result?;
             in_flight_batches.remove(&number);

@@ -25,18 +25,23 @@ use crate::replication::policy::Policy;
 use crate::runtime::Bridge;
 use crate::types::BackendId;
 
-/// How often the leader queries each voter's free space.
+/// The interval at which the leader queries each voter's free space.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Bounds on a store's reserve. The reserve never exceeds a quarter of the store.
+const MIN_RESERVE_BYTES: u64 = 16 << 20;
+const MAX_RESERVE_BYTES: u64 = 1 << 30;
 
 /// Returns the bytes of a store that are kept for metadata and for uploads that are under way.
 fn reserve_of(capacity: u64) -> u64 {
-    (capacity / 20).clamp(16 << 20, 1 << 30).min(capacity / 4)
+    (capacity / 20).clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES).min(capacity / 4)
 }
 
 /// The uploads to one store since its last report, in bytes.
 #[derive(Default)]
 struct Uploads {
     running: u64,
+    /// The uploads that have ended, and that no report is known to include.
     ended: u64,
     queried_at: Option<Instant>,
     is_querying: bool,
@@ -50,6 +55,14 @@ struct Voter {
 }
 
 impl Voter {
+    /// Estimates a store's free space from its last report and the `uploads` since.
+    fn new(location: &Candidate, uploads: Option<&Uploads>) -> Self {
+        let (capacity, reported) = location.space.unwrap_or((0, u64::MAX));
+        let unreported = uploads.map_or(0, |uploads| uploads.running + uploads.ended);
+        let is_full = location.state == BackendState::Full || location.stopped;
+        let free = if is_full { 0 } else { reported.saturating_sub(unreported) };
+        Self { id: location.id.clone(), free, reserve: reserve_of(capacity) }
+    }
     fn space_for_writes(&self) -> u64 {
         self.free.saturating_sub(self.reserve)
     }
@@ -109,16 +122,10 @@ impl VoterSpace {
         let locations = self.registry.locations();
 
         let uploads = self.uploads.lock();
-        let voter = |location: &Candidate| {
-            let (capacity, reported) = location.space.unwrap_or((0, u64::MAX));
-            let unreported =
-                uploads.get(&location.id).map_or(0, |uploads| uploads.running + uploads.ended);
-            let is_full = location.state == BackendState::Full || location.stopped;
-            let free = if is_full { 0 } else { reported.saturating_sub(unreported) };
-            Voter { id: location.id.clone(), free, reserve: reserve_of(capacity) }
-        };
-        let known = set.voters.values().filter_map(|id| locations.get(id));
-        let reachable: Vec<Voter> = known.filter(|location| location.readable).map(voter).collect();
+        let voter = |location: &Candidate| Voter::new(location, uploads.get(&location.id));
+        let locations_of_voters = set.voters.values().filter_map(|id| locations.get(id));
+        let reachable: Vec<Voter> =
+            locations_of_voters.filter(|location| location.readable).map(voter).collect();
 
         let majority = set.majority();
         (majority > 0 && reachable.len() >= majority).then_some(Voters { reachable, majority })
@@ -172,7 +179,8 @@ impl VoterSpace {
     /// Queries the free space of the voters whose report is due. Never blocks.
     pub fn request_reports(self: &Arc<Self>, bridge: &Bridge) {
         let Some(voters) = self.voters() else {
-            return self.last_free_bytes.store(u64::MAX, Ordering::Relaxed);
+            self.last_free_bytes.store(u64::MAX, Ordering::Relaxed);
+            return;
         };
 
         for Voter { id, .. } in voters.reachable {
@@ -250,6 +258,7 @@ impl SpaceGate {
         error.kind == ErrorKind::Full && self.has_refused.load(Ordering::Acquire)
     }
 
+    /// Returns whether this store has used up half of its reserve, and no majority has more space.
     fn is_closed_now(&self) -> bool {
         self.space.voters().is_some_and(|voters| {
             let is_short = |voter: &Voter| voter.id == self.id && !voter.has_space_for_uploads();

@@ -28,7 +28,9 @@ const HEADROOM: u64 = 8;
 
 /// The streaming upload permits of each backend.
 #[derive(Default)]
-pub(crate) struct StreamingUploads(Mutex<HashMap<BackendId, BackendPermits>>);
+pub(crate) struct StreamingUploads {
+    permits: Mutex<HashMap<BackendId, BackendPermits>>,
+}
 
 #[derive(Clone)]
 struct BackendPermits {
@@ -76,7 +78,7 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
     }
 
     let BackendPermits { queued, in_flight } =
-        shared.streaming_uploads.0.lock().entry(id.clone()).or_default().clone();
+        shared.streaming_uploads.permits.lock().entry(id.clone()).or_default().clone();
     let queued = queued.try_acquire_owned().ok()?;
     let run = Arc::downgrade(run);
     let stop = shared.calls.stop.clone();
@@ -94,7 +96,11 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
             () = down.cancelled() => {}
             ended = upload => {
                 if let Err(error) = ended {
-                    tracing::debug!(%error, backend = %id, "streaming upload failed; the leaves will be uploaded after the commit");
+                    tracing::debug!(
+                        %error,
+                        backend = %id,
+                        "streaming upload failed; the leaves will be uploaded after the commit"
+                    );
                 }
             }
         }
@@ -111,7 +117,8 @@ async fn put(
     run: &Weak<Leaves>,
     before_upload: impl Fn(&Cid),
 ) -> Result<(), BackendError> {
-    let (Some(run), Some(backend)) = (run.upgrade(), registry.paced(id)) else { return Ok(()) };
+    let Some(run) = run.upgrade() else { return Ok(()) };
+    let Some(backend) = registry.paced(id) else { return Ok(()) };
     if !registry.locations().get(id).is_some_and(|location| location.takes(run.bytes())) {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use crate::backends::wrap::VariableRate;
 use crate::types::input::timetable::Timetable;
 
-/// How often a waiting upload checks for a change of the limit.
+/// The interval at which a waiting upload checks for a change of the limit.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delays the uploads to one backend, so that they stay within the rate that its timetable sets.

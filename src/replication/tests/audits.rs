@@ -220,7 +220,7 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
     let backend = Arc::clone(&memory) as Arc<dyn Backend>;
     let audit_with_seed = |seed| {
         let mut random = fastrand::Rng::with_seed(seed);
-        audit(&backend, &calls, &root, &mut random).unwrap().0
+        audit(&backend, &calls, &root, &mut random).unwrap().found
     };
     assert_eq!(audit_with_seed(1), Found::Sound);
 

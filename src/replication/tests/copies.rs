@@ -145,7 +145,7 @@ fn failed_round_is_retried_after_backoff() {
         world.replicator().is_idle()
     };
     eventually("earlier scans finish", step_and_check_idle);
-    world.replicator().shared_for_tests().request_scan(false);
+    world.replicator().shared_for_tests().request_regular_scan();
     eventually("the scan finishes", step_and_check_idle);
     assert!(clock.now() < row.not_before);
     assert_eq!(backend.calls(Operation::PutMany), calls);

@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The interval while the volume has no voters or the store is down.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the free space of a store that is not in sync is read. It may have been full.
+/// The interval between free-space queries to a store that is not in sync. It may have been full.
 const SPACE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of the heartbeat thread for the storage node `id`.

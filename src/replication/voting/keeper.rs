@@ -29,7 +29,7 @@ use crate::types::BackendId;
 const TICK: Duration = Duration::from_millis(50);
 /// The tick of a follower, and of a volume without storage nodes.
 const SLOW_TICK: Duration = Duration::from_millis(250);
-/// How long a store stays out after it has held up a write, or its fill has failed.
+/// The time for which a store stays out of the set after it has held up a write, or its fill has failed.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
 /// The thread that brings one store up to date. Dropping this cancels it.
@@ -149,6 +149,7 @@ impl Keeper {
         self.commit(&set, &roster)
     }
 
+    /// Starts a heartbeat thread for each storage node that has no running one.
     fn start_heartbeats(&mut self, nodes: &[BackendSpec]) -> Result<()> {
         self.heartbeats.retain(|_, thread| !thread.is_finished());
         for BackendSpec { id, .. } in nodes {
@@ -193,24 +194,24 @@ impl Keeper {
         policies.push(Arc::new(self.checkpointer.policy()));
         let competing_backends = if is_first { self.registry.specs().len() } else { nodes.len() };
 
-        let candidate = |spec: &BackendSpec| {
+        let mut found = Stores::new();
+        for spec in nodes {
             let is_complete =
                 spec.options().complete == Some(true) || voters.values().any(|id| *id == spec.id);
-            let fills = |policy: &Arc<Policy>| {
-                !policy.exclude.contains(&spec.id)
-                    && (is_complete
-                        || (usize::from(policy.target) >= competing_backends
-                            && policy.tiers.is_empty()))
+            let gives_every_file = |policy: &Arc<Policy>| {
+                let uses_every_backend =
+                    usize::from(policy.target) >= competing_backends && policy.tiers.is_empty();
+                !policy.exclude.contains(&spec.id) && (is_complete || uses_every_backend)
             };
-            if !policies.iter().all(fills) {
-                return None;
-            }
 
-            let backend = self.registry.get(&spec.id)?;
-            writable_voter(backend.as_ref())?;
-            Some((backend.id()?, spec.id.clone()))
-        };
-        let found: Stores = nodes.iter().filter_map(candidate).collect();
+            if policies.iter().all(gives_every_file)
+                && let Some(backend) = self.registry.get(&spec.id)
+                && writable_voter(backend.as_ref()).is_some()
+                && let Some(store) = backend.id()
+            {
+                found.insert(store, spec.id.clone());
+            }
+        }
         if is_first && found.len() < MIN_VOTERS { Stores::new() } else { found }
     }
 
@@ -253,43 +254,23 @@ impl Keeper {
 
     /// Keeps a fill running for each of `wanted`. Returns those that have succeeded.
     fn run_fills(&mut self, wanted: &Stores, roster: &Roster) -> Result<Stores> {
-        let voting = &self.registry.voting;
         self.fills.retain(|store, _| wanted.contains_key(store));
         for (store, id) in wanted {
-            let is_voter = roster.set.voters.contains_key(store);
-            let replaces = !is_voter && roster.set.voters.values().any(|other| other == id);
-
             // The records of a wiped store stay until a majority is in sync without it.
-            if self.fills.contains_key(store) || roster.in_sync.values().any(|other| other == id) {
-                continue;
+            if !self.fills.contains_key(store) && roster.in_sync.values().all(|other| other != id) {
+                self.start_fill(*store, id, roster)?;
             }
-
-            // The records of a wiped store are dropped only by the first fill of its replacement.
-            let mut has_stale_records = false;
-            if replaces {
-                has_stale_records = self.replacements.insert(id.clone(), *store) != Some(*store);
-            }
-
-            let cancel = Shutdown::default();
-            let fill = Fill {
-                replicator: Arc::clone(&self.replicator),
-                checkpointer: Arc::clone(&self.checkpointer),
-                store: *store,
-                id: id.clone(),
-                is_voter,
-                has_stale_records,
-                cancel: cancel.clone(),
-            };
-
-            voting.filling.lock().entry(id.clone()).or_default();
-            let thread = Some(Worker::new("cairn-fill").spawn(move || fill.run())?);
-            self.fills.insert(*store, RunningFill { id: id.clone(), cancel, thread });
         }
 
+        let voting = &self.registry.voting;
         let mut failed = Vec::new();
         for (store, fill) in &mut self.fills {
             if let Some(error) = fill.take_failure() {
-                tracing::warn!(error, backend = %fill.id, "cannot bring a store up to date; retrying");
+                tracing::warn!(
+                    error,
+                    backend = %fill.id,
+                    "cannot bring a store up to date; retrying"
+                );
                 voting.filling.lock().insert(fill.id.clone(), Some(error));
                 voting.stragglers.lock().insert(*store, voting.now());
                 failed.push(*store);
@@ -299,6 +280,34 @@ impl Keeper {
 
         let filled = self.fills.iter().filter(|(_, fill)| fill.thread.is_none());
         Ok(filled.map(|(store, fill)| (*store, fill.id.clone())).collect())
+    }
+
+    /// Starts the thread that brings `store`, at the backend `id`, up to date.
+    fn start_fill(&mut self, store: Uuid, id: &BackendId, roster: &Roster) -> Result<()> {
+        let is_voter = roster.set.voters.contains_key(&store);
+        let replaces = !is_voter && roster.set.voters.values().any(|other| other == id);
+
+        // The records of a wiped store are dropped only by the first fill of its replacement.
+        let mut has_stale_records = false;
+        if replaces {
+            has_stale_records = self.replacements.insert(id.clone(), store) != Some(store);
+        }
+
+        let cancel = Shutdown::default();
+        let fill = Fill {
+            replicator: Arc::clone(&self.replicator),
+            checkpointer: Arc::clone(&self.checkpointer),
+            store,
+            id: id.clone(),
+            is_voter,
+            has_stale_records,
+            cancel: cancel.clone(),
+        };
+
+        self.registry.voting.filling.lock().entry(id.clone()).or_default();
+        let thread = Some(Worker::new("cairn-fill").spawn(move || fill.run())?);
+        self.fills.insert(store, RunningFill { id: id.clone(), cancel, thread });
+        Ok(())
     }
 
     /// Writes a proposed set to etcd and then to all of its members.

@@ -26,6 +26,7 @@ enum Bug {
 /// Writes, each identified by the step in which it was made.
 type Writes = BTreeSet<usize>;
 
+/// A simulated storage node. A wipe gives it a new `id` under the same `name`.
 struct Store {
     id: Uuid,
     name: BackendId,
@@ -48,22 +49,31 @@ struct Etcd {
     set: Option<InSyncSet>,
 }
 
+/// A session that has won an election, and may not know that it has been replaced.
 struct Leader {
     roster: Roster,
     writes: Writes,
     /// The writes that each store has confirmed.
     stored: BTreeMap<Uuid, Writes>,
     filled: Stores,
-    /// The requests that the last proposal still needs, last first. `None` stands for etcd.
-    requests: Vec<Option<Uuid>>,
+    /// The requests that the last proposal still needs, last first.
+    requests: Vec<Recipient>,
 }
 
+/// The recipient of a request that writes a proposed set.
+enum Recipient {
+    Etcd,
+    Store(Uuid),
+}
+
+/// One seeded run of the simulation.
 struct Model {
     random: Rng,
     bug: Option<Bug>,
     volume: VolumeId,
     stores: Vec<Store>,
     etcd: Etcd,
+    /// The backup from which etcd may be restored.
     snapshot: Etcd,
     leaders: Vec<Leader>,
     acknowledged: Writes,
@@ -158,6 +168,7 @@ impl Model {
         })
     }
 
+    /// Lets the leader observe random stores, and queues the requests for the set that it proposes.
     fn propose(&mut self, leader: &mut Leader) {
         let usable: BTreeSet<_> =
             self.reachable().into_iter().map(|machine| self.stores[machine].id).collect();
@@ -172,7 +183,8 @@ impl Model {
             roster.propose(&StoreObservations { usable, filled: leader.filled.clone(), leaving })
         {
             leader.filled.retain(|store, _| !set.members.contains(store));
-            leader.requests = set.members.into_iter().map(Some).chain([None]).collect();
+            leader.requests =
+                set.members.into_iter().map(Recipient::Store).chain([Recipient::Etcd]).collect();
             if self.bug == Some(Bug::AcknowledgesBeforeCommit) {
                 roster.in_sync.retain(|store, _| roster.set.members.contains(store));
             }
@@ -183,10 +195,10 @@ impl Model {
     fn continue_commit(&mut self, leader: &mut Leader) {
         let Roster { term, set, .. } = &leader.roster;
         let has_succeeded = match leader.requests.pop() {
-            Some(Some(id)) => {
+            Some(Recipient::Store(id)) => {
                 self.stores.iter_mut().any(|store| store.id == id && store.advance(term, Some(set)))
             }
-            Some(None) if self.etcd.leader == Some(*term) => {
+            Some(Recipient::Etcd) if self.etcd.leader == Some(*term) => {
                 self.etcd.set = Some(set.clone());
                 true
             }

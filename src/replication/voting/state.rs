@@ -1,4 +1,4 @@
-//! What one session knows about the voting stores of its cluster.
+//! One session's view of the voting stores of its cluster.
 //!
 //! The *voters* are the stores that take part in a failover, and the *in-sync set* names those of
 //! them that have every acknowledged write. Every node remembers the newest set that it has heard
@@ -104,9 +104,10 @@ impl Voting {
         self.roster.send_if_modified(|roster| {
             let Some(roster) = roster else { return false };
             let roster = Arc::make_mut(roster);
-            let before = (roster.is_committed, roster.joining.len());
+            let was_committed = roster.is_committed;
+            let joining_before = roster.joining.len();
             result = Some(change(roster));
-            before != (roster.is_committed, roster.joining.len())
+            roster.is_committed != was_committed || roster.joining.len() != joining_before
         });
         result
     }

@@ -16,7 +16,7 @@ use crate::types::BackendId;
 
 /// The least time for which a store that responds may lack a write that a majority has.
 const STRAGGLER_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a write waits while too few stores are in sync.
+/// The time for which a write waits while too few stores are in sync.
 const OBSTACLE_PATIENCE: Duration = Duration::from_secs(15);
 
 /// Returns whether `record` lists a replica on backend `id` that currently counts as good.

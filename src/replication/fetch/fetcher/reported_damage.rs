@@ -37,7 +37,10 @@ impl Replicator {
             return Ok(());
         }
 
-        let sources = fetcher.registry.sources(0, &ReplicaLocations::default(), false);
+        // Only one backend is wanted, so the order of the sources does not matter.
+        let bytes = 0;
+        let by_cost = false;
+        let sources = fetcher.registry.sources(bytes, &ReplicaLocations::default(), by_cost);
         if let Some(source) = sources.into_iter().find(|source| source.id == damage.backend) {
             let block = Block { cid, data: fetcher.block(&cid)? };
             self.bridge().block_on(fetcher.repair(source, block));

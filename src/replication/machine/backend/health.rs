@@ -68,6 +68,7 @@ pub struct Health {
     pub errors: BTreeMap<ErrorKind, u64>,
     /// The source of `last_error`, while that is set.
     condition: Option<Condition>,
+    /// Consecutive transient failures, with a timeout counted several times.
     failures: u32,
     /// The time of the first of these failures.
     failing_since: Timestamp,
@@ -76,9 +77,26 @@ pub struct Health {
     /// Number of repeated outages; reset after a `FLAP_WINDOW` without one.
     flaps: u32,
     last_down: Timestamp,
-    /// Times of the first and last verification failure since the last successful read.
-    unreadable: Option<(Timestamp, Timestamp)>,
+    /// The verification failures since the last successful read.
+    unreadable: Option<FailureSpan>,
     pub(super) return_check: ReturnCheck,
+}
+
+/// The times of the first and the last of consecutive verification failures.
+#[derive(Debug, Clone, Copy)]
+struct FailureSpan {
+    first: Timestamp,
+    last: Timestamp,
+}
+
+/// The part of a backend's health that the planner sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PlannerView {
+    state: BackendState,
+    given_up: bool,
+    trusted_since: Timestamp,
+    latency: Duration,
+    time_per_mib: Duration,
 }
 
 /// Whether a backend that has returned after the grace period still has to be checked as a whole.
@@ -144,8 +162,15 @@ impl Health {
 
     /// Returns the values that the planner sees in [`crate::replication::machine::Locations`].
     /// Callers compare two results to find out whether that snapshot is outdated.
-    pub(crate) fn planner_view(&self) -> (BackendState, bool, Timestamp, (Duration, Duration)) {
-        (self.state, self.given_up, self.trusted_since, self.pace())
+    pub(crate) fn planner_view(&self) -> PlannerView {
+        let (latency, time_per_mib) = self.pace();
+        PlannerView {
+            state: self.state,
+            given_up: self.given_up,
+            trusted_since: self.trusted_since,
+            latency,
+            time_per_mib,
+        }
     }
 
     /// Returns the request latency and the additional time per MiB. Zero means unknown.
@@ -220,20 +245,7 @@ impl Health {
 
         let before = self.state;
         if before == BackendState::Down {
-            self.note_error(error);
-            let state = match error.kind {
-                // The backend responded, so its data is readable.
-                ErrorKind::ReadOnly | ErrorKind::Denied => BackendState::ReadOnly,
-                ErrorKind::Full => BackendState::Full,
-                _ => {
-                    self.successes = self.successes.saturating_sub(1);
-                    return None;
-                }
-            };
-
-            let change = self.reached(state, now);
-            self.note_error(error);
-            return change;
+            return self.failed_while_down(error, now);
         }
 
         let after = match error.kind {
@@ -258,18 +270,43 @@ impl Health {
         self.note_error(error);
         self.state = after;
         if after == BackendState::Down {
-            let is_repeated = since(self.last_down, now) < FLAP_WINDOW;
-            self.flaps = if is_repeated { self.flaps.saturating_add(1) } else { 0 };
-            if self.flaps > 0 {
-                self.doubt.add(ReadFault::Flapped, now);
-            }
-            self.last_down = now;
-            self.away_since = Some(now);
+            self.begin_outage(now);
         }
 
         (takes_writes(before) && !takes_writes(after)).then_some(HealthChange::Lost)
     }
 
+    /// Records a failed request to a backend that is down. A refusal counts as a response.
+    fn failed_while_down(&mut self, error: &BackendError, now: Timestamp) -> Option<HealthChange> {
+        self.note_error(error);
+        let state = match error.kind {
+            // The backend responded, so its data is readable.
+            ErrorKind::ReadOnly | ErrorKind::Denied => BackendState::ReadOnly,
+            ErrorKind::Full => BackendState::Full,
+            _ => {
+                self.successes = self.successes.saturating_sub(1);
+                return None;
+            }
+        };
+
+        // Returning to service clears the error, which still applies.
+        let change = self.reached(state, now);
+        self.note_error(error);
+        change
+    }
+
+    /// Records the start of an outage. One that follows the last within [`FLAP_WINDOW`] is a flap.
+    fn begin_outage(&mut self, now: Timestamp) {
+        let is_repeated = since(self.last_down, now) < FLAP_WINDOW;
+        self.flaps = if is_repeated { self.flaps.saturating_add(1) } else { 0 };
+        if self.flaps > 0 {
+            self.doubt.add(ReadFault::Flapped, now);
+        }
+        self.last_down = now;
+        self.away_since = Some(now);
+    }
+
+    /// Counts a transient failure. Throttling reaches the limit only after [`THROTTLE_PATIENCE`].
     fn count_failure(&mut self, kind: ErrorKind, now: Timestamp) {
         if self.failures == 0 {
             self.failing_since = now;
@@ -287,14 +324,14 @@ impl Health {
     /// the backend counts as unreachable since the first failure.
     pub fn unread(&mut self, grace: Duration, now: Timestamp) {
         let first = match self.unreadable {
-            Some((first, last))
+            Some(FailureSpan { first, last })
                 if first <= now && last <= now && since(last, now) < VERIFY_FAILURE_GAP =>
             {
                 first
             }
             _ => now,
         };
-        self.unreadable = Some((first, now));
+        self.unreadable = Some(FailureSpan { first, last: now });
         if since(first, now) >= grace {
             self.state = BackendState::Down;
             self.successes = 0;

@@ -70,7 +70,8 @@ impl MonthlyUsage {
         let start = first_day(self.month) * DAY;
         let length = (first_day(self.month + 1) * DAY - start).max(1);
         let elapsed = (now.seconds - start).clamp(MIN_ELAPSED, length);
-        let total = u128::from(self.cost(price).0) * u128::from(length.unsigned_abs())
+        let Micros(so_far) = self.cost(price);
+        let total = u128::from(so_far) * u128::from(length.unsigned_abs())
             / u128::from(elapsed.unsigned_abs());
         Micros(u64::try_from(total).unwrap_or(u64::MAX))
     }

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use super::read_stats::Trust;
-use crate::backends::Price;
+use crate::backends::{Micros, Price};
 use crate::types::BackendId;
 
 /// Known state of a content's replica on a backend.
@@ -50,8 +50,19 @@ pub struct Source<'p> {
 /// Read time assumed for an unmeasured backend that already has a read in flight.
 const UNMEASURED_READ_TIME: Duration = Duration::from_millis(250);
 
-/// Sort key: the primary criteria, then the tie-breakers.
-type Rank<'r> = ((bool, Trust, u128, u128), (u32, u64, &'r BackendId));
+/// The sort key of a source, with the most important criterion first. Lower is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank<'r> {
+    lacks_replica: bool,
+    trust: Trust,
+    /// The quantized read time, or the price under the `cost` strategy.
+    primary: u128,
+    /// The other of those two.
+    secondary: u128,
+    reads_in_flight: u32,
+    time_us: u64,
+    id: &'r BackendId,
+}
 
 impl Source<'_> {
     /// Returns the read time used for ranking, in microseconds.
@@ -67,17 +78,23 @@ impl Source<'_> {
 
     /// Returns the cost of reading `bytes` bytes, in 10^-15 currency units.
     fn cost(&self, bytes: u64) -> u128 {
-        u128::from(self.price.request.0) * 1_000_000_000
-            + u128::from(self.price.gb_out.0) * u128::from(bytes)
+        let Price { request: Micros(per_request), gb_out: Micros(per_gb), .. } = self.price;
+        u128::from(per_request) * 1_000_000_000 + u128::from(per_gb) * u128::from(bytes)
     }
 
     /// Returns the sort key; lower is better.
     fn rank(&self, bytes: u64, by_cost: bool) -> Rank<'_> {
         let time = u128::from(half_doublings(self.time()));
         let cost = self.cost(bytes);
-        let (first, second) = if by_cost { (cost, time) } else { (time, cost) };
-        let absent = self.holds == Holds::No;
-        ((absent, self.trust, first, second), (self.busy, self.time(), self.id))
+        Rank {
+            lacks_replica: self.holds == Holds::No,
+            trust: self.trust,
+            primary: if by_cost { cost } else { time },
+            secondary: if by_cost { time } else { cost },
+            reads_in_flight: self.busy,
+            time_us: self.time(),
+            id: self.id,
+        }
     }
 }
 

@@ -14,12 +14,16 @@ use crate::types::Timestamp;
 const SMALL_BLOCK_BYTES: u64 = 64 << 10;
 const MIB: u64 = 1 << 20;
 /// Delay before a hedged read when the backend has no measurements.
-const HEDGE_UNKNOWN: Duration = Duration::from_millis(300);
+const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(300);
 /// Minimum and maximum delay before a hedged read, which may cost an extra request.
-const HEDGE_BOUNDS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(20);
+const MAX_HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// Minimum and maximum delay before a read counts as hung and the next backend is tried regardless
 /// of cost. A consistently slow backend gets up to the maximum.
-const FAILOVER_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const MIN_FAILOVER_DELAY: Duration = Duration::from_secs(1);
+const MAX_FAILOVER_DELAY: Duration = Duration::from_secs(10);
+/// Cap on a measured time in microseconds, which leaves room for sums and multiples of it.
+const MAX_MICROS: u64 = u64::MAX / 8;
 /// Half-life of a measured read time, so that a backend that was once slow is retried.
 const SPEED_HALF_LIFE: Duration = Duration::from_mins(5);
 /// Half-life of penalty points.
@@ -34,17 +38,18 @@ pub struct Speed {
     mib_us: u64,
     /// Mean deviation from the estimate, in microseconds.
     deviation_us: u64,
+    /// Number of reads measured.
     answers: u64,
     /// Time of the last response.
-    at: Timestamp,
+    updated_at: Timestamp,
 }
 
 fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 8).min(u64::MAX / 8)
+    u64::try_from(time.as_micros()).unwrap_or(MAX_MICROS).min(MAX_MICROS)
 }
 
 /// Moves `from` a quarter of the way towards `to`.
-fn towards(from: u64, to: u64) -> u64 {
+fn moving_average(from: u64, to: u64) -> u64 {
     (from / 4).saturating_mul(3).saturating_add(from % 4).saturating_add(to / 4)
 }
 
@@ -55,20 +60,22 @@ impl Speed {
         let expected = self.expected_us(bytes);
         self.deviation_us = match expected {
             None => took / 2,
-            Some(expected) => towards(self.deviation_us, took.abs_diff(expected)),
+            Some(expected) => moving_average(self.deviation_us, took.abs_diff(expected)),
         };
 
         if bytes <= SMALL_BLOCK_BYTES {
-            self.response_us = Some(self.response_us.map_or(took, |before| towards(before, took)));
+            self.response_us =
+                Some(self.response_us.map_or(took, |before| moving_average(before, took)));
         } else {
             let transfer = took.saturating_sub(self.response_us.unwrap_or(0));
             let mib = u128::from(transfer) * u128::from(MIB) / u128::from(bytes);
-            let mib = u64::try_from(mib).unwrap_or(u64::MAX / 8);
-            self.mib_us = if self.mib_us == 0 { mib } else { towards(self.mib_us, mib) }.max(1);
+            let mib = u64::try_from(mib).unwrap_or(MAX_MICROS);
+            self.mib_us =
+                if self.mib_us == 0 { mib } else { moving_average(self.mib_us, mib) }.max(1);
         }
 
         self.answers = self.answers.saturating_add(1);
-        self.at = now;
+        self.updated_at = now;
     }
 
     /// Records that another backend responded first after `waited`, which is therefore a lower
@@ -90,7 +97,7 @@ impl Speed {
             return None;
         }
         let transfer = u128::from(self.mib_us) * u128::from(bytes) / u128::from(MIB);
-        let transfer = u64::try_from(transfer).unwrap_or(u64::MAX / 8);
+        let transfer = u64::try_from(transfer).unwrap_or(MAX_MICROS);
         Some(self.response_us.unwrap_or(0).saturating_add(transfer))
     }
 
@@ -103,8 +110,8 @@ impl Speed {
     /// Like [`Speed::expected`], but discounted by the age of the last measurement.
     #[must_use]
     pub fn expected_now(&self, bytes: u64, now: Timestamp) -> Option<Duration> {
-        let halves = since(self.at, now).as_secs() / SPEED_HALF_LIFE.as_secs();
-        self.expected(bytes).map(|expected| expected / (1 << halves.min(16)))
+        let half_lives = since(self.updated_at, now).as_secs() / SPEED_HALF_LIFE.as_secs();
+        self.expected(bytes).map(|expected| expected / (1 << half_lives.min(16)))
     }
 
     /// Returns the unclamped delay beyond which a response is an outlier.
@@ -117,7 +124,7 @@ impl Speed {
     #[must_use]
     pub fn hedge_after(&self, bytes: u64) -> Duration {
         self.outlier_delay(bytes)
-            .map_or(HEDGE_UNKNOWN, |late| late.clamp(HEDGE_BOUNDS.0, HEDGE_BOUNDS.1))
+            .map_or(DEFAULT_HEDGE_DELAY, |late| late.clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY))
     }
 
     /// Returns how long to wait before treating the read as hung and trying the next backend
@@ -125,7 +132,7 @@ impl Speed {
     #[must_use]
     pub fn patience(&self, bytes: u64) -> Duration {
         let late = self.outlier_delay(bytes).unwrap_or_default();
-        late.saturating_mul(2).clamp(FAILOVER_BOUNDS.0, FAILOVER_BOUNDS.1)
+        late.saturating_mul(2).clamp(MIN_FAILOVER_DELAY, MAX_FAILOVER_DELAY)
     }
 
     /// Returns the number of reads measured.
@@ -138,8 +145,9 @@ impl Speed {
 /// A backend's penalty score for bad reads, which decays over time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PenaltyScore {
+    /// The score at `updated_at`, before decay.
     points: u32,
-    at: Timestamp,
+    updated_at: Timestamp,
 }
 
 /// A fault that adds penalty points.
@@ -169,8 +177,8 @@ impl PenaltyScore {
     const MAX_POINTS: u32 = 64;
 
     fn points(&self, now: Timestamp) -> u32 {
-        let halves = since(self.at, now).as_secs() / PENALTY_HALF_LIFE.as_secs();
-        self.points >> halves.min(31)
+        let half_lives = since(self.updated_at, now).as_secs() / PENALTY_HALF_LIFE.as_secs();
+        self.points >> half_lives.min(31)
     }
 
     /// Adds the penalty for a fault observed at `now`.
@@ -188,7 +196,7 @@ impl PenaltyScore {
         let points = self.points(now);
         self.points = points.max((points + penalty).min(limit));
         debug_assert!(self.points <= Self::MAX_POINTS, "the penalty exceeds its limit");
-        self.at = now;
+        self.updated_at = now;
     }
 
     /// Returns the trust level at `now`.
@@ -216,7 +224,7 @@ mod tests {
     #[test]
     fn read_stats_measure_small_and_large_blocks() {
         let mut speed = Speed::default();
-        assert_eq!((speed.expected(MIB), speed.hedge_after(MIB)), (None, HEDGE_UNKNOWN));
+        assert_eq!((speed.expected(MIB), speed.hedge_after(MIB)), (None, DEFAULT_HEDGE_DELAY));
         for _ in 0..40 {
             speed.answered(4096, MS(20), at(0));
             speed.answered(MIB, MS(120), at(0));
@@ -242,14 +250,14 @@ mod tests {
             uneven.answered(MIB, MS(if n % 2 == 0 { 10 } else { 110 }), at(0));
             slow.answered(MIB, Duration::from_secs(3), at(0));
         }
-        assert_eq!(even.hedge_after(MIB), HEDGE_BOUNDS.0);
+        assert_eq!(even.hedge_after(MIB), MIN_HEDGE_DELAY);
 
         let later = uneven.hedge_after(MIB);
         assert!(later > MS(110) && later < MS(600), "{later:?}");
-        assert_eq!(slow.hedge_after(MIB), HEDGE_BOUNDS.1);
-        assert_eq!(even.patience(MIB), FAILOVER_BOUNDS.0);
+        assert_eq!(slow.hedge_after(MIB), MAX_HEDGE_DELAY);
+        assert_eq!(even.patience(MIB), MIN_FAILOVER_DELAY);
         assert!(slow.patience(MIB) > Duration::from_secs(5), "a slow backend gets a longer delay");
-        assert!(slow.patience(MIB) <= FAILOVER_BOUNDS.1);
+        assert!(slow.patience(MIB) <= MAX_FAILOVER_DELAY);
     }
 
     #[test]

@@ -1,14 +1,16 @@
 //! The backend table: the settings, health, capacity and cost of each of a volume's backends.
 //!
-//! Performs no I/O; the caller supplies the time and reports successes and failures.
+//! The table performs no I/O; the caller supplies the time and reports successes and failures. The
+//! planner reads an immutable [`Locations`] snapshot of it. Two counters tell the scheduler when to
+//! plan again: `epoch` when more work may be possible, and `losses` when replicas may have stopped
+//! counting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::health::{Health, HealthChange, ReturnCheck};
+use super::locations_cache::LocationsCache;
 use super::member::{Facts, Member};
 use super::monthly_usage::MonthlyUsage;
 use super::shared_disks::SharedDisks;
@@ -23,7 +25,7 @@ use crate::types::{BackendId, Timestamp};
 /// Minimum gain in free space, in bytes, that triggers a rescan of the queue.
 const SPACE_STEP: u64 = 1 << 20;
 
-/// What this session may do on its backends.
+/// The access that this session has to its backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BackendAccess {
     Write,
@@ -62,18 +64,12 @@ pub struct BackendTable {
     access: BackendAccess,
     /// The state in which a new backend starts.
     return_check: ReturnCheck,
-    cached: CachedLocations,
+    snapshot: LocationsCache,
 }
 
-/// Cached planner snapshot, kept until the table changes. Every result and scan needs one.
-#[derive(Debug, Default)]
-struct CachedLocations(Mutex<Option<Arc<Locations>>>);
-
-/// A clone starts with an empty cache, because it changes independently.
-impl Clone for CachedLocations {
-    fn clone(&self) -> Self {
-        Self::default()
-    }
+/// Returns the saturating sum of `costs`.
+fn total(costs: impl IntoIterator<Item = Micros>) -> Micros {
+    Micros(costs.into_iter().fold(0, |sum: u64, Micros(cost)| sum.saturating_add(cost)))
 }
 
 /// Returns a backend's device, host, site and provider. Those that its settings do not name are the
@@ -93,9 +89,9 @@ impl BackendTable {
     /// how long the replicas on an unreachable backend keep counting.
     #[must_use]
     pub fn new(local_domain: String, grace: Duration) -> Self {
-        let here = || "this-host".to_owned();
+        let this_host = || "this-host".to_owned();
         Self {
-            local: [local_domain, here(), here(), here()],
+            local: [local_domain, this_host(), this_host(), this_host()],
             grace,
             members: BTreeMap::new(),
             epoch: 0,
@@ -110,7 +106,7 @@ impl BackendTable {
             voters: BTreeSet::new(),
             access: BackendAccess::Write,
             return_check: ReturnCheck::Disabled,
-            cached: CachedLocations::default(),
+            snapshot: LocationsCache::default(),
         }
     }
 
@@ -118,7 +114,7 @@ impl BackendTable {
     /// called before any planning.
     pub fn set_local_cache(&mut self, cache: bool) {
         self.cache = cache;
-        self.changed();
+        self.invalidate();
     }
 
     /// Returns whether the local store is a cache.
@@ -131,7 +127,7 @@ impl BackendTable {
         if shared != self.shared_disks {
             self.shared_disks = shared;
             self.losses += 1;
-            self.changed();
+            self.invalidate();
         }
     }
 
@@ -140,7 +136,7 @@ impl BackendTable {
             self.voters = voters;
             self.epoch += 1;
             self.losses += 1;
-            self.changed();
+            self.invalidate();
         }
     }
 
@@ -151,7 +147,7 @@ impl BackendTable {
     pub(crate) fn set_access(&mut self, access: BackendAccess) {
         self.access = access;
         self.losses += 1;
-        self.changed();
+        self.invalidate();
     }
 
     /// Makes all copies on a backend suspect: each counts again once it is verified.
@@ -186,8 +182,8 @@ impl BackendTable {
     }
 
     /// Invalidates the cached planner snapshot.
-    pub(crate) fn changed(&mut self) {
-        *self.cached.0.get_mut() = None;
+    pub(crate) fn invalidate(&mut self) {
+        self.snapshot.clear();
     }
 
     /// Sets each backend's latest verification time from earlier sessions. When a backend added
@@ -205,7 +201,7 @@ impl BackendTable {
         record: BackendRecord,
         now: Timestamp,
     ) {
-        self.changed();
+        self.invalidate();
 
         // A backend that is offline at startup keeps its last known failure domain.
         let domain = match record.domain.as_str() {
@@ -246,7 +242,7 @@ impl BackendTable {
 
     /// Replaces a backend's URL and settings.
     pub fn set_settings(&mut self, id: &BackendId, url: String, settings: PlaceSettings) {
-        self.changed();
+        self.invalidate();
         if let Some(member) = self.members.get_mut(id) {
             member.set_url(url);
             member.settings = settings;
@@ -262,13 +258,13 @@ impl BackendTable {
         let Some(member) = member else { return false };
         member.settings.bandwidth = limit;
         self.epoch += 1;
-        self.changed();
+        self.invalidate();
         true
     }
 
     /// Removes a backend. Returns whether it was in the table.
     pub fn remove(&mut self, id: &BackendId) -> bool {
-        self.changed();
+        self.invalidate();
         self.unsaved.remove(id);
         self.losses += 1;
         self.members.remove(id).is_some()
@@ -304,8 +300,8 @@ impl BackendTable {
         if !member.open || member.facts != facts {
             member.facts = facts;
             member.open = true;
-            self.note_domain(id);
-            self.changed();
+            self.update_domain_record(id);
+            self.invalidate();
         }
         self.reached(id, now)
     }
@@ -329,23 +325,23 @@ impl BackendTable {
 
         if has_changed {
             self.epoch += 1;
-            self.changed();
+            self.invalidate();
             self.update_record(id);
         }
     }
 
     /// Updates the properties that an open backend reports.
     pub fn set_facts(&mut self, id: &BackendId, facts: Facts) {
-        self.changed();
+        self.invalidate();
         if let Some(member) = self.members.get_mut(id) {
             member.facts = facts;
-            self.note_domain(id);
+            self.update_domain_record(id);
         }
     }
 
     /// Copies a backend's failure domain into its record, and marks that for saving if it has
     /// changed.
-    fn note_domain(&mut self, id: &BackendId) {
+    fn update_domain_record(&mut self, id: &BackendId) {
         if let Some(member) = self.members.get_mut(id)
             && member.record.domain != member.facts.domain
         {
@@ -371,7 +367,7 @@ impl BackendTable {
         }
 
         if old_view != member.health.planner_view() {
-            self.changed();
+            self.invalidate();
         }
 
         // Returning as read-only is also a change: its replicas count again.
@@ -384,7 +380,7 @@ impl BackendTable {
 
     /// Returns a backend's health so that the read path can update it.
     pub(crate) fn health_mut(&mut self, id: &BackendId) -> Option<&mut Health> {
-        self.changed();
+        self.invalidate();
         self.members.get_mut(id).map(|member| &mut member.health)
     }
 
@@ -396,7 +392,7 @@ impl BackendTable {
         let change = member.health.failed(error, now);
         let after = member.health.state;
         if old_view != member.health.planner_view() {
-            self.changed();
+            self.invalidate();
         }
 
         if before == BackendState::Down && after != before {
@@ -415,7 +411,7 @@ impl BackendTable {
         member.health.unread(grace, now);
         let lost = member.health.state != before;
         if lost {
-            self.changed();
+            self.invalidate();
         }
         self.update_record(id);
         lost
@@ -443,7 +439,7 @@ impl BackendTable {
         }
 
         if !given_up.is_empty() {
-            self.changed();
+            self.invalidate();
         }
         for id in &given_up {
             self.update_record(id);
@@ -467,7 +463,7 @@ impl BackendTable {
 
     /// Starts or stops draining a backend. Returns false if it is unknown.
     pub fn set_draining(&mut self, id: &BackendId, draining: bool) -> bool {
-        self.changed();
+        self.invalidate();
         let Some(member) = self.members.get_mut(id) else { return false };
         member.record.draining = draining;
         self.unsaved.insert(id.clone());
@@ -479,7 +475,7 @@ impl BackendTable {
     /// Pauses or resumes a backend, or all replication if `id` is `None`. A paused backend is
     /// treated as offline for writes but stays readable. Returns false if it is unknown.
     pub fn set_paused(&mut self, id: Option<&BackendId>, paused: bool) -> bool {
-        self.changed();
+        self.invalidate();
         if let Some(id) = id {
             let Some(member) = self.members.get_mut(id) else { return false };
             member.record.paused = paused;
@@ -500,7 +496,7 @@ impl BackendTable {
 
     /// Marks a backend read-only or writable. Returns false if it is unknown.
     pub fn set_read_only(&mut self, id: &BackendId, read_only: bool, now: Timestamp) -> bool {
-        self.changed();
+        self.invalidate();
         let Some(member) = self.members.get_mut(id) else { return false };
         member.record.read_only = read_only;
         self.unsaved.insert(id.clone());
@@ -516,7 +512,7 @@ impl BackendTable {
     /// Records that the user recovered a backend and it was reopened. Its failure history is
     /// cleared, and each of its replicas counts again once verified.
     pub fn recovered(&mut self, id: &BackendId, facts: Facts, now: Timestamp) -> bool {
-        self.changed();
+        self.invalidate();
         let Some(member) = self.members.get_mut(id) else { return false };
         member.facts = facts;
         member.open = true;
@@ -532,7 +528,7 @@ impl BackendTable {
     /// Records a usage report. If free space grew significantly, contents that did not fit are
     /// rescheduled.
     pub fn set_usage(&mut self, id: &BackendId, usage: Usage) {
-        self.changed();
+        self.invalidate();
         let Some(member) = self.members.get_mut(id) else { return };
         let has_grown = match (member.least_free, usage.available_bytes) {
             (Some(least), Some(free)) => free > least + (least / 20).max(SPACE_STEP),
@@ -556,17 +552,17 @@ impl BackendTable {
     /// Updates the replica bytes of each backend from its `(count, bytes)` counters.
     pub fn set_held(&mut self, held: &BTreeMap<BackendId, (u64, u64)>) {
         let mut has_resumed = false;
-        let mut changed = false;
+        let mut has_changed = false;
         for (id, member) in &mut self.members {
             let was_stopped = member.stopped();
             let bytes = held.get(id).map_or(0, |(_, bytes)| *bytes);
-            changed |= bytes != member.held;
+            has_changed |= bytes != member.held;
             member.held = bytes;
             has_resumed |= was_stopped && !member.stopped();
         }
 
-        if changed {
-            self.changed();
+        if has_changed {
+            self.invalidate();
         }
 
         if has_resumed {
@@ -581,38 +577,28 @@ impl BackendTable {
 
     /// Sets the monthly cost ceiling.
     pub fn set_ceiling(&mut self, ceiling: Option<Micros>) {
-        self.changed();
+        self.invalidate();
         self.ceiling = ceiling;
-    }
-
-    fn sum(&self, cost_of: impl Fn(&Member) -> Micros) -> Micros {
-        Micros(
-            self.members
-                .values()
-                .fold(0u64, |total, member| total.saturating_add(cost_of(member).0)),
-        )
     }
 
     /// Returns the monthly storage cost plus this month's egress and request cost, and the ceiling.
     #[must_use]
     pub fn costs(&self) -> (Micros, Option<Micros>) {
-        let total = self.sum(|member| Micros(member.cost().0.saturating_add(member.used_up().0)));
-        (total, self.ceiling)
+        let costs = self.members.values().flat_map(|member| [member.cost(), member.used_up()]);
+        (total(costs), self.ceiling)
     }
 
     /// Returns the cost of egress and requests so far this month.
     #[must_use]
     pub fn used_up(&self) -> Micros {
-        self.sum(Member::used_up)
+        total(self.members.values().map(Member::used_up))
     }
 
     /// Extrapolates the total cost to the end of the month.
     #[must_use]
     pub fn forecast(&self, now: Timestamp) -> Micros {
-        self.sum(|member| {
-            let price = &member.settings.price;
-            Micros(member.cost().0.saturating_add(member.spent.forecast(price, now).0))
-        })
+        let traffic = |member: &Member| member.spent.forecast(&member.settings.price, now);
+        total(self.members.values().flat_map(|member| [member.cost(), traffic(member)]))
     }
 
     /// Returns whether costs exceed the ceiling, in which case cheaper backends are preferred.
@@ -636,7 +622,7 @@ impl BackendTable {
         }
 
         if self.is_thrifty() != was_thrifty {
-            self.changed();
+            self.invalidate();
         }
     }
 
@@ -654,7 +640,7 @@ impl BackendTable {
             }
             member.spent.turn(now);
         }
-        self.changed();
+        self.invalidate();
     }
 
     /// Copies a backend's health into its record, and marks the record for saving if it has changed.
@@ -671,7 +657,7 @@ impl BackendTable {
         if record != member.record {
             member.record = record;
             self.unsaved.insert(id.clone());
-            self.changed();
+            self.invalidate();
         }
     }
 
@@ -688,12 +674,11 @@ impl BackendTable {
     /// Returns a snapshot of all locations for the planner.
     #[must_use]
     pub fn locations(&self) -> Arc<Locations> {
-        let mut cached = self.cached.0.lock();
-        Arc::clone(cached.get_or_insert_with(|| Arc::new(self.build_locations())))
+        self.snapshot.get_or_build(|| self.build_locations())
     }
 
-    fn build_locations(&self) -> Locations {
-        let local = Candidate {
+    fn local_candidate(&self) -> Candidate {
+        Candidate {
             id: BackendId::local(),
             domains: self.local.clone(),
             durable: true,
@@ -711,35 +696,37 @@ impl BackendTable {
             latency: Duration::ZERO,
             mebibyte: Duration::ZERO,
             settings: PlaceSettings::default(),
-        };
+        }
+    }
 
-        let candidate = |(id, member): (&BackendId, &Member)| {
-            let state = member.health.state;
-            let (latency, mebibyte) = member.health.pace();
-            Candidate {
-                id: id.clone(),
-                domains: domain_names(&member.facts.domain, &member.settings, &self.local),
-                durable: member.facts.durable,
-                cache: false,
-                state,
-                readable: member.open && state != BackendState::Down,
-                available: member.open
-                    && matches!(state, BackendState::Up | BackendState::Degraded),
-                space: member.usage.capacity_bytes.zip(member.usage.available_bytes),
-                room: member.usable_bytes(),
-                stopped: member.stopped(),
-                draining: member.record.draining,
-                paused: self.paused || member.record.paused,
-                given_up: member.health.given_up || self.access == BackendAccess::Fenced,
-                trusted_since: member.health.trusted_since,
-                latency,
-                mebibyte,
-                settings: member.settings.clone(),
-            }
-        };
+    fn backend_candidate(&self, id: &BackendId, member: &Member) -> Candidate {
+        let state = member.health.state;
+        let (latency, mebibyte) = member.health.pace();
+        Candidate {
+            id: id.clone(),
+            domains: domain_names(&member.facts.domain, &member.settings, &self.local),
+            durable: member.facts.durable,
+            cache: false,
+            state,
+            readable: member.open && state != BackendState::Down,
+            available: member.open && matches!(state, BackendState::Up | BackendState::Degraded),
+            space: member.usage.capacity_bytes.zip(member.usage.available_bytes),
+            room: member.usable_bytes(),
+            stopped: member.stopped(),
+            draining: member.record.draining,
+            paused: self.paused || member.record.paused,
+            given_up: member.health.given_up || self.access == BackendAccess::Fenced,
+            trusted_since: member.health.trusted_since,
+            latency,
+            mebibyte,
+            settings: member.settings.clone(),
+        }
+    }
 
-        let candidates = std::iter::once(local)
-            .chain(self.members.iter().map(candidate))
+    fn build_locations(&self) -> Locations {
+        let backends = self.members.iter().map(|(id, member)| self.backend_candidate(id, member));
+        let candidates = std::iter::once(self.local_candidate())
+            .chain(backends)
             .map(|location| self.without_stale_device(self.shared_disks.applied_to(location)));
         let mut locations = Locations::new(candidates.collect());
         locations.moves = Arc::clone(&self.moves);

@@ -1,6 +1,8 @@
 //! A snapshot of a volume's locations (the backends and the local store) for the planner.
 //!
-//! Locations and failure domains are numbered, so that queries are cheap. Performs no I/O.
+//! Replicas count once per failure domain, so most questions about a content come down to a set of
+//! domains. [`Locations`] numbers the locations and their domains, which makes such a set a
+//! [`DomainSet`] of bits. Nothing here performs I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -59,7 +61,9 @@ pub struct Candidate {
 /// domains need no allocation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DomainSet {
+    /// The bits of the domains 0 to 63.
     first: u64,
+    /// The bits of the further domains, 64 per word.
     others: Vec<u64>,
     len: usize,
 }
@@ -85,7 +89,7 @@ pub struct Locations {
     pub(crate) unplugged: Vec<usize>,
 }
 
-/// How a replica counts towards its policy.
+/// The standing of a replica, which decides whether it counts towards its policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// The replica counts.
@@ -124,7 +128,12 @@ impl Candidate {
     #[must_use]
     pub fn takes(&self, size: u64) -> bool {
         let accepts_writes = self.available && !self.paused && !self.stopped;
-        accepts_writes && self.space.is_none_or(|(_, free)| free >= size)
+        accepts_writes && self.free_bytes().is_none_or(|free| free >= size)
+    }
+
+    /// Returns the free space in bytes, if it is known.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        self.space.map(|(_, free)| free)
     }
 }
 
@@ -179,9 +188,11 @@ impl Locations {
             let is_in_use = location.available || location.state == BackendState::Full;
             !location.id.is_local() && location.holds_copies() && is_in_use && !location.draining
         };
-        let free_at = |location: &Candidate| match location.space {
-            _ if location.stopped || !location.available => 0,
-            space => space.map_or(UNLIMITED, |(_, free)| free.min(UNLIMITED)),
+        let free_at = |location: &Candidate| {
+            if location.stopped || !location.available {
+                return 0;
+            }
+            location.free_bytes().map_or(UNLIMITED, |free| free.min(UNLIMITED))
         };
         let mut free: Vec<u64> = self.all.iter().filter(is_writable).map(free_at).collect();
         free.sort_unstable();
@@ -271,15 +282,15 @@ impl Locations {
         let standing = match copy.state {
             CopyState::Corrupt | CopyState::Lost => Standing::Bad,
             CopyState::Released => Standing::Released,
-            CopyState::Claimed | CopyState::Verified
-                if !location.holds_copies() || location.given_up =>
-            {
-                Standing::Uncounted
+            CopyState::Claimed | CopyState::Verified => {
+                if !location.holds_copies() || location.given_up {
+                    Standing::Uncounted
+                } else if copy.at < location.trusted_since {
+                    Standing::Stale
+                } else {
+                    Standing::Good
+                }
             }
-            CopyState::Claimed | CopyState::Verified if copy.at < location.trusted_since => {
-                Standing::Stale
-            }
-            CopyState::Claimed | CopyState::Verified => Standing::Good,
         };
         Some((number, standing))
     }

@@ -3,7 +3,7 @@
 //! first, then verified, and then the old one is released under the usual rules. The policy takes
 //! precedence over a migration job.
 
-use super::locations::{DomainSet, Standing};
+use super::locations::{Candidate, DomainSet, Standing};
 use super::planner::{Content, Moment, is_active, of_tier};
 use crate::replication::backend::status::BackendState;
 use crate::replication::policy::{Strategy, TierRule};
@@ -35,7 +35,7 @@ pub(in crate::replication::machine) const TOO_FEW_VERIFIED: &str =
     "others do not have enough proven copies yet";
 const DESTINATION_DOWN: &str = "the place it goes to is down";
 
-/// Words the reason of a [`Stage`] for people. It takes the reason as text, because a client gets
+/// Rephrases the reason of a [`Stage`] for display. It takes the reason as text, because a client gets
 /// it as a released JSON key.
 pub(crate) fn plain_reason(reason: &str) -> String {
     let plain = match reason {
@@ -51,14 +51,26 @@ pub(crate) fn plain_reason(reason: &str) -> String {
     plain.to_owned()
 }
 
+/// Returns why `destination` cannot take a replica of `bytes` bytes now, if it cannot.
+fn reason_to_wait(destination: &Candidate, bytes: u64) -> Option<&'static str> {
+    match destination.state {
+        BackendState::Down => Some(DESTINATION_DOWN),
+        BackendState::ReadOnly => Some("the place it goes to is read-only"),
+        BackendState::Full => Some("the place it goes to is full"),
+        _ if destination.paused => Some("the place it goes to is paused"),
+        _ if destination.stopped => Some("the place it goes to is above its stop threshold"),
+        _ if !destination.takes(bytes) => Some("the place it goes to has too little space"),
+        _ => None,
+    }
+}
+
 impl Content<'_> {
     /// Returns the stage of this content's migration from `from` to `to`.
     #[must_use]
     pub fn stage(&self, from: &BackendId, to: &BackendId, moment: &Moment<'_>) -> Stage {
         let locations = moment.places;
-        let (Some(from), Some(to)) = (locations.number(from), locations.number(to)) else {
-            return Stage::Stays(BACKEND_REMOVED);
-        };
+        let Some(from) = locations.number(from) else { return Stage::Stays(BACKEND_REMOVED) };
+        let Some(to) = locations.number(to) else { return Stage::Stays(BACKEND_REMOVED) };
         if locations.all[from].id.is_local() || locations.all[to].id.is_local() || from == to {
             return Stage::Stays(LOCAL_COPY);
         }
@@ -96,30 +108,22 @@ impl Content<'_> {
             }
         }
 
-        if let Err(reason) = self.suffices(&remaining, source.settings.tier.as_deref(), moment) {
+        if let Err(reason) = self.check_policy(&remaining, source.settings.tier.as_deref(), moment)
+        {
             return Stage::Stays(reason);
         }
         if standing(to) == Some(Standing::Good) {
             return Stage::Leave;
         }
 
-        match destination.state {
-            BackendState::Down => Stage::Waits(DESTINATION_DOWN),
-            BackendState::ReadOnly => Stage::Waits("the place it goes to is read-only"),
-            BackendState::Full => Stage::Waits("the place it goes to is full"),
-            _ if destination.paused => Stage::Waits("the place it goes to is paused"),
-            _ if destination.stopped => {
-                Stage::Waits("the place it goes to is above its stop threshold")
-            }
-            _ if !destination.takes(self.record.stored_bytes()) => {
-                Stage::Waits("the place it goes to has too little space")
-            }
-            _ => Stage::Send,
+        match reason_to_wait(destination, self.record.stored_bytes()) {
+            Some(reason) => Stage::Waits(reason),
+            None => Stage::Send,
         }
     }
 
     /// Checks that the replicas in `remaining` satisfy the policy.
-    fn suffices(
+    fn check_policy(
         &self,
         remaining: &[usize],
         tier: Option<&str>,

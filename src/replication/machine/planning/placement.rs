@@ -1,9 +1,13 @@
-//! Placement: ranks backends to decide where new replicas are stored and which replica is released
-//! first. Performs no I/O.
+//! Placement decides where new replicas are stored, and which replica is released first.
+//!
+//! The policy's strategy gives each backend a [`Rank`], and rendezvous hashing of the content's CID
+//! spreads contents over the backends that tie. [`choose`] then takes the best backends that can
+//! accept a replica, at most one per failure domain. Nothing here performs I/O.
 
 use std::cmp::Ordering;
 
 use super::locations::{Candidate, DomainSet, Locations};
+use crate::backends::{Micros, Price};
 use crate::metadata::PinState;
 use crate::replication::backend::status::BackendState;
 use crate::replication::policy::{Policy, Strategy};
@@ -11,6 +15,9 @@ use crate::types::{BackendId, Cid, cid};
 
 /// Size from which `strategy=size` favors free space. Below it, the strategy favors speed.
 const LARGE_CONTENT_BYTES: u64 = 8 << 20;
+
+/// The rendezvous weight of every backend under a strategy that does not weigh them.
+const EQUAL_WEIGHT: u64 = 10;
 
 /// Reasons for skipping a backend that could accept a replica.
 const DOMAIN_TAKEN: &str = "its failure domain has a copy";
@@ -57,19 +64,23 @@ pub fn judge(min: u8, target: u8, max: u8, copies: usize) -> PinState {
 /// A well-mixed 64-bit hash: FNV-1a followed by the splitmix64 finalizer. Unlike the standard
 /// library's hasher it is fixed, so placement is stable across releases.
 #[derive(Debug, Clone, Copy)]
-struct Hash(u64);
+struct StableHash {
+    state: u64,
+}
 
-impl Hash {
-    const EMPTY: Self = Self(0xcbf2_9ce4_8422_2325);
+impl StableHash {
+    const EMPTY: Self = Self { state: 0xcbf2_9ce4_8422_2325 };
+    const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
-    fn and(self, bytes: &[u8]) -> Self {
-        Self(bytes.iter().fold(self.0, |hash, byte| {
-            (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        }))
+    fn update(mut self, bytes: &[u8]) -> Self {
+        for byte in bytes {
+            self.state = (self.state ^ u64::from(*byte)).wrapping_mul(Self::FNV_PRIME);
+        }
+        self
     }
 
     fn finish(self) -> u64 {
-        let hash = self.0;
+        let hash = self.state;
         let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         hash ^ (hash >> 31)
@@ -78,7 +89,7 @@ impl Hash {
 
 /// Ranks locations for one content, hashing its CID only once.
 pub struct Ranking<'r> {
-    hash: Hash,
+    hash: StableHash,
     bytes: u64,
     policy: &'r Policy,
 }
@@ -86,8 +97,8 @@ pub struct Ranking<'r> {
 /// Weighted rendezvous hashing: contents spread in proportion to the weights, and adding or
 /// removing a backend moves only its own share.
 #[expect(clippy::cast_precision_loss, reason = "weights need no more than 52 bits")]
-fn rendezvous(root: Hash, id: &BackendId, weight: u64) -> f64 {
-    let hash = root.and(id.as_str().as_bytes()).finish();
+fn rendezvous(root: StableHash, id: &BackendId, weight: u64) -> f64 {
+    let hash = root.update(id.as_str().as_bytes()).finish();
     let uniform = ((hash >> 12) as f64 + 0.5) / (1u64 << 52) as f64;
     weight as f64 / -uniform.ln()
 }
@@ -112,20 +123,26 @@ fn slowness(location: &Candidate, bytes: u64) -> u64 {
 /// Estimates the monthly cost per GB, assuming that a tenth of the data is read back. The request
 /// count is that for contents of `bytes` bytes.
 fn cost(location: &Candidate, bytes: u64) -> u64 {
-    let price = &location.settings.price;
-    let requests = price.request.0.saturating_mul(1_000_000_000 / bytes.max(1 << 10));
-    price.gb_month.0.saturating_add(price.gb_out.0 / 10).saturating_add(requests / 12)
+    let Price { gb_month: Micros(storage), gb_out: Micros(egress), request: Micros(per_request) } =
+        location.settings.price;
+    let requests = per_request.saturating_mul(1_000_000_000 / bytes.max(1 << 10));
+    storage.saturating_add(egress / 10).saturating_add(requests / 12)
 }
 
-/// Suitability of a location: the lowest first field wins, then the highest second field.
+/// The suitability of a location for one content.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Rank(u64, f64);
+pub struct Rank {
+    /// The strategy's measure, such as a price. The lowest wins.
+    penalty: u64,
+    /// The rendezvous score, which breaks ties. The highest wins.
+    score: f64,
+}
 
 impl Rank {
     /// Compares two ranks; the better one sorts first.
     #[must_use]
     pub fn order(&self, other: &Self) -> Ordering {
-        self.0.cmp(&other.0).then(other.1.total_cmp(&self.1))
+        self.penalty.cmp(&other.penalty).then(other.score.total_cmp(&self.score))
     }
 }
 
@@ -135,28 +152,29 @@ impl<'r> Ranking<'r> {
     pub fn new(root: &Cid, bytes: u64, policy: &'r Policy) -> Self {
         let mut id = Vec::with_capacity(40);
         cid::append(root, &mut id);
-        Self { hash: Hash::EMPTY.and(&id), bytes, policy }
+        Self { hash: StableHash::EMPTY.update(&id), bytes, policy }
     }
 
     /// Returns the rank of a location under the policy's strategy.
     #[must_use]
     pub fn of(&self, location: &Candidate) -> Rank {
-        let bytes = self.bytes;
-        let policy = self.policy;
-        let spread = |weight| rendezvous(self.hash, &location.id, weight);
-        match policy.strategy {
-            Strategy::Balanced => Rank(0, spread(free_tenths(location))),
-            Strategy::Cost => Rank(cost(location, bytes), spread(10)),
-            Strategy::Priority => Rank(location.settings.priority.into(), spread(10)),
-            Strategy::Size if bytes >= LARGE_CONTENT_BYTES => {
-                let free = location.space.map_or(0, |(_, free)| free);
+        let score = |weight| rendezvous(self.hash, &location.id, weight);
+        let by_weight = |weight| Rank { penalty: 0, score: score(weight) };
+        let by_penalty = |penalty| Rank { penalty, score: score(EQUAL_WEIGHT) };
+
+        match self.policy.strategy {
+            Strategy::Balanced => by_weight(free_tenths(location)),
+            Strategy::Cost => by_penalty(cost(location, self.bytes)),
+            Strategy::Priority => by_penalty(u64::from(location.settings.priority)),
+            Strategy::Size if self.bytes >= LARGE_CONTENT_BYTES => {
                 // Rank by log2 of the free space; hashing spreads the ties.
-                Rank(u64::from(free.leading_zeros()), spread(10))
+                let free = location.free_bytes().unwrap_or(0);
+                by_penalty(u64::from(free.leading_zeros()))
             }
-            Strategy::Performance | Strategy::Size => Rank(slowness(location, bytes), spread(10)),
+            Strategy::Performance | Strategy::Size => by_penalty(slowness(location, self.bytes)),
             Strategy::Custom => {
-                let weight = policy.weights.get(&location.id).copied().unwrap_or(1);
-                Rank(0, spread(weight.into()))
+                let weight = self.policy.weights.get(&location.id).copied().unwrap_or(1);
+                by_weight(u64::from(weight))
             }
         }
     }
@@ -172,6 +190,14 @@ struct Preference {
     /// Whether the backend is a migration source, is not preferred, is in none of the policy's
     /// tiers, and has recent errors, in that order.
     drawbacks: [bool; 4],
+}
+
+/// A backend with the criteria by which it is sorted.
+struct RankedBackend<'l> {
+    number: usize,
+    preference: Preference,
+    rank: Rank,
+    id: &'l BackendId,
 }
 
 fn is_in_tier(location: &Candidate, tier: &str) -> bool {
@@ -200,13 +226,18 @@ fn best_first(wanted: &Wanted<'_>, damaged: &[usize], locations: &Locations) -> 
                 backend.state != BackendState::Up,
             ],
         };
-        ranked.push((number, preference, ranking.of(backend), &backend.id));
+        ranked.push(RankedBackend {
+            number,
+            preference,
+            rank: ranking.of(backend),
+            id: &backend.id,
+        });
     }
 
-    ranked.sort_by(|(_, a_preference, a_rank, a_id), (_, b_preference, b_rank, b_id)| {
-        a_preference.cmp(b_preference).then(a_rank.order(b_rank)).then(a_id.cmp(b_id))
+    ranked.sort_by(|a, b| {
+        a.preference.cmp(&b.preference).then(a.rank.order(&b.rank)).then(a.id.cmp(b.id))
     });
-    ranked.into_iter().map(|(number, ..)| number).collect()
+    ranked.into_iter().map(|backend| backend.number).collect()
 }
 
 /// Selects the backends that should get a replica now. `covered` holds the domains that have one or
@@ -231,43 +262,47 @@ pub fn choose(
     let mut covered = covered.clone();
     let mut choice = Choice::default();
     for number in best_first(wanted, damaged, locations) {
-        let location = &locations.all[number];
-        let weightless = policy.strategy == Strategy::Custom
-            && policy.weights.get(&location.id).is_some_and(|weight| *weight == 0);
-        let obstacle = match location.state {
-            _ if policy.exclude.contains(&location.id) => Some("excluded by the policy"),
-            _ if weightless => Some("its weight is 0"),
-            _ if location.draining => Some("it is being drained"),
-            _ if location.paused => Some("paused"),
-            BackendState::Down => Some("down"),
-            BackendState::ReadOnly => Some("read-only"),
-            BackendState::Full => Some("full"),
-            _ if !location.durable => Some("not durable"),
-            _ if !location.available => Some("not open"),
-            _ if location.stopped => Some("above its stop threshold (stop=)"),
-            _ if location.space.is_some_and(|(_, free)| free < wanted.bytes) => {
-                Some("too little space")
-            }
-            _ if wanted.tier.is_some_and(|tier| !is_in_tier(location, tier)) => {
-                Some("in another tier")
-            }
-            _ if wanted.untimely.contains(&number) => {
-                Some("its tier does not hold files of this age")
-            }
-            _ if covered.contains(locations.domain(number, policy.distinct)) => Some(DOMAIN_TAKEN),
-            _ if covered.len() >= wanted.copies => Some(NOT_NEEDED),
-            _ => None,
-        };
-
-        if let Some(reason) = obstacle {
+        let domain = locations.domain(number, policy.distinct);
+        if let Some(reason) = ineligibility(wanted, number, &locations.all[number]) {
             choice.passed_over.push((number, reason));
+        } else if covered.contains(domain) {
+            choice.passed_over.push((number, DOMAIN_TAKEN));
+        } else if covered.len() >= wanted.copies {
+            choice.passed_over.push((number, NOT_NEEDED));
         } else {
-            covered.insert(locations.domain(number, policy.distinct));
+            covered.insert(domain);
             choice.selected.push(number);
         }
     }
 
     choice
+}
+
+/// Returns the first reason why the location with this `number` cannot take the replica, if any.
+fn ineligibility(wanted: &Wanted<'_>, number: usize, location: &Candidate) -> Option<&'static str> {
+    let policy = wanted.policy;
+    let has_zero_weight = policy.strategy == Strategy::Custom
+        && policy.weights.get(&location.id).is_some_and(|weight| *weight == 0);
+    let lacks_space = location.free_bytes().is_some_and(|free| free < wanted.bytes);
+    let is_in_other_tier = wanted.tier.is_some_and(|tier| !is_in_tier(location, tier));
+
+    let reason = match location.state {
+        _ if policy.exclude.contains(&location.id) => "excluded by the policy",
+        _ if has_zero_weight => "its weight is 0",
+        _ if location.draining => "it is being drained",
+        _ if location.paused => "paused",
+        BackendState::Down => "down",
+        BackendState::ReadOnly => "read-only",
+        BackendState::Full => "full",
+        _ if !location.durable => "not durable",
+        _ if !location.available => "not open",
+        _ if location.stopped => "above its stop threshold (stop=)",
+        _ if lacks_space => "too little space",
+        _ if is_in_other_tier => "in another tier",
+        _ if wanted.untimely.contains(&number) => "its tier does not hold files of this age",
+        _ => return None,
+    };
+    Some(reason)
 }
 
 /// Returns the backends that get a new content of `bytes` bytes regardless of its CID, or `None` if

@@ -73,12 +73,29 @@ struct ClassifiedCopies<'c> {
     /// Domains of all good copies.
     held: DomainSet,
     /// Replicas that count towards the target.
-    kept: Vec<(usize, &'c CopyRecord)>,
+    kept: Vec<KeptCopy<'c>>,
     kept_domains: DomainSet,
     /// Good replicas at locations that should have none.
     leaving: Vec<usize>,
+    /// Replicas that count again once they are verified.
     stale: Vec<usize>,
+    /// Replicas that are known to be corrupt or lost.
     damaged: Vec<usize>,
+}
+
+/// A replica that counts towards the target.
+#[derive(Clone, Copy)]
+struct KeptCopy<'c> {
+    /// The index of its location.
+    number: usize,
+    copy: &'c CopyRecord,
+}
+
+/// The migration of one content's replica between two locations, given by their indices.
+struct Migration {
+    from: usize,
+    to: usize,
+    stage: Stage,
 }
 
 /// Returns whether a tier rule requires replicas at the content's current age.
@@ -109,14 +126,12 @@ impl<'c> Content<'c> {
             return false;
         }
 
-        let is_complete = || {
-            moment
-                .places
+        let locations = moment.places;
+        let untimely = self.is_outside_tier_age(location, moment.now)
+            && !locations
                 .number(&location.id)
-                .is_some_and(|number| moment.places.complete.contains(&number))
-        };
-        let untimely = self.is_outside_tier_age(location, moment.now) && !is_complete();
-        let is_draining = location.draining && !moment.places.voters.contains(&location.id);
+                .is_some_and(|number| locations.complete.contains(&number));
+        let is_draining = location.draining && !locations.voters.contains(&location.id);
         is_draining || untimely || self.policy.exclude.contains(&location.id)
     }
 
@@ -138,7 +153,7 @@ impl<'c> Content<'c> {
         };
 
         let moved = match self.migration(moment) {
-            Some((from, _, Stage::Leave)) => Some(from),
+            Some(Migration { from, stage: Stage::Leave, .. }) => Some(from),
             _ => None,
         };
         for copy in &self.record.copies {
@@ -152,7 +167,7 @@ impl<'c> Content<'c> {
                     {
                         classified.leaving.push(number);
                     } else {
-                        classified.kept.push((number, copy));
+                        classified.kept.push(KeptCopy { number, copy });
                         classified.kept_domains.insert(domain);
                     }
                 }
@@ -165,12 +180,12 @@ impl<'c> Content<'c> {
         classified
     }
 
-    /// Returns the source, destination and stage of this content's migration, if any.
-    fn migration(&self, moment: &Moment<'_>) -> Option<(usize, usize, Stage)> {
+    /// Returns this content's migration, if it is in the window and both backends exist.
+    fn migration(&self, moment: &Moment<'_>) -> Option<Migration> {
         let locations = moment.places;
         let (from, to) = locations.moves.of(self.root)?;
         let stage = self.stage(from, to, moment);
-        Some((locations.number(from)?, locations.number(to)?, stage))
+        Some(Migration { from: locations.number(from)?, to: locations.number(to)?, stage })
     }
 
     /// Returns whether `copy` is readable and verified recently enough to justify a release.
@@ -187,7 +202,7 @@ impl<'c> Content<'c> {
         moment: &Moment<'_>,
     ) -> DomainSet {
         let mut domains = DomainSet::default();
-        for (number, copy) in &classified.kept {
+        for KeptCopy { number, copy } in &classified.kept {
             let location = &moment.places.all[*number];
             if !ignored.contains(number) && Self::is_fresh_verification(copy, location, moment) {
                 domains.insert(moment.places.domain(*number, self.policy.distinct));
@@ -200,16 +215,16 @@ impl<'c> Content<'c> {
     /// are audited before a new write of the same content relies on them.
     #[must_use]
     pub fn aged(&self, age: Duration, moment: &Moment<'_>) -> Vec<BackendId> {
-        let standing = |copy: &CopyRecord| moment.places.standing(copy);
-        let copies = self.record.copies.iter().filter(|copy| is_aged(copy, age, moment.now));
-        copies
-            .filter(|copy| {
-                standing(copy).is_some_and(|(number, standing)| {
-                    standing == Standing::Good && moment.places.all[number].readable
-                })
-            })
-            .map(|copy| copy.backend.clone())
-            .collect()
+        let mut aged = Vec::new();
+        for copy in &self.record.copies {
+            if is_aged(copy, age, moment.now)
+                && let Some((number, Standing::Good)) = moment.places.standing(copy)
+                && moment.places.all[number].readable
+            {
+                aged.push(copy.backend.clone());
+            }
+        }
+        aged
     }
 }
 
@@ -228,7 +243,7 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     builder.fill_complete();
 
     if builder.fill_tiers() {
-        builder.fill();
+        builder.fill_target();
         builder.repair();
         builder.fill_beside_local();
     }
@@ -236,7 +251,7 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let jobs = std::mem::take(&mut builder.jobs);
     let plan = if !jobs.is_empty() {
         Plan::Act(jobs)
-    } else if let Some(reason) = builder.missing() {
+    } else if let Some(reason) = builder.stuck_reason() {
         // Do not wait for a replica that the policy's own `max` makes impossible.
         match content.plan_releases(&classified, moment) {
             act @ Plan::Act(_) if record.refs > 0 && builder.is_blocked_by_max() => act,
@@ -268,7 +283,9 @@ struct PlanBuilder<'w> {
     covered: DomainSet,
     /// Locations that have a replica, or will after the jobs planned so far.
     holding: Vec<usize>,
+    /// The job planned at each location.
     jobs: Vec<(BackendId, Job)>,
+    /// The reason why the last placement skipped each location, by its index.
     passed_over: Vec<(usize, &'static str)>,
     /// Describes a tier that lacks replicas.
     short_tier: Option<String>,
@@ -289,7 +306,7 @@ impl<'w> PlanBuilder<'w> {
             moment,
             classified,
             covered: classified.kept_domains.clone(),
-            holding: classified.kept.iter().map(|(number, _)| *number).collect(),
+            holding: classified.kept.iter().map(|kept| kept.number).collect(),
             jobs: Vec::new(),
             passed_over: Vec::new(),
             short_tier: None,
@@ -298,6 +315,7 @@ impl<'w> PlanBuilder<'w> {
         }
     }
 
+    /// Plans a job that gives the location with this `number` a good replica.
     fn add(&mut self, number: usize, job: Job) {
         debug_assert!(!self.holding.contains(&number), "a location gets a second replica");
         let locations = self.moment.places;
@@ -310,9 +328,11 @@ impl<'w> PlanBuilder<'w> {
     /// verified again in case it is intact after all.
     fn fetch_local(&mut self) {
         let Some(local) = self.moment.places.local_replica() else { return };
-        let known = !self.classified.held.is_empty();
-        if !self.holding.contains(&local) && (known || self.classified.damaged.contains(&local)) {
-            self.add(local, if known { Job::Send } else { Job::Verify });
+        let has_source = !self.classified.held.is_empty();
+        if !self.holding.contains(&local)
+            && (has_source || self.classified.damaged.contains(&local))
+        {
+            self.add(local, if has_source { Job::Send } else { Job::Verify });
         }
     }
 
@@ -334,7 +354,10 @@ impl<'w> PlanBuilder<'w> {
 
     /// Creates a migrating replica at its destination, before the source is released.
     fn migrate(&mut self) {
-        let Some((_, to, Stage::Send)) = self.content.migration(self.moment) else { return };
+        let Some(Migration { to, stage: Stage::Send, .. }) = self.content.migration(self.moment)
+        else {
+            return;
+        };
         if self.holding.contains(&to) {
             return;
         }
@@ -368,6 +391,7 @@ impl<'w> PlanBuilder<'w> {
         self.passed_over = choice.passed_over;
     }
 
+    /// Selects backends, of `tier` if one is given, until `copies` domains are covered.
     fn choose(&self, copies: usize, tier: Option<&str>) -> Choice {
         let content = self.content;
         let now = self.moment.now;
@@ -411,7 +435,7 @@ impl<'w> PlanBuilder<'w> {
                 continue;
             }
 
-            let have = self.in_tier(rule);
+            let have = self.domains_in_tier(rule);
             let missing = usize::from(rule.copies).saturating_sub(have.len());
             if missing == 0 {
                 continue;
@@ -448,7 +472,7 @@ impl<'w> PlanBuilder<'w> {
     }
 
     /// Returns the domains with a replica in the rule's tier.
-    fn in_tier(&self, rule: &TierRule) -> DomainSet {
+    fn domains_in_tier(&self, rule: &TierRule) -> DomainSet {
         let policy = self.content.policy;
         let locations = self.moment.places;
         let mut have = DomainSet::default();
@@ -467,7 +491,7 @@ impl<'w> PlanBuilder<'w> {
         let locations = self.moment.places;
         let active = |rule: &&TierRule| is_active(rule, self.content.record, self.moment.now);
         let needed = policy.tiers.iter().filter(active);
-        let needed = needed.map(|rule| self.in_tier(rule).len().min(rule.copies.into()));
+        let needed = needed.map(|rule| self.domains_in_tier(rule).len().min(rule.copies.into()));
         let local =
             self.holding.iter().filter(|number| locations.all[**number].id.is_local()).count();
         usize::from(policy.max).saturating_sub(needed.sum::<usize>() + local)
@@ -488,7 +512,7 @@ impl<'w> PlanBuilder<'w> {
     }
 
     /// Adds replicas until the target is met.
-    fn fill(&mut self) {
+    fn fill_target(&mut self) {
         let target = usize::from(self.content.policy.target);
         if self.covered.len() < target {
             let choice = self.choose(target, None);
@@ -531,7 +555,7 @@ impl<'w> PlanBuilder<'w> {
     }
 
     /// Returns the reason why needed work is blocked, or `None` if no replica is missing.
-    fn missing(&self) -> Option<String> {
+    fn stuck_reason(&self) -> Option<String> {
         let policy = self.content.policy;
         let locations = self.moment.places;
         let have = self.classified.kept_domains.len();

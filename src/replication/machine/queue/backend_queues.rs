@@ -28,7 +28,7 @@ const MAX_INCOMING: usize = 16_384;
 /// Maximum tasks per backend queue. A scan finds the rest.
 const MAX_QUEUE_LEN: usize = 8_192;
 /// Maximum contents per batch.
-const BATCH: usize = 64;
+const BATCH_CONTENTS: usize = 64;
 /// Maximum bytes per batch. A larger content is processed alone.
 const BATCH_BYTES: u64 = 4 << 20;
 /// Maximum bytes per express batch. It shares the line with the uploads in flight.
@@ -50,14 +50,18 @@ pub enum Taken {
 }
 
 /// Orders tasks riskiest first, then by row key.
-type Key = (Risk, Cid);
-type Tasks = BTreeMap<Key, Task>;
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TaskKey {
+    risk: Risk,
+    root: Cid,
+}
+type Tasks = BTreeMap<TaskKey, Task>;
 
 /// A content that has queued or running tasks.
 #[derive(Debug, Clone, Copy)]
 struct BusyContent {
     /// The content's key in all queues.
-    key: Key,
+    key: TaskKey,
     /// Number of its queued and running tasks.
     tasks: usize,
 }
@@ -111,7 +115,7 @@ pub struct BackendQueues {
     /// Contents resubmitted while busy, to be replanned afterwards.
     resubmitted: HashSet<Cid>,
     /// Contents whose last result calls for more work, to be planned when their last task ends.
-    follow: HashSet<Cid>,
+    needs_follow_up: HashSet<Cid>,
     awaited: AwaitedContents,
     blocking: BlockingContents,
     /// Whether the scheduler is currently planning roots or rows.
@@ -126,7 +130,7 @@ impl BackendQueues {
             if self.busy.contains_key(root) {
                 self.resubmitted.insert(*root);
             } else if self.incoming.len() >= MAX_INCOMING {
-                self.scans.request(false);
+                self.request_regular_scan();
                 break;
             } else if self.submitted.insert(*root) {
                 self.incoming.push_back(*root);
@@ -139,9 +143,22 @@ impl BackendQueues {
         self.scans.request(hurry);
     }
 
+    /// Requests a scan of the queue rows that are due.
+    pub(crate) fn request_regular_scan(&mut self) {
+        let hurry = false;
+        self.scans.request(hurry);
+    }
+
+    /// Requests a scan of the queue rows that ignores their retry delays.
+    pub(crate) fn request_hurried_scan(&mut self) {
+        let hurry = true;
+        self.scans.request(hurry);
+    }
+
     /// Exempts a content from the batching delay, because a caller is waiting for it.
     pub fn hurry(&mut self, root: &Cid) {
-        self.hurry_where_needed(root, true);
+        let is_needed_everywhere = true;
+        self.hurry_where_needed(root, is_needed_everywhere);
     }
 
     /// Like [`Self::hurry`]. Unless `is_needed_everywhere`, the long delays still apply.
@@ -250,7 +267,7 @@ impl BackendQueues {
 
         let mut displaced = Vec::new();
         for (id, task) in tasks {
-            let key = (risk, task.root);
+            let key = TaskKey { risk, root: task.root };
             let queue = self.by_backend.entry(id.clone()).or_default();
             if queue.paused {
                 // Paused since planning. Resuming the backend replans the content.
@@ -271,14 +288,14 @@ impl BackendQueues {
             queue.insert(key, *task);
             self.busy.entry(task.root).or_insert(BusyContent { key, tasks: 0 }).tasks += 1;
         }
-        self.finished(&displaced);
+        self.end_tasks(&displaced);
     }
 
     /// Reprioritizes a content's queued tasks to match its current risk.
     pub fn reorder(&mut self, root: &Cid, risk: Risk) {
         let Some(busy) = self.busy.get_mut(root) else { return };
         let old = busy.key;
-        let new = (risk, *root);
+        let new = TaskKey { risk, root: *root };
         if old == new {
             return;
         }
@@ -312,14 +329,12 @@ impl BackendQueues {
     /// Records whether a content needs more work after a result. If so, it is replanned when its
     /// last task ends, whichever worker runs that task.
     pub fn follows(&mut self, root: &Cid, due: bool) {
-        match (self.busy.contains_key(root), due) {
-            (false, true) => self.submit(&[*root]),
-            (true, true) => {
-                self.follow.insert(*root);
-            }
-            (_, false) => {
-                self.follow.remove(root);
-            }
+        if !due {
+            self.needs_follow_up.remove(root);
+        } else if self.busy.contains_key(root) {
+            self.needs_follow_up.insert(*root);
+        } else {
+            self.submit(&[*root]);
         }
     }
 
@@ -331,7 +346,7 @@ impl BackendQueues {
         queue.queued_bytes = 0;
         let tasks = small.into_values().chain(large.into_values());
         let roots: Vec<Cid> = tasks.map(|task| task.root).collect();
-        self.finished(&roots);
+        self.end_tasks(&roots);
         self.submit(&roots);
     }
 
@@ -344,8 +359,8 @@ impl BackendQueues {
             }
         }
         self.resubmitted.remove(root);
-        self.follow.remove(root);
-        self.finished(&withdrawn);
+        self.needs_follow_up.remove(root);
+        self.end_tasks(&withdrawn);
     }
 
     /// Returns the queued and running tasks of each of `roots`.
@@ -361,30 +376,20 @@ impl BackendQueues {
         }
 
         for (id, queue) in &self.by_backend {
-            let mut report = |task: &Task, in_hand, bytes_ahead: u64| {
-                if let Some(work) = work_by_root.get_mut(&task.root) {
-                    let eta = queue.eta(bytes_ahead.saturating_add(task.bytes));
-                    work.push(Work { place: id.clone(), job: task.job, in_hand, eta });
-                }
-            };
             for task in queue.running.values() {
-                report(task, true, 0);
+                if let Some(work) = work_by_root.get_mut(&task.root) {
+                    let eta = queue.eta(task.bytes);
+                    work.push(Work { place: id.clone(), job: task.job, in_hand: true, eta });
+                }
             }
 
-            // Merge the small and the large tasks, in the order of their urgency.
-
-            let mut bytes_ahead = queue.running_bytes();
-            let mut small = queue.small.iter().peekable();
-            let mut large = queue.large.iter().peekable();
-            loop {
-                let next = match (small.peek(), large.peek()) {
-                    (Some((a, _)), Some((b, _))) if a < b => small.next(),
-                    (_, Some(_)) => large.next(),
-                    (_, None) => small.next(),
-                };
-                let Some((_, task)) = next else { break };
-                report(task, false, bytes_ahead);
-                bytes_ahead = bytes_ahead.saturating_add(task.bytes);
+            let mut bytes_through_task = queue.running_bytes();
+            for task in queue.queued_by_urgency() {
+                bytes_through_task = bytes_through_task.saturating_add(task.bytes);
+                if let Some(work) = work_by_root.get_mut(&task.root) {
+                    let eta = queue.eta(bytes_through_task);
+                    work.push(Work { place: id.clone(), job: task.job, in_hand: false, eta });
+                }
             }
         }
 
@@ -443,7 +448,11 @@ impl BackendQueues {
         } else {
             held_until = queue.batcher.until(queue.small.values(), BATCH_BYTES, &self.awaited, now);
             let taken = queue.take_ahead_of_backlog(blocking, worker);
-            if taken.is_empty() { queue.next(worker, held_until.is_some()) } else { taken }
+            if taken.is_empty() {
+                queue.take_most_urgent(worker, held_until.is_some())
+            } else {
+                taken
+            }
         };
         queue.start_batch(&taken);
 
@@ -474,11 +483,11 @@ impl BackendQueues {
                 queue.running.remove(root);
             }
         }
-        self.finished(roots)
+        self.end_tasks(roots)
     }
 
     /// Ends one task of each of `roots`. Returns true if that has resubmitted any of them.
-    fn finished(&mut self, roots: &[Cid]) -> bool {
+    fn end_tasks(&mut self, roots: &[Cid]) -> bool {
         let mut has_resubmitted = false;
         for root in roots {
             let Some(busy) = self.busy.get_mut(root) else { continue };
@@ -490,7 +499,7 @@ impl BackendQueues {
 
             self.busy.remove(root);
             self.awaited.remove(root);
-            let needs_more_work = self.follow.remove(root);
+            let needs_more_work = self.needs_follow_up.remove(root);
             let was_submitted = self.resubmitted.remove(root);
             if (was_submitted || needs_more_work) && self.submitted.insert(*root) {
                 self.incoming.push_back(*root);
@@ -544,10 +553,10 @@ impl BackendQueues {
             let Some(queue) = self.by_backend.remove(&id) else { continue };
             let tasks = queue.small.into_values().chain(queue.large.into_values());
             let roots: Vec<Cid> = tasks.map(|task| task.root).collect();
-            self.finished(&roots);
+            self.end_tasks(&roots);
             self.submit(&roots);
             if queue.overflowed {
-                self.scans.request(false);
+                self.request_regular_scan();
             }
         }
     }
@@ -570,17 +579,33 @@ impl BackendQueue {
         self.small.len() + self.large.len()
     }
 
-    fn is_queued(&self, key: &Key) -> bool {
+    fn is_queued(&self, key: &TaskKey) -> bool {
         self.small.contains_key(key) || self.large.contains_key(key)
     }
 
+    /// Merges the small and the large tasks, most urgent first.
+    fn queued_by_urgency(&self) -> impl Iterator<Item = &Task> {
+        let mut small = self.small.iter().peekable();
+        let mut large = self.large.iter().peekable();
+        std::iter::from_fn(move || {
+            let (_, task) = match (small.peek(), large.peek()) {
+                (Some((small_key, _)), Some((large_key, _))) if small_key < large_key => {
+                    small.next()
+                }
+                (_, Some(_)) => large.next(),
+                (_, None) => small.next(),
+            }?;
+            Some(task)
+        })
+    }
+
     /// Returns the key of the least urgent task.
-    fn last(&self) -> Option<Key> {
+    fn last(&self) -> Option<TaskKey> {
         let last = |tasks: &Tasks| tasks.last_key_value().map(|(key, _)| *key);
         last(&self.small).max(last(&self.large))
     }
 
-    fn insert(&mut self, key: Key, task: Task) {
+    fn insert(&mut self, key: TaskKey, task: Task) {
         debug_assert!(self.len() < MAX_QUEUE_LEN, "the queue is full");
         let is_large = task.bytes > BATCH_BYTES || task.job != Job::Send;
         let tasks = if is_large { &mut self.large } else { &mut self.small };
@@ -588,7 +613,7 @@ impl BackendQueue {
         self.queued_bytes = self.queued_bytes.saturating_add(task.bytes);
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Task> {
+    fn remove(&mut self, key: &TaskKey) -> Option<Task> {
         let task = self.small.remove(key).or_else(|| self.large.remove(key))?;
         self.queued_bytes = self.queued_bytes.saturating_sub(task.bytes);
         Some(task)
@@ -614,17 +639,21 @@ impl BackendQueue {
     }
 
     /// Takes very small tasks among `keys`, if large uploads would hold them up.
-    fn take_express(&mut self, keys: impl Iterator<Item = Key>, is_overdrawn: bool) -> Vec<Task> {
+    fn take_express(
+        &mut self,
+        keys: impl Iterator<Item = TaskKey>,
+        is_overdrawn: bool,
+    ) -> Vec<Task> {
         let is_tiny =
-            |key: &Key| self.small.get(key).is_some_and(|task| task.bytes <= EXPRESS_BYTES);
-        let keys: Vec<Key> = keys.filter(is_tiny).collect();
+            |key: &TaskKey| self.small.get(key).is_some_and(|task| task.bytes <= EXPRESS_BYTES);
+        let keys: Vec<TaskKey> = keys.filter(is_tiny).collect();
         if keys.is_empty() || (!is_overdrawn && self.running_bytes() <= BATCH_BYTES) {
             return Vec::new();
         }
         self.take_small(&keys, EXPRESS_BYTES)
     }
 
-    fn take_small(&mut self, keys: &[Key], max_bytes: u64) -> Vec<Task> {
+    fn take_small(&mut self, keys: &[TaskKey], max_bytes: u64) -> Vec<Task> {
         let mut small: Tasks = keys.iter().filter_map(|key| self.small.remove_entry(key)).collect();
         let taken = take_batch(&mut small, MAX_BATCH_CONTENTS, max_bytes);
         self.small.extend(small);
@@ -635,14 +664,14 @@ impl BackendQueue {
     /// takes only small ones.
     fn take_ahead_of_backlog(
         &mut self,
-        keys: impl Iterator<Item = Key>,
+        keys: impl Iterator<Item = TaskKey>,
         worker: usize,
     ) -> Vec<Task> {
         if self.queued_bytes <= BATCH_BYTES {
             return Vec::new();
         }
 
-        let keys: Vec<Key> = keys.collect();
+        let keys: Vec<TaskKey> = keys.collect();
         let mut taken = self.take_small(&keys, BATCH_BYTES);
         if taken.is_empty() && worker > 0 {
             let first = keys.iter().filter(|key| self.large.contains_key(key)).min();
@@ -653,7 +682,7 @@ impl BackendQueue {
 
     /// Takes the most urgent large task or batch of small ones. With `holds_small`, the small ones are
     /// still being batched.
-    fn next(&mut self, worker: usize, holds_small: bool) -> Vec<Task> {
+    fn take_most_urgent(&mut self, worker: usize, holds_small: bool) -> Vec<Task> {
         let small =
             if holds_small { None } else { self.small.first_key_value().map(|(key, _)| *key) };
         let large = self.large.first_key_value().map(|(key, _)| *key);
@@ -662,8 +691,11 @@ impl BackendQueue {
                 self.large.pop_first().map(|(_, task)| task).into_iter().collect()
             }
             (Some(_), _) => {
-                let max_tasks =
-                    if self.batcher.max_delay.is_zero() { BATCH } else { MAX_BATCH_CONTENTS };
+                let max_tasks = if self.batcher.max_delay.is_zero() {
+                    BATCH_CONTENTS
+                } else {
+                    MAX_BATCH_CONTENTS
+                };
                 take_batch(&mut self.small, max_tasks, BATCH_BYTES)
             }
             _ => Vec::new(),

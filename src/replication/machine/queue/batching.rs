@@ -15,7 +15,7 @@ const MAX_AWAITED: usize = 4096;
 /// A batching delay of this length marks a backend that is expensive to write to. A waiting caller
 /// ends such a delay only if it needs that backend.
 pub(crate) const LONG_DELAY: Duration = Duration::from_secs(30);
-/// How long one request to flush lasts.
+/// The time for which one request to flush stays in effect.
 const FLUSH_TIME: Duration = Duration::from_secs(5);
 /// Maximum contents per request.
 pub(crate) const MAX_BATCH_CONTENTS: usize = 1024;

@@ -47,11 +47,16 @@ impl Scanned {
     }
 }
 
-/// End time and wasted time of a scan.
-type LastScan = Option<(Timestamp, Duration)>;
+/// The timing of the previous scan, which determines the pause before the next one.
+#[derive(Debug, Clone, Copy)]
+struct LastScan {
+    ended: Timestamp,
+    /// The time that it spent on rows that were not enqueued.
+    wasted_time: Duration,
+}
 
-fn is_pause_over(last: LastScan, now: Timestamp) -> bool {
-    last.is_none_or(|(ended, wasted_time)| {
+fn is_pause_over(last: Option<LastScan>, now: Timestamp) -> bool {
+    last.is_none_or(|LastScan { ended, wasted_time }| {
         // A clock that was set back must not delay scans.
         ended > now || since(ended, now) >= (wasted_time * 10).max(MIN_INTERVAL)
     })
@@ -66,8 +71,8 @@ pub(crate) struct Scans {
     refill: bool,
     /// Earliest time at which a row's retry delay ends.
     next_due: Option<Timestamp>,
-    last_partial: LastScan,
-    last_whole: LastScan,
+    last_partial: Option<LastScan>,
+    last_whole: Option<LastScan>,
 }
 
 impl Scans {
@@ -110,9 +115,10 @@ impl Scans {
         Some(Scan { whole: true, hurry: std::mem::take(&mut self.hurry) })
     }
 
+    /// Records a scan that ended after `took`, and schedules another if it has skipped rows.
     pub fn end(&mut self, scan: Scan, now: Timestamp, took: Duration, scanned: &Scanned) {
         let last = if scan.whole { &mut self.last_whole } else { &mut self.last_partial };
-        *last = Some((now, scanned.wasted_time(took)));
+        *last = Some(LastScan { ended: now, wasted_time: scanned.wasted_time(took) });
         // The leading rows are mostly for full queues, so a full scan is needed.
         self.wanted |= scanned.stopped_early && scanned.enqueued < scanned.examined / 2;
         if scanned.incomplete {
@@ -122,8 +128,9 @@ impl Scans {
 
     /// Records a scan that failed after `took`, and requests another.
     pub fn failed(&mut self, scan: Scan, now: Timestamp, took: Duration) {
-        self.last_partial = Some((now, took));
-        self.last_whole = Some((now, took));
+        let last = Some(LastScan { ended: now, wasted_time: took });
+        self.last_partial = last;
+        self.last_whole = last;
         self.request(scan.hurry);
     }
 }

@@ -36,7 +36,7 @@ impl SampleSchedule {
 pub(crate) struct VerificationQueue {
     pub(crate) due: VecDeque<(BackendId, Cid)>,
     /// Keyed hashes of `due`, to save memory. A collision leaves a replica to the next sweep.
-    known: HashSet<u64>,
+    hashes: HashSet<u64>,
     /// Whether a replica was dropped because the queue was full.
     pub(crate) overflowed: bool,
     /// Whether a search for dropped replicas is running. `after` is its cursor.
@@ -46,13 +46,13 @@ pub(crate) struct VerificationQueue {
 
 impl VerificationQueue {
     fn hash(&self, copy: &(BackendId, Cid)) -> u64 {
-        self.known.hasher().hash_one(copy)
+        self.hashes.hasher().hash_one(copy)
     }
 
     pub fn add(&mut self, id: &BackendId, root: &Cid) {
         let copy = (id.clone(), *root);
         let hash = self.hash(&copy);
-        if self.known.contains(&hash) {
+        if self.hashes.contains(&hash) {
             return;
         }
         if self.due.len() >= MAX_QUEUED {
@@ -60,20 +60,20 @@ impl VerificationQueue {
             return;
         }
 
-        self.known.insert(hash);
+        self.hashes.insert(hash);
         self.due.push_back(copy);
     }
 
     /// Returns an unprocessed replica to the front of the queue. Call in reverse order.
     pub(crate) fn put_back(&mut self, copy: (BackendId, Cid)) {
-        if !self.known.insert(self.hash(&copy)) {
+        if !self.hashes.insert(self.hash(&copy)) {
             return;
         }
 
         if self.due.len() >= MAX_QUEUED
             && let Some(last) = self.due.pop_back()
         {
-            self.known.remove(&self.hash(&last));
+            self.hashes.remove(&self.hash(&last));
             self.overflowed = true;
         }
         self.due.push_front(copy);
@@ -84,9 +84,9 @@ impl VerificationQueue {
         let count = self.due.len().min(limit);
         let taken: Vec<_> = self.due.drain(..count).collect();
         for copy in &taken {
-            self.known.remove(&self.hash(copy));
+            self.hashes.remove(&self.hash(copy));
         }
-        debug_assert_eq!(self.known.len(), self.due.len(), "the hashes and the queue disagree");
+        debug_assert_eq!(self.hashes.len(), self.due.len(), "the hashes and the queue disagree");
         taken
     }
 }

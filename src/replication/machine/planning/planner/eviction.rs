@@ -1,6 +1,6 @@
 //! Decides whether a cache may drop the blocks of a content.
 
-use super::{ClassifiedCopies, Content, Dirty, Moment};
+use super::{ClassifiedCopies, Content, Dirty, KeptCopy, Moment};
 use crate::replication::machine::planning::locations::{DomainSet, Locations};
 use crate::types::BackendId;
 
@@ -39,21 +39,19 @@ impl Content<'_> {
         let classified = self.classify(moment);
         let required = self.required_remote(&classified, moment.places);
         let mut covered = self.verified_domains(&classified, &[], moment);
-        let mut kept: Vec<_> = classified
-            .kept
-            .iter()
-            .map(|(number, copy)| (*number, &moment.places.all[*number], copy))
-            .collect();
-        kept.retain(|(_, location, copy)| {
-            location.readable && !Self::is_fresh_verification(copy, location, moment)
+        let all = &moment.places.all;
+        let mut unverified = classified.kept;
+        unverified.retain(|kept| {
+            let location = &all[kept.number];
+            location.readable && !Self::is_fresh_verification(kept.copy, location, moment)
         });
-        kept.sort_by(|(_, a, _), (_, b, _)| a.latency.cmp(&b.latency).then(a.id.cmp(&b.id)));
+        unverified.sort_by_key(|kept| (all[kept.number].latency, &all[kept.number].id));
 
         let mut checks = Vec::new();
-        for (number, location, _) in kept {
+        for KeptCopy { number, .. } in unverified {
             let domain = moment.places.domain(number, self.policy.distinct);
             if covered.len() < required && covered.insert(domain) {
-                checks.push(location.id.clone());
+                checks.push(all[number].id.clone());
             }
         }
         checks
@@ -62,7 +60,7 @@ impl Content<'_> {
     /// Returns the backends whose replica counts and can be read now, however old its verification is.
     pub(crate) fn readable_holders(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let classified = self.classify(moment);
-        let holders = classified.kept.iter().map(|(number, _)| &moment.places.all[*number]);
+        let holders = classified.kept.iter().map(|kept| &moment.places.all[kept.number]);
         holders.filter(|location| location.readable).map(|location| location.id.clone()).collect()
     }
 
@@ -72,7 +70,7 @@ impl Content<'_> {
         let classified = self.classify(moment);
         let locations = moment.places;
         let mut domains = DomainSet::default();
-        for (number, _) in &classified.kept {
+        for KeptCopy { number, .. } in &classified.kept {
             let location = &locations.all[*number];
             if location.readable && confirmed.contains(&location.id) {
                 domains.insert(locations.domain(*number, self.policy.distinct));
@@ -87,8 +85,8 @@ impl Content<'_> {
     /// unplugged disk cannot be verified, so it neither allows nor prevents an eviction.
     fn required_remote(&self, classified: &ClassifiedCopies<'_>, locations: &Locations) -> usize {
         let mut attached = DomainSet::default();
-        for (number, _) in
-            classified.kept.iter().filter(|(number, _)| !locations.unplugged.contains(number))
+        for KeptCopy { number, .. } in
+            classified.kept.iter().filter(|kept| !locations.unplugged.contains(&kept.number))
         {
             attached.insert(locations.domain(*number, self.policy.distinct));
         }

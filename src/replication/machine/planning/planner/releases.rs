@@ -1,13 +1,24 @@
 //! Decides which replicas are surplus, and when they may be released and deleted.
 //!
-//! Both steps need enough recently verified replicas in other failure domains.
+//! A replica is removed in two steps. A *release* only marks its record, and garbage collection
+//! deletes its blocks later. Both steps need enough recently verified replicas in other failure
+//! domains, so the planner schedules those verifications first.
 
-use super::{ClassifiedCopies, Content, Moment, Verdict, is_active, of_tier, plan};
+use super::{ClassifiedCopies, Content, KeptCopy, Moment, Verdict, is_active, of_tier, plan};
 use crate::replication::backend::status::BackendState;
 use crate::replication::machine::planning::job::{Job, Plan};
 use crate::replication::machine::planning::locations::{Candidate, DomainSet};
-use crate::replication::machine::planning::placement::Ranking;
+use crate::replication::machine::planning::placement::{Rank, Ranking};
 use crate::types::BackendId;
+
+/// A replica that could be released, with the criteria by which it is sorted.
+struct RankedCopy<'l> {
+    number: usize,
+    /// The reasons to keep this replica, the strongest first.
+    merits: [bool; 4],
+    rank: Rank,
+    id: &'l BackendId,
+}
 
 impl Content<'_> {
     /// Builds the part of a plan that releases replicas.
@@ -33,8 +44,8 @@ impl Content<'_> {
 
         let mut covered = verified.clone();
         let mut jobs = Vec::new();
-        for (number, copy) in classified.kept.iter().filter(|(number, _)| !surplus.contains(number))
-        {
+        let remaining = classified.kept.iter().filter(|kept| !surplus.contains(&kept.number));
+        for KeptCopy { number, copy } in remaining {
             let location = &locations.all[*number];
             let is_fresh = Self::is_fresh_verification(copy, location, moment);
             if covered.len() < required_verified
@@ -120,23 +131,27 @@ impl Content<'_> {
     pub fn witnesses(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let classified = self.classify(moment);
         let surplus = self.surplus(&classified, moment);
-        let kept = classified.kept.iter().filter(|(number, _)| !surplus.contains(number));
-        kept.map(|(number, copy)| (&moment.places.all[*number], copy))
-            .filter(|(location, copy)| Self::is_fresh_verification(copy, location, moment))
-            .map(|(location, _)| location.id.clone())
-            .collect()
+        let mut witnesses = Vec::new();
+        for KeptCopy { number, copy } in classified.kept {
+            let location = &moment.places.all[number];
+            if !surplus.contains(&number) && Self::is_fresh_verification(copy, location, moment) {
+                witnesses.push(location.id.clone());
+            }
+        }
+        witnesses
     }
 
     /// Returns the readable locations whose replicas are kept but lack a fresh verification.
     #[must_use]
     pub fn unproven(&self, moment: &Moment<'_>) -> Vec<BackendId> {
-        let classified = self.classify(moment);
-        let kept = classified.kept.iter().map(|(number, copy)| (&moment.places.all[*number], copy));
-        kept.filter(|(location, copy)| {
-            location.readable && !Self::is_fresh_verification(copy, location, moment)
-        })
-        .map(|(location, _)| location.id.clone())
-        .collect()
+        let mut unverified = Vec::new();
+        for KeptCopy { number, copy } in self.classify(moment).kept {
+            let location = &moment.places.all[number];
+            if location.readable && !Self::is_fresh_verification(copy, location, moment) {
+                unverified.push(location.id.clone());
+            }
+        }
+        unverified
     }
 
     /// Returns how many distinct verified replicas must remain after a release: the target, or the
@@ -185,7 +200,7 @@ impl Content<'_> {
         // A second replica in the same domain adds no redundancy, so release it first.
         let domain = |number| locations.domain(number, self.policy.distinct);
         let mut covered = DomainSet::default();
-        for (number, _) in &classified.kept {
+        for KeptCopy { number, .. } in &classified.kept {
             if locations.all[*number].id.is_local() {
                 covered.insert(domain(*number));
             }
@@ -212,7 +227,7 @@ impl Content<'_> {
         let locations = moment.places;
         let ranking = Ranking::new(self.root, self.record.stored_bytes(), self.policy);
         let mut ranked = Vec::new();
-        for &(number, _) in &classified.kept {
+        for &KeptCopy { number, .. } in &classified.kept {
             let location = &locations.all[number];
             // Releasing a replica that cannot be deleted gains nothing.
             let is_deletable = !location.id.is_local() && location.state != BackendState::ReadOnly;
@@ -220,7 +235,6 @@ impl Content<'_> {
                 continue;
             }
 
-            // The reasons to keep this replica, the strongest first.
             let merits = [
                 // Otherwise the tier rule would recreate it.
                 self.is_needed_by_tier(location, classified, moment),
@@ -228,13 +242,18 @@ impl Content<'_> {
                 self.policy.tiers.iter().any(|rule| of_tier(location, &rule.tier)),
                 location.state == BackendState::Up,
             ];
-            ranked.push((number, merits, ranking.of(location), &location.id));
+            ranked.push(RankedCopy {
+                number,
+                merits,
+                rank: ranking.of(location),
+                id: &location.id,
+            });
         }
 
-        ranked.sort_by(|(_, a_merits, a_rank, a_id), (_, b_merits, b_rank, b_id)| {
-            a_merits.cmp(b_merits).then(b_rank.order(a_rank)).then(b_id.cmp(a_id))
+        ranked.sort_by(|a, b| {
+            a.merits.cmp(&b.merits).then(b.rank.order(&a.rank)).then(b.id.cmp(a.id))
         });
-        ranked.into_iter().map(|(number, ..)| number).collect()
+        ranked.into_iter().map(|copy| copy.number).collect()
     }
 
     /// Returns whether an active tier rule needs the replica at `location` and has none to spare.
@@ -249,7 +268,7 @@ impl Content<'_> {
             let held = classified
                 .kept
                 .iter()
-                .filter(|(number, _)| of_tier(&locations.all[*number], &rule.tier));
+                .filter(|kept| of_tier(&locations.all[kept.number], &rule.tier));
             of_tier(location, &rule.tier)
                 && is_active(rule, self.record, moment.now)
                 && held.count() <= usize::from(rule.copies)

@@ -73,7 +73,7 @@ fn full_queue_blocks_no_other_and_requests_scan() {
         queues.assign(risk(1), &[(slow.clone(), task(n, 1)), (fast.clone(), task(n, 1))]);
         let done: Vec<Cid> = take(&mut queues, &fast, 0).iter().map(|task| task.root).collect();
         assert_eq!(done.len(), 1);
-        queues.finished(&done);
+        queues.end_tasks(&done);
     }
     assert_eq!(queues.scans().begin(NOW), None);
 
@@ -84,7 +84,7 @@ fn full_queue_blocks_no_other_and_requests_scan() {
             break;
         }
         taken += done.len();
-        queues.finished(&done);
+        queues.end_tasks(&done);
     }
     assert_eq!(taken, MAX_QUEUE_LEN);
     assert_eq!(queues.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
@@ -112,7 +112,7 @@ fn content_submitted_while_busy_is_replanned() {
     queues.submit(&[root]);
     assert!(queues.take_incoming(9).is_empty());
 
-    assert!(queues.finished(&[root]));
+    assert!(queues.end_tasks(&[root]));
     assert_eq!(queues.take_incoming(9), [root]);
 
     queues.planned();
