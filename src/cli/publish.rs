@@ -1,4 +1,8 @@
 //! `cairn publish`: makes a path in a mount publicly available through a Kubo node.
+//!
+//! The volume exports the tree as a CAR archive, which is streamed to the node and pinned there. The
+//! optional MFS and IPNS names are then moved to the new root, and only after that is the previous
+//! publication unpinned.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
@@ -95,6 +99,7 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec> 
     BackendSpec::parse(&backend.url, &[]).map_err(|error| usage(error.to_string()))
 }
 
+/// Runs `cairn publish`.
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
     let TargetPath { target, path: inner } =
         Target::of_path_in(&request.path, request.volume.clone())?;

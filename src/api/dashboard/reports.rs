@@ -1,4 +1,7 @@
 //! Renders the responses that need a table or a list of figures.
+//!
+//! These are the results of jobs that change nothing: the map of pins, a simulated loss and the
+//! preview of a policy.
 
 use maud::{Markup, html};
 

@@ -1,4 +1,7 @@
 //! Routes that list events and stream them as Server-Sent Events.
+//!
+//! A stream repeatedly reads the page after the last event that it has sent. Each message carries
+//! its event's number as its ID, so a client that reconnects continues where it stopped.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
 //! `cairn backend eject`, for all of the user's mounted folders that have a backend on the disk.
+//!
+//! A disk can be unmounted only when no volume has it open. The named backend is ejected first, and
+//! then every backend of another mounted folder that lies on the same filesystem. A failure in one
+//! of those folders does not stop the others.
 
 use std::path::{Path, PathBuf};
 
@@ -61,23 +65,31 @@ fn is_named(spec: &BackendSpec, name: &str) -> bool {
 
 /// Returns a mounted folder with a backend that `name` stands for.
 fn folder_with(name: &str) -> Result<Option<Target>> {
-    let mut candidate: Option<(Target, Option<String>)> = None;
+    struct Candidate {
+        target: Target,
+        /// The removable filesystem of its backend, if it has one.
+        disk: Option<String>,
+    }
+
+    let mut candidate: Option<Candidate> = None;
     for Folder { target, .. } in mounted_folders() {
         let backends = backends_of(&target)?;
         let Some(spec) = backends.iter().find(|spec| is_named(spec, name)) else { continue };
 
         let disk = disk_of(spec, &target);
         match &candidate {
-            Some((_, Some(other))) if disk.as_ref().is_some_and(|disk| disk != other) => {
+            Some(Candidate { disk: Some(other), .. })
+                if disk.as_ref().is_some_and(|disk| disk != other) =>
+            {
                 return Err(usage(format!("{} stands for several disks", printable(name)))
                     .with_hint("name the path at which the disk is mounted"));
             }
-            Some((_, Some(_))) => {}
-            _ => candidate = Some((target, disk)),
+            Some(Candidate { disk: Some(_), .. }) => {}
+            _ => candidate = Some(Candidate { target, disk }),
         }
     }
 
-    Ok(candidate.map(|(target, _)| target))
+    Ok(candidate.map(|candidate| candidate.target))
 }
 
 /// Ejects the backends that `folder` has on `disk`.
@@ -124,6 +136,7 @@ fn warn_unless_removable(backend: &EjectedBackend, target: &Target, output: &Out
     }
 }
 
+/// Runs `cairn backend eject`. Without `--volume`, any mounted folder may have the backend.
 pub(super) fn eject(
     mut request: EjectBackend,
     volume: Option<PathBuf>,
@@ -182,10 +195,12 @@ fn describe(ejected: &Ejected, target: &Target, is_disk_free: bool) -> Vec<Strin
         return vec![text::ejected(named, is_disk_free)];
     }
 
+    // The disk is mentioned once, after all folders.
+    let mentions_disk = false;
     let folder = target.mountpoint().unwrap_or(target.volume().into());
-    let mut lines = vec![format!("{}: {}", shown(&folder), text::ejected(named, false))];
+    let mut lines = vec![format!("{}: {}", shown(&folder), text::ejected(named, mentions_disk))];
     for other in others {
-        lines.push(format!("{}: {}", other.folder, text::ejected(&other.backend, false)));
+        lines.push(format!("{}: {}", other.folder, text::ejected(&other.backend, mentions_disk)));
     }
     if named.ejected && is_disk_free {
         lines.push("The disk can be unmounted.".to_owned());

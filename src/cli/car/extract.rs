@@ -1,4 +1,7 @@
 //! `cairn car extract` and `cairn car ls --paths`: use an archive like a tar file.
+//!
+//! Neither command needs a volume. Both tolerate a damaged archive: they process every intact file,
+//! name the paths that the damage affects, and then fail.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,9 @@
 //! The mount(8) helper interface. When run as `mount.cairn` or `mount.fuse.cairn`, the program
 //! translates its arguments to a `cairn mount` command line.
+//!
+//! This makes `mount -t cairn` and entries in `/etc/fstab` work. It may run at boot, so it tolerates
+//! unknown flags. It never creates a volume unless `-o create` asks for that, because a missing
+//! volume usually means that its disk is not mounted.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::AsFd;
@@ -25,7 +29,7 @@ fn usage(problem: impl std::fmt::Display) -> Error {
 /// The parsed command line with which mount(8) has called the helper.
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Call {
+struct HelperCall {
     paths: Vec<PathBuf>,
     options: Vec<String>,
     namespace: Option<OsString>,
@@ -35,18 +39,20 @@ struct Call {
     help: bool,
 }
 
-impl Call {
+impl HelperCall {
     /// Parses as getopt(3) does. An unknown flag is only a warning, which clap cannot express:
     /// a newer mount(8) must not make the boot fail.
-    fn parse(words: &[OsString]) -> Result<Self> {
+    fn parse(arguments: &[OsString]) -> Result<Self> {
         let mut call = Self::default();
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
+        let mut arguments = arguments.iter();
+        while let Some(word) = arguments.next() {
             match word.as_bytes() {
-                b"--" => call.paths.extend(words.by_ref().map(PathBuf::from)),
+                b"--" => call.paths.extend(arguments.by_ref().map(PathBuf::from)),
                 b"--help" => call.help = true,
                 [b'-', b'-', ..] => ignore_flag(word.display()),
-                [b'-', flags @ ..] if !flags.is_empty() => call.take_flags(flags, &mut words)?,
+                [b'-', flags @ ..] if !flags.is_empty() => {
+                    call.take_flags(flags, &mut arguments)?;
+                }
                 _ => call.paths.push(word.into()),
             }
         }
@@ -57,7 +63,7 @@ impl Call {
     fn take_flags(
         &mut self,
         mut flags: &[u8],
-        words: &mut std::slice::Iter<'_, OsString>,
+        arguments: &mut std::slice::Iter<'_, OsString>,
     ) -> Result<()> {
         while let [flag, rest @ ..] = flags {
             match flag {
@@ -71,7 +77,7 @@ impl Call {
                 b'n' => {}
                 b'o' | b'N' | b't' => {
                     let attached = Some(OsStr::from_bytes(rest)).filter(|rest| !rest.is_empty());
-                    let value = attached.or_else(|| words.next().map(OsString::as_os_str));
+                    let value = attached.or_else(|| arguments.next().map(OsString::as_os_str));
                     let missing = || usage(format!("-{} needs a value", char::from(*flag)));
                     return self.take_value(*flag, value.ok_or_else(missing)?);
                 }
@@ -120,8 +126,8 @@ fn enter_namespace(namespace: &OsStr) -> Result<()> {
 
 /// Acts on the helper's flags. Returns the command line that mounts, or `None` if nothing is to
 /// be mounted.
-pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
-    let mut call = Call::parse(words)?;
+pub(crate) fn translate(arguments: &[OsString]) -> Result<Option<Vec<OsString>>> {
+    let mut call = HelperCall::parse(arguments)?;
     if call.help {
         return Ok(Some(["cairn", "mount", "--help"].map(OsString::from).to_vec()));
     }
@@ -202,21 +208,21 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<()>
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Vec<OsString> {
+    fn arguments(line: &str) -> Vec<OsString> {
         line.split(' ').map(Into::into).collect()
     }
 
     #[test]
     fn translates_mount_8_arguments() {
-        let line = translate(&words("/srv/volume /mnt -sn -o rw,noatime,create")).unwrap();
+        let line = translate(&arguments("/srv/volume /mnt -sn -o rw,noatime,create")).unwrap();
         let expected = "cairn mount --must-exist --quiet /mnt --volume /srv/volume \
                         -o rw -o noatime -o create";
-        assert_eq!(line, Some(words(expected)));
+        assert_eq!(line, Some(arguments(expected)));
     }
 
     #[test]
     fn flags_combine_and_take_values() {
-        let expected = Call {
+        let expected = HelperCall {
             paths: vec!["v".into(), "-m".into()],
             options: ["ro", "noatime", "sync"].map(Into::into).to_vec(),
             namespace: Some("7".into()),
@@ -231,10 +237,13 @@ mod tests {
             "-sfnvronoatime,sync -N7 -tcairn -- v -m",
             "-sfo ro,noatime,sync -vN 7 v -- -m",
         ] {
-            assert_eq!(Call::parse(&words(line)).unwrap(), expected, "{line}");
+            assert_eq!(HelperCall::parse(&arguments(line)).unwrap(), expected, "{line}");
         }
         assert!(
-            Call::parse(&words("v m -N")).unwrap_err().to_string().contains("-N needs a value")
+            HelperCall::parse(&arguments("v m -N"))
+                .unwrap_err()
+                .to_string()
+                .contains("-N needs a value")
         );
     }
 }

@@ -1,4 +1,8 @@
 //! `cairn mount --follow` and `--cluster`: their options, and the preparation of the volume folder.
+//!
+//! A follower is a read-only mount that tracks a backend which another machine writes. A node of a
+//! cluster shares the volume with others, and writes only while it leads or forwards to the leader.
+//! A volume remembers its cluster, so a later mount rejoins without the options.
 
 use std::fmt::Display;
 use std::path::Path;

@@ -1,4 +1,8 @@
 //! Mounts a folder at login, or for root at boot, with a systemd unit.
+//!
+//! Each folder gets its own unit file, which is the packaged template with this program's path
+//! filled in. A unit is enabled by writing that file and its link directly, so enabling works even
+//! while systemd is not running.
 
 use std::fmt::Write;
 use std::fs;
@@ -67,7 +71,7 @@ fn escaped(bytes: &[u8], is_plain: impl Fn(usize, u8) -> bool) -> String {
 }
 
 /// Formats a path as one word of a unit file.
-fn word(path: &Path) -> String {
+fn unit_word(path: &Path) -> String {
     escaped(path.as_os_str().as_bytes(), |_, byte| b"/._-%".contains(&byte)).replace('%', "%%")
 }
 
@@ -139,13 +143,13 @@ impl Unit {
 
     /// Writes the unit's file and enables it. It does not start the unit.
     pub fn enable(&self) -> io::Result<()> {
-        let program = word(&program_path()?);
+        let program = unit_word(&program_path()?);
         let service =
-            format!("[Service]\nEnvironment=XDG_STATE_HOME={}", word(&state_directory()?));
+            format!("[Service]\nEnvironment=XDG_STATE_HOME={}", unit_word(&state_directory()?));
         let mut text = TEMPLATE.to_owned();
         if let Some(folder) = &self.unnamed_folder {
             // An argument would otherwise have its variables expanded.
-            text = text.replace("%f", &word(folder).replace("\\x24", "$$"));
+            text = text.replace("%f", &unit_word(folder).replace("\\x24", "$$"));
         }
         let text = text.replace(&format!("{PACKAGED_PROGRAM} "), &format!("{program} "));
         let text = text.replacen("[Service]", &service, 1);

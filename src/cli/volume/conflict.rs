@@ -1,4 +1,7 @@
 //! `cairn conflict`: lists, compares and resolves diverged copies of a volume.
+//!
+//! A conflict arises when two machines have changed the same volume. The sides are never merged:
+//! the user compares them, can mount the other side to copy files from it, and then keeps one.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -78,10 +81,11 @@ pub(crate) enum Side {
 }
 
 pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
-    let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    let select_volume =
+        |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ConflictVerb::Ls { target } => {
-            let listing = find(target)?.call(&ListConflicts {}, output)?;
+            let listing = select_volume(target)?.call(&ListConflicts {}, output)?;
             let mut lines = match listing.conflicts.as_slice() {
                 [] => vec!["The volume has no conflict.".to_owned()],
                 conflicts => table(conflicts),
@@ -94,46 +98,47 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
             output.lines(&listing, &lines);
         }
         ConflictVerb::Show { target, id, mount: Some(mountpoint), .. } => {
-            let volume = find(target)?.call(&CheckoutConflict { id }, output)?.volume;
+            let volume = select_volume(target)?.call(&CheckoutConflict { id }, output)?.volume;
             crate::cli::mount::command::mount_read_only(volume, mountpoint, output)?;
         }
         ConflictVerb::Show { target, id, path, limit, .. } => {
             let path = path.unwrap_or_default().into_os_string().into_vec();
             let request = CompareConflict { id, path, limit: limit as usize };
-            let comparison = find(target)?.call(&request, output)?;
+            let comparison = select_volume(target)?.call(&request, output)?;
             output.lines(&comparison, &differences(&comparison));
         }
         ConflictVerb::Resolve { target, id, keep } => {
-            let target = find(target)?;
-            let resolution = match keep {
-                Side::Mine => target.call(&DiscardConflict { id }, output)?,
-                Side::Theirs if !Lock::is_held(target.volume()) => {
-                    refuse_outside_cluster(target.volume())?;
-                    keep_theirs(target.volume(), id.as_ref())?
-                }
-                Side::Theirs if is_in_cluster(&target, output) => {
-                    target.call(&AdoptConflict { id }, output)?
-                }
-                Side::Theirs => {
-                    let dir = named_path(target.volume());
-                    let hint = format!(
-                        "unmount it, then run this command with --volume {}",
-                        dir.display()
-                    );
-                    return Err(
-                        busy("cannot replace the files of a mounted volume").with_hint(hint)
-                    );
-                }
-            };
-
-            let kept = match keep {
-                Side::Mine => "kept this volume's files",
-                Side::Theirs => "replaced this volume's files with the other side's",
-            };
-            output.sentence(&resolution, &format!("Resolved conflict {}: {kept}.", resolution.id));
+            resolve(&select_volume(target)?, id, keep, output)?;
         }
     }
 
+    Ok(())
+}
+
+/// Resolves a conflict in favour of one side. Outside a cluster, taking the other side's files needs
+/// the volume unmounted.
+fn resolve(target: &Target, id: Option<String>, keep: Side, output: &Output) -> Result<()> {
+    let resolution = match keep {
+        Side::Mine => target.call(&DiscardConflict { id }, output)?,
+        Side::Theirs if !Lock::is_held(target.volume()) => {
+            refuse_outside_cluster(target.volume())?;
+            keep_theirs(target.volume(), id.as_ref())?
+        }
+        Side::Theirs if is_in_cluster(target, output) => {
+            target.call(&AdoptConflict { id }, output)?
+        }
+        Side::Theirs => {
+            let dir = named_path(target.volume());
+            let hint = format!("unmount it, then run this command with --volume {}", dir.display());
+            return Err(busy("cannot replace the files of a mounted volume").with_hint(hint));
+        }
+    };
+
+    let kept = match keep {
+        Side::Mine => "kept this volume's files",
+        Side::Theirs => "replaced this volume's files with the other side's",
+    };
+    output.sentence(&resolution, &format!("Resolved conflict {}: {kept}.", resolution.id));
     Ok(())
 }
 
@@ -170,7 +175,7 @@ pub(crate) fn describe(conflict: &ConflictSummary) -> String {
 }
 
 fn differences(comparison: &Comparison) -> Vec<String> {
-    let word = |difference| match difference {
+    let label = |difference| match difference {
         Difference::OnlyMine => "only mine",
         Difference::OnlyTheirs => "only theirs",
         Difference::Content => "content",
@@ -179,7 +184,7 @@ fn differences(comparison: &Comparison) -> Vec<String> {
 
     let listed = comparison.differences.iter();
     let mut lines: Vec<String> =
-        listed.map(|entry| format!("{:12} {}", word(entry.difference), entry.path)).collect();
+        listed.map(|entry| format!("{:12} {}", label(entry.difference), entry.path)).collect();
     match comparison.total - lines.len() as u64 {
         0 if lines.is_empty() => lines.push("Names, contents, owners and modes are equal.".into()),
         0 => {}

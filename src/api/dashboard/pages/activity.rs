@@ -1,4 +1,7 @@
 //! The activity page: the replication queue and recent jobs.
+//!
+//! The queue lists the pins that wait for copies, most at risk first. The jobs are the changes that
+//! were requested over HTTP since the volume was mounted.
 
 use maud::{Markup, html};
 
@@ -38,7 +41,7 @@ pub(crate) async fn activity(view: View) -> Page {
         h1 { "Queue and jobs" }
         section aria-labelledby="waits" {
             h2 #waits { "Replication queue" }
-            @if view.may(Role::Operator) { (tools(queue.paused.all)) }
+            @if view.may(Role::Operator) { (queue_controls(queue.paused.all)) }
             div #queue data-live { (queue_section(&queue, &status)) }
         }
         section aria-labelledby="asked" {
@@ -49,7 +52,7 @@ pub(crate) async fn activity(view: View) -> Page {
     Ok(view.page("Queue and jobs", &body))
 }
 
-fn tools(is_paused: bool) -> Markup {
+fn queue_controls(is_paused: bool) -> Markup {
     html! {
         form.actions method="post" action="/activity" {
             @if is_paused { (button("resume", "Resume")) } @else { (button("pause", "Pause all")) }
@@ -72,13 +75,18 @@ fn empty_queue(status: &VolumeStatus) -> Markup {
                 p {
                     "Nothing is queued, but "
                     @if missing > 0 {
-                        a href={ "/pins?state=" (state) } { (counted(missing, "pin lacks", "pins lack")) " copies" } ". "
+                        a href={ "/pins?state=" (state) } {
+                            (counted(missing, "pin lacks", "pins lack")) " copies"
+                        }
+                        ". "
                     } @else {
                         a href="/" { "the volume needs attention" } ". "
                     }
                     (inline_code(&status.summary))
                 }
-                @if let Some(step) = &status.next_step { p { strong { "Next step: " } (sentence(step)) } }
+                @if let Some(step) = &status.next_step {
+                    p { strong { "Next step: " } (sentence(step)) }
+                }
             }
         }
     }
@@ -89,7 +97,9 @@ fn queue_section(queue: &QueueListing, status: &VolumeStatus) -> Markup {
     html! {
         @if queue.paused.all { p.notice.warn { "The replication queue is paused." } }
         @for backend in &queue.paused.backends {
-            p.notice.warn { "Replication to " a href={ "/backends/" (backend) } { (backend) } " is paused." }
+            p.notice.warn {
+                "Replication to " a href={ "/backends/" (backend) } { (backend) } " is paused."
+            }
         }
         @if queue.items.is_empty() {
             (empty_queue(status))
@@ -127,23 +137,16 @@ fn queue_row(item: &QueueItem, outages: &Outages) -> Markup {
 
 fn job_table(jobs: &[Job]) -> Markup {
     html! {
-        @if jobs.is_empty() { p.empty { "No jobs have been started from the dashboard or the API yet." } } @else {
+        @if jobs.is_empty() {
+            p.empty { "No jobs have been started from the dashboard or the API yet." }
+        } @else {
             table {
                 (head(&["Job", "State", "Caller", "#Started"]))
                 tbody {
                     @for job in jobs.iter().take(JOBS) {
                         tr {
                             th scope="row" { (capital(&job.what)) }
-                            (cell("State", html! {
-                                @match job.state {
-                                    JobState::Done => (badge("good", "done")),
-                                    JobState::Failed => { (badge("bad", "failed")) p.lines { (inline_code(job.problem.as_deref().unwrap_or_default())) } },
-                                    JobState::Running => {
-                                        (badge("warn", "running")) " "
-                                        @if let Some(report) = &job.progress { (progress(&report.what, report.done, report.total)) " " (report.what) }
-                                    },
-                                }
-                            }))
+                            (cell("State", job_state(job)))
                             (cell("Caller", &job.who))
                             (number("Started", ago(&job.began)))
                         }
@@ -151,6 +154,23 @@ fn job_table(jobs: &[Job]) -> Markup {
                 }
             }
         }
+    }
+}
+
+/// Renders a job's state, with its error or its progress.
+fn job_state(job: &Job) -> Markup {
+    match job.state {
+        JobState::Done => badge("good", "done"),
+        JobState::Failed => html! {
+            (badge("bad", "failed"))
+            p.lines { (inline_code(job.problem.as_deref().unwrap_or_default())) }
+        },
+        JobState::Running => html! {
+            (badge("warn", "running")) " "
+            @if let Some(report) = &job.progress {
+                (progress(&report.what, report.done, report.total)) " " (report.what)
+            }
+        },
     }
 }
 

@@ -1,4 +1,7 @@
 //! The detail page of a backend and its actions.
+//!
+//! Most actions run at once and return to this page. Draining and removing can cost copies, so each
+//! has a confirmation page that shows its impact first. The local store has no actions.
 
 use maud::{Markup, html};
 
@@ -50,11 +53,17 @@ async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Marku
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
         h1 { (id) }
         div #state data-live {
-            p { (backend_style(backend)) (privacy_badges(&locations, id)) " " code.whole { (readable_url(&backend.url)) } }
-            @if !backend.last_error.is_empty() { p.notice.bad.lines { (sentence(&backend.last_error)) } }
+            p {
+                (backend_style(backend)) (privacy_badges(&locations, id)) " "
+                code.whole { (readable_url(&backend.url)) }
+            }
+            @if !backend.last_error.is_empty() {
+                p.notice.bad.lines { (sentence(&backend.last_error)) }
+            }
             @if backend.is(|details| details.draining) {
                 p.notice.warn {
-                    (counted(backend.copies, "pin is", "pins are")) " still on this backend. Copies move automatically; "
+                    (counted(backend.copies, "pin is", "pins are"))
+                    " still on this backend. Copies move automatically; "
                     "you can remove the backend once it is empty."
                 }
             }
@@ -77,18 +86,21 @@ fn facts(backend: &Location, locations: &[Location]) -> Markup {
         ms.map(|ms| fact(name, format!("{} ms", grouped(ms)))).unwrap_or_default()
     };
     let details = backend.backend();
+    let tier = details.and_then(|details| details.tier.as_ref());
+    let domain = failure_domain(backend, locations);
     html! {
         dl.facts {
             (fact("Copies", grouped(backend.copies)))
             (fact("Used", used_space(backend)))
-            (explained_fact("Failure domain", failure_domain(backend, locations), "Storage that can fail together."))
-            @if let Some(tier) = details.and_then(|details| details.tier.as_ref()) { (fact("Tier", tier)) }
+            (explained_fact("Failure domain", domain, "Storage that can fail together."))
+            @if let Some(tier) = tier { (fact("Tier", tier)) }
             (fact("Read latency", read_time(backend)))
             (speed("Download time per MiB", details.and_then(|details| details.read_mib_ms)))
             (speed("Upload time per MiB", details.and_then(|details| details.send_mib_ms)))
             (fact("Monthly cost", price(details.map(|details| &*details.cost_per_month))))
             @if let Some(BackendDetails { month, errors, .. }) = details {
-                (fact("Usage this month", format!("{}, {} read", counted(month.requests, "request", "requests"), bytes(month.read_bytes))))
+                @let requests = counted(month.requests, "request", "requests");
+                (fact("Usage this month", format!("{requests}, {} read", bytes(month.read_bytes))))
                 (fact("Errors since mount", grouped(errors.values().sum())))
             }
         }
@@ -96,20 +108,28 @@ fn facts(backend: &Location, locations: &[Location]) -> Markup {
 }
 
 fn actions(view: &View, backend: &Location) -> Markup {
-    let either = |is_set: bool, on: (&str, &str), off: (&str, &str)| {
-        let (action, words) = if is_set { off } else { on };
-        button(action, words)
-    };
     html! {
         form.actions method="post" action={ "/backends/" (backend.id) } {
             (button("test", "Test"))
             (button("recover", "Reconnect and verify"))
-            (either(backend.is(|details| details.paused), ("pause", "Pause"), ("resume", "Resume")))
+            @if backend.is(|details| details.paused) {
+                (button("resume", "Resume"))
+            } @else {
+                (button("pause", "Pause"))
+            }
             @if view.may(Role::Admin) {
                 @if Removable::of(&backend.url).is_some() {
-                    (either(backend.state == BackendState::Down, ("eject", "Eject"), ("undo_eject", "Use again")))
+                    @if backend.state == BackendState::Down {
+                        (button("undo_eject", "Use again"))
+                    } @else {
+                        (button("eject", "Eject"))
+                    }
                 }
-                (either(backend.is(|details| details.read_only), ("read_only", "Make read-only"), ("writable", "Make writable")))
+                @if backend.is(|details| details.read_only) {
+                    (button("writable", "Make writable"))
+                } @else {
+                    (button("read_only", "Make read-only"))
+                }
                 @if backend.is(|details| details.draining) {
                     (button("stop_drain", "Stop draining"))
                 } @else {
@@ -127,13 +147,25 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     let backend = find(&view, &id).await?;
     let loss = view.call(SimulateLoss { ids: vec![id.clone()] }).await?;
     let body = html! {
-        nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href={ "/backends/" (id) } { (id) } }
+        nav.way aria-label="Backends" {
+            a href="/backends" { "All backends" } " / " a href={ "/backends/" (id) } { (id) }
+        }
         h1 { "Remove " (id) "?" }
-        p { (counted(backend.copies, "pin has", "pins have")) " a copy on this backend. Its data is not deleted, but no longer counts toward any policy." }
+        p {
+            (counted(backend.copies, "pin has", "pins have"))
+            " a copy on this backend. "
+            "Its data is not deleted, but no longer counts toward any policy."
+        }
         (reports::loss(&loss))
         form.stack method="post" action={ "/backends/" (id) } {
-            label { input type="checkbox" name="force" value="1"; " Force removal, losing data stored only on this backend" }
-            p.help { "Without this option, removal fails if the backend holds the last verified copy of any pin. Drain it first to avoid data loss." }
+            label {
+                input type="checkbox" name="force" value="1";
+                " Force removal, losing data stored only on this backend"
+            }
+            p.help {
+                "Without this option, removal fails if the backend holds the last verified copy "
+                "of any pin. Drain it first to avoid data loss."
+            }
             (confirm_or_cancel("remove", "Remove backend", &format!("/backends/{id}")))
         }
     };

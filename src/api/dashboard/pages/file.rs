@@ -1,4 +1,7 @@
 //! The detail page of a file or directory: its replicas, effective policy and actions.
+//!
+//! A file with data has a pin, whose copies the page lists. A directory has none, and links to the
+//! pins below it. Sections that reveal other files are hidden from a token that is bound to a user.
 
 use maud::{Markup, html};
 
@@ -54,7 +57,8 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
         h1 { @if name.is_empty() { "All files" } @else { (name) } }
         dl.facts {
             @if is_directory {
-                (explained_fact("Size", bytes(info.dag_bytes), "All files and subfolders, with their metadata."))
+                @let help = "All files and subfolders, with their metadata.";
+                (explained_fact("Size", bytes(info.dag_bytes), help))
             } @else {
                 (fact("Size", bytes(info.size)))
             }
@@ -79,7 +83,7 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
         @if view.caller.user.is_none() && !is_in_snapshots(href.as_bytes()) {
             (versions::section(view, &path, is_directory).await?)
         }
-        (policy(view, &href, &explained, submitted))
+        (policy_section(view, &href, &explained, submitted))
     };
     Ok(view.page("Files", &body))
 }
@@ -120,7 +124,9 @@ fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
                 @if !is_directory {
                     a.button href={ "/api/files/" (href) } download=(name) { "Download" }
                 }
-                a.button href={ "/api/files/" (href) "?format=car" } download=(archive) { "Export as CAR" }
+                a.button href={ "/api/files/" (href) "?format=car" } download=(archive) {
+                    "Export as CAR"
+                }
                 (button("replicate", "Replicate"))
                 (button("verify", "Verify copies"))
             }
@@ -132,7 +138,8 @@ fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
     }
 }
 
-fn policy(
+/// Renders the effective policy with its sources, and for an admin the form that overrides it.
+fn policy_section(
     view: &View,
     href: &str,
     explained: &PolicyExplanation,

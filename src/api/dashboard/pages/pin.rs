@@ -1,4 +1,7 @@
 //! The detail page of a pin, and the actions on one or more pins.
+//!
+//! The forms of this page and of the list of pins both post to [`change`]. Unpinning reduces a
+//! file to one copy, so it first shows the result of a dry run and asks for confirmation.
 
 use axum::response::IntoResponse;
 use maud::{Markup, html};
@@ -41,14 +44,20 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
     let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
     let events = view.call(ListEvents::page(query)).await?.into_page()?;
     let outages = view.outages().await?;
+    let file_name = paths.first().and_then(|path| path.rsplit('/').next());
+    let users = counted(pin.files, "file or saved version", "files and saved versions");
+
     let body = html! {
         nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
-        h1 { "Pin of " (paths.first().and_then(|path| path.rsplit('/').next()).unwrap_or("an unnamed file")) }
-        p { "CID " code.whole { (id) } " " button type="button" data-copy=(id) hidden { "Copy CID" } }
+        h1 { "Pin of " (file_name.unwrap_or("an unnamed file")) }
+        p {
+            "CID " code.whole { (id) } " "
+            button type="button" data-copy=(id) hidden { "Copy CID" }
+        }
         dl.facts {
             (fact("Size", bytes(pin.size)))
             (fact("Copies", outages.count(&pin)))
-            (fact("Used by", counted(pin.files, "file or saved version", "files and saved versions")))
+            (fact("Used by", users))
         }
         @if !paths.is_empty() {
             ul.whole {
@@ -127,7 +136,8 @@ fn confirm_unpin(preview: &PinsUnpinned, cids: &[String], back: &str) -> Markup 
         nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
         h1 { "Unpin " (files) "?" }
         p.notice.bad {
-            "An unpinned file keeps only one copy. If that copy is lost or damaged, the file cannot be recovered."
+            "An unpinned file keeps only one copy. "
+            "If that copy is lost or damaged, the file cannot be recovered."
         }
         @if preview.files_kept > 0 {
             p {

@@ -1,4 +1,8 @@
 //! The request body that describes a backend, as a URL or in IPFS Kit's terms.
+//!
+//! Cairn configures a backend by one URL, whereas IPFS Kit sends a type, an endpoint and separate
+//! fields. Validation reduces either form to a [`BackendChange`], and rejects a body in which the
+//! two contradict each other.
 
 use std::collections::BTreeMap;
 

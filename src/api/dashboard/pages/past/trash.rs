@@ -1,4 +1,7 @@
 //! The trash: the content of deleted and overwritten files that has not been collected yet.
+//!
+//! An entry is identified by its CID, and may know the last path that had it. It can return to that
+//! path if the path is exact and unused, and can always be restored as a copy.
 
 use std::cmp::Reverse;
 
@@ -20,7 +23,7 @@ use crate::types::path_in_url;
 
 const PAGE_SIZE: usize = 200;
 /// Maximum number of requests for one page. Each examines a bounded number of pins.
-const ROUNDS: usize = 10;
+const MAX_REQUESTS_PER_PAGE: usize = 10;
 
 /// Serves `GET /trash?name=&after=`, or with `cid=` and the last known path in `was=` the form that
 /// restores that content.
@@ -50,7 +53,7 @@ pub(super) async fn section(
     let first = after.as_ref().map(|_| first_page.as_str());
     let term = name.to_lowercase();
     let mut entries: Vec<TrashEntry> = Vec::new();
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_REQUESTS_PER_PAGE {
         let page = view.call(ListTrash { after, limit: PAGE_SIZE - entries.len() }).await?;
         entries.extend(page.contents);
         entries.retain(|entry| {
@@ -66,7 +69,13 @@ pub(super) async fn section(
     let next = after.map(|after| format!("{first_page}&after={after}"));
     Ok(html! {
         @if entries.is_empty() {
-            p.empty { @if next.is_some() { "Nothing so far. Continue on the next page." } @else { "Nothing was found in the trash." } }
+            p.empty {
+                @if next.is_some() {
+                    "Nothing so far. Continue on the next page."
+                } @else {
+                    "Nothing was found in the trash."
+                }
+            }
         } @else {
             table.files.compact {
                 (head(&["Last known path", "#Size", "Deleted or overwritten", "#Actions"]))
@@ -81,12 +90,15 @@ fn row(view: &View, entry: &TrashEntry) -> Markup {
     let last_path = entry.path.as_deref().unwrap_or(&entry.cid);
     html! {
         tr {
-            th scope="row" { @if entry.path.is_some() { (last_path) } @else { "Unknown " (cid(last_path)) } }
+            th scope="row" {
+                @if entry.path.is_some() { (last_path) } @else { "Unknown " (cid(last_path)) }
+            }
             (number("Size", bytes(entry.size)))
             (cell("Deleted", html! { @if entry.deleted_s > 0 { (unix_moment(entry.deleted_s)) } }))
             (number("", html! {
                 @if view.may(Role::Admin) {
-                    a href={ "/trash?cid=" (entry.cid) "&was=" (path_in_url(last_path.as_bytes())) } aria-label={ "Restore " (last_path) } { "Restore…" }
+                    a href={ "/trash?cid=" (entry.cid) "&was=" (path_in_url(last_path.as_bytes())) }
+                        aria-label={ "Restore " (last_path) } { "Restore…" }
                 }
             }))
         }
@@ -112,7 +124,10 @@ async fn restore_page(view: &View, fields: &Fields) -> Page {
         @if is_exact && !destination.is_taken {
             form method="post" action="/trash" {
                 (source)
-                p { "Its last version returns to that path, with its owner and permissions. Nothing is overwritten." }
+                p {
+                    "Its last version returns to that path, with its owner and permissions. "
+                    "Nothing is overwritten."
+                }
                 p.actions { (primary_button("restore", "Restore")) }
             }
             h2 { "Restore a copy" }
