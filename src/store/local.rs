@@ -59,7 +59,7 @@ pub struct VerifyProblem {
 /// The verification of a block that is read from the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
-    /// Verifies the block by its checksum or, if it has none, by its hash on first use.
+    /// Verifies the block by its checksum or, if it has none, by its hash.
     Fast,
     /// Always verifies the block by its hash.
     Hash,
@@ -195,7 +195,8 @@ impl LocalStore {
         self.is_present(&recent, cid)
     }
 
-    /// Returns the whole block, or `None` if it is not stored. Verifies it on first use.
+    /// Returns the whole block, or `None` if it is not stored. Verifies whatever it reads from the
+    /// disk.
     ///
     /// # Errors
     /// `Corrupt`, `SegmentMissing`, `Index`, `Io`.
@@ -211,7 +212,8 @@ impl LocalStore {
     }
 
     /// Fills `buf` from `offset` within a block. Verifies the ranges that are read if the block has
-    /// checksums for them, and otherwise all of it on first use. Returns false if it is not stored.
+    /// checksums for them, and otherwise all of it. Only a large block without such checksums is
+    /// trusted after its first partial read. Returns false if the block is not stored.
     ///
     /// # Errors
     /// Same as [`LocalStore::get`], and `Io` if the range exceeds the block.
@@ -541,7 +543,7 @@ impl LocalStore {
         }
     }
 
-    /// Reads a block, verifying it on first use.
+    /// Reads and verifies a whole block.
     fn load(&self, cid: &Cid, location: Location) -> Result<Bytes> {
         self.retry_if_moved(cid, location, |location| self.load_from(cid, location, Check::Fast))
     }
@@ -593,10 +595,7 @@ impl LocalStore {
         let may_have_checksum =
             is_fast && Checksum::is_kept_for(buf.len()) && !self.cache.is_corrupt(location);
         let checksum = if may_have_checksum { self.checksum_of(cid)? } else { None };
-        let is_trusted = match checksum {
-            Some(checksum) => Checksum::of(buf) == checksum,
-            None => is_fast && self.cache.was_read(location),
-        };
+        let is_trusted = checksum.is_some_and(|checksum| Checksum::of(buf) == checksum);
 
         // After a mismatch the hash decides, because the checksum itself may be the damaged part.
         if !is_trusted {
@@ -611,8 +610,9 @@ impl LocalStore {
             }
         }
 
-        // Checking a checksum again is cheap, so an upload does not spare the first reader that.
-        let trust = if is_fast && checksum.is_none() { Trust::Read } else { Trust::Stored };
+        // A later partial read may skip its check only if that would hash a large block again.
+        let is_costly = checksum.is_none() && !ReadCache::is_cacheable(buf.len());
+        let trust = if is_fast && is_costly { Trust::Read } else { Trust::Stored };
         self.cache.set_verified(location, trust);
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Tests of [`LocalStore`] on a real filesystem.
 
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -135,6 +136,27 @@ fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
         let beyond = store.read(&block.cid, 1, &mut vec![0; block.data.len()]);
         assert!(matches!(beyond, Err(StoreError::Io { .. })), "{beyond:?}");
         assert_eq!(store.get(&block.cid).unwrap(), Some(block.data));
+    }
+}
+
+#[test]
+fn small_block_is_checked_at_every_read_from_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let index = Arc::new(MemoryIndex::default());
+    let options = StoreOptions { cache_bytes: 0, ..StoreOptions::default() };
+    let store = LocalStore::open(dir.path(), index, options).unwrap();
+
+    for (number, part) in [(1, 0..400), (2, 4..9)] {
+        let block = block(number);
+        store.sync(store.append(std::slice::from_ref(&block)).unwrap()).unwrap();
+        assert_eq!(store.get(&block.cid).unwrap().unwrap(), block.data);
+
+        let location = store.locate(&block.cid).unwrap().unwrap();
+        let pack = std::fs::File::options().write(true).open(store.segment_path(location.segment));
+        pack.unwrap().write_all_at(b"x", location.offset + 5).unwrap();
+
+        let read = store.read(&block.cid, part.start as u64, &mut vec![0; part.len()]);
+        assert!(matches!(read, Err(StoreError::Corrupt { .. })), "{part:?}: {read:?}");
     }
 }
 

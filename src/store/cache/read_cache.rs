@@ -61,11 +61,11 @@ pub(crate) enum Trust {
     /// The location had the right bytes, so the block need not be stored again. A reader still
     /// checks it.
     Stored,
-    /// A reader has checked the block, so parts of it may be read without the rest.
+    /// A reader has checked this large block, so parts of it may be read without the rest.
     Read,
 }
 
-/// Saves repeated reads of small blocks, and repeated hashing of all blocks.
+/// Saves repeated reads of small blocks, and repeated hashing of large ones.
 pub(crate) struct ReadCache {
     /// The verified blocks. They are keyed by segment and offset instead of CID, because a block
     /// that has moved must be verified again.
