@@ -302,9 +302,14 @@ impl Journal {
         if self.shared.registry.voting.is_enforced() {
             return quorum.policy.level != Level::LocalDurability;
         }
+        !self.is_met_locally(quorum) && self.can_reach_quorum(&self.targets(), quorum)
+    }
+
+    /// Returns whether the local copy alone meets the level of `quorum`.
+    pub fn is_met_locally(&self, quorum: &Quorum) -> bool {
         let locations = self.shared.registry.locations();
-        quorum.level_copies(&locations) > usize::from(locations.local_replica().is_some())
-            && self.can_reach_quorum(&self.targets(), quorum)
+        !self.shared.registry.voting.is_enforced()
+            && quorum.level_copies(&locations) <= usize::from(locations.local_replica().is_some())
     }
 
     /// Returns whether the journal takes `bytes` of file data. Every backend gets the same records,

@@ -348,8 +348,10 @@ impl SyncRequest {
                 return Ok(Step::Done(()));
             }
 
-            if self.is_local() && self.handle.options.write {
-                self.syncs.facts.note_unreplicated_acknowledgement(self.syncs.clock.now())?;
+            let needs_no_backend =
+                self.is_local() || self.syncs.journal.is_met_locally(&self.quorum);
+            if needs_no_backend && self.handle.options.write {
+                self.note_unreplicated()?;
             }
 
             if self.is_local() && self.syncs.sync_staged(&self.handle)? {
@@ -464,6 +466,12 @@ impl SyncRequest {
         self.quorum.policy.level == Level::LocalDurability
     }
 
+    /// Records that this call may succeed before a backend has the data. A recovery that lacks the
+    /// data then knows that a program may have relied on it.
+    fn note_unreplicated(&self) -> Result<()> {
+        Ok(self.syncs.facts.note_unreplicated_acknowledgement(self.syncs.clock.now())?)
+    }
+
     fn has_no_name(&self) -> bool {
         self.handle.node.row().nlink == 0
     }
@@ -524,6 +532,7 @@ impl SyncRequest {
             let registry = self.syncs.replicator.registry();
             let waiter = registry.waiter(&self.quorum.policy, is_on_backend, is_late);
             if waiter.accepts_degraded() {
+                self.note_unreplicated()?;
                 return Ok(None);
             }
             return Err(ReplicationError::Io(std::io::Error::other(text)).into());

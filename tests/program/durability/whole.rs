@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -102,6 +102,25 @@ fn recovery_that_mixes_moments_says_so_and_offers_the_whole_state() {
     assert!(mount.path(&format!(".restore-points/{undo}/later")).exists());
     whole.cairn(&["sync"]).ok();
     whole.cairn(&["fsck", "--deep"]).ok();
+}
+
+#[test]
+fn recovery_that_undoes_a_locally_synced_write_says_so() {
+    for policy in ["level=LOCAL_DURABILITY", "level=PROGRESSIVE"] {
+        let world = World::mountable();
+        let volume = world.volume(&["usb"], &format!("min=1,target=2,{policy}"));
+        let mount = whole_then_lagging(&volume);
+
+        let mut pack = fs::File::create(mount.path("repository/pack")).unwrap();
+        pack.write_all(&version(2)).and_then(|()| pack.sync_all()).unwrap();
+        drop(pack);
+        fs::remove_file(mount.path("repository/loose")).unwrap();
+        volume.cairn(&["checkpoint", "--now"]).ok();
+        mount.kill();
+
+        let (_, run) = recover(&world, "newest", &[]);
+        assert_eq!(run.fails(6, &["mixes moments"]).json()["mixed"], true, "{policy}");
+    }
 }
 
 #[test]
