@@ -307,8 +307,9 @@ impl ClusterService {
         mount.inspect(|mount| mount.fs.end_startup());
         let role = node.options.role.as_str();
         let cluster = &node.options.url.name;
-        let is_unserved =
-            node.options.store.is_none() && stores::backend_of(&node.view(), &node.id).is_some();
+        let is_unserved = node.options.store.is_none()
+            && stores::backend_of(&node.view(), &node.id).is_some()
+            && stores::current_backend_of(node, &node.id).is_some();
         let warning = if is_unserved {
             ". The cluster lacks its store: mount it again with --store DIR"
         } else {

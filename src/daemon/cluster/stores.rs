@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use axum::Router;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::directory::View;
@@ -13,13 +15,14 @@ use crate::backends::{BackendSpec, open, wrap};
 use crate::node::serve::store_routes;
 use crate::protocol::operations::backend::membership::{AddBackend, RemoveBackend};
 use crate::protocol::operations::status::cluster::{ClusterStore, StoreState};
+use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::request::Message;
 use crate::types::BackendId;
 use crate::types::error::{ErrorCode, Result, busy, failed};
 use crate::volume::Volume;
 
 const DISK_DEADLINE: Duration = Duration::from_mins(1);
-/// How long the leader may take to confirm that the volume has a store which etcd lists.
+/// How long the leader may take to confirm what etcd says about a store.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens or creates a store, and returns its routes.
@@ -28,10 +31,43 @@ pub(super) fn serve(spec: &BackendSpec) -> Result<Router> {
     store_routes(wrap::standard(store, DISK_DEADLINE, &spec.settings())).map_err(failed)
 }
 
-/// Returns the backend that is the store of `node`.
+/// Returns the backend that etcd lists as the store of `node`.
 pub(super) fn backend_of(view: &View, node: &str) -> Option<BackendId> {
     let mut backends = view.volume.as_ref()?.list.backends.iter();
     backends.find(|(_, url)| node_of(url) == Some(node))?.0.parse().ok()
+}
+
+/// The fields of a listed backend that a leader of any release reports.
+#[derive(Deserialize)]
+struct ListedBackend {
+    id: String,
+    url: String,
+}
+
+/// Like [`backend_of`], but asks the leader, because etcd's list follows the leader's with a delay.
+/// Falls back on etcd's list if no leader responds.
+pub(super) fn current_backend_of(node: &Node, id: &str) -> Option<BackendId> {
+    match list_backends(node) {
+        Ok(backends) => {
+            let store = backends.iter().find(|backend| node_of(&backend.url) == Some(id))?;
+            store.id.parse().ok()
+        }
+        Err(error) => {
+            tracing::debug!(%error, "the leader does not list its backends; using etcd's list");
+            backend_of(&node.view(), id)
+        }
+    }
+}
+
+fn list_backends(node: &Node) -> Result<Vec<ListedBackend>> {
+    call_leader_once(node, &Message::new(&ListBackends {})?)
+}
+
+/// Sends a request to the present leader, without waiting for an election or a slow response.
+fn call_leader_once<T: DeserializeOwned>(node: &Node, message: &Message) -> Result<T> {
+    let leader = node.leader().ok_or_else(|| busy("the cluster has no leader"))?;
+    let request = PeerRequest::Call(message.to_wire());
+    node.bridge.block_on(leader.call(&request, CONFIRMATION_TIMEOUT))
 }
 
 /// Has the leader add this node's store to the volume, unless the volume has it.
@@ -49,9 +85,7 @@ pub(super) fn enlist(node: &Node) -> Result<()> {
     }
 
     // The store is probably known, so a leader that does not respond must not hold up the mount.
-    let leader = node.leader().ok_or_else(|| busy("the cluster has no leader"))?;
-    let request = PeerRequest::Call(request.to_wire());
-    match node.bridge.block_on(leader.call::<Value>(&request, CONFIRMATION_TIMEOUT)) {
+    match call_leader_once::<Value>(node, &request) {
         // This is how the leader refuses a backend that the volume already has.
         Err(error) if error.code == ErrorCode::Usage => Ok(()),
         result => result.map(drop),
@@ -60,7 +94,7 @@ pub(super) fn enlist(node: &Node) -> Result<()> {
 
 /// Has the leader remove the store of the node `id`, if it has one.
 pub(super) fn remove(node: &Node, id: &str) -> Result<bool> {
-    let Some(backend) = backend_of(&node.view(), id) else { return Ok(false) };
+    let Some(backend) = current_backend_of(node, id) else { return Ok(false) };
     node.forward(&Message::new(&RemoveBackend { id: backend.to_string(), force: false })?)?;
     Ok(true)
 }

@@ -78,6 +78,29 @@ fn replacement_adds_its_store_while_etcd_lists_the_old_one() {
 }
 
 #[test]
+fn leaving_node_removes_its_store_before_etcd_lists_it() {
+    let world = World::mountable();
+    let site = Site::start(&world);
+    let relay = Relay::start(site.etcd.port);
+    let url = site.url("a").replace(&site.etcd.port.to_string(), &relay.port.to_string());
+    let _a = world.folder("a").mount_apart(&["--cluster", &url, "--store", &world.text("a.store")]);
+    let etcd_lists =
+        |store: &str| site.etcd.control(&["get", "/cairn/lab/volume"]).ok().stdout.contains(store);
+    let leader_has_b =
+        || site.cairn("a", &["--json", "backend", "ls"]).ok().stdout.contains("node://b");
+    wait_until("etcd lists the first store", || etcd_lists("node://a"));
+
+    relay.cuts_transactions.store(true, Ordering::Release);
+    let _b = site.mount_with_store("b");
+    wait_until("the volume has the second store", leader_has_b);
+    assert!(!etcd_lists("node://b"));
+
+    let left = site.cairn("b", &["--json", "cluster", "leave"]).ok().json();
+    assert_eq!(left["had_store"], true);
+    assert!(!leader_has_b());
+}
+
+#[test]
 fn new_node_passes_over_a_store_without_a_checkpoint() {
     let world = World::mountable();
     let site = Site::start(&world);
