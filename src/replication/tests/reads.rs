@@ -169,7 +169,11 @@ fn corrupt_blocks_are_replaced_and_never_served() {
     world.registry.set_ownership(ownership);
 
     assert!(backends[0].corrupt(&root) && backends[1].contains(&root));
-    // Either backend may be read first. The repair must target only `a`.
+
+    // While `b` fails, a read is certain to find the corrupt copy on `a`.
+    backends[1].fail(Operation::Get, ErrorKind::Denied);
+    assert!(world.replicator().fetch(&root).is_err());
+    backends[1].heal();
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
 
     let block = Block::raw(data.into());
@@ -181,10 +185,6 @@ fn corrupt_blocks_are_replaced_and_never_served() {
         read.unwrap().is_ok_and(|bytes| bytes == block.data)
     };
 
-    if !is_intact() && backends[0].calls(Operation::Delete) == 0 {
-        // `b` responded first and `a` was not read, so the corruption is still undetected.
-        return;
-    }
     eventually("the corrupt copy is replaced", is_intact);
 }
 

@@ -46,7 +46,8 @@ pub(super) struct RemoteDir {
 struct Shard {
     /// The number of renames into the directory that have ended.
     renames: u64,
-    /// The number of renames in progress.
+    /// The number of renames in progress. One that was cancelled stays counted, because the server
+    /// may still carry it out after the next sync.
     renaming: u64,
     /// The value of `renames` that the last successful sync covers.
     synced: Option<u64>,

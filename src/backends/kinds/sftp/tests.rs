@@ -11,12 +11,10 @@ fn parses_sftp_url() {
     for (text, id, same_location) in [
         ("sftp://me@nas/srv/cairn", "cairn", "sftp://nas:22/srv/cairn/?tier=x"),
         ("sftp://me@nas:2222/~/Copies?identity=/k&id=x", "x", "sftp://me@NAS:2222/~/Copies"),
-        ("sftp://[::1]/a%20b?config=/c&known_hosts=/h", "a-20b", "sftp://localhost/a%20b"),
+        ("sftp://[::1]/a%20b?config=/c&known_hosts=/h", "a-b", "sftp://localhost/a%20b"),
     ] {
         let parsed = spec(text);
-        if !text.contains("%20") {
-            assert_eq!(parsed.id.as_str(), id, "{text}");
-        }
+        assert_eq!(parsed.id.as_str(), id, "{text}");
         assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
         assert!(
             parsed.is_same_place(&spec(same_location)) && parsed.path().is_none(),
