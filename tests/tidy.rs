@@ -78,6 +78,14 @@ const UNSAFE: &[&str] = &[
     "src/types/sha256/kernels.rs",
 ];
 
+/// The folders whose code takes all its time from the injected clock.
+const CLOCKED: &[&str] = &[
+    "src/metadata/journal/",
+    "src/replication/journal/",
+    "src/replication/voting/",
+    "src/vfs/journal/",
+];
+
 /// The folder of golden files: on-disk formats as written by earlier versions.
 const GOLDEN: &str = "tests/fixtures/golden/";
 
@@ -279,6 +287,14 @@ fn hand_made_threads(tree: &Tree) -> Vec<String> {
     found
 }
 
+/// Reports code of the journal or the voting that bypasses the injected clock.
+fn direct_clock_reads(tree: &Tree) -> Vec<String> {
+    let words = ["Instant::now", "SystemTime::now", ".elapsed()"];
+    let mut found = lines_with(tree, &words, "bypasses the injected clock");
+    found.retain(|line| CLOCKED.iter().any(|folder| line.starts_with(folder)));
+    found
+}
+
 fn strange_root_entries(tree: &Tree) -> Vec<String> {
     let entries: BTreeSet<&str> = tree.keys().filter_map(|path| path.split('/').next()).collect();
     entries
@@ -427,6 +443,11 @@ fn no_folder_has_too_many_files() {
 #[test]
 fn only_the_runtime_spawns_threads() {
     none(&hand_made_threads(&repository()));
+}
+
+#[test]
+fn journal_and_voting_use_the_injected_clock() {
+    none(&direct_clock_reads(&repository()));
 }
 
 #[test]
@@ -616,6 +637,13 @@ mod rules {
         }
         let files: Vec<_> = paths.iter().map(|path| (path.as_str(), "")).collect();
         finds(crowded_folders, &files, &["src/crowded: 21", "tests/crowded: 21"]);
+    }
+
+    #[test]
+    fn direct_clock_read_is_found() {
+        let reads = "fn f() { Instant::now(); }";
+        let files = [("src/vfs/journal/a.rs", reads), ("src/vfs/b.rs", reads)];
+        finds(direct_clock_reads, &files, &["src/vfs/journal/a.rs:1"]);
     }
 
     #[test]

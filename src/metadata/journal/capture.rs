@@ -13,6 +13,7 @@ use crate::metadata::checkpoint::json_rows::encode_row;
 use crate::metadata::database::Database;
 use crate::metadata::error::MetadataError;
 use crate::metadata::records::encode;
+use crate::runtime::Clock;
 use crate::types::WriterId;
 use crate::types::macros::component;
 
@@ -42,8 +43,8 @@ component! {
 
 impl RecordSource {
     /// Begins a session whose records and checkpoints are numbered above `floor`.
-    pub fn start_journal(&self, stream: WriterId, floor: u64) {
-        self.db.journal().start(stream, floor);
+    pub fn start_journal(&self, stream: WriterId, floor: u64, clock: Arc<dyn Clock>) {
+        self.db.journal().start(stream, floor, clock);
     }
 
     /// Returns the sequence for a new checkpoint, which is at least `lowest`.

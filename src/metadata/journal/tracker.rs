@@ -4,16 +4,18 @@
 //! than a record contains that record's rows.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::chain::Chain;
 use crate::metadata::keys;
+use crate::runtime::{Clock, SystemClock};
 use crate::types::{Ino, WriterId};
 
 /// The most changed rows that are tracked. Beyond that, the next record omits its rows and a
 /// checkpoint carries them instead.
 const MAX_KEYS: usize = 8192;
-const MAX_CHANGE_TIMES: usize = 1024;
+const MAX_FIRST_CHANGES: usize = 1024;
 const MAX_ENDED_CHAINS: usize = 256;
 
 /// How much of the journal a checkpoint makes obsolete.
@@ -37,11 +39,20 @@ struct EndedChains {
     after: u64,
 }
 
+/// The first change of a file after a reading of the tree.
+#[derive(Debug, Clone, Copy)]
+struct FirstChange {
+    /// The record or checkpoint that had last read the tree.
+    after: u64,
+    time: Instant,
+}
+
 /// Tracks what has changed since the last journal record, and numbers the records and checkpoints.
 ///
 /// Its lock is taken after the commit lock.
-#[derive(Default)]
 pub(crate) struct Tracker {
+    /// The clock of the session, which times the changes.
+    clock: Arc<dyn Clock>,
     /// The journal stream of this session, once it has started.
     stream: Option<WriterId>,
     /// The last record of this session, or 0.
@@ -55,8 +66,8 @@ pub(crate) struct Tracker {
     /// The rows changed since the last record, each with `checkpoint` as of its change. `None` before
     /// the first record and after an overflow.
     keys: Option<HashMap<Vec<u8>, u64>>,
-    /// The time of the first file change after each `last_snapshot`.
-    change_times: VecDeque<(u64, Instant)>,
+    /// The first file change after each reading of the tree, oldest first.
+    first_changes: VecDeque<FirstChange>,
     /// Whether the note `Covered` exists.
     is_covered: bool,
     /// A copy of the chain rows.
@@ -73,6 +84,24 @@ pub(super) struct NextRecord {
     pub keys: Vec<Vec<u8>>,
 }
 
+impl Default for Tracker {
+    fn default() -> Self {
+        Self {
+            clock: Arc::new(SystemClock),
+            stream: None,
+            position: 0,
+            checkpoint: 0,
+            last_snapshot: 0,
+            anchor: 0,
+            keys: None,
+            first_changes: VecDeque::new(),
+            is_covered: false,
+            chains: BTreeMap::new(),
+            ended_chains: VecDeque::new(),
+        }
+    }
+}
+
 impl Tracker {
     /// Sets the state that was read from the engine's rows.
     pub(super) fn load(&mut self, chains: BTreeMap<Ino, Chain>, is_covered: bool) {
@@ -81,7 +110,8 @@ impl Tracker {
     }
 
     /// Begins a session whose records and checkpoints are numbered above `floor`.
-    pub(super) fn start(&mut self, stream: WriterId, floor: u64) {
+    pub(super) fn start(&mut self, stream: WriterId, floor: u64, clock: Arc<dyn Clock>) {
+        self.clock = clock;
         self.stream = Some(stream);
         self.position = 0;
         self.keys = None;
@@ -165,13 +195,22 @@ impl Tracker {
         }
 
         self.is_covered = false;
-        let is_full = self.change_times.len() == MAX_CHANGE_TIMES;
-        match self.change_times.back_mut() {
-            Some((after, _)) if is_full || *after == self.last_snapshot => {
-                *after = self.last_snapshot;
-            }
-            _ => self.change_times.push_back((self.last_snapshot, Instant::now())),
+        self.note_file_change();
+    }
+
+    /// Keeps the time of a change if it is the first since the tree was last read. If too many are
+    /// kept, the newest time stands for this change too, which can only overstate the lag.
+    fn note_file_change(&mut self) {
+        let after = self.last_snapshot;
+        let is_full = self.first_changes.len() == MAX_FIRST_CHANGES;
+        match self.first_changes.back_mut() {
+            Some(newest) if is_full || newest.after == after => newest.after = after,
+            _ => self.first_changes.push_back(FirstChange { after, time: self.clock.instant() }),
         }
+    }
+
+    fn age_of(&self, change: &FirstChange) -> Duration {
+        self.clock.instant().duration_since(change.time)
     }
 
     fn end_chain(&mut self, ino: Ino) {
@@ -204,14 +243,14 @@ impl Tracker {
 
     /// Returns the age of the oldest file change that no record or checkpoint has.
     pub fn uncaptured_age(&self) -> Option<Duration> {
-        let (after, changed_at) = self.change_times.back()?;
-        if *after == self.last_snapshot { Some(changed_at.elapsed()) } else { None }
+        let newest = self.first_changes.back()?;
+        if newest.after == self.last_snapshot { Some(self.age_of(newest)) } else { None }
     }
 
     /// Returns the age of the oldest file change after the record or checkpoint `replicated`.
     pub fn lag(&mut self, replicated: u64) -> Duration {
-        self.change_times.retain(|(after, _)| *after >= replicated);
-        self.change_times.front().map_or(Duration::ZERO, |(_, at)| at.elapsed())
+        self.first_changes.retain(|change| change.after >= replicated);
+        self.first_changes.front().map_or(Duration::ZERO, |oldest| self.age_of(oldest))
     }
 
     /// Returns the lowest `after` of this session's chains.

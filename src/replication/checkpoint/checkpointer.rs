@@ -314,7 +314,7 @@ impl Checkpointer {
             namespace.engine().persist()?;
         }
 
-        namespace.journal.start_journal(options.writer.stream(), state.floor);
+        namespace.journal.start_journal(options.writer.stream(), state.floor, Arc::clone(&clock));
         registry.set_ownership(Arc::clone(&session.ownership));
         let checkpointer = Arc::new(Self {
             namespace,

@@ -409,7 +409,8 @@ impl Pass<'_> {
     }
 
     fn wait_for_uploads(&self) -> Result<()> {
-        let mut deadline = LevelDeadline::new(Patience::WhileUploading, UPLOAD_DEADLINE);
+        let mut deadline =
+            LevelDeadline::new(Patience::WhileUploading, UPLOAD_DEADLINE, &self.shared.clock);
         while !self.tracker.is_quiet() {
             self.check_running()?;
             if deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id)) {
@@ -434,7 +435,8 @@ impl Pass<'_> {
     /// Waits until the backend has a checkpoint, or is too full for it.
     fn await_checkpoint(&self, sequence: u64) -> Result<()> {
         self.checkpointer.note_awaited(sequence);
-        let mut deadline = LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE);
+        let mut deadline =
+            LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE, &self.shared.clock);
         let is_full = || {
             let locations = self.shared.registry.locations();
             locations.get(self.id).is_some_and(|location| location.state == BackendState::Full)

@@ -60,8 +60,10 @@ pub(crate) async fn wait(
     let deadline = LevelDeadline::new(
         patience.adjusted_for(&shared.registry.voting),
         shared.options.level_deadline,
+        &shared.clock,
     );
-    let space_deadline = LevelDeadline::new(Patience::WhileUploading, SPACE_PATIENCE);
+    let space_deadline =
+        LevelDeadline::new(Patience::WhileUploading, SPACE_PATIENCE, &shared.clock);
     let mut lateness = Lateness { deadline, space_deadline, earlier_tries: None };
 
     // Subscribe before checking, so that no change is missed.

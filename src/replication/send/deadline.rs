@@ -3,9 +3,11 @@
 //! A blocked system call ends after a fixed time, unless an in-sync set must have its write. Other
 //! callers may wait for as long as their data is still being uploaded, however large it is.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::replication::voting::state::Voting;
+use crate::runtime::Clock;
 
 /// The moment from which a deadline counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,20 +32,44 @@ impl Patience {
 pub(crate) struct LevelDeadline {
     patience: Patience,
     timeout: Duration,
+    clock: Arc<dyn Clock>,
     start: Instant,
 }
 
 impl LevelDeadline {
-    pub fn new(patience: Patience, timeout: Duration) -> Self {
-        Self { patience, timeout, start: Instant::now() }
+    pub fn new(patience: Patience, timeout: Duration, clock: &Arc<dyn Clock>) -> Self {
+        Self { patience, timeout, clock: Arc::clone(clock), start: clock.instant() }
     }
 
     /// Returns whether the wait must end. Call this at short intervals, because it only notices the
     /// uploads that are running at a call.
     pub fn has_expired(&mut self, is_uploading: impl FnOnce() -> bool) -> bool {
         if self.patience == Patience::WhileUploading && is_uploading() {
-            self.start = Instant::now();
+            self.start = self.clock.instant();
         }
-        self.start.elapsed() >= self.timeout
+        self.clock.instant().duration_since(self.start) >= self.timeout
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::PausedClock;
+
+    #[test]
+    fn only_a_patient_deadline_is_extended_by_an_upload() {
+        let paused = Arc::new(PausedClock::new());
+        let clock = Arc::clone(&paused) as Arc<dyn Clock>;
+        let timeout = Duration::from_mins(1);
+        let mut fixed = LevelDeadline::new(Patience::FromStart, timeout, &clock);
+        let mut patient = LevelDeadline::new(Patience::WhileUploading, timeout, &clock);
+        assert!(!fixed.has_expired(|| false));
+
+        paused.advance(timeout);
+        assert!(fixed.has_expired(|| true));
+        assert!(!patient.has_expired(|| true));
+
+        paused.advance(timeout);
+        assert!(patient.has_expired(|| false));
     }
 }

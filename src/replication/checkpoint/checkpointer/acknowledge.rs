@@ -78,6 +78,7 @@ impl Checkpointer {
             let mut deadline = LevelDeadline::new(
                 patience.adjusted_for(&this.registry.voting),
                 this.options.level_deadline,
+                &this.clock,
             );
 
             let mut changes = this.events.subscribe();

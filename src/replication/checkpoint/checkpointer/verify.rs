@@ -56,7 +56,7 @@ impl Checkpointer {
 
     fn wait_until_complete(&self, id: &BackendId) -> Result<()> {
         let mut deadline =
-            LevelDeadline::new(Patience::WhileUploading, self.options.level_deadline);
+            LevelDeadline::new(Patience::WhileUploading, self.options.level_deadline, &self.clock);
         while !self.is_complete_at(id) {
             if let Some(reason) = self.registry.write_refusal() {
                 return Err(BackendError::new(ErrorKind::Denied, reason).into());
