@@ -52,12 +52,17 @@ fn write_list(spec: &BackendSpec) -> Result<ThawList> {
     Ok(ThawList { path, count })
 }
 
+/// Returns the command that thaws the objects of a backend of this kind.
+fn thaw_command(kind: &str) -> &'static str {
+    match kind {
+        "azblob" => "rclone settier Cool REMOTE:CONTAINER/PREFIX",
+        _ => "rclone backend restore REMOTE:BUCKET/PREFIX -o priority=Bulk -o lifetime=7",
+    }
+}
+
 /// Returns the error of a command that needs archived objects of `backend`, which is at `spec`.
 pub(crate) fn archived_error(code: ErrorCode, spec: &BackendSpec, backend: &dyn Backend) -> Error {
-    let thaw = Suggestion::program(match backend.kind() {
-        "azure" => "rclone settier Cool REMOTE:CONTAINER/PREFIX",
-        _ => "rclone backend restore REMOTE:BUCKET/PREFIX -o priority=Bulk -o lifetime=7",
-    });
+    let thaw = Suggestion::program(thaw_command(backend.kind()));
     let (objects, thaw) = match write_list(spec) {
         Ok(ThawList { path, count }) => (
             counted(count, "archived object", "archived objects"),
@@ -73,4 +78,17 @@ pub(crate) fn archived_error(code: ErrorCode, spec: &BackendSpec, backend: &dyn 
         format!("{} has {objects}, whose data exists but cannot be read now", backend.location());
     Error::new(code, problem)
         .with_hint(format!("request a thaw with {thaw}, and run this again once it is complete"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backends::open::parse;
+
+    #[test]
+    fn each_provider_gets_its_own_thaw_command() {
+        let command = |url: &str| thaw_command(parse(url).unwrap().kind.name);
+        assert!(command("azblob://container/prefix?account=name").contains("settier"));
+        assert!(command("s3://bucket/prefix").contains("backend restore"));
+    }
 }
