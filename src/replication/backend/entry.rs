@@ -45,8 +45,8 @@ pub(super) struct Entry {
     pub closed: Arc<AtomicBool>,
     /// Number of reads in flight.
     pub busy: Arc<AtomicU32>,
-    /// Limits prefetches to half of the backend's concurrent calls (`wrap::standard`), so that
-    /// other calls need not queue behind them.
+    /// Limits prefetches to three quarters of the backend's concurrent calls (`wrap::standard`), so
+    /// that other calls need not queue behind them.
     pub prefetch_permits: Arc<Semaphore>,
     pub downloads: Arc<TransferWindow>,
     pub gate: Arc<GateState>,

@@ -207,8 +207,8 @@ impl FileWriter {
         }
     }
 
-    /// Truncates or extends a file, which need not be open. `failures_seen` belongs to the handle
-    /// through which that is done, if any.
+    /// Truncates or extends a file, which need not be open. `failures_seen` is that of the new
+    /// handle if an open truncates the file, and `None` otherwise.
     pub fn truncate_node(
         &self,
         node: &Arc<Node>,

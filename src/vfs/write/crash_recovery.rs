@@ -536,7 +536,7 @@ impl CrashRecovery {
     fn hold_damaged(&self, ino: Ino) {
         self.stranded.hold(ino);
         let detail = "its synced data is damaged on this disk; it cannot be opened until the \
-                  backends are reachable or removed";
+                      backends are reachable or removed";
         self.emit_event(EventKind::CopyLost, ino, detail);
     }
 
@@ -551,7 +551,7 @@ impl CrashRecovery {
     fn report_damage(&self, ino: Ino, Range { start, end }: &Range<u64>) {
         let detail = format!(
             "bytes {start} to {end} differ from what was synced, and no journal has them; the \
-         disk damaged them, or a power cut interrupted a later write"
+             disk damaged them, or a power cut interrupted a later write"
         );
         self.emit_event(EventKind::CopyCorrupt, ino, &detail);
     }
