@@ -246,8 +246,8 @@ impl Tree {
         Ok(DentryRecord { ino, kind: FileKind::Directory, cookie: 0 })
     }
 
-    /// Resolves the folders of the snapshots and of the restore points. They have no entries, so that
-    /// tools that copy a tree skip them.
+    /// Resolves the folders of the snapshots and of the restore points. The root has no entry for
+    /// them, so that tools that copy a tree skip them.
     fn hidden_folder(&self, parent: Ino, name: &Name) -> Result<Option<Ino>> {
         if parent != Ino::ROOT {
             return Ok(None);

@@ -26,7 +26,7 @@ pub(super) const COMMITS_PER_PROBE: u64 = 32;
 /// Whether a commit may free space, which decides how much of the reserve it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitKind {
-    /// The commit only adds or replaces rows.
+    /// The write is not expected to free space. Bulk commits and the last flush count as such.
     Adding,
     /// The commit deletes at least one row.
     Deleting,

@@ -148,7 +148,8 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
 struct TornTail {
     path: PathBuf,
     range: Range<u64>,
-    /// Whether the file follows the last complete record, so that nothing of it is kept.
+    /// Whether the file follows the last complete record, so that it is removed once its data is
+    /// set aside.
     is_later_file: bool,
 }
 
