@@ -155,7 +155,7 @@ impl KeptAround {
 
 /// Fails unless `bytes` fit in the cache beside the kept files.
 fn refuse_beyond_cache(volume: &Volume, path: &str, bytes: u64, kept: &KeptAround) -> Result<()> {
-    let Some(capacity) = volume.store.lasting_bytes().map_err(failed)? else { return Ok(()) };
+    let Some(capacity) = volume.store.retained_capacity().map_err(failed)? else { return Ok(()) };
     let mut others = 0;
     for ino in &kept.others {
         others += measure(volume, *ino)?.bytes;

@@ -83,7 +83,7 @@ impl Leaves {
     }
 
     /// Reads one leaf and checks its length. Blocks the calling thread.
-    pub(super) fn read(&self, (id, len): (Cid, u64)) -> Result<Bytes> {
+    pub(super) fn read(&self, id: Cid, len: u64) -> Result<Bytes> {
         let data = self.source.read(&id)?;
         if data.len() as u64 == len {
             return Ok(data);
@@ -93,9 +93,9 @@ impl Leaves {
     }
 
     /// Starts reading one leaf on the blocking pool. Must be called within a Tokio runtime.
-    pub(super) fn begin(&self, row: (Cid, u64)) -> JoinHandle<Result<Bytes>> {
+    pub(super) fn begin(&self, id: Cid, len: u64) -> JoinHandle<Result<Bytes>> {
         let leaves = self.clone();
-        tokio::task::spawn_blocking(move || leaves.read(row))
+        tokio::task::spawn_blocking(move || leaves.read(id, len))
     }
 
     /// Uploads the leaves in small batches with `put_many`.
@@ -103,7 +103,7 @@ impl Leaves {
         for rows in self.rows.chunks(BATCH_LEAVES) {
             let mut blocks = Vec::with_capacity(rows.len());
             for &(cid, len) in rows {
-                let data = join_read(self.begin((cid, len)).await)?;
+                let data = join_read(self.begin(cid, len).await)?;
                 blocks.push(Block { cid, data });
             }
             backend.put_many(&blocks).await?;

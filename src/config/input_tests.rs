@@ -17,17 +17,17 @@ id = \"b\"
 url = \"file:///mnt/b?domain=b\"
 ";
 
-fn load_with(bytes: &[u8], variable: (&str, &str)) -> Result<Settings, String> {
+fn load_with(bytes: &[u8], variable: &str, value: &str) -> Result<Settings, String> {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(Config::path(dir.path()), bytes).unwrap();
 
-    let environment = |name: &str| (name == variable.0).then(|| variable.1.to_owned());
+    let environment = |name: &str| (name == variable).then(|| value.to_owned());
     let loaded = Config::load_settings(dir.path(), &environment);
     loaded.map(|loaded| loaded.settings).map_err(|error| error.to_string())
 }
 
 fn load(text: &str) -> Result<Settings, String> {
-    load_with(text.as_bytes(), ("", ""))
+    load_with(text.as_bytes(), "", "")
 }
 
 fn set(dir: &std::path::Path, values: &[(&str, &str)]) -> Result<Config, String> {
@@ -61,7 +61,7 @@ fn every_encoding_is_read_and_edited() {
         assert!(text.contains("# Zürich") && text.contains("\r\n") == bytes.contains(&b'\r'));
     }
 
-    let latin1 = load_with(b"[log]\n# Z\xfcrich\n", ("", "")).unwrap_err();
+    let latin1 = load_with(b"[log]\n# Z\xfcrich\n", "", "").unwrap_err();
     assert!(latin1.contains("cairn.toml: line 2: the text is not UTF-8"), "{latin1}");
 }
 
@@ -91,7 +91,7 @@ fn typed_values_equal_their_plain_form() {
 
         let variable = key.replace('.', "_").to_uppercase();
         let text = typed.trim_matches('"');
-        let overridden = load_with(b"", (&format!("CAIRN_{variable}"), text)).unwrap();
+        let overridden = load_with(b"", &format!("CAIRN_{variable}"), text).unwrap();
 
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), TEMPLATE).unwrap();
@@ -176,7 +176,7 @@ fn errors_name_line_key_and_cause() {
     }
 
     for value in ["soon", "0"] {
-        let error = load_with(b"", ("CAIRN_REPLICATION_RETRY_INTERVAL_S", value)).unwrap_err();
+        let error = load_with(b"", "CAIRN_REPLICATION_RETRY_INTERVAL_S", value).unwrap_err();
         assert!(error.contains("variable CAIRN_REPLICATION_RETRY_INTERVAL_S"), "{error}");
     }
 }

@@ -67,7 +67,7 @@ pub use self::events::{
 pub use self::history::{History, HistoryQuery, HistorySeries, Metric, Unit};
 pub(crate) use self::journal::capture::RecordSource;
 pub(crate) use self::journal::chain::Chain;
-pub(crate) use self::journal::chains::Chains;
+pub(crate) use self::journal::chains::{Chains, StagedChain};
 pub(crate) use self::journal::tracker::JournalCover;
 pub(crate) use self::namespace::compare::{Compared, Comparison, Pair, TreeNode};
 pub use self::namespace::directory::DirectoryPage;
@@ -88,14 +88,14 @@ pub(crate) use self::namespace::quota::records::{OrphanRecord, UsageRecord};
 pub use self::namespace::quota::records::{QuotaLimits, QuotaUsage};
 pub(crate) use self::namespace::quota::usage::QuotaMeter;
 pub use self::namespace::rename::RenameMode;
-pub(crate) use self::namespace::rename::Renamer;
+pub(crate) use self::namespace::rename::{EntryName, Renamer};
 pub(crate) use self::namespace::replay::replaying;
 pub use self::namespace::snapshots::SnapshotNote;
 pub(crate) use self::namespace::snapshots::SnapshotTrees;
 pub(crate) use self::namespace::tree_copy::Restoration;
 pub use self::namespace::tree_copy::TreeCounts;
 pub(crate) use self::namespace::view::TreeView;
-pub(crate) use self::namespace::xattrs::XattrEditor;
+pub(crate) use self::namespace::xattrs::{XattrEditor, XattrFlags};
 pub use self::open::Namespace;
 pub use self::records::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, MoveKind,

@@ -14,6 +14,7 @@ use proptest::prelude::*;
 use super::disk::Disk;
 use super::file_pool::PooledDisk;
 use super::sim::SimDisk;
+use super::staging::backing_file::StagedSizes;
 use super::*;
 use crate::types::{Block, Cid, Ino};
 
@@ -313,11 +314,13 @@ impl Fixture {
             let options = StagingOptions { memory_limit: 1000, leaf_size: LEAF };
             let disk = Arc::new(self.disk.clone());
             let dir = self.store.staging_dir();
-            let staging = Staging::adopt_on(disk, &dir, *ino, *sizes, pages, options)
+            let (size, base_size, original_size) = *sizes;
+            let sizes = StagedSizes { size, base_size, original_size };
+            let staging = Staging::adopt_on(disk, &dir, *ino, sizes, pages, options)
                 .unwrap_or_else(|error| panic!("record of inode {ino} has no bytes: {error}"));
-            let mut bytes = vec![0; sizes.0 as usize + 1];
+            let mut bytes = vec![0; size as usize + 1];
             let count = staging.read_at(0, &mut bytes, &NoBase).unwrap();
-            assert!(bytes[..count] == file_bytes(ino.0, sizes.0), "inode {ino} is torn");
+            assert!(bytes[..count] == file_bytes(ino.0, size), "inode {ino} is torn");
             keep.push(staging.id());
         }
         self.store.discard_staging_except(&keep).unwrap();

@@ -24,6 +24,7 @@ use super::options::StoreOptions;
 use super::segments::open_files::OpenSegments;
 use super::segments::pack::{Appended, IfPending, PackWriter};
 use super::segments::seal::SealingFile;
+use super::staging::backing_file::StagedSizes;
 use super::staging::overlay::{Staging, StagingOptions};
 use super::staging::retired::RetiredFiles;
 use super::used_bytes::UsedBytes;
@@ -445,6 +446,8 @@ impl LocalStore {
     ) -> Result<Staging> {
         let disk = self.disk.clone();
         let dir = self.layout.staging();
+        let (size, base_size, original_size) = sizes;
+        let sizes = StagedSizes { size, base_size, original_size };
         let mut staging = Staging::adopt_on(disk, &dir, ino, sizes, pages, options)?;
         staging.retired = self.retired.clone();
         Ok(staging)

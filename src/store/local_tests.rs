@@ -146,7 +146,7 @@ fn small_block_is_checked_at_every_read_from_the_disk() {
     let options = StoreOptions { cache_bytes: 0, ..StoreOptions::default() };
     let store = LocalStore::open(dir.path(), index, options).unwrap();
 
-    for (number, part) in [(1, 0..400), (2, 4..9)] {
+    for (number, part) in [(1, 0..400_usize), (2, 4..9)] {
         let block = block(number);
         store.sync(store.append(std::slice::from_ref(&block)).unwrap()).unwrap();
         assert_eq!(store.get(&block.cid).unwrap().unwrap(), block.data);

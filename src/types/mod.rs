@@ -32,7 +32,7 @@ pub use self::cid::Cid;
 pub use self::ids::{BackendId, InvalidBackendId, SegmentId, VolumeId, WriterId};
 pub use self::inode::{AccessTimes, FileKind, Ino};
 pub use self::name::{InvalidName, Name};
-pub(crate) use self::pinned::{named_path, pin_directory};
+pub(crate) use self::pinned::{DirectoryId, named_path, pin_directory};
 pub use self::secret::Secret;
 pub(crate) use self::suggestion::{Suggestion, name_volume, shell_word};
 pub(crate) use self::text::{counted, readable_url};

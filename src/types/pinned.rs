@@ -10,11 +10,17 @@ use parking_lot::RwLock;
 
 const PREFIX: &str = "/proc/self/fd/";
 
+/// The numbers that identify a directory, whichever path leads to it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DirectoryId {
+    pub device: u64,
+    pub inode: u64,
+}
+
 /// A directory that this process keeps open.
 struct Pin {
     descriptor: OwnedFd,
-    /// The device and inode numbers of the directory.
-    identity: (u64, u64),
+    identity: DirectoryId,
     /// The path by which the user knows the directory.
     name: PathBuf,
 }
@@ -28,7 +34,7 @@ impl Pin {
 static PINS: RwLock<Vec<Pin>> = RwLock::new(Vec::new());
 
 /// Returns a path that leads to the open directory for as long as this process runs.
-pub(crate) fn pin_directory(descriptor: OwnedFd, identity: (u64, u64), name: &Path) -> PathBuf {
+pub(crate) fn pin_directory(descriptor: OwnedFd, identity: DirectoryId, name: &Path) -> PathBuf {
     let mut pins = PINS.write();
     if let Some(known) = pins.iter().find(|pin| pin.identity == identity) {
         return known.path().into();
@@ -72,7 +78,8 @@ mod tests {
     #[test]
     fn pinned_paths_are_shown_by_name() {
         let directory = std::fs::File::open("/").unwrap();
-        let pinned = pin_directory(directory.into(), (0, 0), Path::new("/home/ann/volume"));
+        let identity = DirectoryId { device: 0, inode: 0 };
+        let pinned = pin_directory(directory.into(), identity, Path::new("/home/ann/volume"));
         assert_eq!(named_path(&pinned).as_os_str(), "/home/ann/volume");
         assert_eq!(named_path(&pinned.join("lock")).as_os_str(), "/home/ann/volume/lock");
 

@@ -33,7 +33,7 @@ use super::ops::graft::HIDDEN;
 use super::ops::orphans::ReferencedInode;
 use super::ops::xattr::VIRTUAL_PREFIX;
 use super::read::fetched_blocks::FetchedBlocks;
-use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
+use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags};
 use crate::runtime::{Step, buffers};
 use crate::types::{Acl, Ino, Name, Timestamp, acl};
 
@@ -591,11 +591,13 @@ impl Operations for ActiveVfs {
         flags: i32,
         caller: Caller,
     ) -> Response<()> {
-        let must_create = flags & libc::XATTR_CREATE != 0;
-        let must_replace = flags & libc::XATTR_REPLACE != 0;
+        let flags = XattrFlags {
+            create: flags & libc::XATTR_CREATE != 0,
+            replace: flags & libc::XATTR_REPLACE != 0,
+        };
         self.retrying(move |vfs| {
             if name != acl::ACCESS && name != acl::DEFAULT {
-                return vfs.xattrs.set_xattr(ino, &name, &value, must_create, must_replace);
+                return vfs.xattrs.set_xattr(ino, &name, &value, flags);
             }
             let list = Acl::parse(&value).ok_or(Errno::INVAL)?;
             // Only root and members of the file's group keep its setgid bit.

@@ -52,6 +52,7 @@ pub use self::filesystem::{FileInfo, Vfs};
 #[cfg(any(test, fuzzing))]
 pub use self::forward::fuzz_forwarding;
 pub use self::handle::{HandleId, OpenOptions};
+pub(crate) use self::journal::sealer::ReleaseCause;
 pub use self::ops::attr::{SetAttr, StatFs};
 pub use self::ops::dir::DirEntry;
 pub use self::ops::graft::{HIDDEN, Making};

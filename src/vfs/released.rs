@@ -21,7 +21,8 @@ use super::ops::sync::SyncStep;
 use super::read::fetched_blocks::FetchedBlocks;
 use crate::content::Link;
 use crate::metadata::{
-    Created, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode, SetAttributes, SnapshotNote,
+    Created, EntryName, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode, SetAttributes,
+    SnapshotNote, XattrFlags,
 };
 use crate::replication::Policy;
 use crate::runtime::{Held, Step};
@@ -258,12 +259,6 @@ forward! {
     /// # Errors
     /// `NotFound`, `NotADirectory`, `NotEmpty`.
     fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError>;
-    /// Implements `renameat2`.
-    ///
-    /// # Errors
-    /// The POSIX errors of [`crate::metadata::Namespace::rename`].
-    fn rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode)
-        -> Result<(), VfsError>;
     /// Passes the entries after `cookie` to `is_full` until it returns true or the directory ends.
     ///
     /// # Errors
@@ -401,6 +396,23 @@ impl Vfs {
         self.xattrs.get_xattr_steps(ino, name)
     }
 
+    /// Implements `renameat2`.
+    ///
+    /// # Errors
+    /// The POSIX errors of [`crate::metadata::Namespace::rename`].
+    pub fn rename(
+        &self,
+        from: (Ino, &Name),
+        to: (Ino, &Name),
+        mode: RenameMode,
+    ) -> Result<(), VfsError> {
+        let (old_parent, old_name) = from;
+        let (new_parent, new_name) = to;
+        let from = EntryName { parent: old_parent, name: old_name };
+        let to = EntryName { parent: new_parent, name: new_name };
+        self.directories.rename(from, to, mode)
+    }
+
     /// Sets an extended attribute.
     ///
     /// # Errors
@@ -413,7 +425,7 @@ impl Vfs {
         value: &[u8],
         (create, replace): (bool, bool),
     ) -> Result<(), VfsError> {
-        self.xattrs.set_xattr(ino, name, value, create, replace)
+        self.xattrs.set_xattr(ino, name, value, XattrFlags { create, replace })
     }
 
     /// Creates an inode with the current time and exactly the given mode.

@@ -191,15 +191,12 @@ impl Vfs {
         self.write.sealer.seal_closed_files();
     }
 
-    /// Releases those of the journal's `chains` that a recovery no longer needs. `acknowledging`
-    /// says that newer content is about to be acknowledged.
+    /// Releases those of the journal's `chains` that a recovery no longer needs.
     pub(crate) fn release_chains(
         &self,
         chains: impl IntoIterator<Item = (Ino, Chain)>,
-        acknowledging: bool,
+        cause: ReleaseCause,
     ) -> Result<()> {
-        let cause =
-            if acknowledging { ReleaseCause::Acknowledgement } else { ReleaseCause::Cleanup };
         self.write.sealer.release_chains(chains, cause)
     }
 

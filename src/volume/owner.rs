@@ -16,7 +16,7 @@ use super::identity::{Identity, not_a_volume};
 use super::mountpoint::beside::is_beside_folder;
 use crate::runtime::{Directory, Mount, is_replaceable};
 use crate::types::error::{Error, Result, failed, usage};
-use crate::types::{Suggestion, named_path, pin_directory, printable};
+use crate::types::{DirectoryId, Suggestion, named_path, pin_directory, printable};
 
 /// The entries whose owner shows who has created or run the volume.
 const OWNER_ENTRIES: [&str; 5] = ["volume.json", "cairn.toml", "meta", "store", "checkpoints"];
@@ -137,7 +137,8 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
         return Ok(Ownership::Own(dir.to_owned()));
     }
     let name = std::path::absolute(dir).map_err(failed)?;
-    Ok(Ownership::Own(pin_directory(directory.into(), (stat.st_dev, stat.st_ino), &name)))
+    let identity = DirectoryId { device: stat.st_dev, inode: stat.st_ino };
+    Ok(Ownership::Own(pin_directory(directory.into(), identity, &name)))
 }
 
 /// Returns the error for a volume of another user.

@@ -37,7 +37,8 @@ use crate::replication::voting::Election;
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
     Ownership, PATCH_FILE, Poll, Reading, Registry, Relation, ReplicationError, SavedPatches,
-    Scope, Session, Survey, Takeover, TreeReader, Unsent, Version, alias_error, standing,
+    Scope, Session, Survey, Takeover, TreeReader, Unsent, Version, alias_error,
+    relation_to_backends,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::store::{LocalStore, Staging};
@@ -248,7 +249,8 @@ impl Startup<'_> {
 
         // The tree of a cluster's node is in use, so only a follower's updates may replace it.
         if self.options.node.is_some() {
-            if standing(namespace, history, survey).map_err(failed)? != Relation::Known {
+            if relation_to_backends(namespace, history, survey).map_err(failed)? != Relation::Known
+            {
                 return Err(busy(
                     "the backends have newer changes, which this node must load first",
                 ));
@@ -660,7 +662,7 @@ impl Startup<'_> {
         let staged =
             namespace.chains.staged_chains().map_err(|error| metadata_failure(self.dir, &error))?;
         if self.options.handover().is_some()
-            || staged.iter().all(|(_, _, record)| Staging::has_bytes(&record.pages))
+            || staged.iter().all(|found| Staging::has_bytes(&found.staged.pages))
         {
             return Ok(true);
         }

@@ -148,7 +148,7 @@ pub(crate) struct Overlap {
 
 impl Overlap {
     /// Compares the names in the volume with those in `folder`, without changing either.
-    pub fn of(volume: &Volume, folder: &Path) -> Result<Self> {
+    pub fn compare(volume: &Volume, folder: &Path) -> Result<Self> {
         let opened = Folder::open(folder).map_err(cannot("open", folder))?;
         let mut overlap = Self { folder_wins: is_superseded(volume, folder)?, ..Self::default() };
 

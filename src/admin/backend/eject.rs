@@ -15,6 +15,7 @@ use crate::protocol::progress_label::{pace_suffix, waiting_label};
 use crate::replication::{CatchUp, Ejection};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::{BackendId, Suggestion, counted, printable};
+use crate::vfs::ReleaseCause;
 use crate::volume::Volume;
 use crate::volume::lookup::unknown_backend;
 use crate::volume::safety::Assessor;
@@ -229,8 +230,7 @@ impl Ejector<'_> {
     fn copy_metadata(&self) -> Result<()> {
         // A chain that ends after the checkpoint would leave the disk without the final row.
         let chains = self.volume.namespace.chains.all();
-        let acknowledging = true;
-        self.volume.vfs.release_chains(chains, acknowledging).map_err(failed)?;
+        self.volume.vfs.release_chains(chains, ReleaseCause::Acknowledgement).map_err(failed)?;
 
         let checkpointer = &self.volume.checkpointer;
         let sequence = checkpointer.write_local().map_err(failed)?;

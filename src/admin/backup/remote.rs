@@ -53,7 +53,7 @@ impl Operation for ListBackups {
 
         let mut listed = ListedBackups { backups: Vec::new() };
         if Repository::exists(&location)? {
-            listed = ListedBackups::of(job.open(&location, &credentials)?.heads()?);
+            listed = ListedBackups::from_heads(job.open(&location, &credentials)?.heads()?);
         }
 
         if let Some(id) = &self.backend {

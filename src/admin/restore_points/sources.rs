@@ -80,7 +80,7 @@ impl VolumeSources {
         match self.bridge.wait_unless_stalled(PROBE_DEADLINE, backend.names("volumes/")) {
             Ok(Ok(_)) => true,
             Ok(Err(error)) => {
-                self.registry.unread(id, &error);
+                self.registry.verification_failed(id, &error);
                 false
             }
             Err(error) => {

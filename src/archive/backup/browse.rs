@@ -71,7 +71,7 @@ pub(crate) struct ListedBackups {
 }
 
 impl ListedBackups {
-    pub fn of(heads: Vec<Head>) -> Self {
+    pub fn from_heads(heads: Vec<Head>) -> Self {
         Self { backups: heads.into_iter().map(ListedBackup::from_head).collect() }
     }
 }
@@ -94,7 +94,7 @@ pub(crate) struct BackupFile {
 
 impl BackupFile {
     /// Converts the listing entry at `path` to the form that is shown to users.
-    pub fn of(path: &[u8], entry: &Entry) -> Self {
+    pub fn from_entry(path: &[u8], entry: &Entry) -> Self {
         Self {
             path: printable_path(path),
             href: path_in_url(path),
@@ -246,7 +246,7 @@ impl<'t> Browser<'t> {
             && let Some((name, entry)) = listing.next_entry()?
         {
             if name.as_bytes() > after {
-                page.push(BackupFile::of(&join(path, name.as_bytes()), &entry));
+                page.push(BackupFile::from_entry(&join(path, name.as_bytes()), &entry));
             }
         }
         Ok(page)

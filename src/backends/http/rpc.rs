@@ -56,6 +56,11 @@ fn invalid(message: String) -> BackendError {
     BackendError::new(ErrorKind::Invalid, message)
 }
 
+/// Returns the arguments of a Kubo command, followed by `offline=true`.
+fn offline<'a>(arguments: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+    [arguments, &[("offline", "true")]].concat()
+}
+
 /// Builds the header value from `bearer:TOKEN`, `basic:USER:PASSWORD` or a bare token. With
 /// `is_key`, the secret is used verbatim.
 fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue> {
@@ -139,7 +144,7 @@ impl Rpc {
     }
 
     /// Returns the address for display, without secrets.
-    pub fn at(&self) -> &str {
+    pub fn location(&self) -> &str {
         &self.location
     }
 
@@ -169,27 +174,45 @@ impl Rpc {
         Ok(())
     }
 
-    /// Sends a Kubo request with `offline=true`, so that Kubo never fetches from the IPFS network.
-    pub async fn send(
+    /// Sends a Kubo command with `offline=true`, so that Kubo never fetches from the IPFS network.
+    pub async fn command(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
-        form: Option<ChunkedBody>,
     ) -> Result<RpcResponse, BackendError> {
-        let arguments = [arguments, &[("offline", "true")]].concat();
-        self.request(Method::POST, path, &arguments, form).await
+        self.request(Method::POST, path, &offline(arguments)).await
     }
 
-    /// Sends a request with exactly the given arguments.
+    /// Like [`Self::command`], with a multipart form as the body.
+    pub async fn command_with_form(
+        &self,
+        path: &str,
+        arguments: &[(&str, &str)],
+        form: ChunkedBody,
+    ) -> Result<RpcResponse, BackendError> {
+        self.post_form(path, &offline(arguments), form).await
+    }
+
+    /// Sends a request with exactly the given arguments and no body.
     pub async fn request(
         &self,
         method: Method,
         path: &str,
         arguments: &[(&str, &str)],
-        form: Option<ChunkedBody>,
     ) -> Result<RpcResponse, BackendError> {
-        let body = form.map(|form| (multipart::CONTENT_TYPE, Body::wrap(form)));
+        let body = None;
         self.exchange(method, path, arguments, &[], body).await
+    }
+
+    /// Sends a POST request with a multipart form as the body.
+    pub async fn post_form(
+        &self,
+        path: &str,
+        arguments: &[(&str, &str)],
+        form: ChunkedBody,
+    ) -> Result<RpcResponse, BackendError> {
+        let body = (multipart::CONTENT_TYPE, Body::wrap(form));
+        self.exchange(Method::POST, path, arguments, &[], Some(body)).await
     }
 
     /// Sends a POST request with a JSON body.
@@ -319,7 +342,7 @@ impl Rpc {
         path: &str,
         arguments: &[(&str, &str)],
     ) -> Result<T, BackendError> {
-        self.send(path, arguments, None).await?.json().await
+        self.command(path, arguments).await?.json().await
     }
 }
 

@@ -81,7 +81,7 @@ pub(crate) trait NameStore: Send + Sync {
 #[async_trait]
 pub(crate) trait Pinned: NameStore {
     /// Returns the address for display, without secrets.
-    fn at(&self) -> &str;
+    fn display_url(&self) -> &str;
     /// Returns the sort key of a CID in the server's pin index.
     fn order(&self, id: &Cid) -> Vec<u8>;
     /// Streams the block pins, possibly mixed with other pins, in index order.
@@ -129,7 +129,7 @@ fn unordered_pins(store: &dyn Pinned) -> BackendError {
     let message = format!(
         "the listing of {} was interrupted and cannot resume because its pins are unordered; \
          restart the listing",
-        store.at()
+        store.display_url()
     );
     BackendError::new(ErrorKind::Other, message)
 }

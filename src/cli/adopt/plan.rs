@@ -276,7 +276,9 @@ impl Plan {
         let overlap = if needs_comparison {
             // Another machine may have used the backends of a volume that has left.
             let intent = if is_return { Intent::Follow } else { Intent::Inspect };
-            Some(with_volume(&volume, intent, output, |volume, _| Overlap::of(volume, &folder))?)
+            Some(with_volume(&volume, intent, output, |volume, _| {
+                Overlap::compare(volume, &folder)
+            })?)
         } else {
             None
         };

@@ -233,7 +233,7 @@ fn list_files(target: &Repository, at: Option<&str>, path: &[u8], output: &Outpu
     while let Some(visit) = walk.step(&mut browser)? {
         match visit {
             Visit::Entry(_, entry) if !walk.path.is_empty() => {
-                let file = BackupFile::of(&walk.path, &entry);
+                let file = BackupFile::from_entry(&walk.path, &entry);
                 output.sentence(&file, &text::file(&file));
             }
             Visit::Damage(reason) => {
@@ -412,7 +412,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
     match verb {
         BackupVerb::Create(arguments) => create(arguments, output),
         BackupVerb::Ls(target) => {
-            let listed = ListedBackups::of(target.open()?.heads()?);
+            let listed = ListedBackups::from_heads(target.open()?.heads()?);
             output.lines(&listed, &text::listed(&listed));
             Ok(())
         }

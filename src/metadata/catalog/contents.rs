@@ -61,7 +61,7 @@ impl Catalog {
     }
 
     /// Records the content of `commits` without attaching it to their files.
-    pub fn note_contents(&self, commits: &[ContentCommit]) -> Result<()> {
+    pub fn record_unreferenced(&self, commits: &[ContentCommit]) -> Result<()> {
         commits.chunks(PAGE).try_for_each(|page| {
             self.db.run(|tx| page.iter().try_for_each(|commit| put_unreferenced(tx, commit)))
         })

@@ -32,6 +32,13 @@ component! {
     }
 }
 
+/// A file's chain, and the staged record that a crash left at the end of that chain.
+pub(crate) struct StagedChain {
+    pub ino: Ino,
+    pub chain: Chain,
+    pub staged: StagedRecord,
+}
+
 impl Chains {
     /// Loads the chain rows, and whether the note `Covered` exists, into the tracker.
     pub fn open_journal(&self) -> Result<()> {
@@ -85,7 +92,7 @@ impl Chains {
 
     /// Returns the linked files whose staged record, left by a crash, has the size and modification
     /// time at which the file's chain ends. Files whose chain is already sealed are left out.
-    pub fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>> {
+    pub fn staged_chains(&self) -> Result<Vec<StagedChain>> {
         let mut found = Vec::new();
         if self.count() == 0 {
             return Ok(found);
@@ -96,7 +103,7 @@ impl Chains {
                 && chain.ends_at(staged.size, staged.mtime)
                 && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
             {
-                found.push((ino, chain, staged));
+                found.push(StagedChain { ino, chain, staged });
             }
         }
         Ok(found)

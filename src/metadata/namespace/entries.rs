@@ -409,8 +409,22 @@ impl Entries {
         })
     }
 
-    /// Charges an orphan to the quotas of its last directory, or releases it from all quotas.
-    pub fn charge_orphan(&self, ino: Ino, charged: bool) -> Result<(), MetadataError> {
+    /// Charges an orphan to the quotas of its last directory.
+    pub fn charge_orphan(&self, ino: Ino) -> Result<(), MetadataError> {
+        self.move_orphan_charge(ino, quotas_of_last_parent)
+    }
+
+    /// Releases an orphan from all quotas.
+    pub fn release_orphan_charge(&self, ino: Ino) -> Result<(), MetadataError> {
+        self.move_orphan_charge(ino, |_, _| Ok(QuotaChain::default()))
+    }
+
+    /// Moves an orphan's charge to the quotas that `new_quotas` returns. Ignores other inodes.
+    fn move_orphan_charge(
+        &self,
+        ino: Ino,
+        new_quotas: impl Fn(&mut Tx<'_>, &InodeRecord) -> Result<QuotaChain>,
+    ) -> Result<(), MetadataError> {
         if !self.db.has_quotas() {
             return Ok(());
         }
@@ -425,8 +439,7 @@ impl Entries {
             // Read, so that a concurrent change of the charge conflicts with this one.
             tx.inner.get(&key)?;
 
-            let chain =
-                if charged { quotas_of_last_parent(tx, &inode)? } else { QuotaChain::default() };
+            let chain = new_quotas(tx, &inode)?;
             tx.inner.put(&key, &orphan_row(&chain));
             charge_move(tx, ino, &inode, chain, Limits::Ignore)
         })

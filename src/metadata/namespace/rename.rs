@@ -59,31 +59,17 @@ component! {
 }
 
 impl Renamer {
-    /// Moves the entry `from` to `to`, each given as a directory and a name. Returns the inode that
-    /// was replaced, if any.
+    /// Moves the entry `from` to `to`, and returns the inode that was replaced, if any. If `walk`
+    /// is true, also requests a policy walk, so that the moved inodes adopt the policy of their
+    /// new location.
     pub fn rename(
         &self,
-        from: (Ino, &Name),
-        to: (Ino, &Name),
-        mode: RenameMode,
-        now: Timestamp,
-    ) -> Result<Option<Removed>> {
-        let walk = false;
-        self.rename_and_walk(from, to, mode, now, walk)
-    }
-
-    /// Like [`Self::rename`]. If `walk` is true, also requests a policy walk, so that the
-    /// moved inodes adopt the policy of their new location.
-    pub fn rename_and_walk(
-        &self,
-        from: (Ino, &Name),
-        to: (Ino, &Name),
+        from: EntryName<'_>,
+        to: EntryName<'_>,
         mode: RenameMode,
         now: Timestamp,
         walk: bool,
     ) -> Result<Option<Removed>> {
-        let from = EntryName::from(from);
-        let to = EntryName::from(to);
         let whiteout = match mode {
             RenameMode::Whiteout { uid, gid } => {
                 Some(Whiteout::new(self.db.next_ino()?, uid, gid, now))
@@ -126,15 +112,9 @@ impl Renamer {
 
 /// A name in a directory.
 #[derive(Clone, Copy)]
-struct EntryName<'n> {
-    parent: Ino,
-    name: &'n Name,
-}
-
-impl<'n> From<(Ino, &'n Name)> for EntryName<'n> {
-    fn from((parent, name): (Ino, &'n Name)) -> Self {
-        Self { parent, name }
-    }
+pub(crate) struct EntryName<'n> {
+    pub parent: Ino,
+    pub name: &'n Name,
 }
 
 /// The device node that [`RenameMode::Whiteout`] leaves at the old name.

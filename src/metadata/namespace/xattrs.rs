@@ -50,15 +50,28 @@ component! {
     }
 }
 
+/// The flags of setxattr(2), which make setting an attribute depend on whether it exists.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct XattrFlags {
+    /// `XATTR_CREATE`: fail with `Exists` if the attribute exists.
+    pub create: bool,
+    /// `XATTR_REPLACE`: fail with `NoAttribute` if the attribute does not exist.
+    pub replace: bool,
+}
+
+impl XattrFlags {
+    /// Sets the attribute whether or not it exists.
+    pub const CREATE_OR_REPLACE: Self = Self { create: false, replace: false };
+}
+
 impl XattrEditor {
-    /// Sets an extended attribute. With `create` (`XATTR_CREATE`), it fails if the attribute
-    /// exists. With `replace` (`XATTR_REPLACE`), it fails if the attribute does not exist.
+    /// Sets an extended attribute, if `flags` permit it.
     pub fn set_xattr(
         &self,
         ino: Ino,
         name: &[u8],
         value: &[u8],
-        (create, replace): (bool, bool),
+        flags: XattrFlags,
         now: Timestamp,
     ) -> Result<()> {
         if is_internal(name) {
@@ -69,8 +82,8 @@ impl XattrEditor {
             let mut inode = tx.inode(ino)?;
             let key = keys::under(keys::XATTR, ino, name);
             match tx.inner.get(&key)? {
-                Some(_) if create => return Err(MetadataError::Exists),
-                None if replace => return Err(MetadataError::NoAttribute),
+                Some(_) if flags.create => return Err(MetadataError::Exists),
+                None if flags.replace => return Err(MetadataError::NoAttribute),
                 _ => {}
             }
 

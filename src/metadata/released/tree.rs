@@ -12,9 +12,10 @@ use crate::metadata::namespace::entries::{Created, NewNode, Removed};
 use crate::metadata::namespace::fsck::problem::Problem;
 use crate::metadata::namespace::inodes::SetAttributes;
 use crate::metadata::namespace::quota::records::{QuotaLimits, QuotaUsage};
-use crate::metadata::namespace::rename::RenameMode;
+use crate::metadata::namespace::rename::{EntryName, RenameMode};
 use crate::metadata::namespace::snapshots::SnapshotNote;
 use crate::metadata::namespace::tree_copy::{CopyProgress, TreeCounts};
+use crate::metadata::namespace::xattrs::XattrFlags;
 use crate::metadata::open::Namespace;
 use crate::metadata::records::{DentryRecord, InodeRecord};
 use crate::types::macros::forward;
@@ -129,29 +130,43 @@ forward! {
     fn rmdir(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed, MetadataError>;
 }
 
-forward! {
-    Namespace => renamer;
+impl Namespace {
     /// Renames an entry with `renameat2` semantics. Returns the replaced inode, if any.
     ///
     /// # Errors
     /// Fails with `NotFound`, `Exists` (for `NoReplace`), `NotADirectory`, `IsADirectory`,
     /// `NotEmpty`, `Invalid` (moving a directory into itself), `TooManyLinks`, `CrossesQuota` (for
     /// a directory or a hard-linked file) or `QuotaExceeded`.
-    fn rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode, now: Timestamp)
-        -> Result<Option<Removed>, MetadataError>;
+    pub fn rename(
+        &self,
+        from: (Ino, &Name),
+        to: (Ino, &Name),
+        mode: RenameMode,
+        now: Timestamp,
+    ) -> Result<Option<Removed>, MetadataError> {
+        let walk = false;
+        self.rename_and_walk(from, to, mode, now, walk)
+    }
+
     /// Like [`Namespace::rename`]. If `walk` is true, also requests a policy walk, so that the
     /// moved inodes adopt the policy of their new location.
     ///
     /// # Errors
     /// Same as [`Namespace::rename`].
-    fn rename_and_walk(
+    pub fn rename_and_walk(
         &self,
         from: (Ino, &Name),
         to: (Ino, &Name),
         mode: RenameMode,
         now: Timestamp,
         walk: bool,
-    ) -> Result<Option<Removed>, MetadataError>;
+    ) -> Result<Option<Removed>, MetadataError> {
+        let (old_parent, old_name) = from;
+        let (new_parent, new_name) = to;
+        let from = EntryName { parent: old_parent, name: old_name };
+        let to = EntryName { parent: new_parent, name: new_name };
+        self.renamer.rename(from, to, mode, now, walk)
+    }
 }
 
 forward! {
@@ -300,7 +315,7 @@ impl Namespace {
         (create, replace): (bool, bool),
         now: Timestamp,
     ) -> Result<(), MetadataError> {
-        self.xattrs.set_xattr(ino, name, value, (create, replace), now)
+        self.xattrs.set_xattr(ino, name, value, XattrFlags { create, replace }, now)
     }
 
     /// Creates a snapshot of the live directory `top` and everything below it. Uncommitted writes

@@ -37,6 +37,15 @@ use crate::replication::voting::state::Voting;
 use crate::runtime::{Activity, Cancel, Clock};
 use crate::types::BackendId;
 
+/// The state of a change whose acknowledgement is waiting for replicas.
+#[derive(Clone, Copy)]
+pub(crate) struct WaitProgress {
+    /// Whether at least one backend has the change.
+    pub is_on_backend: bool,
+    /// Whether the wait has reached its deadline or has been cut short.
+    pub is_late: bool,
+}
+
 /// The volume's open backends, and the [`BackendTable`] that tracks their health. The local store is not
 /// included.
 ///
@@ -157,7 +166,8 @@ impl Registry {
 
     /// Returns the facts from which an acknowledgement decides whether to keep waiting. A cluster's
     /// leader never acknowledges a change that only its own disk has.
-    pub(crate) fn waiter(&self, policy: &Policy, is_on_backend: bool, is_late: bool) -> Waiter {
+    pub(crate) fn waiter(&self, policy: &Policy, progress: WaitProgress) -> Waiter {
+        let WaitProgress { is_on_backend, is_late } = progress;
         let would_be_stranded = !is_on_backend && self.peers().is_some();
         Waiter { on_degraded: policy.on_degraded, is_late, would_be_stranded }
     }
@@ -726,7 +736,7 @@ impl Registry {
     }
 
     /// Like [`Registry::failed`], for a call that was verifying a replica.
-    pub(crate) fn unread(&self, id: &BackendId, error: &BackendError) {
+    pub(crate) fn verification_failed(&self, id: &BackendId, error: &BackendError) {
         let is_throttled = error.kind == ErrorKind::Throttled;
         let call = if is_throttled { FailedCall::Other } else { FailedCall::Verification };
         self.record_failure(id, error, call);

@@ -67,6 +67,13 @@ pub(crate) struct Session {
     pub events: Events,
 }
 
+/// The services on which a checkpointer's background work runs.
+pub(crate) struct CheckpointerRuntime {
+    pub bridge: Bridge,
+    pub clock: Arc<dyn Clock>,
+    pub shutdown: Shutdown,
+}
+
 /// Configuration of a [`Checkpointer`].
 #[derive(Debug, Clone)]
 pub struct CheckpointerOptions {
@@ -279,15 +286,8 @@ impl Checkpointer {
             events: Events::default(),
         };
 
-        Self::start_session(
-            namespace,
-            registry,
-            policy,
-            bridge,
-            (clock, shutdown),
-            options,
-            session,
-        )
+        let runtime = CheckpointerRuntime { bridge, clock, shutdown };
+        Self::start_session(namespace, registry, policy, runtime, options, session)
     }
 
     /// Like [`Checkpointer::start`], for a session that the caller has prepared.
@@ -295,11 +295,11 @@ impl Checkpointer {
         namespace: Arc<Namespace>,
         registry: Arc<Registry>,
         policy: Policy,
-        bridge: Bridge,
-        (clock, shutdown): (Arc<dyn Clock>, Shutdown),
+        runtime: CheckpointerRuntime,
         options: CheckpointerOptions,
         session: Session,
     ) -> Result<Arc<Self>> {
+        let CheckpointerRuntime { bridge, clock, shutdown } = runtime;
         let history = LocalHistory::load(&namespace, &options.dir, options.writer)?;
         let conflicts = Conflicts::open(&Conflicts::folder(&options.dir), &history)?;
         let local_syncs = AtomicU64::new(history.has_marked_changes(&namespace, None)?.into());

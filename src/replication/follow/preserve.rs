@@ -65,7 +65,7 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
 }
 
 /// Returns how the newest state on the backends relates to a tree whose files are all committed.
-pub(crate) fn standing(
+pub(crate) fn relation_to_backends(
     namespace: &Namespace,
     history: &LocalHistory,
     survey: &mut Survey,

@@ -347,7 +347,7 @@ impl WholePoints {
 
     /// Returns how many bytes the local store may keep only for the sake of a goal.
     fn goal_budget(&self) -> Result<u64> {
-        Ok(match self.store.lasting_bytes()? {
+        Ok(match self.store.retained_capacity()? {
             Some(cache_bytes) => cache_bytes / CACHE_DIVISOR,
             None => self.store.usage()?.capacity_bytes / DISK_DIVISOR,
         })

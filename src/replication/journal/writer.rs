@@ -16,6 +16,7 @@ use super::record::{Edit, Header, Patch};
 use super::streams::{Run, Target};
 use crate::backends::kind_named;
 use crate::metadata::{Chain, InodeRecord};
+use crate::replication::backend::registry::WaitProgress;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::follow::peers::{Peers, Watermark};
@@ -543,7 +544,8 @@ impl Journal {
 
             let waited = self.shared.clock.instant().duration_since(start);
             let is_late = waited >= self.shared.options.level_deadline;
-            let waiter = self.shared.registry.waiter(&quorum.policy, !stored.is_empty(), is_late);
+            let wait = WaitProgress { is_on_backend: !stored.is_empty(), is_late };
+            let waiter = self.shared.registry.waiter(&quorum.policy, wait);
             let is_in_sync =
                 voters.is_met(|id| stored.iter().any(|target| target.id == *id), is_late)?;
             let decision = if is_in_sync { waiter.decide(&requirements) } else { Decision::Wait };

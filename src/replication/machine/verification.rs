@@ -92,8 +92,8 @@ impl Machine {
     /// Returns unprocessed replicas to the front of the queue.
     pub fn put_back_proofs(&self, copies: Vec<(BackendId, Cid)>) {
         let mut verifications = self.verifications.lock();
-        for copy in copies.into_iter().rev() {
-            verifications.put_back(copy);
+        for (id, root) in copies.into_iter().rev() {
+            verifications.put_back(id, root);
         }
     }
 

@@ -59,7 +59,7 @@ pub(super) fn check_returned(shared: &Shared) -> Result<()> {
                     ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Throttled
                 ) =>
             {
-                shared.registry.unread(&id, &error);
+                shared.registry.verification_failed(&id, &error);
                 continue;
             }
             Err(ReplicationError::WentDown) => continue,

@@ -254,7 +254,7 @@ fn verify_remote(
             Ok(Some(Verification { outcomes, bytes_read }))
         }
         Err(ReplicationError::Backend(error)) => {
-            shared.registry.unread(id, &error);
+            shared.registry.verification_failed(id, &error);
             Ok(None)
         }
         Err(ReplicationError::ShuttingDown) => Err(ReplicationError::ShuttingDown),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::deadline::{LevelDeadline, Patience};
 use crate::metadata::{ContentRecord, TryRecord};
+use crate::replication::backend::registry::WaitProgress;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{
     Candidate, Decision, LONG_DELAY, LevelProgress, Locations, Requirement, is_aged,
@@ -130,7 +131,8 @@ fn conclude(
 ) -> Result<Option<WriteResult>, ReplicationError> {
     let level = Requirement::from(progress);
     let is_on_backend = level.have > usize::from(!locations.is_local_cache());
-    let waiter = shared.registry.waiter(policy, is_on_backend, is_late && !level.is_met());
+    let wait = WaitProgress { is_on_backend, is_late: is_late && !level.is_met() };
+    let waiter = shared.registry.waiter(policy, wait);
 
     let result = match waiter.decide(&[level]) {
         Decision::Wait => return Ok(None),

@@ -211,7 +211,7 @@ fn verify(
             Err(ReplicationError::ShuttingDown) => break,
             Err(error) => {
                 if let ReplicationError::Backend(error) = &error {
-                    shared.registry.unread(id, error);
+                    shared.registry.verification_failed(id, error);
                 }
                 Outcome::Failed(format!("the copy could not be read back: {error}"))
             }

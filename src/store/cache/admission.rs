@@ -139,7 +139,7 @@ impl LocalStore {
     }
 
     /// Returns how much a cache can hold without evicting, or `None` for a full replica.
-    pub(crate) fn lasting_bytes(&self) -> Result<Option<u64>> {
+    pub(crate) fn retained_capacity(&self) -> Result<Option<u64>> {
         let Some(budget) = &self.budget else { return Ok(None) };
         budget.fit_to_disk(&self.usage()?);
         Ok(Some(budget.low_watermark()))

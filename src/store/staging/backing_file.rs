@@ -24,6 +24,17 @@ use crate::store::layout;
 use crate::store::layout::{Layout, SegmentKind};
 use crate::types::{Ino, SegmentId};
 
+/// The sizes that the staged record of a file stores, in bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct StagedSizes {
+    /// The size of the file.
+    pub size: u64,
+    /// The size of the part of the base that is still visible.
+    pub base_size: u64,
+    /// The full size of the base.
+    pub original_size: u64,
+}
+
 impl Staging {
     /// The reserved leaf index under which [`Staging::pages`] stores its header: the id of the
     /// staging file and the full size of the base, each 8 bytes little endian. No file is large
@@ -52,6 +63,8 @@ impl Staging {
         pages: &[(u64, Vec<u8>)],
         options: StagingOptions,
     ) -> Result<Self> {
+        let (size, base_size, original_size) = sizes;
+        let sizes = StagedSizes { size, base_size, original_size };
         Self::adopt_on(system_disk(), dir, ino, sizes, pages, options)
     }
 
@@ -59,10 +72,11 @@ impl Staging {
         disk: Arc<dyn Disk>,
         dir: &Path,
         ino: Ino,
-        (size, base_size, original_size): (u64, u64, u64),
+        sizes: StagedSizes,
         pages: &[(u64, Vec<u8>)],
         options: StagingOptions,
     ) -> Result<Self> {
+        let StagedSizes { size, base_size, original_size } = sizes;
         if let Some((_, row)) = pages.iter().find(|(leaf, _)| *leaf == Self::BYTES_LEAF) {
             let mut staging = Self::on(disk, dir, ino, 0, options);
             if staging.load_inline_row(row) != Some(size) {

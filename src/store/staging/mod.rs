@@ -5,7 +5,7 @@
 //! staging file and says which of its pages replace the base. A commit hashes the changed leaves,
 //! and *seals* the file as a segment.
 
-mod backing_file;
+pub(super) mod backing_file;
 pub(super) mod base;
 mod checksums;
 pub(super) mod frozen;

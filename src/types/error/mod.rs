@@ -197,7 +197,8 @@ mod tests {
     fn hint_shows_a_pinned_path_by_name() {
         let directory = std::fs::File::open("/").unwrap();
         let name = std::path::Path::new("/home/ann/photos");
-        let pinned = crate::types::pinned::pin_directory(directory.into(), (0, 1), name);
+        let identity = crate::types::DirectoryId { device: 0, inode: 1 };
+        let pinned = crate::types::pinned::pin_directory(directory.into(), identity, name);
 
         let error = failed("it is locked").with_hint(format!("remove {}/lock", pinned.display()));
         assert_eq!(error.hint(), Some("remove /home/ann/photos/lock"));

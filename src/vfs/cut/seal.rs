@@ -240,7 +240,7 @@ impl Cuts {
     /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
     pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>> {
         self.sync_sealed(&cut.sealed)?;
-        self.catalog.note_contents(&cut.sealed)?;
+        self.catalog.record_unreferenced(&cut.sealed)?;
         Ok(roots_of(&cut.sealed))
     }
 }

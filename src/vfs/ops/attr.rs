@@ -11,10 +11,9 @@ use std::sync::atomic::Ordering;
 use serde::{Deserialize, Serialize};
 
 use super::write::FileWriter;
-use super::xattr::CREATE_OR_REPLACE;
 use crate::metadata::{
     Chains, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
-    QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, TreeNode, XattrEditor,
+    QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, TreeNode, XattrEditor, XattrFlags,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -398,7 +397,7 @@ impl Attributes {
                 ino,
                 name,
                 &flags.letters(),
-                CREATE_OR_REPLACE,
+                XattrFlags::CREATE_OR_REPLACE,
                 self.clock.now(),
             )?;
         }
@@ -489,7 +488,7 @@ impl Attributes {
         }
 
         for (name, value) in &old.without_flags().xattrs {
-            self.xattr_editor.set_xattr(ino, name, value, CREATE_OR_REPLACE, now)?;
+            self.xattr_editor.set_xattr(ino, name, value, XattrFlags::CREATE_OR_REPLACE, now)?;
         }
 
         let attributes = SetAttributes {

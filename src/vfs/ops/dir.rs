@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::attr::Attributes;
 use super::orphans::Orphans;
 use crate::metadata::{
-    Created, Database, DentryRecord, Entries, InodeRecord, MetadataError, NewNode, RenameMode,
-    Renamer, Tree,
+    Created, Database, DentryRecord, Entries, EntryName, InodeRecord, MetadataError, NewNode,
+    RenameMode, Renamer, Tree,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -239,10 +239,10 @@ impl Directories {
         self.orphans.after_unlink(removed)
     }
 
-    /// Implements `renameat2`. `from` and `to` are each a directory and a name in it.
-    pub fn rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> Result<()> {
-        let (old_parent, old_name) = from;
-        let (new_parent, new_name) = to;
+    /// Implements `renameat2`.
+    pub fn rename(&self, from: EntryName<'_>, to: EntryName<'_>, mode: RenameMode) -> Result<()> {
+        let EntryName { parent: old_parent, name: old_name } = from;
+        let EntryName { parent: new_parent, name: new_name } = to;
         self.access.refuse_read_only(&[old_parent, new_parent])?;
         self.locks.refuse_busy_name(old_parent, old_name)?;
         self.locks.refuse_busy_name(new_parent, new_name)?;
@@ -253,7 +253,7 @@ impl Directories {
 
         let _stripes = self.inodes.lock_two_directories(old_parent, new_parent);
         let needs_walk = self.policies.have_different_rules(old_parent, new_parent)?;
-        let removed = self.renamer.rename_and_walk(from, to, mode, self.clock.now(), needs_walk)?;
+        let removed = self.renamer.rename(from, to, mode, self.clock.now(), needs_walk)?;
 
         // An exchange has moved two inodes, and any other rename one.
         let mut changed = vec![old_parent, new_parent];

@@ -126,8 +126,7 @@ impl OpenFiles {
 
         if options.write && self.db.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
-            let is_charged = true;
-            self.entries.charge_orphan(ino, is_charged)?;
+            self.entries.charge_orphan(ino)?;
         }
 
         node.opens.fetch_add(1, Ordering::AcqRel);

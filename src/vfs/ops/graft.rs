@@ -8,11 +8,10 @@
 use std::sync::Arc;
 
 use super::snapshots::Progress;
-use super::xattr::CREATE_OR_REPLACE;
 use crate::metadata::{
     Catalog, ContentCommit, Created, DIRECTORY_PROFILE, Database, Entries, InodeEditor,
     InodeRecord, NewNode, Origin, Restoration, SetAttributes, SnapshotTrees, Tree, TreeCounts,
-    TreeView, Views, XattrEditor,
+    TreeView, Views, XattrEditor, XattrFlags,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -162,7 +161,13 @@ impl Making {
         names.retain(|name| name != acl::CAPABILITIES.as_bytes());
         for name in names {
             let value = grafts.tree.get_xattr(old, &name)?;
-            grafts.xattr_editor.set_xattr(new, &name, &value, CREATE_OR_REPLACE, now)?;
+            grafts.xattr_editor.set_xattr(
+                new,
+                &name,
+                &value,
+                XattrFlags::CREATE_OR_REPLACE,
+                now,
+            )?;
         }
         grafts.inode_editor.set_attributes(new, &with_mode(row.mode & !acl::SETUID_AND_SETGID))?;
         grafts.inodes.reload(&[new])
@@ -225,7 +230,13 @@ impl Grafts {
         }
 
         for (key, value) in xattrs {
-            self.xattr_editor.set_xattr(created.ino, key, value, CREATE_OR_REPLACE, node.now)?;
+            self.xattr_editor.set_xattr(
+                created.ino,
+                key,
+                value,
+                XattrFlags::CREATE_OR_REPLACE,
+                node.now,
+            )?;
         }
 
         if let Some(content) = content.filter(|content| content.link.size > 0) {

@@ -127,8 +127,7 @@ impl Orphans {
         }
         if self.references.retain_orphan(ino) {
             // FORGET is asynchronous, but a program expects the space back when `unlink` returns.
-            let is_charged = false;
-            return Ok(self.entries.charge_orphan(ino, is_charged)?);
+            return Ok(self.entries.release_orphan_charge(ino)?);
         }
         if self.clients.is_kept(ino)? {
             return Ok(());

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use crate::metadata::{Catalog, Chain, Chains, Tree, VolumeFacts};
 use crate::replication::{
     Checkpointer, Journal, Level, Patience, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
-    WriteResult,
+    WaitProgress, WriteResult,
 };
 use crate::runtime::{Clock, Step, failpoint};
 use crate::store::Staging;
@@ -527,10 +527,9 @@ impl SyncRequest {
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
             let text = "concurrent writers replace the file faster than it can be replicated";
-            let is_on_backend = false;
-            let is_late = true;
+            let wait = WaitProgress { is_on_backend: false, is_late: true };
             let registry = self.syncs.replicator.registry();
-            let waiter = registry.waiter(&self.quorum.policy, is_on_backend, is_late);
+            let waiter = registry.waiter(&self.quorum.policy, wait);
             if waiter.accepts_degraded() {
                 self.note_unreplicated()?;
                 return Ok(None);

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::directory_cid::CidCalculator;
 use crate::metadata::{
     Catalog, CopyRecord, InodeFlags, PinState, Principal, Tree, TreeCheck, VerifyMethod,
-    XattrEditor,
+    XattrEditor, XattrFlags,
 };
 use crate::replication::{CopyStates, Replicator};
 use crate::runtime::{Clock, Step, User};
@@ -36,8 +36,6 @@ const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 const MAX_VALUE: usize = 65_536;
 /// Longest name (Linux `XATTR_NAME_MAX`).
 const MAX_NAME: usize = 255;
-/// Neither `XATTR_CREATE` nor `XATTR_REPLACE`: the attribute is set whether or not it exists.
-pub(super) const CREATE_OR_REPLACE: (bool, bool) = (false, false);
 
 /// An element of `user.cairn.copies`.
 #[derive(Serialize)]
@@ -197,15 +195,8 @@ impl Xattrs {
         }
     }
 
-    /// Sets an extended attribute. `create` and `replace` are the flags of setxattr(2).
-    pub fn set_xattr(
-        &self,
-        ino: Ino,
-        name: &[u8],
-        value: &[u8],
-        create: bool,
-        replace: bool,
-    ) -> Result<()> {
+    /// Sets an extended attribute. `flags` do not apply to ACLs or to the policy.
+    pub fn set_xattr(&self, ino: Ino, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
         if value.len() > MAX_VALUE {
@@ -232,7 +223,7 @@ impl Xattrs {
         }
 
         self.locks.refuse_busy(ino)?;
-        self.xattr_editor.set_xattr(ino, name, value, (create, replace), self.clock.now())?;
+        self.xattr_editor.set_xattr(ino, name, value, flags, self.clock.now())?;
         self.inodes.reload(&[ino])
     }
 

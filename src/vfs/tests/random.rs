@@ -133,7 +133,8 @@ impl Run {
         &mut self,
         operation: impl Into<String>,
         actual: Result<T, VfsError>,
-        (expected, after): (Result<(), Errno>, Model),
+        expected: Result<(), Errno>,
+        after: Model,
     ) -> Option<T> {
         if expected.is_ok() {
             self.model = after;
@@ -552,9 +553,10 @@ impl Run {
             1 => RenameMode::Exchange,
             _ => RenameMode::Replace,
         };
-        let prediction = self.predict(|model| model.rename((from.0, &from.1), (to.0, &to.1), mode));
+        let (expected, after) =
+            self.predict(|model| model.rename((from.0, &from.1), (to.0, &to.1), mode));
         let actual = self.volume.vfs().rename((from.0, &from.1), (to.0, &to.1), mode);
-        self.apply(format!("rename {from:?} {to:?} {mode:?}"), actual, prediction);
+        self.apply(format!("rename {from:?} {to:?} {mode:?}"), actual, expected, after);
     }
 
     fn link(&mut self) {
@@ -563,21 +565,21 @@ impl Run {
         if self.model.node(ino).nlink == 0 {
             return;
         }
-        let prediction = self.predict(|model| model.link(ino, parent, &name));
+        let (expected, after) = self.predict(|model| model.link(ino, parent, &name));
         let actual = self.volume.vfs().link(ino, parent, &name);
-        self.apply(format!("link {ino} {parent}/{name:?}"), actual, prediction);
+        self.apply(format!("link {ino} {parent}/{name:?}"), actual, expected, after);
     }
 
     fn remove(&mut self) {
         let (parent, name) = self.pick_name();
         if self.random.bool() {
-            let prediction = self.predict(|model| model.unlink(parent, &name));
+            let (expected, after) = self.predict(|model| model.unlink(parent, &name));
             let actual = self.volume.vfs().unlink(parent, &name);
-            self.apply(format!("unlink {parent}/{name:?}"), actual, prediction);
+            self.apply(format!("unlink {parent}/{name:?}"), actual, expected, after);
         } else {
-            let prediction = self.predict(|model| model.rmdir(parent, &name));
+            let (expected, after) = self.predict(|model| model.rmdir(parent, &name));
             let actual = self.volume.vfs().remove_directory(parent, &name);
-            self.apply(format!("rmdir {parent}/{name:?}"), actual, prediction);
+            self.apply(format!("rmdir {parent}/{name:?}"), actual, expected, after);
         }
     }
 
@@ -647,7 +649,7 @@ impl Run {
                 let expected = stored.as_ref().map_or(missing, |_| Ok(()));
                 let (_, after) = self.predict(|model| model.node_mut(ino).xattrs.remove(name));
                 let actual = self.volume.vfs().remove_xattr(ino, name);
-                self.apply(format!("removexattr {ino}"), actual, (expected, after));
+                self.apply(format!("removexattr {ino}"), actual, expected, after);
             }
             _ => {
                 let flags = (self.random.u8(0..4) == 0, self.random.u8(0..4) == 0);
@@ -662,7 +664,7 @@ impl Run {
                     model.node_mut(ino).xattrs.insert(name.to_vec(), value.clone())
                 });
                 let actual = self.volume.vfs().set_xattr(ino, name, &value, flags);
-                self.apply(format!("setxattr {ino} {flags:?}"), actual, (expected, after));
+                self.apply(format!("setxattr {ino} {flags:?}"), actual, expected, after);
             }
         }
     }

@@ -22,7 +22,7 @@ use super::staged::Flusher;
 use super::stranded::StrandedFiles;
 use crate::metadata::{
     Catalog, Chain, Chains, Database, EventKind, Fallbacks, InodeRecord, MetadataError,
-    StagedRecord, StagedRows, Tree,
+    StagedChain, StagedRecord, StagedRows, Tree,
 };
 use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback, unseal};
 use crate::runtime::{Clock, failpoint};
@@ -98,7 +98,7 @@ impl CrashRecovery {
             }
         }
 
-        for (ino, chain, staged) in staged_chains {
+        for StagedChain { ino, chain, staged } in staged_chains {
             if self.can_rebuild(ino, &chain, &staged, &patches)?
                 && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
             {
@@ -124,8 +124,8 @@ impl CrashRecovery {
         let staged_chains = self.chains.staged_chains()?;
         for ino in self.stranded.held() {
             let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().is_dirty());
-            let staged_chain = staged_chains.iter().find(|(owner, ..)| *owner == ino);
-            if !is_rewritten && let Some((_, chain, staged)) = staged_chain {
+            let staged_chain = staged_chains.iter().find(|found| found.ino == ino);
+            if !is_rewritten && let Some(StagedChain { chain, staged, .. }) = staged_chain {
                 if self.can_rebuild(ino, chain, staged, patches)? {
                     self.rebuild_staged(ino, chain, staged, patches)?;
                 } else if !is_final {
@@ -452,7 +452,7 @@ impl CrashRecovery {
     pub fn adopt_staged(&self) -> Result<()> {
         let mut repairable = Vec::new();
         if self.checkpointer.has_unread_journal() {
-            repairable.extend(self.chains.staged_chains()?.into_iter().map(|(ino, ..)| ino));
+            repairable.extend(self.chains.staged_chains()?.into_iter().map(|found| found.ino));
         }
 
         let mut kept = Vec::new();

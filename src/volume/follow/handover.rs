@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::election::{require_backends, require_quorum};
 use crate::backends::{Backend, BackendSpec, wrap};
 use crate::replication::voting::Ballot;
-use crate::replication::{Follower, Reading, Relation, Survey, preserve, standing};
+use crate::replication::{Follower, Reading, Relation, Survey, preserve, relation_to_backends};
 use crate::runtime::Worker;
 use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{BackendId, counted};
@@ -155,7 +155,7 @@ impl Volume {
 
         self.vfs.commit_all().map_err(failed)?;
         let history = self.checkpointer.history();
-        match standing(&self.namespace, &history, &mut survey).map_err(failed)? {
+        match relation_to_backends(&self.namespace, &history, &mut survey).map_err(failed)? {
             Relation::Known => Ok(Standing::Current),
             Relation::Ahead => Ok(Standing::Superseded { conflict: None }),
             Relation::Diverged => {

@@ -14,8 +14,8 @@ use crate::content::Profile;
 use crate::metadata::{CopyRecord, CopyState, EventKind, EventLog, Namespace, VerifyMethod};
 use crate::replication::machine::MachineOptions;
 use crate::replication::{
-    BackendCollector, Checkpointer, CheckpointerOptions, EventFiles, Events, Evictor, Registry,
-    Replicator, ReplicatorOptions, Session, WholePoints,
+    BackendCollector, Checkpointer, CheckpointerOptions, CheckpointerRuntime, EventFiles, Events,
+    Evictor, Registry, Replicator, ReplicatorOptions, Session, WholePoints,
 };
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::store::{LocalStore, StoreOptions, space_reserve};
@@ -231,8 +231,11 @@ impl Stages<'_> {
             Arc::clone(self.namespace),
             Arc::clone(self.registry),
             config.policy(),
-            self.bridge.clone(),
-            (Arc::clone(self.clock), self.shutdown.clone()),
+            CheckpointerRuntime {
+                bridge: self.bridge.clone(),
+                clock: Arc::clone(self.clock),
+                shutdown: self.shutdown.clone(),
+            },
             CheckpointerOptions {
                 dir: self.dir.join("checkpoints"),
                 volume: self.identity.id,

@@ -143,19 +143,21 @@ pub(super) async fn request(
     path: &str,
     query: &[(&str, &str)],
 ) -> Result<RpcResponse> {
-    let body = None;
-    rpc.request(method, path, query, body).await
+    rpc.request(method, path, query).await
 }
 
 /// Identifies the cluster and the Kubo nodes to read from. Fails if the cluster is too old.
 async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Discovery> {
     let reported: Identity = request(rpc, Method::GET, "id", &[]).await?.json().await?;
     if !reported.error.is_empty() {
-        return Err(super::error::of_message(rpc.at(), &reported.error));
+        return Err(super::error::of_message(rpc.location(), &reported.error));
     }
     if is_too_old(&reported.version, MIN_VERSION) {
-        let message =
-            format!("{} is IPFS Cluster {}: 1.0 or newer is needed", rpc.at(), reported.version);
+        let message = format!(
+            "{} is IPFS Cluster {}: 1.0 or newer is needed",
+            rpc.location(),
+            reported.version
+        );
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
 
@@ -287,9 +289,9 @@ impl ClusterBackend {
         let lists_members = settings.peer.is_some() && create;
         let discover =
             move || async move { handshake(&handshake_rpc, &handshake_kubos, lists_members).await };
-        let discovery = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, discover)?;
+        let discovery = client::block_on_open(rpc.location(), HANDSHAKE_TIMEOUT, discover)?;
         if create {
-            check_blocks_are_readable(settings, &discovery, rpc.at())?;
+            check_blocks_are_readable(settings, &discovery, rpc.location())?;
         }
 
         let may_lose_writes = discovery.kubos.iter().flatten().any(|kubo| !kubo.flushes_writes);
@@ -302,7 +304,7 @@ impl ClusterBackend {
             _ => copies.min,
         };
         let durable = address.durable
-            || Self::is_durable(may_lose_writes, recording_peers, rpc.at(), create)?;
+            || Self::is_durable(may_lose_writes, recording_peers, rpc.location(), create)?;
         let domain = match &settings.peer {
             Some(peer) => format!("cluster-peer:{peer}"),
             None => address.failure_domain(),
@@ -355,7 +357,7 @@ impl ClusterBackend {
     }
 
     fn refuse_writes(&self) -> Result<()> {
-        self.options.refuse_writes(self.rpc.at())
+        self.options.refuse_writes(self.rpc.location())
     }
 
     /// Fetches the IDs of the Kubo nodes that have not responded so far.
@@ -379,8 +381,8 @@ impl ClusterBackend {
 
 #[async_trait]
 impl Pinned for ClusterBackend {
-    fn at(&self) -> &str {
-        self.rpc.at()
+    fn display_url(&self) -> &str {
+        self.rpc.location()
     }
 
     fn order(&self, id: &Cid) -> Vec<u8> {
@@ -435,7 +437,7 @@ impl Backend for ClusterBackend {
     }
 
     fn location(&self) -> String {
-        self.rpc.at().to_owned()
+        self.rpc.location().to_owned()
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -212,7 +212,7 @@ impl ClusterBackend {
     }
 
     fn no_status_error(&self, pins: usize) -> BackendError {
-        let message = format!("{} did not report the status of {pins} pins", self.rpc.at());
+        let message = format!("{} did not report the status of {pins} pins", self.rpc.location());
         BackendError::new(ErrorKind::Other, message)
     }
 
@@ -239,7 +239,8 @@ impl ClusterBackend {
                     // Remove the pin, because a repeated request would keep the wrong allocation.
                     self.remove_pin(holder).await?;
                     return Err(self.misallocated_error());
-                } else if let Some(error) = status.failure(self.rpc.at(), status.needed(min)) {
+                } else if let Some(error) = status.failure(self.rpc.location(), status.needed(min))
+                {
                     return Err(error);
                 }
             }
@@ -248,7 +249,7 @@ impl ClusterBackend {
                 let message = format!(
                     "{}: pinning timed out after {} s: {} of {} required peers have the \
                      first of {} pending pins",
-                    self.rpc.at(),
+                    self.rpc.location(),
                     SETTLE_TIMEOUT.as_secs(),
                     first.count(State::Pinned),
                     first.needed(min),
@@ -275,8 +276,11 @@ impl ClusterBackend {
                 return Ok(());
             }
             if started.elapsed() >= SETTLE_TIMEOUT {
-                let message =
-                    format!("{}: {} pins did not complete in time", self.rpc.at(), pending.len());
+                let message = format!(
+                    "{}: {} pins did not complete in time",
+                    self.rpc.location(),
+                    pending.len()
+                );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(backoff.advance()).await;
@@ -288,7 +292,7 @@ impl ClusterBackend {
         let message = format!(
             "{}: the cluster is not allocating to peer {}: check that the peer and its Kubo node \
              are running and have free space",
-            self.rpc.at(),
+            self.rpc.location(),
             self.peer.as_deref().unwrap_or_default()
         );
         BackendError::new(ErrorKind::Unavailable, message)
@@ -296,7 +300,7 @@ impl ClusterBackend {
 
     /// Makes the peers retry a failed pin.
     async fn recover(&self, holder: &Cid) -> Result<()> {
-        tracing::warn!(backend = self.rpc.at(), %holder, "retrying a failed pin");
+        tracing::warn!(backend = self.rpc.location(), %holder, "retrying a failed pin");
         let path = format!("pins/{holder}/recover");
         let response = request(&self.rpc, Method::POST, &path, &[]).await?;
         response.whole(ACKNOWLEDGEMENT_MAX).await?;

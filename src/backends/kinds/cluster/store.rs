@@ -136,14 +136,14 @@ impl ClusterBackend {
         let options = self.options_with(self.holders.block_name(), &fixed);
         let body = form(&[holder], &[block])
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-        let response = self.rpc.request(Method::POST, "add", &options, Some(body)).await?;
+        let response = self.rpc.post_form("add", &options, body).await?;
         let added: Option<Vec<Added>> = response.json().await?;
         let ids = added.unwrap_or_default();
         if ids.iter().any(|added| added.cid.parse::<Cid>().is_ok_and(|id| id == holder)) {
             return Ok(holder);
         }
 
-        let message = format!("{} did not acknowledge block {}", self.rpc.at(), block.cid);
+        let message = format!("{} did not acknowledge block {}", self.rpc.location(), block.cid);
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
@@ -202,7 +202,7 @@ impl ClusterBackend {
             .iter()
             .filter(|peer| peer.state == State::Pinned && !is_readable(&peer.kubo));
         let names: Vec<&str> = elsewhere.map(|peer| peer.name.as_str()).collect();
-        let location = self.rpc.at();
+        let location = self.rpc.location();
         if names.is_empty() {
             if status.count(State::Unknown) > 0 {
                 let message = format!(

@@ -94,7 +94,7 @@ impl ClusterBackend {
         let message = format!(
             "{} has {} bytes left for all copies of a block: raise Datastore.StorageMax on its \
              Kubo nodes, or run `ipfs-cluster-ctl ipfs gc`",
-            self.rpc.at(),
+            self.rpc.location(),
             usage.available_bytes.unwrap_or_default()
         );
         Err(BackendError::new(ErrorKind::Full, message))
@@ -118,7 +118,7 @@ impl ClusterBackend {
         };
         if changed && !reported.is_empty() {
             tracing::warn!(
-                backend = self.rpc.at(),
+                backend = self.rpc.location(),
                 alerts = reported.join(", "),
                 "the cluster reports peer alerts"
             );
@@ -129,7 +129,7 @@ impl ClusterBackend {
             let message = format!(
                 "{}: {up} of {min_copies} required peers are up (missing: {}): start them, or \
                  lower replication_min=",
-                self.rpc.at(),
+                self.rpc.location(),
                 reported.join(", ")
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));

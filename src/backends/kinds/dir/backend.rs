@@ -201,8 +201,8 @@ impl Backend for DirBackend {
         let owned = Arc::new(leaves.clone());
         let leaves = Arc::downgrade(&owned);
         let rows = owned.rows().to_vec();
-        let read = move |row| match leaves.upgrade() {
-            Some(leaves) => leaves.read(row),
+        let read = move |(id, len)| match leaves.upgrade() {
+            Some(leaves) => leaves.read(id, len),
             None => Err(BackendError::new(ErrorKind::Other, "the upload was cancelled")),
         };
         self.run(move |blocks| blocks.put_leaves(&rows, &read)).await

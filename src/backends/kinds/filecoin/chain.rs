@@ -138,7 +138,10 @@ impl Chain {
     }
 
     fn invalid_response(&self, subject: &str) -> BackendError {
-        BackendError::new(ErrorKind::Other, format!("{} sent an invalid {subject}", self.rpc.at()))
+        BackendError::new(
+            ErrorKind::Other,
+            format!("{} sent an invalid {subject}", self.rpc.location()),
+        )
     }
 
     async fn request(&self, method: &str, params: Value) -> Result<String> {
@@ -155,7 +158,10 @@ impl Chain {
         let Response { result, error } = response.json_of(RESPONSE_MAX).await?;
         result.ok_or_else(|| {
             let cause = printable_excerpt(error["message"].as_str().unwrap_or("no result"));
-            BackendError::new(ErrorKind::Other, format!("{method} at {}: {cause}", self.rpc.at()))
+            BackendError::new(
+                ErrorKind::Other,
+                format!("{method} at {}: {cause}", self.rpc.location()),
+            )
         })
     }
 
@@ -186,7 +192,7 @@ impl Chain {
             let message = format!(
                 "{} serves chain {chain_id}, which is neither Filecoin (314) nor its \
                  Calibration network (314159): correct rpc=",
-                self.rpc.at()
+                self.rpc.location()
             );
             return Err(BackendError::new(ErrorKind::Invalid, message));
         };

@@ -109,8 +109,7 @@ impl Provider {
     }
 
     async fn get(&self, path: &str, query: &[(&str, &str)]) -> Result<RpcResponse> {
-        let body = None;
-        self.rpc.request(Method::GET, path, query, body).await
+        self.rpc.request(Method::GET, path, query).await
     }
 
     async fn transaction_status(&self, status_path: &str) -> Result<Value> {
@@ -125,7 +124,7 @@ impl Provider {
         match id {
             Some(id) if !id.is_empty() && id.chars().all(is_allowed) => Ok(id.to_owned()),
             _ => {
-                let message = format!("{} sent no valid Location", self.rpc.at());
+                let message = format!("{} sent no valid Location", self.rpc.location());
                 Err(BackendError::new(ErrorKind::Other, message))
             }
         }
@@ -239,7 +238,7 @@ impl Provider {
             return Ok(Some(data));
         }
 
-        let message = format!("{} sent a truncated part of piece {piece}", self.rpc.at());
+        let message = format!("{} sent a truncated part of piece {piece}", self.rpc.location());
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 }

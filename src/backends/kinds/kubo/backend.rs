@@ -123,8 +123,7 @@ pub(super) async fn query(
     command: &str,
     arguments: &[(&str, &str)],
 ) -> Result<RpcResponse> {
-    let body = None;
-    rpc.send(command, arguments, body).await
+    rpc.command(command, arguments).await
 }
 
 /// Runs a command whose response is only an acknowledgement.
@@ -173,7 +172,7 @@ async fn handshake(rpc: &Rpc) -> Result<NodeInfo> {
     if is_too_old(&version, MIN_VERSION) {
         let message = format!(
             "{} is Kubo {version}: {}.{} or newer is needed",
-            rpc.at(),
+            rpc.location(),
             MIN_VERSION.major,
             MIN_VERSION.minor
         );
@@ -214,7 +213,7 @@ impl KuboBackend {
         let rpc = Rpc::new(address)?;
         let handshake_rpc = rpc.with_new_client(address)?;
         let connect = move || async move { handshake(&handshake_rpc).await };
-        let node = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, connect)?;
+        let node = client::block_on_open(rpc.location(), HANDSHAKE_TIMEOUT, connect)?;
         let durable = node.flushes_writes || address.durable;
         if !durable {
             let message = format!(
@@ -222,7 +221,7 @@ impl KuboBackend {
                  acknowledged writes. Stop Kubo and run: ipfs config --json Datastore.Spec \
                  \"$(ipfs config Datastore.Spec | sed 's/\"sync\": false/\"sync\": true/')\". Or \
                  set durable=1 in the URL to count its copies anyway",
-                rpc.at()
+                rpc.location()
             );
             if create {
                 return Err(BackendError::new(ErrorKind::Invalid, message));
@@ -248,7 +247,7 @@ impl KuboBackend {
     }
 
     fn refuse_writes(&self) -> Result<()> {
-        self.options.refuse_writes(self.rpc.at())
+        self.options.refuse_writes(self.rpc.location())
     }
 
     /// Replaces the pin of holder `from` with a pin of `to`. Returns `false` if `from` was not
@@ -281,7 +280,7 @@ impl KuboBackend {
         let message = format!(
             "{} has {} of {} bytes left: raise Datastore.StorageMax there (or capacity= in its \
              URL), or run `ipfs repo gc`",
-            self.rpc.at(),
+            self.rpc.location(),
             usage.available_bytes.unwrap_or_default(),
             usage.capacity_bytes.unwrap_or_default()
         );
@@ -302,8 +301,8 @@ impl KuboBackend {
 
 #[async_trait]
 impl Pinned for KuboBackend {
-    fn at(&self) -> &str {
-        self.rpc.at()
+    fn display_url(&self) -> &str {
+        self.rpc.location()
     }
 
     fn order(&self, id: &Cid) -> Vec<u8> {
@@ -369,7 +368,7 @@ impl Backend for KuboBackend {
     }
 
     fn location(&self) -> String {
-        self.rpc.at().to_owned()
+        self.rpc.location().to_owned()
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -50,10 +50,10 @@ impl Rpc {
     }
 
     async fn read(&self, id: &Cid, arguments: &[(&str, &str)]) -> Result<Bytes> {
-        let response = self.request(Method::POST, "block/get", arguments, None).await;
+        let response = self.request(Method::POST, "block/get", arguments).await;
         let response = response.map_err(|error| {
             if is_absent(&error) {
-                let message = format!("{} has no block {id}", self.at());
+                let message = format!("{} has no block {id}", self.location());
                 return BackendError::new(ErrorKind::NotFound, message);
             }
             error
@@ -78,13 +78,13 @@ impl Rpc {
 
     /// Removes a corrupt block even if it is pinned, because Kubo never overwrites a block.
     async fn remove(&self, id: &Cid) -> Result<()> {
-        tracing::warn!(backend = %self.at(), %id, "replacing a corrupt block");
+        tracing::warn!(backend = %self.location(), %id, "replacing a corrupt block");
         let argument = unpinned(id).to_string();
         let mut response =
-            self.send("block/rm", &[("arg", &argument), ("force", "true")], None).await?;
+            self.command("block/rm", &[("arg", &argument), ("force", "true")]).await?;
         while let Some(line) = response.line::<Removed>().await? {
             if !line.error.is_empty() {
-                return Err(of_message(self.at(), &line.error));
+                return Err(of_message(self.location(), &line.error));
             }
         }
         Ok(())

@@ -39,7 +39,7 @@ pub(crate) async fn check(rpc: &Rpc) {
         tracing::debug!(%error, "cannot determine whether the Kubo node is private");
         false
     });
-    record(rpc.at(), is_private);
+    record(rpc.location(), is_private);
 }
 
 async fn query_privacy(rpc: &Rpc) -> Result<bool, BackendError> {

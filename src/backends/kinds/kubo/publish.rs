@@ -187,7 +187,7 @@ impl Publisher {
         let arguments = [("pin-roots", "true"), ("stats", "false")];
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(pipe_body)));
         let response = self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
-        all_pinned(self.rpc.at(), response, &[holder]).await?;
+        all_pinned(self.rpc.location(), response, &[holder]).await?;
         Ok(root)
     }
 
@@ -255,7 +255,7 @@ impl Publisher {
                     let message = format!(
                         "{} already has different content at {path}: choose another path, or \
                          remove it with `ipfs files rm -r {path}`",
-                        self.rpc.at()
+                        self.rpc.location()
                     );
                     return Err(BackendError::invalid(message));
                 }
@@ -301,8 +301,7 @@ impl Publisher {
         let arguments =
             [("arg", root.as_str()), ("key", key), ("allow-offline", "true"), ("resolve", "false")];
         // Unlike the other requests, this one needs the network and is not sent with `offline`.
-        let body = None;
-        let response = self.rpc.request(Method::POST, "name/publish", &arguments, body).await?;
+        let response = self.rpc.request(Method::POST, "name/publish", &arguments).await?;
         response.json::<Entry>().await.map(|entry| entry.name)
     }
 }

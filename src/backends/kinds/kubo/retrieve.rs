@@ -79,12 +79,12 @@ impl Retriever {
         join_all(origins.iter().take(ADDRESSES_MAX).map(|origin| self.connect_to(origin))).await;
         let root = root.to_string();
         let no_provider = |_| {
-            let text = format!("{} found no peer that provides {root}", self.rpc.at());
+            let text = format!("{} found no peer that provides {root}", self.rpc.location());
             BackendError::new(ErrorKind::NotFound, text)
         };
 
         let arguments = [("arg", root.as_str()), ("progress", "false")];
-        let requested = self.rpc.request(Method::POST, "dag/export", &arguments, None);
+        let requested = self.rpc.request(Method::POST, "dag/export", &arguments);
         let mut response =
             tokio::time::timeout(IDLE_TIMEOUT, requested).await.map_err(no_provider)??;
         while let Some(piece) =
@@ -97,7 +97,7 @@ impl Retriever {
 
     async fn connect_to(&self, origin: &str) {
         let arguments = [("arg", origin)];
-        let requested = self.rpc.request(Method::POST, "swarm/connect", &arguments, None);
+        let requested = self.rpc.request(Method::POST, "swarm/connect", &arguments);
         if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, requested).await, Ok(Ok(_))) {
             tracing::debug!(origin, "Kubo cannot connect to an origin of the pin request");
         }

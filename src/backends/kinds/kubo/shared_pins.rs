@@ -225,7 +225,7 @@ impl KuboBackend {
             }
         }
 
-        let message = format!("{} keeps being modified by other writers", self.rpc.at());
+        let message = format!("{} keeps being modified by other writers", self.rpc.location());
         Err(BackendError::new(ErrorKind::Other, message))
     }
 

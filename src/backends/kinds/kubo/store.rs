@@ -238,8 +238,8 @@ impl KuboBackend {
         ];
         let body = form(holders, blocks)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-        let response = self.rpc.send("dag/import", &arguments, Some(body)).await?;
-        all_pinned(self.rpc.at(), response, holders).await
+        let response = self.rpc.command_with_form("dag/import", &arguments, body).await?;
+        all_pinned(self.rpc.location(), response, holders).await
     }
 
     /// Unpins blocks. Kubo's garbage collector frees their data unless the user's own content still

@@ -94,8 +94,10 @@ impl KuboBackend {
         }
 
         self.unpin(holder).await?;
-        let message =
-            format!("garbage collection on {} keeps removing the uploaded blocks", self.rpc.at());
+        let message = format!(
+            "garbage collection on {} keeps removing the uploaded blocks",
+            self.rpc.location()
+        );
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
@@ -110,12 +112,14 @@ impl KuboBackend {
 
         let node = Bytes::copy_from_slice(holder.hash().digest());
         let body = in_form(&[], VecDeque::from([node]));
-        let put: Put = self.rpc.send("dag/put", &arguments, Some(body)).await?.json().await?;
+        let put: Put =
+            self.rpc.command_with_form("dag/put", &arguments, body).await?.json().await?;
         if put.cid.text.parse::<Cid>().is_ok_and(|id| id == *holder) {
             return Ok(());
         }
 
-        let message = format!("{} pinned {} instead of {holder}", self.rpc.at(), put.cid.text);
+        let message =
+            format!("{} pinned {} instead of {holder}", self.rpc.location(), put.cid.text);
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
@@ -125,7 +129,7 @@ impl KuboBackend {
         let body = form(&[first.cid], blocks)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let arguments = [&UNPINNED[..], &[("stats", "false")]].concat();
-        let response = self.rpc.send("dag/import", &arguments, Some(body)).await?;
+        let response = self.rpc.command_with_form("dag/import", &arguments, body).await?;
         response.whole(ACKNOWLEDGEMENT_MAX).await.map(drop)
     }
 
@@ -147,7 +151,8 @@ impl KuboBackend {
             return Ok(());
         }
 
-        let message = format!("{} acknowledged {count} of {} blocks", self.rpc.at(), rows.len());
+        let message =
+            format!("{} acknowledged {count} of {} blocks", self.rpc.location(), rows.len());
         Err(BackendError::new(ErrorKind::Other, message))
     }
 }
@@ -211,9 +216,9 @@ impl Body for Archive {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>>>> {
         while self.reads.len() < READAHEAD
-            && let Some(row) = self.rows.pop_front()
+            && let Some((id, len)) = self.rows.pop_front()
         {
-            let read = self.leaves.begin(row);
+            let read = self.leaves.begin(id, len);
             self.reads.push_back(read);
         }
 

@@ -40,7 +40,7 @@ pub(crate) struct PinataAccount {
 
 /// Checks that Pinata accepts the credentials.
 pub(super) async fn handshake(rpc: &Rpc) -> Result<()> {
-    let response = rpc.request(Method::GET, "files/public", &[("limit", "1")], None).await?;
+    let response = rpc.request(Method::GET, "files/public", &[("limit", "1")]).await?;
     response.json::<serde_json::Value>().await.map(drop)
 }
 
@@ -117,7 +117,7 @@ impl Account for PinataAccount {
         "pinata"
     }
 
-    fn at(&self) -> &str {
+    fn display_url(&self) -> &str {
         &self.shown
     }
 

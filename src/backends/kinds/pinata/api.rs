@@ -138,8 +138,7 @@ impl PinataAccount {
         path: &str,
         query: &[(&str, &str)],
     ) -> Result<RpcResponse> {
-        let body = None;
-        self.api.request(method, path, query, body).await
+        self.api.request(method, path, query).await
     }
 
     /// Returns the metadata for a Cairn file of `kind`, extended with `extra`.

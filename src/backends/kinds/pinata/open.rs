@@ -31,7 +31,7 @@ pub(crate) fn open(
     let address = settings.api();
     let api = Rpc::new(&address)?;
     let handshake_rpc = api.with_new_client(&address)?;
-    client::block_on_open(api.at(), HANDSHAKE_TIMEOUT, move || async move {
+    client::block_on_open(api.location(), HANDSHAKE_TIMEOUT, move || async move {
         handshake(&handshake_rpc).await
     })?;
 

@@ -188,7 +188,7 @@ impl PinningBackend {
         if request.cid().as_ref() != Some(holder) {
             let message = format!(
                 "{}: requested a pin of {holder}, but the service reports {}",
-                self.rpc.at(),
+                self.rpc.location(),
                 request.pin.cid.escape_debug()
             );
             return Err(BackendError::new(ErrorKind::Other, message));
@@ -218,7 +218,7 @@ impl PinningBackend {
         serde_json::from_slice(&text).map_err(|error| {
             let message = format!(
                 "{} sent a response that is not valid for a pinning service ({error})",
-                self.rpc.at()
+                self.rpc.location()
             );
             BackendError::new(ErrorKind::Other, message)
         })
@@ -238,7 +238,7 @@ impl PinningBackend {
                 let message = format!(
                     "{} returned only {} of {count} requests for {} pins; the status of the rest \
                      is unknown",
-                    self.rpc.at(),
+                    self.rpc.location(),
                     results.len(),
                     chunk.len()
                 );
@@ -299,7 +299,7 @@ impl PinningBackend {
                 let message = format!(
                     "{} has more than {LIST_LIMIT} pins created at {}, so they cannot be paged \
                      by time",
-                    self.rpc.at(),
+                    self.rpc.location(),
                     format_timestamp(low)
                 );
                 return Err(BackendError::new(ErrorKind::Unsupported, message));
@@ -335,7 +335,7 @@ impl PinningBackend {
             let Some(created) = request.created() else {
                 let message = format!(
                     "{} returned an invalid pin timestamp (`{}`), so its pins cannot be listed",
-                    self.rpc.at(),
+                    self.rpc.location(),
                     request.created.escape_debug()
                 );
                 return Err(BackendError::new(ErrorKind::Other, message));

@@ -91,8 +91,7 @@ pub(super) async fn call(
     path: &str,
     query: &[(&str, &str)],
 ) -> Result<RpcResponse> {
-    let body = None;
-    rpc.request(method, path, query, body).await
+    rpc.request(method, path, query).await
 }
 
 /// Checks that the service accepts the credentials.
@@ -117,7 +116,7 @@ impl PinningBackend {
         let address = &settings.address;
         let rpc = Rpc::new(address)?;
         let handshake_rpc = rpc.with_new_client(address)?;
-        client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
+        client::block_on_open(rpc.location(), HANDSHAKE_TIMEOUT, move || async move {
             handshake(&handshake_rpc).await
         })?;
 
@@ -127,7 +126,7 @@ impl PinningBackend {
         let staging = OnceCell::new();
         if create {
             let opened = Staging::open(&kubo);
-            let opened = opened.map_err(|error| Staging::explain(error, rpc.at()))?;
+            let opened = opened.map_err(|error| Staging::explain(error, rpc.location()))?;
             staging.set(Arc::new(opened)).map_err(BackendError::invalid)?;
         }
 
@@ -147,12 +146,12 @@ impl PinningBackend {
         })
     }
 
-    pub(super) fn at(&self) -> String {
-        self.rpc.at().to_owned()
+    pub(super) fn display_url(&self) -> String {
+        self.rpc.location().to_owned()
     }
 
     fn refuse_writes(&self) -> Result<()> {
-        self.options.refuse_writes(self.rpc.at())
+        self.options.refuse_writes(self.rpc.location())
     }
 
     /// Returns the staging node, opening it on the first write so that readers do not need one.
@@ -163,7 +162,7 @@ impl PinningBackend {
             let opened = tokio::task::spawn_blocking(open).await;
             let opened =
                 opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-            opened.map(Arc::new).map_err(|error| Staging::explain(error, self.rpc.at()))
+            opened.map(Arc::new).map_err(|error| Staging::explain(error, self.rpc.location()))
         };
         self.staging.get_or_try_init(open).await
     }
@@ -191,7 +190,7 @@ impl NameStore for PinningBackend {
             Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
         let requests = self.list_from(&selection, 0, NAMES_MAX, |_, _| true).await?;
         if requests.len() > NAMES_MAX {
-            let message = format!("{} has more than {NAMES_MAX} names", self.rpc.at());
+            let message = format!("{} has more than {NAMES_MAX} names", self.rpc.location());
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
 
@@ -226,7 +225,7 @@ impl Backend for PinningBackend {
     }
 
     fn location(&self) -> String {
-        self.at()
+        self.display_url()
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -136,7 +136,10 @@ impl PinningBackend {
 
         let staging = self.staging().await?;
         let staged: Vec<Block> = unpinned.iter().map(|(block, _)| (*block).clone()).collect();
-        staging.put_many(&staged).await.map_err(|error| Staging::explain(error, &self.at()))?;
+        staging
+            .put_many(&staged)
+            .await
+            .map_err(|error| Staging::explain(error, &self.display_url()))?;
         let queries: Vec<_> = unpinned
             .iter()
             .map(|(block, holder)| {
@@ -155,7 +158,7 @@ impl PinningBackend {
             staging
                 .delete_many(&cids)
                 .await
-                .map_err(|error| Staging::explain(error, &self.at()))?;
+                .map_err(|error| Staging::explain(error, &self.display_url()))?;
         }
         Ok(())
     }
@@ -260,7 +263,7 @@ impl PinningBackend {
                     "{}: after {} s, {} of {} pins are still pending; the requests remain queued \
                      and will be checked again (check that the service can reach the staging \
                      Kubo node)",
-                    self.at(),
+                    self.display_url(),
                     SETTLE_TIMEOUT.as_secs(),
                     pending.len(),
                     wanted.len()
@@ -276,7 +279,7 @@ impl PinningBackend {
     fn pin_failed_error(&self, request: &Request) -> BackendError {
         let message = format!(
             "{} could not pin a block: {}; check that it can reach the staging Kubo node",
-            self.at(),
+            self.display_url(),
             printable_excerpt(&request.details())
         );
         BackendError::new(ErrorKind::Other, message)
@@ -304,14 +307,14 @@ impl PinningBackend {
         let message = format!(
             "{} reports block {id} as pinned, but the gateway does not have it ({}): check that \
              gateway= belongs to this service",
-            self.at(),
+            self.display_url(),
             absence.message
         );
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
     fn not_found(&self, id: &Cid) -> BackendError {
-        BackendError::new(ErrorKind::NotFound, format!("{} has no block {id}", self.at()))
+        BackendError::new(ErrorKind::NotFound, format!("{} has no block {id}", self.display_url()))
     }
 
     pub(super) async fn presence_of_all(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
@@ -355,9 +358,10 @@ impl PinningBackend {
         let holders: Vec<Cid> = new.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
         self.remove_requests(&holders).await?;
         match self.staging().await {
-            Ok(staging) => {
-                staging.delete_many(&new).await.map_err(|e| Staging::explain(e, &self.at()))
-            }
+            Ok(staging) => staging
+                .delete_many(&new)
+                .await
+                .map_err(|e| Staging::explain(e, &self.display_url())),
             Err(error) => {
                 tracing::debug!(%error, "cannot release staged blocks on the Kubo node");
                 Ok(())
@@ -382,8 +386,11 @@ impl PinningBackend {
             let deletions = requests.into_iter().map(|request| self.delete_request(request));
             all(CONCURRENCY, deletions.collect()).await?;
             if since.elapsed() >= SETTLE_TIMEOUT {
-                let message =
-                    format!("{}: {} pins did not complete in time", self.at(), by_holder.len());
+                let message = format!(
+                    "{}: {} pins did not complete in time",
+                    self.display_url(),
+                    by_holder.len()
+                );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             restart_deadline(tokio::time::Instant::now());

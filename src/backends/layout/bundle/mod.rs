@@ -73,7 +73,7 @@ pub(crate) trait Account: NameStore {
     /// Returns the value for [`Backend::kind`].
     fn kind(&self) -> &'static str;
     /// Returns the address for display, without secrets.
-    fn at(&self) -> &str;
+    fn display_url(&self) -> &str;
     /// Returns the namespace that separates volumes sharing the account.
     fn folder(&self) -> &str;
     fn options(&self) -> &PlaceOptions;
@@ -145,21 +145,22 @@ impl<A: Account> BundleBackend<A> {
     }
 
     fn contended(&self) -> BackendError {
-        let message = format!("{} keeps being modified by other writers", self.account.at());
+        let message =
+            format!("{} keeps being modified by other writers", self.account.display_url());
         BackendError::new(ErrorKind::Other, message)
     }
 
     fn not_found(&self, id: &Cid) -> BackendError {
-        let message = format!("{} has no block {id}", self.account.at());
+        let message = format!("{} has no block {id}", self.account.display_url());
         BackendError::new(ErrorKind::NotFound, message)
     }
 
     fn hash_mismatch(&self, id: &Cid) -> BackendError {
-        corrupt(format!("block {id} from {} does not match its hash", self.account.at()))
+        corrupt(format!("block {id} from {} does not match its hash", self.account.display_url()))
     }
 
     fn refuse_writes(&self) -> Result<()> {
-        self.account.options().refuse_writes(self.account.at())
+        self.account.options().refuse_writes(self.account.display_url())
     }
 
     /// Loads the index on first use.
@@ -185,7 +186,8 @@ impl<A: Account> BundleBackend<A> {
                 page.entries.into_iter().partition(|entry| self.is_known(entry));
             listed.extend(indexed.iter().chain(&new).map(|entry| entry.root.to_string()));
             if listed.len() > BUNDLES_MAX {
-                let message = format!("{} has more than {BUNDLES_MAX} bundles", self.account.at());
+                let message =
+                    format!("{} has more than {BUNDLES_MAX} bundles", self.account.display_url());
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
 
@@ -363,8 +365,10 @@ impl<A: Account> BundleBackend<A> {
         let added_bytes: u64 = missing.iter().map(|block| block.data.len() as u64).sum();
         let capacity = self.account.options().capacity.unwrap_or(u64::MAX);
         if self.index.bytes().saturating_add(added_bytes) > capacity && !may_use_reserve() {
-            let message =
-                format!("{} would exceed its capacity= of {capacity} bytes", self.account.at());
+            let message = format!(
+                "{} would exceed its capacity= of {capacity} bytes",
+                self.account.display_url()
+            );
             return Err(BackendError::new(ErrorKind::Full, message));
         }
 
@@ -399,7 +403,7 @@ impl<A: Account> BundleBackend<A> {
                 let message = format!(
                     "{} lists block {id}, but the gateway does not serve it: check that gateway= \
                      belongs to this account",
-                    self.account.at()
+                    self.account.display_url()
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             };
@@ -496,7 +500,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
     }
 
     fn location(&self) -> String {
-        self.account.at().to_owned()
+        self.account.display_url().to_owned()
     }
 
     fn capabilities(&self) -> Capabilities {

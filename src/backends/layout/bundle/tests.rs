@@ -85,7 +85,7 @@ impl Account for MemoryAccount {
         "bundles"
     }
 
-    fn at(&self) -> &'static str {
+    fn display_url(&self) -> &'static str {
         "memory"
     }
 

@@ -216,7 +216,7 @@ fn encode_files(
         if let Some(data) = data {
             return Ok(data.clone());
         }
-        source.read((cid, len)).map_err(|error| {
+        source.read(cid, len).map_err(|error| {
             read_error.set(Some(error));
             failed("a leaf cannot be read")
         })

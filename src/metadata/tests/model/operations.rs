@@ -8,8 +8,8 @@ use super::posix::{Model, ModelResult};
 use super::rows::Rows;
 use crate::metadata::tests::{at, name, node};
 use crate::metadata::{
-    ContentCommit, ContentRecord, CopyRecord, CopyState, MetadataError, Namespace, PinState,
-    QuotaLimits, RenameMode, VerifyMethod,
+    ContentCommit, ContentRecord, CopyRecord, CopyState, EntryName, MetadataError, Namespace,
+    PinState, QuotaLimits, RenameMode, VerifyMethod,
 };
 use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
 
@@ -247,7 +247,9 @@ impl Context<'_> {
         let mode = modes[usize::from(mode) % 4];
 
         let target = model.find(to, &new);
-        let expected = model.check_rename((from, &old), (to, &new), mode).and_then(|moves| {
+        let old_entry = EntryName { parent: from, name: &old };
+        let new_entry = EntryName { parent: to, name: &new };
+        let expected = model.check_rename(old_entry, new_entry, mode).and_then(|moves| {
             if moves {
                 let mut moved = vec![(model.find(from, &old).unwrap(), from, to)];
                 if mode == RenameMode::Exchange

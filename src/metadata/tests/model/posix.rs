@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::metadata::{MetadataError, Namespace, QuotaLimits, RenameMode};
+use crate::metadata::{EntryName, MetadataError, Namespace, QuotaLimits, RenameMode};
 use crate::types::{Cid, FileKind, Ino, Name};
 
 #[derive(Debug, Clone)]
@@ -117,13 +117,13 @@ impl Model {
     /// Returns whether the rename moves anything. It does not if both names link to one inode.
     pub fn check_rename(
         &self,
-        from: (Ino, &Name),
-        to: (Ino, &Name),
+        from: EntryName<'_>,
+        to: EntryName<'_>,
         mode: RenameMode,
     ) -> ModelResult<bool> {
-        let source = self.find(from.0, from.1).ok_or(MetadataError::NotFound)?;
-        self.check_linked_directory(to.0)?;
-        let target = self.find(to.0, to.1);
+        let source = self.find(from.parent, from.name).ok_or(MetadataError::NotFound)?;
+        self.check_linked_directory(to.parent)?;
+        let target = self.find(to.parent, to.name);
         match (target, mode) {
             (Some(_), RenameMode::NoReplace) => return Err(MetadataError::Exists),
             (None, RenameMode::Exchange) => return Err(MetadataError::NotFound),
@@ -132,8 +132,8 @@ impl Model {
         }
 
         let exchange_makes_loop = mode == RenameMode::Exchange
-            && target.is_some_and(|existing| self.is_below(from.0, existing));
-        if self.is_below(to.0, source) || exchange_makes_loop {
+            && target.is_some_and(|existing| self.is_below(from.parent, existing));
+        if self.is_below(to.parent, source) || exchange_makes_loop {
             return Err(MetadataError::Invalid(""));
         }
 

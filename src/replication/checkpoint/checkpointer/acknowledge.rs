@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{CheckpointKind, Checkpointer, POLL_INTERVAL};
+use crate::replication::backend::registry::WaitProgress;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
@@ -89,7 +90,7 @@ impl Checkpointer {
                 let is_late = deadline.has_expired(|| this.is_uploading(sequence))
                     || this.registry.write_refusal().is_some()
                     || this.shutdown.is_triggered();
-                let waiter = this.registry.waiter(&policy, is_on_backend, is_late);
+                let waiter = this.registry.waiter(&policy, WaitProgress { is_on_backend, is_late });
                 let is_in_sync = voters.is_met(|id| this.held_by(id) >= sequence, is_late)?;
                 let decision =
                     if is_in_sync { waiter.decide(&[level, quorum]) } else { Decision::Wait };

@@ -65,7 +65,8 @@ impl VerificationQueue {
     }
 
     /// Returns an unprocessed replica to the front of the queue. Call in reverse order.
-    pub(crate) fn put_back(&mut self, copy: (BackendId, Cid)) {
+    pub(crate) fn put_back(&mut self, id: BackendId, root: Cid) {
+        let copy = (id, root);
         if !self.hashes.insert(self.hash(&copy)) {
             return;
         }
@@ -106,7 +107,8 @@ mod tests {
         (1..=MAX_QUEUED).for_each(|n| queue.add(&id, &root(n)));
         assert!(!queue.overflowed);
 
-        queue.put_back(first.clone());
+        let (first_backend, first_root) = first.clone();
+        queue.put_back(first_backend, first_root);
         assert!(queue.overflowed);
         assert_eq!(queue.take(1), [first]);
         assert_eq!(queue.due.len(), MAX_QUEUED - 1);

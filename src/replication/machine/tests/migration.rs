@@ -7,9 +7,9 @@ fn plan_migration(
     record: &ContentRecord,
     policy: &Policy,
     candidates: Vec<Candidate>,
-    route: (&str, &str),
+    from: &str,
+    to: &str,
 ) -> (Stage, Verdict) {
-    let (from, to) = route;
     let mut locations = Locations::new(candidates);
     let root = cid::of_raw(b"root");
     let from = from.parse().unwrap();
@@ -26,20 +26,20 @@ fn plan_migration(
 fn migration_copies_verifies_then_releases() {
     let candidates = || local_and(&["a", "b", "c"]);
     let rules = policy(2, 3, 5);
-    let route = ("a", "c");
+
     let mut stored = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
-    let (stage, verdict) = plan_migration(&stored, &rules, candidates(), route);
+    let (stage, verdict) = plan_migration(&stored, &rules, candidates(), "a", "c");
     assert_eq!((stage, jobs(&verdict)), (Stage::Send, vec!["Send c".to_owned()]));
 
     stored.copies.push(copy("c", Claimed));
-    let (stage, verdict) = plan_migration(&stored, &rules, candidates(), route);
+    let (stage, verdict) = plan_migration(&stored, &rules, candidates(), "a", "c");
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Verify c".to_owned()]));
 
     stored.copies[3].state = Verified;
-    assert_eq!(jobs(&plan_migration(&stored, &rules, candidates(), route).1), ["Release a"]);
+    assert_eq!(jobs(&plan_migration(&stored, &rules, candidates(), "a", "c").1), ["Release a"]);
 
     stored.copies[1].state = Released;
-    let (stage, verdict) = plan_migration(&stored, &rules, candidates(), route);
+    let (stage, verdict) = plan_migration(&stored, &rules, candidates(), "a", "c");
     assert_eq!((stage, verdict.plan), (Stage::Done, Plan::Satisfied));
     assert_eq!(planned(&stored, &rules, candidates()).plan, Plan::Satisfied);
 }
@@ -53,13 +53,13 @@ fn migration_ends_when_max_blocks_a_tier() {
 
     let rules: Policy = "min=1,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
     let stored = record(&[("local", Verified), ("s", Verified), ("t", Verified)]);
-    let (stage, verdict) = plan_migration(&stored, &rules, candidates.clone(), ("s", "t"));
+    let (stage, verdict) = plan_migration(&stored, &rules, candidates.clone(), "s", "t");
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Release s".to_owned()]));
 
     // If the tier's backend is merely unreachable, releases wait for its replica.
     let rules: Policy = "min=1,target=2,max=3,tiers=ssd:1/disk:1".parse().unwrap();
     take_offline(&mut candidates[3]);
-    let Plan::Stuck(reason) = plan_migration(&stored, &rules, candidates, ("s", "t")).1.plan else {
+    let Plan::Stuck(reason) = plan_migration(&stored, &rules, candidates, "s", "t").1.plan else {
         panic!()
     };
     assert!(reason.contains("tier disk has 0 of 1 copies"), "{reason}");
@@ -71,7 +71,7 @@ fn migration_obeys_policy_and_waits_for_backend() {
     let stage = |rules: &Policy, change: &dyn Fn(&mut [Candidate])| {
         let mut candidates = local_and(&["a", "b", "c"]);
         change(&mut candidates);
-        let (stage, verdict) = plan_migration(&stored, rules, candidates, ("a", "c"));
+        let (stage, verdict) = plan_migration(&stored, rules, candidates, "a", "c");
         if stage != Stage::Send && rules.target == 3 {
             assert_eq!(verdict.plan, Plan::Satisfied, "{stage:?}");
         }

@@ -254,7 +254,7 @@ impl Deltas {
 
             let numbers =
                 self.policies.policy_numbers_in(view, commit.ino, &view.inode(commit.ino)?)?;
-            self.catalog.note_contents(&[self.builder.with_policy(commit, numbers)])?;
+            self.catalog.record_unreferenced(&[self.builder.with_policy(commit, numbers)])?;
         }
 
         Ok(())

@@ -113,7 +113,7 @@ fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) 
     }
 
     let fits =
-        deltas.store.lasting_bytes()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
+        deltas.store.retained_capacity()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
     let Some(root) = commit.root else { return Ok(false) };
     let is_known = deltas.catalog.is_stored_in_blocks(&root)?;
     Ok(fits && !is_known)

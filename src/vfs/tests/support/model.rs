@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::metadata::RenameMode;
+use crate::metadata::{EntryName, RenameMode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 #[derive(Debug, Clone)]
@@ -155,8 +155,10 @@ impl Model {
         to: (Ino, &Name),
         mode: RenameMode,
     ) -> Result<(), Errno> {
-        let source = self.lookup(from.0, from.1)?;
-        let target = self.lookup(to.0, to.1).ok();
+        let from = EntryName { parent: from.0, name: from.1 };
+        let to = EntryName { parent: to.0, name: to.1 };
+        let source = self.lookup(from.parent, from.name)?;
+        let target = self.lookup(to.parent, to.name).ok();
         match (target, mode) {
             (Some(_), RenameMode::NoReplace) => return Err(Errno::EXIST),
             (None, RenameMode::Exchange) => return Err(Errno::NOENT),
@@ -166,8 +168,9 @@ impl Model {
 
         let is_directory = |ino: Ino| is_directory_kind(self.node(ino).kind);
         let exchanged = target.filter(|_| mode == RenameMode::Exchange);
-        let source_loops = is_directory(source) && self.is_within(to.0, source);
-        let target_loops = exchanged.is_some_and(|t| is_directory(t) && self.is_within(from.0, t));
+        let source_loops = is_directory(source) && self.is_within(to.parent, source);
+        let target_loops =
+            exchanged.is_some_and(|t| is_directory(t) && self.is_within(from.parent, t));
         if source_loops || target_loops {
             return Err(Errno::INVAL);
         }
@@ -199,12 +202,12 @@ impl Model {
         Ok(())
     }
 
-    fn remove_entry(&mut self, (parent, name): (Ino, &Name)) {
+    fn remove_entry(&mut self, EntryName { parent, name }: EntryName<'_>) {
         let ino = self.node_mut(parent).entries.remove(name).unwrap();
         self.node_mut(parent).nlink -= u32::from(is_directory_kind(self.node(ino).kind));
     }
 
-    fn insert_entry(&mut self, (parent, name): (Ino, &Name), ino: Ino) {
+    fn insert_entry(&mut self, EntryName { parent, name }: EntryName<'_>, ino: Ino) {
         let kind = self.node(ino).kind;
         self.node_mut(parent).entries.insert(name.clone(), ino);
         self.node_mut(parent).nlink += u32::from(is_directory_kind(kind));

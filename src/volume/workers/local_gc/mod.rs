@@ -492,7 +492,7 @@ impl Collector {
         let usage = self.store.usage().map_err(failed)?;
         let spare_bytes = usage.available_bytes.checked_sub(low_space_bytes(&usage));
         let cache_share =
-            self.store.lasting_bytes().map_err(failed)?.map(|bytes| bytes / CACHE_DIVISOR);
+            self.store.retained_capacity().map_err(failed)?.map(|bytes| bytes / CACHE_DIVISOR);
 
         let budget_bytes = cache_share.unwrap_or(u64::MAX);
         let space = match spare_bytes {

@@ -154,15 +154,18 @@ mod tests {
     const MD5: (&str, &str) = (CONTENT_MD5, "kAFQmDzST7DWlj99KOF/cg==");
     const AZURE: (&str, &str) = ("x-ms-version", "1");
 
-    fn put(uri: &str, header: (&str, &str)) -> Parts {
+    /// The name and value of an HTTP header.
+    type Header<'a> = (&'a str, &'a str);
+
+    fn put(uri: &str, header: Header<'_>) -> Parts {
         let (name, value) = header;
         http::Request::put(uri).header(name, value).body(()).unwrap().into_parts().0
     }
 
     /// Uploads "abc" once for each response header. Returns the verdict and the number of errors.
-    fn verdict(sent: (&str, &str), received: &[(&str, &str)]) -> (bool, usize) {
+    fn verdict(sent: Header<'_>, received: &[Header<'_>]) -> (bool, usize) {
         let checksums = Checksums::default();
-        let fails = |(name, value): &&(&str, &str)| {
+        let fails = |(name, value): &&Header<'_>| {
             let response = Response::builder().header(*name, *value).body(Bytes::new()).unwrap();
             checksums.observe(&put("/key", sent), b"abc", &response).is_err()
         };
