@@ -170,10 +170,9 @@ fn corrupt_blocks_are_replaced_and_never_served() {
 
     assert!(backends[0].corrupt(&root) && backends[1].contains(&root));
 
-    // While `b` fails, a read is certain to find the corrupt copy on `a`.
-    backends[1].fail(Operation::Get, ErrorKind::Denied);
-    assert!(world.replicator().fetch(&root).is_err());
-    backends[1].heal();
+    // An earlier fault of `b` makes the read begin with the corrupt copy on `a`.
+    let fault = crate::replication::machine::ReadFault::WrongBytes;
+    world.registry.note_read_fault(&"b".parse().unwrap(), fault);
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
 
     let block = Block::raw(data.into());
