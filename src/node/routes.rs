@@ -1,9 +1,9 @@
 //! The HTTP API of a storage node.
 //!
-//! A node exposes one backend to other machines. Each handler checks the caller's role, parses the
-//! request and calls the backend. Deletions and changes of names go through
-//! [`votes::unless_fenced`], which refuses a former leader. Block reads are served by the gateway
-//! routes.
+//! A node exposes one backend to other machines. Each handler parses the request and calls the
+//! backend, and those that write or delete first check the caller's role. Deletions and changes of
+//! names go through [`votes::unless_fenced`], which refuses a former leader. Block reads are served
+//! by the gateway routes.
 
 use std::collections::HashSet;
 use std::sync::Arc;

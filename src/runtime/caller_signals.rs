@@ -22,8 +22,8 @@ use super::worker::Worker;
 const MIN_WAIT_AGE: Duration = Duration::from_millis(50);
 /// Pause between polls. It is extended to the duration of the last poll if that was longer.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time for which a handled signal must stay pending before it cancels a wait. An ordinary sync completes
-/// sooner, so its caller sees no EINTR.
+/// The time for which a handled signal must stay pending before it cancels a wait. An ordinary
+/// sync completes sooner, so its caller sees no EINTR.
 const HANDLED_SIGNAL_GRACE: Duration = Duration::from_millis(400);
 /// The time that a normally exiting process may wait for its files to close. The kernel drops all
 /// signals to it in that state, including SIGKILL.

@@ -72,7 +72,7 @@ impl BackupLog {
         self.folder.join(name).exists()
     }
 
-    /// Stores `read_record` as JSON under `name`.
+    /// Stores `record` as JSON under `name`.
     pub(super) fn write_record(&self, name: &str, record: &impl Serialize) {
         self.save(name, serde_json::to_vec(record).map_err(Into::into));
     }

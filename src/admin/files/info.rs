@@ -81,7 +81,8 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
     })
 }
 
-/// Syncs `ino`, and reports progress even while one file takes long, with the bytes that the backends have stored meanwhile.
+/// Syncs `ino`, and reports progress even while one file takes long, with the bytes that the
+/// backends have stored meanwhile.
 fn sync_reporting(
     volume: &Volume,
     ino: Ino,

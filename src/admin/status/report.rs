@@ -1,8 +1,8 @@
 //! Builds the report of `cairn status`.
 //!
-//! The report is assembled from counters and from the last known state of each backend, so its cost
-//! does not depend on the number of files. [`Diagnosis`] supplies the verdict, which problems of the
-//! volume's directory can make worse.
+//! The report is assembled from counters and from the last known state of each backend. Only naming
+//! the files in alarms needs a scan, which is bounded. [`Diagnosis`] supplies the verdict, which
+//! problems of the volume's directory can make worse.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -62,7 +62,7 @@ impl Operation for ListBackends {
     }
 }
 
-/// Returns the response of `cairn status`. Its cost is independent of the number of files.
+/// Returns the response of `cairn status`.
 #[must_use]
 pub fn status_json(volume: &Volume) -> Value {
     encode(&build_report(volume, None)).unwrap_or_else(|error| {
