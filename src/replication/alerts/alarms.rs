@@ -2,8 +2,8 @@
 //!
 //! An alarm is identified by its kind and its subject. [`Alarms`] turns repeated observations of a
 //! problem into two transitions, raised and cleared. [`RateLimit`] then decides which transitions a
-//! hook receives, so that a flapping backend does not flood it. Neither performs I/O, and the caller
-//! supplies the time.
+//! hook receives, so that a flapping backend does not flood it. Neither performs I/O, and the
+//! caller supplies the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -551,7 +551,7 @@ mod tests {
             let mut raised = 0u64;
             let mut accounted = 0u64;
             let mut last_notified = None;
-            let mut has_overflowed = false;
+            let mut is_reported_active = false;
             for (pause, raise) in steps {
                 now += pause;
                 let mut notices = limit.due(at(now));
@@ -561,8 +561,8 @@ mod tests {
                     notices.extend(limit.offer(&fire("b", !raise), at(now)));
                 }
                 for notice in notices {
-                    has_overflowed = !notice.fire.cleared;
-                    if has_overflowed {
+                    is_reported_active = !notice.fire.cleared;
+                    if is_reported_active {
                         prop_assert!(last_notified.is_none_or(|last| now - last >= 3600));
                         last_notified = Some(now);
                         accounted += 1 + notice.held_back;
@@ -572,10 +572,10 @@ mod tests {
             // After one more interval, an active alarm has been delivered with every occurrence
             // counted.
             for notice in limit.due(at(now + 3600)) {
-                has_overflowed = true;
+                is_reported_active = true;
                 accounted += 1 + notice.held_back;
             }
-            prop_assert_eq!(has_overflowed, holds);
+            prop_assert_eq!(is_reported_active, holds);
             if holds {
                 prop_assert_eq!(accounted, raised);
             }

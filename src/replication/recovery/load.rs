@@ -1,7 +1,8 @@
 //! Finds the newest complete checkpoint on the backends and loads it. Writes to no backend.
 //!
-//! Heads are tried newest first, each with the journal records that follow it. A damaged one is
-//! skipped, but a backend's transient error ends the recovery, because that checkpoint may be intact.
+//! Heads are tried newest first, each with the journal records that follow it. A head whose
+//! manifest cannot be read, or whose files are damaged, is skipped and reported. A transient error
+//! while downloading its files ends the recovery, because that checkpoint may be intact.
 //! [`Loaded::check`] then compares the loaded replica records with the backends, and rolls back the
 //! files whose data never arrived there.
 

@@ -24,7 +24,8 @@ use crate::runtime::progress::{self, unless_stalled_blocking};
 use crate::runtime::{Bridge, Shutdown, in_parallel, side_by_side};
 use crate::types::{BackendId, Cid, VolumeId};
 
-/// The number of journal downloads after which the heads are checked for a newer checkpoint.
+/// The maximum number of times that a journal is downloaded because a newer checkpoint has
+/// appeared.
 const JOURNAL_ATTEMPTS: usize = 4;
 
 /// The extent of a cluster node's survey of each backend. An election waits for every backend, so
@@ -112,7 +113,8 @@ impl Surveyed {
     }
 }
 
-/// Returns the last record in the stream of the newest head, among the segments that `list` returns.
+/// Returns the last record in the stream of the newest head, among the segments that `list`
+/// returns.
 fn last_record(
     source: &Source<'_>,
     heads: &Heads,
@@ -124,8 +126,8 @@ fn last_record(
     Ok((sequence > 0).then(|| Version { writer: stream.to_string(), sequence }))
 }
 
-/// Adds a backend's journal to `copy`. If a newer checkpoint has appeared meanwhile, updates `heads`
-/// and downloads the journal again.
+/// Adds a backend's journal to `copy`. If a newer checkpoint has appeared meanwhile, updates
+/// `heads` and downloads the journal again.
 fn download_journal(
     source: &Source<'_>,
     volume: VolumeId,
@@ -315,8 +317,8 @@ impl Survey {
             .collect()
     }
 
-    /// Returns whether a claim has not been released. A session whose record cannot be read may not
-    /// have ended, so its claim counts as open.
+    /// Returns whether a claim has an owner record that is not released. A session whose record
+    /// cannot be read may not have ended, so its claim counts as open.
     fn is_open(&self, owned: BackendClaim<'_>) -> bool {
         match OwnerRecord::read(&self.source(owned.surveyed), owned.claim) {
             Ok(record) => record.is_some_and(|record| !record.released),

@@ -96,7 +96,7 @@ pub(super) struct Provider {
     rpc: Rpc,
 }
 
-/// Returns the `pieces_json` field of a request, in which each piece is its own only sub-piece.
+/// Returns the `pieces` field of a request, in which each piece is its own only sub-piece.
 fn pieces_json(cids: &[Cid]) -> Value {
     let entry =
         |piece: String| json!({ "pieceCid": piece, "subPieces": [{ "subPieceCid": piece }] });
@@ -190,7 +190,8 @@ impl Provider {
         }
     }
 
-    /// Returns whether the provider says that a transaction has failed. Only the chain shows success.
+    /// Returns whether the provider says that a transaction has failed. Only the chain shows
+    /// success.
     pub async fn is_rejected(&self, status_path: &str) -> bool {
         match self.transaction_status(status_path).await {
             Ok(status) => {
@@ -222,7 +223,8 @@ impl Provider {
         self.rpc.exchange(Method::DELETE, &path, &[], &[], Some(body)).await.map(drop)
     }
 
-    /// Downloads a non-empty range within a piece. Returns `None` if the provider does not serve it.
+    /// Downloads a non-empty range within a piece. Returns `None` if the provider does not serve
+    /// it.
     pub async fn read(&self, piece: &Cid, range: Range<u64>) -> Result<Option<Bytes>> {
         debug_assert!(!range.is_empty(), "HTTP cannot express an empty range");
 

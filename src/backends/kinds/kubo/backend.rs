@@ -1,9 +1,10 @@
 //! [`KuboBackend`]: checks the Kubo node and implements [`Backend`] over its RPC.
 //!
-//! Kubo keeps a block only while a pin reaches it. Cairn never pins a block directly: it pins a
-//! *holder* that links to the block, or to an *inventory* of many blocks, so that its pins stay
-//! apart from the user's own. Names are stored as named pins. This file opens the backend and
-//! dispatches calls, `store` writes and deletes blocks, and `shared_pins` tracks the inventories.
+//! Kubo's garbage collection removes the blocks that no pin reaches. Cairn never pins a block
+//! directly: it pins a *holder* that links to the block, or to an *inventory* of many blocks, so
+//! that its pins stay apart from the user's own. Names are stored as named pins. This file opens
+//! the backend and dispatches calls, `store` writes and deletes blocks, and `shared_pins` tracks
+//! the inventories.
 
 use std::ops::Range;
 use std::path::Path;

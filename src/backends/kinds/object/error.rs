@@ -112,8 +112,8 @@ impl Failure {
         failure
     }
 
-    /// Returns whether the same request may succeed at once. A delay that the store asks for is left to
-    /// the caller.
+    /// Returns whether the same request may succeed at once. A delay that the store asks for is
+    /// left to the caller.
     pub fn is_transient(&self) -> bool {
         match self.cause {
             Cause::Status(500 | 502..=504, _) => {
@@ -242,7 +242,7 @@ fn diagnose_azure_code(code: &str) -> Option<Diagnosis> {
             Diagnosis::new(
                 Denied,
                 "the key does not match the account, the token has expired, or this network is \
-             blocked: check the key and the account's network rules",
+                 blocked: check the key and the account's network rules",
             )
         }
         "AccountIsDisabled" | "ResourceNotFound" => Diagnosis::new(
@@ -439,7 +439,8 @@ pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> Ba
     explained
 }
 
-/// Like [`diagnose_library_error`], with a hint about credentials that suits the store at `location`.
+/// Like [`diagnose_library_error`], with a hint about credentials that suits the store at
+/// `location`.
 fn classify_library_error(location: &str, error: &opendal::Error) -> Diagnosis {
     let diagnosis = diagnose_library_error(error);
 

@@ -1,8 +1,8 @@
 //! Stores the names of an object store backend, one small object per name.
 //!
 //! A name is a mutable pointer to a CID. It is stored as `names/<name>`, with the CID as text.
-//! Writes are conditional where the store supports it, so that of two racing writers only one
-//! succeeds. A listing has to read every object, and caches the values by version tag.
+//! Where the store supports it, an existing name is replaced only if it has not changed since it
+//! was read. A listing has to read every object, and caches the values by version tag.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -115,7 +115,7 @@ impl Bucket {
     /// Points `name` at `cid`.
     ///
     /// With conditional writes, a new name is created only if absent, and an existing one is
-    /// replaced only if unchanged since it was read. If two writers race, one of them fails.
+    /// replaced only if unchanged since it was read.
     pub(crate) async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         check::name(name)?;
         let key = format!("{NAMES}{name}");
