@@ -81,8 +81,9 @@ impl Spool {
 
     /// Keeps the directory, so that the next open cleans up the import.
     pub fn leave(self) {
+        let path = self.0.keep();
         tracing::warn!(
-            path = %self.0.keep().display(),
+            path = %path.display(),
             "a partial import remains; the next mount removes it"
         );
     }
@@ -183,6 +184,19 @@ fn read_target(folder: &Path) -> Result<Option<ImportTarget>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn left_spool_remains_even_if_warnings_are_not_logged() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::new(dir.path()).unwrap();
+        let path = spool.path().to_owned();
+        spool.record(Ino(7), ".cairn-import-x").unwrap();
+
+        tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::new(), || {
+            spool.leave()
+        });
+        assert!(read_target(&path).unwrap().is_some());
+    }
 
     #[test]
     fn import_target_round_trips_unless_incomplete() {
