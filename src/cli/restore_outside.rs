@@ -83,8 +83,9 @@ fn run_cp(from: &Path, to: &Path) -> Result<std::process::Output> {
     copy.output().map_err(|error| failed(format!("cannot run cp: {error}")))
 }
 
-/// Returns the report of a copy that was expected to lack files, or for which `cp` has failed. Fails
-/// unless the files that the volume has lost explain the `truncated` ones.
+/// Returns the report of a copy that was expected to lack files, or for which `cp` has failed.
+/// Fails if `cp` has failed, unless the files that the volume has lost explain the `truncated`
+/// ones.
 fn check_partial_copy(
     restored: RestoredPath,
     truncated: u64,

@@ -1,8 +1,8 @@
 //! `cairn gc` and `cairn trash`: collect garbage and restore deleted content.
 //!
-//! A block is deleted from a backend only after two scans, a grace period apart, have found it
+//! A block is normally deleted from a backend after two scans, a grace period apart, have found it
 //! unreferenced. The content that waits in between is the trash, from which files can still be
-//! restored. `cairn gc` is a dry run unless `--run` is given.
+//! restored. `cairn gc` is a dry run unless `--run` is given, and `--no-grace` skips the wait.
 
 use std::path::{Path, PathBuf};
 

@@ -2,7 +2,8 @@
 //!
 //! The replicator moves the copies, a few on each step. This worker ends a job once nothing is left
 //! to move. A replaced backend is removed only after its successor also has the checkpoint and the
-//! journaled writes, and the earlier versions of files have been copied off it.
+//! journaled writes, and the earlier versions of files have been copied off it. If it is lost,
+//! those versions are abandoned.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -106,8 +107,8 @@ impl MigrationWorker {
         Ok(())
     }
 
-    /// Returns whether a new backend has the checkpoint and the journaled writes, which may be on no
-    /// other backend than the one that it replaces.
+    /// Returns whether a new backend has the checkpoint and the journaled writes, which may be on
+    /// no other backend than the one that it replaces.
     fn has_every_write(&self, id: &BackendId) -> Result<bool> {
         if !self.checkpointer.is_complete_at(id) {
             return Ok(false);

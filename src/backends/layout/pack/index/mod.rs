@@ -489,7 +489,8 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
         }
     }
 
-    // A run that has lost whole pages passes its checksums, and would report stored blocks as absent.
+    // A run that has lost whole pages passes its checksums, and would report stored blocks as
+    // absent.
     for pack in reporting(state.packs.iter()) {
         if rows_by_pack.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
             return Err(invalid(format!("it lacks blocks of {}", pack.name)));
@@ -588,6 +589,7 @@ mod tests {
         copy.set_dead(&dead, retired.clone());
         assert_eq!(copy.live_packs_after("", usize::MAX), index.live_packs_after("", usize::MAX));
         assert_eq!(copy.pack_names(), index.pack_names());
+        assert_eq!(copy.length("003.car"), index.length("003.car"));
         assert!(copy.find(&block(149_999).cid).unwrap().is_some());
         drop(index);
 
