@@ -20,7 +20,8 @@ use crate::types::{FileKind, Ino};
 use crate::volume::Volume;
 use crate::volume::lookup::split_path;
 
-const LIST: u32 = Principal::READ | Principal::SEARCH;
+/// The permissions that listing a directory requires.
+const LIST_ACCESS: u32 = Principal::READ | Principal::SEARCH;
 
 /// Executes a request on behalf of `user`. `run` executes it with the owner's permissions.
 pub(crate) fn execute(
@@ -39,6 +40,7 @@ pub(crate) fn execute(
     };
 
     match message.name() {
+        // These responses name no files.
         ListBackends::NAME | GetHistory::NAME => {}
         GetStatus::NAME => return encode(&redact_status(decode(run()?)?)),
         GetInfo::NAME => check_readable(volume, &caller, &message.decode::<GetInfo>()?.path)?,
@@ -52,21 +54,7 @@ pub(crate) fn execute(
             }
         }
         ListFiles::NAME => {
-            let request: ListFiles = message.decode()?;
-            let (names, shown) = split_path(&request.path)?;
-            let top = find_as(volume, &caller, Ino::ROOT, &names, Principal::SEARCH, &shown)?;
-            let record = volume.namespace.inode(top).map_err(failed)?;
-            if record.kind == FileKind::Directory
-                && !caller.may(&volume.namespace.tree, top, &record, LIST).map_err(failed)?
-            {
-                return Err(denied(&shown));
-            }
-
-            let mut page: FileListing = decode(run()?)?;
-            for entry in std::mem::take(&mut page.entries) {
-                page.entries.extend(filter_entry(volume, &caller, top, names.len(), entry)?);
-            }
-            return encode(&page);
+            return list_visible_files(volume, &caller, &message.decode()?, run);
         }
         _ => return Err(refusal()),
     }
@@ -74,14 +62,37 @@ pub(crate) fn execute(
     run()
 }
 
+/// Runs a listing with `run`, and removes from the response what `caller` may not see.
+fn list_visible_files(
+    volume: &Volume,
+    caller: &Principal,
+    request: &ListFiles,
+    run: impl FnOnce() -> Result<Value>,
+) -> Result<Value> {
+    let (names, display_path) = split_path(&request.path)?;
+    let top = find_as(volume, caller, Ino::ROOT, &names, Principal::SEARCH, &display_path)?;
+    let record = volume.namespace.inode(top).map_err(failed)?;
+    if record.kind == FileKind::Directory
+        && !caller.may(&volume.namespace.tree, top, &record, LIST_ACCESS).map_err(failed)?
+    {
+        return Err(denied(&display_path));
+    }
+
+    let mut page: FileListing = decode(run()?)?;
+    for entry in std::mem::take(&mut page.entries) {
+        page.entries.extend(filter_entry(volume, caller, top, names.len(), entry)?);
+    }
+    encode(&page)
+}
+
 /// Requires read access to the whole subtree, because a path's CID depends on everything below it.
 fn check_readable(volume: &Volume, caller: &Principal, path: &[u8]) -> Result<()> {
-    let (names, shown) = split_path(path)?;
-    let ino = find_as(volume, caller, Ino::ROOT, &names, Principal::SEARCH, &shown)?;
+    let (names, display_path) = split_path(path)?;
+    let ino = find_as(volume, caller, Ino::ROOT, &names, Principal::SEARCH, &display_path)?;
     if caller.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
         return Ok(());
     }
-    Err(denied(&shown))
+    Err(denied(&display_path))
 }
 
 /// Drops an entry that listing the directories below `top` would not reveal, and the CID of a
@@ -94,9 +105,9 @@ fn filter_entry(
     mut entry: ListedEntry,
 ) -> Result<Option<ListedEntry>> {
     let path: Vec<u8> = percent_decode_str(&entry.href).collect();
-    let (names, shown) = split_path(&path)?;
+    let (names, display_path) = split_path(&path)?;
     let below = names.get(depth..).unwrap_or_default();
-    let ino = match find_as(volume, caller, top, below, LIST, &shown) {
+    let ino = match find_as(volume, caller, top, below, LIST_ACCESS, &display_path) {
         Err(error) if matches!(error.code, ErrorCode::Denied | ErrorCode::NotFound) => {
             return Ok(None);
         }

@@ -15,9 +15,9 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::maintenance::{
     CachedPath, DropFromCache, DroppedPath, KeptInCache, KeptPath, ListKept, WarmCache,
 };
-use crate::replication::{KeptPaths, ReplicationError};
+use crate::replication::KeptPaths;
 use crate::runtime::Cancel;
-use crate::types::error::{Error, Result, failed, usage};
+use crate::types::error::{Result, failed, usage};
 use crate::types::{ByteSize, Cid, FileKind, Ino, printable_path};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
@@ -37,46 +37,71 @@ struct Amount {
     bytes: u64,
 }
 
-/// Passes the contents of the files at or below `top` to `work`, in batches of about `size`.
-/// `work` also receives the amount so far, including the batch. Returns the total.
-fn in_batches(
-    volume: &Volume,
-    top: Ino,
-    size: Amount,
-    work: &mut dyn FnMut(&[Cid], Amount) -> Result<()>,
-) -> Result<Amount> {
-    let mut total = Amount::default();
-    let mut roots = Vec::new();
-    let mut bytes = 0;
-    let mut add = |root: &Cid| {
-        let record = volume.namespace.content(root).map_err(failed)?;
+/// Processes one batch of root CIDs. The [`Amount`] is the total so far, including the batch.
+type BatchWork<'w> = &'w mut dyn FnMut(&[Cid], Amount) -> Result<()>;
+
+/// Collects file contents, and passes them to `work` whenever a batch is full.
+struct Batcher<'b> {
+    volume: &'b Volume,
+    /// A batch is full when it reaches either of these limits.
+    limit: Amount,
+    work: BatchWork<'b>,
+    batch: Vec<Cid>,
+    batch_bytes: u64,
+    total: Amount,
+}
+
+impl Batcher<'_> {
+    /// Adds a content, unless it has no record or needs no stored blocks.
+    fn add(&mut self, root: &Cid) -> Result<()> {
+        let record = self.volume.namespace.content(root).map_err(failed)?;
         let Some(record) = record else { return Ok(()) };
         if is_self_contained(root) {
             return Ok(());
         }
 
-        roots.push(*root);
-        bytes += record.stored_bytes();
-        total = Amount { files: total.files + 1, bytes: total.bytes + record.stored_bytes() };
-        if roots.len() as u64 >= size.files || bytes >= size.bytes {
-            bytes = 0;
-            work(&std::mem::take(&mut roots), total)?;
+        self.batch.push(*root);
+        self.batch_bytes += record.stored_bytes();
+        self.total.files += 1;
+        self.total.bytes += record.stored_bytes();
+        if self.batch.len() as u64 >= self.limit.files || self.batch_bytes >= self.limit.bytes {
+            self.flush()?;
         }
-        Ok::<(), Error>(())
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        self.batch_bytes = 0;
+        (self.work)(&std::mem::take(&mut self.batch), self.total)
+    }
+}
+
+/// Passes the contents of the files at or below `top` to `work`, in batches of about `limit`.
+/// Returns the total.
+fn in_batches(volume: &Volume, top: Ino, limit: Amount, work: BatchWork<'_>) -> Result<Amount> {
+    let mut batcher = Batcher {
+        volume,
+        limit,
+        work,
+        batch: Vec::new(),
+        batch_bytes: 0,
+        total: Amount::default(),
     };
 
+    // The walk cannot return the visitor's error, so the error is kept here.
     let mut outcome = Ok(());
     let walked = volume.namespace.each_file(top, &mut |_, root| {
-        outcome = add(root);
+        outcome = batcher.add(root);
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     walked.map_err(failed)?;
     outcome?;
 
-    if !roots.is_empty() {
-        work(&roots, total)?;
-    }
-    Ok(total)
+    batcher.flush()?;
+    Ok(batcher.total)
 }
 
 fn measure(volume: &Volume, top: Ino) -> Result<Amount> {
@@ -176,14 +201,15 @@ fn report(progress: Progress<'_>, what: &str, done: Amount, total: Amount) {
     progress(ProgressReport { what: what.into(), done: done.bytes, total: Some(total.bytes) });
 }
 
-/// Downloads contents. Meanwhile, `progress` receives the bytes that the backends have delivered
-/// since, to any reader.
-fn download(
+/// Downloads one batch of the contents below `path`. Meanwhile, `progress` receives the number of
+/// bytes read from the backends since the start of the call, which includes other readers' bytes.
+fn download_batch(
     volume: &Volume,
+    path: &str,
     roots: &[Cid],
     interruption: &Interruption,
     progress: &mut dyn FnMut(u64),
-) -> Result<Result<(), ReplicationError>> {
+) -> Result<()> {
     let read_bytes =
         || volume.registry.statuses().iter().map(|status| status.read_bytes).sum::<u64>();
     let before = read_bytes();
@@ -201,52 +227,71 @@ fn download(
             cancel.cancel();
         }
     })?;
-    interrupted.map(|()| downloaded)
+    interrupted?;
+    downloaded.map_err(|error| failed(format!("cannot download all of {path}: {error}")))
+}
+
+/// Downloads every file at or below `target`. `total` is their amount, for the progress reports.
+fn download_all(
+    volume: &Volume,
+    target: &Target,
+    total: Amount,
+    interruption: &Interruption,
+    progress: Progress<'_>,
+) -> Result<Amount> {
+    report(progress, "bytes downloaded", Amount::default(), total);
+    let mut finished_bytes = 0;
+    in_batches(volume, target.ino, DOWNLOAD_BATCH, &mut |roots, through_batch| {
+        interruption.check("the download")?;
+        download_batch(volume, &target.path, roots, interruption, &mut |read_bytes| {
+            // Other readers' bytes must not move the progress past the end of this batch.
+            let bytes = through_batch.bytes.min(finished_bytes + read_bytes);
+            report(progress, "bytes downloaded", Amount { bytes, ..through_batch }, total);
+        })?;
+
+        finished_bytes = through_batch.bytes;
+        report(progress, "bytes downloaded", through_batch, total);
+        Ok(())
+    })
+}
+
+/// Records that the cache keeps `target`, in place of any kept paths below it.
+fn keep_offline(volume: &Volume, target: &Target, mut kept: KeptAround) -> Result<()> {
+    require_cache(volume)?;
+    if target.ino.is_in_restore_points() {
+        let path = &target.path;
+        return Err(usage(format!(
+            "{path} is in a restore point, which expires; restore it first"
+        )));
+    }
+
+    if kept.above.is_none() {
+        kept.others.insert(target.ino);
+        KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
+    }
+    Ok(())
 }
 
 impl Operation for WarmCache {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<CachedPath> {
-        let Target { ino, path } = Target::resolve(volume, &self.path)?;
-        if volume.namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
+        let target = Target::resolve(volume, &self.path)?;
+        let path = &target.path;
+        if volume.namespace.inode(target.ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
             return Err(usage(format!("{path} is a symbolic link; name its target instead")));
         }
 
-        let total = measure(volume, ino)?;
-        let mut kept = KeptAround::load(volume, ino)?;
-        refuse_beyond_cache(volume, &path, total.bytes, &kept)?;
+        let total = measure(volume, target.ino)?;
+        let kept = KeptAround::load(volume, target.ino)?;
+        refuse_beyond_cache(volume, path, total.bytes, &kept)?;
         if self.keep {
-            require_cache(volume)?;
-            if ino.is_in_restore_points() {
-                return Err(usage(format!(
-                    "{path} is in a restore point, which expires; restore it first"
-                )));
-            }
-
-            if kept.above.is_none() {
-                kept.others.insert(ino);
-                KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
-            }
+            keep_offline(volume, &target, kept)?;
         }
 
         let interruption = Interruption::of_client(volume, client);
-        report(progress, "bytes downloaded", Amount::default(), total);
-        let mut finished_bytes = 0;
         let Amount { files, bytes } =
-            in_batches(volume, ino, DOWNLOAD_BATCH, &mut |roots, done| {
-                interruption.check("the download")?;
-                let downloaded = download(volume, roots, &interruption, &mut |bytes| {
-                    let bytes = done.bytes.min(finished_bytes + bytes);
-                    report(progress, "bytes downloaded", Amount { bytes, ..done }, total);
-                })?;
-                downloaded
-                    .map_err(|error| failed(format!("cannot download all of {path}: {error}")))?;
-                finished_bytes = done.bytes;
-                report(progress, "bytes downloaded", done, total);
-                Ok(())
-            })?;
-
+            download_all(volume, &target, total, &interruption, progress)?;
         volume.namespace.engine().persist().map_err(failed)?;
-        Ok(CachedPath { path, files, bytes })
+        Ok(CachedPath { path: target.path, files, bytes })
     }
 }
 

@@ -1,4 +1,8 @@
-//! `cairn checkpoint`, and fetching every file into the local store.
+//! Two maintenance operations: writing a checkpoint of the metadata (`cairn checkpoint`), and
+//! downloading every file into the local store.
+//!
+//! The download goes through all *pins*, which are the distinct file contents. It continues past a
+//! pin that has no intact copy, and reports all such pins at the end.
 
 use std::time::Duration;
 
@@ -16,12 +20,20 @@ use crate::volume::Volume;
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<FetchAll>(), register::<WriteCheckpoint>()];
 
+/// Number of pins that are read from the metadata at a time, to add up their sizes.
+const SIZING_PAGE_PINS: usize = 1024;
+/// Number of pins that are read from the metadata at a time, to download them.
+const FETCH_PAGE_PINS: usize = 256;
+/// Number of pins that are downloaded between two progress reports.
+const PINS_PER_REPORT: usize = 32;
+
 /// Returns the total size of the referenced pins, in which files with equal content count once.
 fn referenced_bytes(volume: &Volume) -> Result<u64> {
     let mut after = None;
     let mut bytes = 0;
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
+        let page =
+            volume.namespace.contents_page(after.as_ref(), SIZING_PAGE_PINS).map_err(failed)?;
         let Some((last, _)) = page.last() else { return Ok(bytes) };
         after = Some(*last);
         let referenced = page.iter().filter(|(_, record)| record.refs > 0);
@@ -55,6 +67,7 @@ impl FetchFailures {
         Ok(())
     }
 
+    /// Fails with a message that names the affected files, if any download failed.
     fn into_result(self, volume: &Volume) -> Result<()> {
         let Some(error) = self.first_error else { return Ok(()) };
         let mut paths: Vec<_> =
@@ -62,13 +75,13 @@ impl FetchFailures {
         paths.sort();
 
         let mut losses = LossList::of_volume(&volume.dir);
-        let names = list_not_downloaded(&volume.namespace, &mut losses).map_err(failed)?;
+        let missing_files = list_not_downloaded(&volume.namespace, &mut losses).map_err(failed)?;
         losses.finish().map_err(failed)?;
 
         // Several files may have one content, and a content may be only in snapshots.
-        let count = names.max(self.count);
+        let count = missing_files.max(self.count);
         if count > paths.len() as u64 {
-            paths.push(match names {
+            paths.push(match missing_files {
                 0 => "...".to_owned(),
                 _ => format!("and more; see {}", LossList::path_in(&volume.dir).display()),
             });
@@ -76,10 +89,11 @@ impl FetchFailures {
         let files = counted(count, "file has", "files have");
         let text = format!("{files} no reachable intact copy ({}): {error}", paths.join(", "));
 
-        // A backend that does not answer may have them.
+        // An unreachable backend may have intact copies, so the files do not count as damaged yet.
         let statuses = volume.registry.statuses();
-        let is_unknown = statuses.iter().any(|backend| backend.state == BackendState::Down);
-        Err(if is_unknown { failed(text) } else { damaged(text) })
+        let is_any_backend_down =
+            statuses.iter().any(|backend| backend.state == BackendState::Down);
+        Err(if is_any_backend_down { failed(text) } else { damaged(text) })
     }
 }
 
@@ -99,12 +113,12 @@ impl Operation for FetchAll {
         let mut done = 0;
         let mut failures = FetchFailures::default();
         loop {
-            let page = volume.namespace.contents_page(after.as_ref(), 256).map_err(failed)?;
+            let page =
+                volume.namespace.contents_page(after.as_ref(), FETCH_PAGE_PINS).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             let referenced: Vec<_> = page.iter().filter(|(_, record)| record.refs > 0).collect();
-            // Fetch in chunks to report progress.
-            for chunk in referenced.chunks(32) {
+            for chunk in referenced.chunks(PINS_PER_REPORT) {
                 let roots: Vec<Cid> = chunk.iter().map(|(root, _)| *root).collect();
                 match volume.replicator.fetch_all(&roots) {
                     Ok(count) => blocks += count,

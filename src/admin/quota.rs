@@ -26,6 +26,15 @@ fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
     Some(u64::try_from(percent).unwrap_or(u64::MAX))
 }
 
+/// Applies a requested limit: `None` keeps the current one, and 0 removes it.
+fn updated_limit(requested: Option<u64>, current: Option<u64>) -> Option<u64> {
+    match requested {
+        None => current,
+        Some(0) => None,
+        Some(limit) => Some(limit),
+    }
+}
+
 fn describe(volume: &Volume, usage: &QuotaUsage) -> Result<Quota> {
     let QuotaUsage { ino, limits, bytes, inodes } = *usage;
     let path = volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default();
@@ -52,14 +61,9 @@ impl Operation for SetQuota {
         let quotas = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
         let current = quotas.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
         let current = current.unwrap_or_default();
-        let limit = |given: Option<u64>, current| match given {
-            None => current,
-            Some(0) => None,
-            Some(limit) => Some(limit),
-        };
         let limits = QuotaLimits {
-            bytes: limit(self.bytes, current.bytes),
-            inodes: limit(self.inodes, current.inodes),
+            bytes: updated_limit(self.bytes, current.bytes),
+            inodes: updated_limit(self.inodes, current.inodes),
         };
         if limits == QuotaLimits::default() {
             return Err(usage(format!(
@@ -78,6 +82,7 @@ impl Operation for ShowQuotas {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
         let meter = &volume.namespace.quota_meter;
+        // A follower does not track usage, so it has to count.
         let usages = if volume.follower.is_some() {
             meter.count_quotas_at(ino)
         } else {
@@ -92,6 +97,7 @@ impl Operation for ListQuotas {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
         let meter = &volume.namespace.quota_meter;
+        // A follower does not track usage, so it has to count.
         let usages = if volume.follower.is_some() {
             meter.count_quotas_below(ino)
         } else {

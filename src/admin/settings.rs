@@ -1,4 +1,7 @@
 //! `cairn config set`: shows and changes settings, and applies them to the running volume.
+//!
+//! Some settings take effect only after the user confirms them on this machine with
+//! `cairn config confirm`: those that other nodes have sent, and those that a recovery has disabled.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +23,14 @@ use crate::volume::{Volume, record_event};
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<GetSettings>(), register::<SetSettings>(), register::<ConfirmSettings>()];
 
+/// The settings that are read from `cairn.toml` for each request that needs them.
+const READ_ON_DEMAND: [&str; 3] = ["backup.folders", "access.http_sources", "access.trust_network"];
+
+/// Returns whether a change to the setting `key` takes effect without a new mount.
+fn applies_immediately(key: &str) -> bool {
+    RuntimeSettings::has(key) || READ_ON_DEMAND.contains(&key)
+}
+
 impl Operation for GetSettings {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeSettings> {
         current(volume)
@@ -34,10 +45,8 @@ impl Operation for SetSettings {
             rules::changed_policy(volume, &policy)?;
         }
 
-        // These are read from the file for each request.
-        let on_demand = ["backup.folders", "access.http_sources", "access.trust_network"];
-        let is_live = |key: &str| RuntimeSettings::has(key) || on_demand.contains(&key);
-        let at_next_mount = values.keys().filter(|key| !is_live(key)).cloned().collect();
+        let at_next_mount =
+            values.keys().filter(|key| !applies_immediately(key)).cloned().collect();
         if !values.is_empty() {
             for key in change(volume, &values)? {
                 let value = values.get(&key).map_or("", String::as_str);
@@ -57,20 +66,21 @@ impl Operation for SetSettings {
 
 impl Operation for ConfirmSettings {
     fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<ConfirmedSettings> {
-        if client == 0 {
+        let is_http_client = client == 0;
+        if is_http_client {
             let text = "settings cannot be confirmed over HTTP";
             return Err(Error::new(ErrorCode::Denied, text).with_hint("use `cairn config confirm`"));
         }
         let mut confirmed = ConfirmedSettings::default();
-        settle_received(volume, &self, &mut confirmed)?;
-        settle_recovered(volume, self.discard, &mut confirmed)?;
+        confirm_or_discard_received(volume, &self, &mut confirmed)?;
+        confirm_or_discard_recovered(volume, self.discard, &mut confirmed)?;
         volume.registry.activity().note();
         Ok(confirmed)
     }
 }
 
 /// Enables or discards what other nodes have sent.
-fn settle_received(
+fn confirm_or_discard_received(
     volume: &Volume,
     request: &ConfirmSettings,
     confirmed: &mut ConfirmedSettings,
@@ -106,7 +116,7 @@ fn settle_received(
 }
 
 /// Enables or discards what a recovery has disabled.
-fn settle_recovered(
+fn confirm_or_discard_recovered(
     volume: &Volume,
     discard: bool,
     confirmed: &mut ConfirmedSettings,
@@ -131,7 +141,7 @@ fn settle_recovered(
 fn current(volume: &Volume) -> Result<VolumeSettings> {
     let policy = volume.policy.read().clone();
     let runtime_settings = volume.runtime_settings.read().clone();
-    // The response has the keys of the two sections.
+    // The response types have the same keys as the two sections, so they are converted through JSON.
     Ok(VolumeSettings {
         policy: policy.to_string(),
         values: policy,

@@ -1,5 +1,8 @@
 //! Checks the structure of `cairn.toml`, and converts each value from the form that was typed to
 //! the form that its field deserializes from.
+//!
+//! For example, a duration that was typed with a unit becomes a plain number. This runs before
+//! serde, so that an error can name its line and suggest a correction.
 
 use toml::{Table, Value};
 
@@ -94,14 +97,15 @@ fn normalize_hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), Con
     Ok(())
 }
 
-/// Accepts the other ways to type a schedule's values. The rest is checked when it is decoded.
+/// Converts the alternative notations of a schedule's values, such as a single key for a list of
+/// keys. Invalid values are left for deserialization to reject.
 fn normalize_schedules(entries: &mut [Value]) {
     for (name, value) in entries.iter_mut().filter_map(Value::as_table_mut).flatten() {
         *value = match (name.as_str(), &*value) {
             ("task" | "compress", Value::String(word)) => keyword(word).into(),
             ("encrypt_to", Value::String(key)) => vec![key.clone()].into(),
             ("at", Value::Datetime(time)) if time.date.is_none() => {
-                time.to_string().get(..5).unwrap_or_default().into()
+                time.to_string().get(.."HH:MM".len()).unwrap_or_default().into()
             }
             ("every" | "sample" | "keep_within", Value::Integer(number)) => {
                 number.to_string().into()

@@ -55,9 +55,9 @@ impl<'a> Source<'a> {
         if item.is_float() { self.text().get(item.span()?) } else { None }
     }
 
-    /// Returns an error at the line of `key`, whose parts are names or array indexes. If the file
-    /// has only the start of `key`, the error has that line.
-    pub(super) fn error(&self, key: &[&str], reason: impl Into<String>) -> ConfigError {
+    /// Returns the byte offset of `key`, whose parts are names or array indexes. If the file has
+    /// only the first parts of `key`, returns the offset of the last of those.
+    fn offset_of(&self, key: &[&str]) -> Option<usize> {
         let mut item = Some(self.document.as_item());
         let mut offset = None;
         for part in key {
@@ -70,7 +70,12 @@ impl<'a> Source<'a> {
             offset = span.map(|span| span.start).or(offset);
         }
 
-        let reason = match offset {
+        offset
+    }
+
+    /// Returns an error that names the line of `key`.
+    pub(super) fn error(&self, key: &[&str], reason: impl Into<String>) -> ConfigError {
+        let reason = match self.offset_of(key) {
             Some(offset) if self.shows_lines => {
                 format!("line {}: {}", line_at(self.text(), offset), reason.into())
             }
@@ -95,27 +100,39 @@ fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
     if let Some((key, value)) = line.split_once('=').filter(|(key, _)| is_key(key.trim())) {
         let key = key.trim();
         let value = value.split('#').next().unwrap_or_default().trim();
-        let cause = if cause.contains("duplicate") {
-            "the key is set twice; keep one".to_owned()
-        } else if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}', '\u{201e}']) {
-            "the value has typographic quotes; use straight ones (\")".to_owned()
-        } else if line.contains('\u{a0}') {
-            "the line has a no-break space; type it again with ordinary spaces".to_owned()
-        } else if value.is_empty() {
-            "the value is missing".to_owned()
-        } else if value.len() > 1
-            && let Ok(truth) = parse_bool(value)
-        {
-            format!("write {truth}, in lower case")
-        } else if value.starts_with(['"', '\'', '[', '{']) {
-            cause
-        } else {
-            format!("a value that is not a plain number needs quotes, as in {key} = \"...\"")
-        };
-        return format!("line {number}: {key}: {cause}");
+        return format!("line {number}: {key}: {}", assignment_mistake(line, key, value, cause));
     }
+    format!("line {number}: {cause}{}", hint_for_line(line, &cause))
+}
 
-    let hint = if line.starts_with('[') && cause.contains("duplicate") {
+/// Names the likely mistake in a `key = value` line. `cause` is the parser's own message.
+fn assignment_mistake(line: &str, key: &str, value: &str, cause: String) -> String {
+    const TYPOGRAPHIC_QUOTES: [char; 5] =
+        ['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}', '\u{201e}'];
+    const NO_BREAK_SPACE: char = '\u{a0}';
+
+    if cause.contains("duplicate") {
+        "the key is set twice; keep one".to_owned()
+    } else if line.contains(TYPOGRAPHIC_QUOTES) {
+        "the value has typographic quotes; use straight ones (\")".to_owned()
+    } else if line.contains(NO_BREAK_SPACE) {
+        "the line has a no-break space; type it again with ordinary spaces".to_owned()
+    } else if value.is_empty() {
+        "the value is missing".to_owned()
+    } else if value.len() > 1
+        && let Ok(truth) = parse_bool(value)
+    {
+        format!("write {truth}, in lower case")
+    } else if value.starts_with(['"', '\'', '[', '{']) {
+        cause
+    } else {
+        format!("a value that is not a plain number needs quotes, as in {key} = \"...\"")
+    }
+}
+
+/// Returns the advice to append to the parser's message, for a line that is not an assignment.
+fn hint_for_line(line: &str, cause: &str) -> &'static str {
+    if line.starts_with('[') && cause.contains("duplicate") {
         "; this section appears twice, so move its keys into the first one"
     } else if line.starts_with("```") {
         "; delete the Markdown code fence"
@@ -125,6 +142,5 @@ fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
         ""
     } else {
         "; write key = value"
-    };
-    format!("line {number}: {cause}{hint}")
+    }
 }

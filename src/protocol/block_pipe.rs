@@ -10,9 +10,9 @@ use bytes::Bytes;
 use crate::types::{Block, Cid, cid};
 
 /// The kind byte of a response that contains the block.
-const BLOCK: u8 = 0;
+const KIND_BLOCK: u8 = 0;
 /// The kind byte of a response that contains the reason why the block is unavailable.
-const DAMAGE: u8 = 1;
+const KIND_UNAVAILABLE: u8 = 1;
 
 /// A block, or why it is damaged or missing.
 pub(crate) type Supplied = Result<Bytes, String>;
@@ -35,7 +35,8 @@ fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
     Ok(data)
 }
 
-/// Requests a block from the client, and verifies it.
+/// Requests a block from the client, and verifies it. The outer error is a failure of the pipes,
+/// and the inner one concerns only this block.
 pub(crate) fn request_block(
     requests: &mut impl Write,
     responses: &mut impl Read,
@@ -47,8 +48,8 @@ pub(crate) fn request_block(
     let data = read_frame(responses)?;
 
     Ok(match kind {
-        [BLOCK] if cid::verify(id, &data) == cid::Verdict::Match => Ok(data.into()),
-        [BLOCK] => Err(format!("block {id} does not match its hash")),
+        [KIND_BLOCK] if cid::verify(id, &data) == cid::Verdict::Match => Ok(data.into()),
+        [KIND_BLOCK] => Err(format!("block {id} does not match its hash")),
         _ => Err(String::from_utf8_lossy(&data).into_owned()),
     })
 }
@@ -65,11 +66,11 @@ pub(crate) fn serve_blocks<E: From<io::Error>>(
             frame => Cid::try_from(frame?).map_err(io::Error::other)?,
         };
         let written = match load(&id)? {
-            Ok(block) => write_frame(&mut responses, &[BLOCK], &block),
-            Err(reason) => write_frame(&mut responses, &[DAMAGE], reason.as_bytes()),
+            Ok(block) => write_frame(&mut responses, &[KIND_BLOCK], &block),
+            Err(reason) => write_frame(&mut responses, &[KIND_UNAVAILABLE], reason.as_bytes()),
         };
         match written {
-            // The response to the request says why it has ended.
+            // The daemon has stopped reading. Its response to the command will say why.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
             written => written?,
         }

@@ -1,7 +1,8 @@
 //! The forms of a progress report's label that the CLI shows in a special way.
 //!
-//! `ProgressReport` is released and can gain no field, so its `what` also says whether the operation
-//! is waiting, whether it counts bytes, and how fast it is. Only this module takes a label apart.
+//! `ProgressReport` is public API, so adding a field would break its users. Its label, the `what`
+//! field, therefore also encodes whether the operation is waiting, whether it counts bytes, and how
+//! fast it is. Only this module parses a label.
 
 use std::time::Duration;
 

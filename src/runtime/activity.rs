@@ -28,7 +28,7 @@ struct Shared {
     /// Whether the volume is closing, and so must not become idle again.
     ended: AtomicBool,
     /// Counts wake-up calls.
-    wakes: Mutex<u64>,
+    wake_count: Mutex<u64>,
     woken: Condvar,
 }
 
@@ -66,7 +66,8 @@ impl Activity {
 
     /// Begins the idle state, unless there was activity since the last [`Activity::take_noted`].
     pub fn enter_idle(&self) {
-        // Set first: a concurrent `note` either sees this flag, or its own is seen below.
+        // The flag is set before the check. A concurrent `note` then either sees it and ends the
+        // idle state itself, or has already set `noted`, which the check below sees.
         self.0.idle.store(true, SeqCst);
         if self.0.noted.load(SeqCst) || self.0.ended.load(SeqCst) {
             self.note();
@@ -85,11 +86,12 @@ impl Activity {
             return false;
         }
 
-        let wakes_before = *self.0.wakes.lock();
+        // `has_work` runs without the lock. The counter reveals a wake-up that arrives meanwhile.
+        let count_before = *self.0.wake_count.lock();
         if !has_work() {
-            let mut wakes = self.0.wakes.lock();
-            if *wakes == wakes_before && self.is_idle() {
-                self.0.woken.wait_for(&mut wakes, HEARTBEAT);
+            let mut wake_count = self.0.wake_count.lock();
+            if *wake_count == count_before && self.is_idle() {
+                self.0.woken.wait_for(&mut wake_count, HEARTBEAT);
             }
         }
         true
@@ -106,7 +108,7 @@ impl Activity {
     }
 
     fn wake(&self) {
-        *self.0.wakes.lock() += 1;
+        *self.0.wake_count.lock() += 1;
         self.0.woken.notify_all();
     }
 }

@@ -31,6 +31,7 @@ impl Drop for OwnedRuntime {
         let Some(runtime) = self.runtime.take() else { return };
         // Dropping a runtime joins its threads. `shutdown_background` detaches them while they
         // exit, which can crash (see `Worker::run`), so it is only the last resort.
+        // The runtime goes through a channel so that it comes back if the thread cannot start.
         let (sender, receiver) = std::sync::mpsc::channel();
         drop(Worker::new("cairn-shutdown").run(move || drop(receiver.recv())));
         if let Err(SendError(runtime)) = sender.send(runtime) {

@@ -1,13 +1,16 @@
 //! Reads secrets from their configured sources.
+//!
+//! The configuration never contains a secret. It names a [`SecretSource`] instead: an environment
+//! variable, a private file or a command. Errors name the source, and never its content.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::sync::mpsc::channel;
+use std::process::{ChildStdout, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -22,6 +25,9 @@ use crate::types::input::encoding::decode_text;
 const MAX_SECRET_BYTES: u64 = 64 << 10;
 /// Timeout for a command that prints a secret.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+const PERMISSION_BITS: u32 = 0o777;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
 /// A reference to a secret. It never contains the secret itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,15 +115,15 @@ impl fmt::Display for SecretSource {
 
 fn read_from_file(path: &Path) -> Result<String> {
     let shown = path.display();
-    let fail = |error: std::io::Error| usage(format!("{shown}: {error}"));
+    let fail = |error: io::Error| usage(format!("{shown}: {error}"));
     let file = std::fs::File::open(path).map_err(fail)?;
     let metadata = file.metadata().map_err(fail)?;
     if !metadata.is_file() {
         return Err(usage(format!("{shown} is not a file")));
     }
 
-    let mode = metadata.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
+    let mode = metadata.permissions().mode() & PERMISSION_BITS;
+    if mode & GROUP_AND_OTHER_BITS != 0 {
         return Err(usage(format!(
             "{shown} has mode {mode:03o}: others can read it; chmod 600 {shown}"
         )));
@@ -140,24 +146,29 @@ fn read_from_file(path: &Path) -> Result<String> {
     decode_text(&bytes).map_err(|cause| usage(format!("{shown}: {cause}")))
 }
 
+/// Reads a command's output on another thread, so that the caller can wait for it with a timeout.
+/// One byte beyond the limit is read, which reveals output that is too long.
+fn read_in_background(output: Option<ChildStdout>) -> io::Result<Receiver<io::Result<Vec<u8>>>> {
+    let (sender, receiver) = channel();
+    Worker::new("cairn-secret").run(move || {
+        let mut bytes = Vec::new();
+        let read =
+            output.map_or(Ok(0), |pipe| pipe.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes));
+        // The receiver is gone only after a timeout, which killed the command.
+        sender.send(read.map(|_| bytes)).unwrap_or_default();
+    })?;
+    Ok(receiver)
+}
+
 fn read_from_command(text: &str) -> Result<String> {
-    let fail = |error: std::io::Error| usage(format!("cannot run `{text}`: {error}"));
+    let fail = |error: io::Error| usage(format!("cannot run `{text}`: {error}"));
     let mut command = Command::new("/bin/sh");
     command.args(["-c", text]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
 
     // Use a new process group, so that its children can be killed with it.
     let mut child = command.process_group(0).spawn().map_err(fail)?;
     let group = Pid::from_child(&child);
-    let output = child.stdout.take();
-    let (sender, receiver) = channel();
-    let run = move || {
-        let mut bytes = Vec::new();
-        let read =
-            output.map_or(Ok(0), |pipe| pipe.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes));
-        // The receiver is gone only after a timeout, which killed the command.
-        sender.send(read.map(|_| bytes)).unwrap_or_default();
-    };
-    Worker::new("cairn-secret").run(run).map_err(fail)?;
+    let receiver = read_in_background(child.stdout.take()).map_err(fail)?;
 
     let read = receiver.recv_timeout(COMMAND_TIMEOUT);
     let is_complete = matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES);

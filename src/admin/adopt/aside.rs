@@ -28,6 +28,7 @@ pub(crate) static SET_ASIDE: Mutex<()> = Mutex::new(());
 
 /// The path of an original that is set aside. It is valid while this value exists.
 pub(super) struct AsidePath {
+    /// Keeps open the directory whose descriptor `path` goes through.
     _directory: Option<Directory>,
     pub path: PathBuf,
 }
@@ -38,12 +39,12 @@ pub(super) struct Aside<'a> {
     folder: &'a Folder,
     work: Directory,
     /// The names that `/proc` shows as open for writing, for files that cannot have a lease.
-    written: OnceLock<HashSet<OsString>>,
+    open_for_writing: OnceLock<HashSet<OsString>>,
 }
 
 impl<'a> Aside<'a> {
     pub fn new(folder: &'a Folder, work: Directory) -> Self {
-        Self { folder, work, written: OnceLock::new() }
+        Self { folder, work, open_for_writing: OnceLock::new() }
     }
 
     /// Sets an original aside. Returns false if it is gone.
@@ -86,11 +87,11 @@ impl<'a> Aside<'a> {
     pub fn compare(&self, vfs: &Arc<Vfs>, links: &[&Link], copy: Ino) -> io::Result<Vec<bool>> {
         let expected = Attributes::of_inode(vfs, copy).map_err(io::Error::other)?;
         let mut first_inode = None;
-        let mut verdicts = Vec::with_capacity(links.len());
+        let mut is_equal_by_link = Vec::with_capacity(links.len());
 
         for link in links {
             let Some(aside) = self.find(link)? else {
-                verdicts.push(false);
+                is_equal_by_link.push(false);
                 continue;
             };
             let original = fs::symlink_metadata(&aside.path)?;
@@ -104,22 +105,30 @@ impl<'a> Aside<'a> {
                     && VolumeFile::open(vfs, copy)?.equals(&file)?
                     && !self.is_written(&file, links)?;
             }
-            verdicts.push(is_equal && expected.matches(Attributes::of_plain(&aside.path)?));
+            is_equal_by_link.push(is_equal && expected.matches(Attributes::of_plain(&aside.path)?));
         }
 
-        Ok(verdicts)
+        Ok(is_equal_by_link)
     }
 
     /// Returns whether a program can write to `file`, through any of its `links`.
     fn is_written(&self, file: &File, links: &[&Link]) -> io::Result<bool> {
-        let scan = || {
+        if let Some(is_written) = has_writer(file)? {
+            return Ok(is_written);
+        }
+
+        // The file cannot have a lease, so look for its private names in `/proc`.
+        let mut names = links.iter().flat_map(|link| [link.work_name(), link.hidden_name()]);
+        Ok(names.any(|name| self.names_open_for_writing().contains(&OsString::from(name))))
+    }
+
+    /// Returns the names of the files below the folder that a process has open for writing. Only
+    /// the first call scans `/proc`.
+    fn names_open_for_writing(&self) -> &HashSet<OsString> {
+        self.open_for_writing.get_or_init(|| {
             let uses = uses_below(&self.folder.path).into_iter();
             let writers = uses.filter(|file_use| file_use.kind == UseKind::Writing);
             writers.filter_map(|file_use| Some(file_use.path.file_name()?.to_owned())).collect()
-        };
-        let is_listed =
-            |name: String| self.written.get_or_init(scan).contains(&OsString::from(name));
-        let mut names = links.iter().flat_map(|link| [link.work_name(), link.hidden_name()]);
-        Ok(has_writer(file)?.unwrap_or_else(|| names.any(is_listed)))
+        })
     }
 }

@@ -41,8 +41,8 @@ pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Returns the name for the `number`th conflicting version of `name`. Number 0 is `name` itself.
 pub(super) fn conflict_name(name: &OsStr, number: u32) -> OsString {
     let suffix = if number == 0 { String::new() } else { format!(".cairn-conflict-{number}") };
-    let kept = name.len().min(Name::MAX_LEN - suffix.len());
-    OsString::from_vec([&name.as_bytes()[..kept], suffix.as_bytes()].concat())
+    let kept_bytes = name.len().min(Name::MAX_LEN - suffix.len());
+    OsString::from_vec([&name.as_bytes()[..kept_bytes], suffix.as_bytes()].concat())
 }
 
 /// Opens an entry read-only, without changing its access time if this user may.
@@ -63,10 +63,10 @@ pub(super) fn receive(
     mut number: u32,
 ) -> io::Result<OsString> {
     loop {
-        let free = conflict_name(name, number);
-        match rename_new(from, &directory.entry(&free)) {
+        let candidate = conflict_name(name, number);
+        match rename_new(from, &directory.entry(&candidate)) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
-            result => return result.map(|()| free),
+            result => return result.map(|()| candidate),
         }
     }
 }
@@ -75,7 +75,7 @@ pub(super) fn receive(
 pub(super) struct Folder {
     pub path: PathBuf,
     top: Directory,
-    /// The top again, opened for reading.
+    /// The same directory as `top`, opened for reading, which `syncfs` requires.
     file: File,
 }
 
@@ -123,7 +123,7 @@ impl Folder {
         Ok(work)
     }
 
-    /// Fails if the work directory still holds a file.
+    /// Removes the work directory and its notice. Fails if it still holds another file.
     pub fn remove_work_directory(&self) -> io::Result<()> {
         let Some(work) = self.existing_work_directory()? else { return Ok(()) };
         if_present(fs::remove_file(work.entry(NOTICE)))?;

@@ -24,7 +24,7 @@ pub(super) struct PlainFiles<'p> {
 }
 
 impl PlainFiles<'_> {
-    /// Creates an item in the work directory.
+    /// Creates an item in the work directory. `copied` receives the progress in bytes.
     pub fn write(&self, item: &Item, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
         let vfs = self.vfs;
         let ino = item.inode()?;
@@ -49,6 +49,7 @@ impl PlainFiles<'_> {
                 && found.rdev == expected.rdev);
         }
         let plain = open_for_reading(path)?;
+        // Drop the cached pages, so that the comparison reads from the disk.
         rustix::fs::fadvise(&plain, 0, None, Advice::DontNeed)?;
         VolumeFile::open(self.vfs, ino)?.equals(&plain)
     }

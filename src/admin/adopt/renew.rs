@@ -1,4 +1,4 @@
-//! Makes a new mountpoint of an adopted folder.
+//! Replaces a folder that `cairn adopt` has emptied with a new directory, to be the mountpoint.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -28,7 +28,8 @@ pub(crate) fn renew(folder: &Path) -> io::Result<()> {
     builder.prefix(".cairn-").permissions(fs::Permissions::from_mode(0o700));
     let mut temporary = builder.tempdir_in(parent.itself())?;
     let new = parent.private(temporary.path().file_name().unwrap_or_default())?;
-    // The parent's owner may have put another of root's directories there, to be given it.
+    // The parent's owner could have swapped in another of root's directories, which the next step
+    // would hand over to the folder's owner. A directory that was just created is empty.
     if fs::read_dir(new.itself())?.next().is_some() {
         temporary.disable_cleanup(true);
         return Err(ErrorKind::DirectoryNotEmpty.into());

@@ -1,4 +1,5 @@
-//! The result of a move, and its errors.
+//! The progress, result and errors of a *move*: the transfer of a folder's files into a volume by
+//! `cairn adopt`, or out of it by `cairn leave`.
 
 use std::fmt::{self, Display};
 use std::path::Path;

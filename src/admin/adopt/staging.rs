@@ -1,8 +1,9 @@
 //! Keeps the files of an unfinished `cairn leave` out of sight.
 //!
-//! A program that syncs the folder would take missing files for deleted ones. So the tree grows inside
-//! the work directory, and each entry of its top gets its place by one rename at the end. Only an entry
-//! that the folder has already is completed where it is, as when an adoption is undone.
+//! A program that syncs the folder would take missing files for deleted ones. So the files are
+//! first written to a *staged tree* inside the work directory. At the end, each top-level entry of
+//! that tree is moved into the folder with one rename. The exception is a top-level entry that the
+//! folder already has, as when an adoption is undone: its missing files are written in place.
 
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
@@ -15,12 +16,17 @@ use super::folder::{Folder, if_present};
 use crate::runtime::Directory;
 
 /// The directory of the growing tree, in the work directory.
-const NAME: &str = "files";
+const TREE_NAME: &str = "files";
+
+/// Lets the owner create and reach entries, but not list them.
+const UNLISTABLE_MODE: u32 = 0o300;
 
 /// The tree of written files inside the work directory.
 pub(super) struct Staging<'s> {
     folder: &'s Folder,
+    /// The top directory of the folder.
     top: Directory,
+    /// The top directory of the staged tree.
     tree: Directory,
 }
 
@@ -29,21 +35,23 @@ impl<'s> Staging<'s> {
     /// mode.
     pub fn open(folder: &'s Folder, work: &Directory) -> io::Result<Self> {
         let top = folder.directory(Path::new(""))?;
-        if let Err(error) = fs::set_permissions(top.itself(), Permissions::from_mode(0o300)) {
+        if let Err(error) =
+            fs::set_permissions(top.itself(), Permissions::from_mode(UNLISTABLE_MODE))
+        {
             tracing::debug!(%error, "cannot close the folder");
         }
-        Ok(Self { folder, top, tree: work.private(NAME.as_ref())? })
+        Ok(Self { folder, top, tree: work.private(TREE_NAME.as_ref())? })
     }
 
     /// Opens the directory in which the entry with this path is created.
     pub fn parent_of(&self, path: &Path) -> io::Result<Directory> {
         let parent = path.parent().unwrap_or(path);
-        let first = path.iter().next().unwrap_or_default();
-        let has_first = |directory: &Directory| {
-            if_present(directory.entry(first).symlink_metadata()).map(|found| found.is_some())
+        let top_name = path.iter().next().unwrap_or_default();
+        let has_top_entry = |directory: &Directory| {
+            if_present(directory.entry(top_name).symlink_metadata()).map(|found| found.is_some())
         };
 
-        if has_first(&self.tree)? || !has_first(&self.top)? {
+        if has_top_entry(&self.tree)? || !has_top_entry(&self.top)? {
             self.tree.below(parent)
         } else {
             self.folder.directory(parent)
@@ -51,7 +59,8 @@ impl<'s> Staging<'s> {
     }
 
     /// Calls `reveal` with each entry of the tree's top, its path, and the folder, to move it there.
-    /// Hidden names come last, because sync programs take theirs as proof that the folder is present.
+    /// Hidden names come last, because a sync program starts to work once it finds its hidden
+    /// marker file.
     pub fn reveal_all(
         &self,
         work: &Directory,
@@ -73,6 +82,6 @@ impl<'s> Staging<'s> {
             }
         }
 
-        fs::remove_dir(work.entry(NAME))
+        fs::remove_dir(work.entry(TREE_NAME))
     }
 }

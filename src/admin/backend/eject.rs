@@ -27,6 +27,36 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// before.
 const MAX_PASSES: usize = 3;
 
+/// The action that a request's flags select.
+#[derive(Clone, Copy)]
+enum Mode {
+    /// Brings the disk up to date, and then ejects it.
+    Graceful,
+    /// `--force`: ejects the disk as it is.
+    Forced,
+    /// `--undo`: returns an ejected disk to service.
+    Undo,
+}
+
+impl Mode {
+    fn of(request: &EjectBackend) -> Self {
+        if request.undo {
+            Self::Undo
+        } else if request.force {
+            Self::Forced
+        } else {
+            Self::Graceful
+        }
+    }
+}
+
+/// What happens to the record on the disk that names this machine as the volume's writer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ownership {
+    Release,
+    Keep,
+}
+
 impl Operation for EjectBackend {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<EjectedBackend> {
         let spec = find_disk(volume, &self.id)?;
@@ -38,19 +68,10 @@ impl Operation for EjectBackend {
         })?;
 
         let ejector = Ejector { volume, id, interruption: Interruption::of_client(volume, client) };
-        if self.undo || !self.force {
-            volume.registry.end_ejection(id);
-            volume.replicator.probe_disk(id);
-            ejector.require_reachable()?;
-        }
-
-        if !self.undo {
-            let is_writable = volume.registry.spec_of(id).is_some_and(|spec| !spec.is_read_only());
-            let is_graceful = is_writable && !self.force;
-            if is_graceful {
-                ejector.catch_up(progress)?;
-            }
-            ejector.close(&path, is_graceful)?;
+        match Mode::of(&self) {
+            Mode::Undo => ejector.return_to_service()?,
+            Mode::Forced => ejector.close(&path, Ownership::Keep)?,
+            Mode::Graceful => ejector.eject_gracefully(&path, progress)?,
         }
 
         let backends = Assessor::new(volume).assess().backends;
@@ -149,6 +170,32 @@ impl Ejector<'_> {
         self.interruption.check("the ejection")
     }
 
+    /// Ends an earlier ejection, if there is one. Fails unless the disk is then reachable.
+    fn return_to_service(&self) -> Result<()> {
+        self.volume.registry.end_ejection(self.id);
+        self.volume.replicator.probe_disk(self.id);
+        self.require_reachable()
+    }
+
+    /// Brings the disk up to date, unless it is read-only, and ejects it.
+    fn eject_gracefully(&self, path: &Path, progress: Progress<'_>) -> Result<()> {
+        self.return_to_service()?;
+        let spec = self.volume.registry.spec_of(self.id);
+        let is_writable = spec.is_some_and(|spec| !spec.is_read_only());
+        if !is_writable {
+            return self.close(path, Ownership::Keep);
+        }
+
+        self.catch_up(progress)?;
+        self.close(path, Ownership::Release)
+    }
+
+    /// Returns whether the disk was offline beyond the grace period, and its replicas have not been
+    /// checked since.
+    fn awaits_check_after_absence(&self) -> bool {
+        self.volume.registry.backend_table().read().returned().contains(self.id)
+    }
+
     /// Stores everything on the disk that was written before the call.
     fn catch_up(&self, progress: Progress<'_>) -> Result<()> {
         let Self { volume, id, .. } = *self;
@@ -157,7 +204,7 @@ impl Ejector<'_> {
             return Err(self.incomplete(cause.as_deref().unwrap_or("it does not respond")));
         }
 
-        while volume.registry.backend_table().read().returned().contains(id) {
+        while self.awaits_check_after_absence() {
             let what =
                 waiting_label(&format!("backend \"{id}\" is being checked after its absence"));
             progress(ProgressReport { what, done: 0, total: None });
@@ -169,6 +216,7 @@ impl Ejector<'_> {
             let changes = volume.vfs.changes();
             volume.vfs.commit_all().map_err(failed)?;
             self.copy_files(progress)?;
+            // Record that the disk has all the data of the present state.
             volume.advance_whole_points();
             self.copy_metadata()?;
             if volume.vfs.changes() == changes {
@@ -211,14 +259,15 @@ impl Ejector<'_> {
             return Ok(());
         }
 
-        let obstacle = self.upload_obstacle();
-        let cause = pass.error.or_else(|| self.last_error()).unwrap_or_else(|| obstacle.to_owned());
+        let likely_cause = self.likely_upload_failure();
+        let cause =
+            pass.error.or_else(|| self.last_error()).unwrap_or_else(|| likely_cause.to_owned());
         let files = counted(pass.failed, "file", "files");
         Err(self.incomplete(&format!("it lacks {files} ({cause})")))
     }
 
     /// Returns the likely reason why uploads to the disk fail without an error.
-    fn upload_obstacle(&self) -> &'static str {
+    fn likely_upload_failure(&self) -> &'static str {
         match self.volume.registry.locations().get(self.id) {
             Some(backend) if backend.paused => "its uploads are paused",
             Some(backend) if !backend.available => "it accepts no writes",
@@ -228,7 +277,9 @@ impl Ejector<'_> {
 
     /// Writes a checkpoint, and waits until the disk has it.
     fn copy_metadata(&self) -> Result<()> {
-        // A chain that ends after the checkpoint would leave the disk without the final row.
+        // A file's *chain* lists its writes that are stored only in the journal. Release the chains
+        // that a recovery no longer needs now. If that happened after the checkpoint, the disk
+        // would miss the resulting change to the metadata.
         let chains = self.volume.namespace.chains.all();
         self.volume.vfs.release_chains(chains, ReleaseCause::Acknowledgement).map_err(failed)?;
 
@@ -250,11 +301,11 @@ impl Ejector<'_> {
 
     /// Takes the backend out of service, and waits until this process has no open file below
     /// `path`.
-    fn close(&self, path: &Path, releases_ownership: bool) -> Result<()> {
+    fn close(&self, path: &Path, ownership: Ownership) -> Result<()> {
         let Self { volume, id, .. } = *self;
         let marker = volume.registry.markers().get(id).copied();
         volume.registry.eject(id, Ejection::new(path.to_owned(), marker), |backend| {
-            if releases_ownership {
+            if ownership == Ownership::Release {
                 volume.checkpointer.release_claim(id, backend);
             }
         });

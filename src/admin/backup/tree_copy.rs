@@ -1,4 +1,8 @@
 //! Copies a part of another open volume's tree into this volume. Every file keeps its CID.
+//!
+//! The source tree is walked depth-first. Each inode is created with its attributes and policy, and
+//! its blocks are then fetched from the source and handed to an [`Intake`], which stores them in
+//! batches. A directory gets its final attributes and flags after its entries.
 
 use std::collections::HashMap;
 
@@ -55,7 +59,9 @@ impl<'c> TreeCopy<'c> {
         let volume = self.volume;
         let making = volume.vfs.begin_making(parent, name);
         let mut intake = Intake::new(volume, &making, self.interruption);
+        // A comparison with no second tree visits every entry, on its `old` side.
         let mut walk = Comparison::new(self.view, Some(top), self.view, None).map_err(failed)?;
+        // The copies of the directories that the walk is inside, outermost first.
         let mut directories = Vec::new();
 
         while let Some(step) = walk.step().map_err(failed)? {
@@ -95,10 +101,10 @@ impl<'c> TreeCopy<'c> {
         name: &Name,
     ) -> Result<Ino> {
         let vfs = &self.volume.vfs;
-        if let Some(&known) = self.links.get(&node.ino) {
-            overriding_flags(|| vfs.link(known, parent, name)).map_err(failed)?;
-            vfs.invalidate_attributes(known).map_err(failed)?;
-            return Ok(known);
+        if let Some(&first_copy) = self.links.get(&node.ino) {
+            overriding_flags(|| vfs.link(first_copy, parent, name)).map_err(failed)?;
+            vfs.invalidate_attributes(first_copy).map_err(failed)?;
+            return Ok(first_copy);
         }
 
         let inode = &node.inode;
@@ -113,7 +119,8 @@ impl<'c> TreeCopy<'c> {
             now: self.volume.clock.now(),
         };
 
-        // A directory gets the others last, because its flags would forbid new entries.
+        // A directory starts with only its access ACL. It gets its other extended attributes after
+        // its entries, because the flags among them could forbid new entries.
         let mut xattrs = node.xattrs.clone();
         xattrs.retain(|(key, _)| !node.is_directory() || key == acl::ACCESS);
         let attributes = attributes_of(node);
@@ -123,6 +130,7 @@ impl<'c> TreeCopy<'c> {
             making.set_policy(ino, &inode.policy).map_err(failed)?;
         }
 
+        // An imported inode has an origin, which records the CID that it was imported with.
         let mut origin = self.view.origin(node.ino, inode).map_err(failed)?;
         if let Some(root) = &inode.content {
             let role = if node.is_directory() {
@@ -144,6 +152,7 @@ impl<'c> TreeCopy<'c> {
         Ok(ino)
     }
 
+    /// Fetches the blocks below `root` from the source, as the content of the new inode `ino`.
     fn copy_content(
         &mut self,
         intake: &mut Intake<'_>,
@@ -168,6 +177,7 @@ impl<'c> TreeCopy<'c> {
             Ok(block)
         };
 
+        // The outer error is a failure of this volume. The inner one is an unreadable source block.
         let Err(error) = intake.copy(ino, root, role, &mut load)? else { return Ok(()) };
         let path = source.namespace.path_of(node.ino).map_err(failed)?.unwrap_or_default();
         Err(damaged(format!("cannot read {}: {error}", printable_path(&path))))

@@ -15,7 +15,8 @@ use crate::types::error::{Result, failed};
 use crate::types::{Cid, FileKind, Ino, cid};
 use crate::volume::{Volume, blocks};
 
-/// Number of blocks of one file that are not read again when they repeat.
+/// Maximum number of visited blocks that are remembered, so that a block that repeats within a file
+/// is read only once.
 const RECENT_BLOCKS: usize = 1 << 16;
 
 /// Visits each path below `top` that has a content, with its inode and root.
@@ -44,7 +45,8 @@ fn each_content(
     Ok(())
 }
 
-/// Visits the blocks of a content. `load` returns a node, or `None` for a block that it passes over.
+/// Calls `load` for the blocks below `root`, depth-first. `load` returns the block's bytes, or
+/// `None` to skip the block's children.
 fn each_block<E: From<std::io::Error>>(
     root: &Cid,
     load: &mut dyn FnMut(&Cid) -> Result<Option<Bytes>, E>,
@@ -79,6 +81,7 @@ fn each_block<E: From<std::io::Error>>(
 pub(super) struct Unreadable {
     /// Files, and imported directories whose original nodes are lost.
     pub inodes: HashSet<Ino>,
+    /// The path of each of those inodes, with the reason.
     pub paths: Problems,
 }
 
@@ -91,7 +94,7 @@ pub(super) fn read_all(
     progress: Progress<'_>,
 ) -> Result<Unreadable> {
     let mut unreadable = Unreadable::default();
-    let mut done = 0;
+    let mut bytes_checked = 0;
     each_content(view, top, &mut |path, ino, root| {
         let read = each_block(root, &mut |id| {
             if !matches!(interruption.cause(), Ok(None)) {
@@ -99,8 +102,12 @@ pub(super) fn read_all(
             }
             let block =
                 blocks::fetch(volume, id).or_else(|_| volume.replicator.fetch_of(root, id))?;
-            done += block.len() as u64;
-            progress(ProgressReport { what: "bytes checked".into(), done, total: None });
+            bytes_checked += block.len() as u64;
+            progress(ProgressReport {
+                what: "bytes checked".into(),
+                done: bytes_checked,
+                total: None,
+            });
             Ok(Some(block))
         });
         interruption.check("the export")?;
@@ -122,7 +129,9 @@ pub(super) fn read_all(
 }
 
 /// Returns a path below `top` whose content has the block `wanted`. Only local nodes are read.
-/// The replicas of that content become suspect, if the block still cannot be read.
+///
+/// The block is then fetched once more. If that fails, the replicator marks the replicas of that
+/// content as suspect.
 pub(super) fn path_of_block(volume: &Volume, top: Ino, wanted: &Cid) -> Result<Option<Vec<u8>>> {
     let view = volume.namespace.views.now().map_err(failed)?;
     let mut found = None;

@@ -11,22 +11,22 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<SuggestDestination>()]
 /// A longer suffix is not taken for an extension.
 const MAX_EXTENSION_BYTES: usize = 16;
 
-/// Returns a name as a text field can hold it.
+/// Returns a name that fits in a text field: invalid UTF-8 and control characters are replaced.
 fn typable(name: &Name) -> String {
     String::from_utf8_lossy(name.as_bytes()).replace(char::is_control, "_")
 }
 
 /// Returns the name of a copy, which keeps the extension and fits the length limit.
 fn copy_name(name: &str, attempt: u64) -> String {
-    let mark = match attempt {
+    let suffix = match attempt {
         0 => String::new(),
         1 => "-restored".to_owned(),
         _ => format!("-restored-{attempt}"),
     };
     let dot = name.rfind('.').filter(|dot| *dot > 0 && name.len() - dot <= MAX_EXTENSION_BYTES);
     let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
-    let end = stem.floor_char_boundary(Name::MAX_LEN - mark.len() - extension.len());
-    format!("{}{mark}{extension}", &stem[..end])
+    let end = stem.floor_char_boundary(Name::MAX_LEN - suffix.len() - extension.len());
+    format!("{}{suffix}{extension}", &stem[..end])
 }
 
 impl Operation for SuggestDestination {
@@ -35,6 +35,7 @@ impl Operation for SuggestDestination {
         let view = volume.namespace.views.now().map_err(failed)?;
         let is_taken = view.resolve(Ino::ROOT, &names).map_err(failed)?.is_some();
         let name = names.pop().map_or_else(|| "volume".to_owned(), |name| typable(&name));
+        // Find the deepest ancestor that is still a directory, and whose path can be typed exactly.
         let mut directory = Ino::ROOT;
         let mut path = String::from("/");
         for parent in names {
@@ -48,6 +49,7 @@ impl Operation for SuggestDestination {
             path.extend([text.as_str(), "/"]);
         }
 
+        // Attempt 0 is the unchanged name, which is skipped if the original path is taken.
         let mut attempt = u64::from(is_taken);
         loop {
             let copy = copy_name(&name, attempt);

@@ -1,4 +1,8 @@
 //! The in-flight limit, polling, progress and failure summary of operations on many pins.
+//!
+//! A *pin* is one distinct file content, with the copies that it must have. An operation keeps up
+//! to [`MAX_IN_FLIGHT`] pins in progress and polls them. It reports through a [`Meter`], and
+//! collects the pins that fail in [`Failures`], so that one failure does not stop the others.
 
 use std::time::{Duration, Instant};
 
@@ -35,17 +39,20 @@ struct Cause {
 }
 
 impl Failures {
+    /// Counts one failure. `subject` names what failed, such as a path.
     pub fn add(&mut self, subject: &str, cause: &str) {
         self.count += 1;
-        let is_known = self.causes.iter().any(|known| known.text == cause);
-        if !is_known && self.causes.len() < MAX_LISTED {
+        let is_listed = self.causes.iter().any(|listed_cause| listed_cause.text == cause);
+        if !is_listed && self.causes.len() < MAX_LISTED {
             self.causes.push(Cause { text: cause.to_owned(), count: 0, subjects: Vec::new() });
         }
 
-        if let Some(known) = self.causes.iter_mut().find(|known| known.text == cause) {
-            known.count += 1;
-            if known.subjects.len() < MAX_LISTED {
-                known.subjects.push(subject.to_owned());
+        if let Some(listed_cause) =
+            self.causes.iter_mut().find(|listed_cause| listed_cause.text == cause)
+        {
+            listed_cause.count += 1;
+            if listed_cause.subjects.len() < MAX_LISTED {
+                listed_cause.subjects.push(subject.to_owned());
             }
         }
     }
@@ -77,6 +84,7 @@ pub(crate) fn abbreviated_list(names: &[String], total: u64) -> String {
 
 /// Measures the progress of an operation on selected pins.
 pub(super) struct Meter {
+    /// The start of the label in progress reports.
     what: String,
     started: Instant,
     pins: u64,
@@ -88,10 +96,10 @@ pub(super) struct Meter {
 impl Meter {
     /// Starts measuring by counting the selected pins and their bytes. This also validates every
     /// selector before any work starts.
-    pub fn start(volume: &Volume, of: &[What], what: String) -> Result<Self> {
+    pub fn start(volume: &Volume, selectors: &[What], what: String) -> Result<Self> {
         let mut total_pins = 0;
         let mut total_bytes = 0u64;
-        each_pin(volume, of, &mut |_, _, record| {
+        each_pin(volume, selectors, &mut |_, _, record| {
             total_pins += 1;
             total_bytes = total_bytes.saturating_add(record.size);
             Ok(())
@@ -114,8 +122,9 @@ impl Meter {
     pub fn report(&self) -> ProgressReport {
         let total = self.total_bytes.max(self.bytes);
         let millis = self.started.elapsed().as_millis().max(1);
-        let rate = u64::try_from(u128::from(self.bytes) * 1000 / millis).unwrap_or(u64::MAX);
-        let pace = (total - self.bytes).checked_div(rate).map(|s| (rate, Duration::from_secs(s)));
+        let bytes_per_s = u64::try_from(u128::from(self.bytes) * 1000 / millis).unwrap_or(u64::MAX);
+        let seconds_left = (total - self.bytes).checked_div(bytes_per_s);
+        let pace = seconds_left.map(|seconds| (bytes_per_s, Duration::from_secs(seconds)));
         let done = ByteSize(self.bytes);
         let total = ByteSize(total);
         ProgressReport {

@@ -18,8 +18,12 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<MapPins>()];
 /// The categories of files. The age is that of the oldest verification needed to meet the policy's
 /// minimum replica count.
 const COLUMNS: [&str; 6] = ["below_min", "below_target", "day", "week", "month", "older"];
+// Indexes into `COLUMNS`.
+const BELOW_MIN_COLUMN: usize = 0;
+const BELOW_TARGET_COLUMN: usize = 1;
+const FIRST_AGE_COLUMN: usize = 2;
 /// Upper age limits of the `day`, `week` and `month` columns, in seconds.
-const AGES: [u64; 3] = [86_400, 7 * 86_400, 30 * 86_400];
+const AGE_LIMITS_S: [u64; 3] = [86_400, 7 * 86_400, 30 * 86_400];
 /// Maximum number of named rows. Further entries share one row.
 const MAX_ROWS: usize = 200;
 /// Number of entries between progress reports.
@@ -31,19 +35,22 @@ impl Operation for MapPins {
     }
 }
 
+/// Returns the index of the column in which a file with this content is counted.
 fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
     match record.pin {
-        PinState::BelowMin => return 0,
-        PinState::BelowTarget => return 1,
+        PinState::BelowMin => return BELOW_MIN_COLUMN,
+        PinState::BelowTarget => return BELOW_TARGET_COLUMN,
         PinState::AtTarget | PinState::OverMax => {}
     }
 
+    // Of the `min` most recently verified copies, the oldest one decides.
     let min = usize::from(volume.replicator.machine().policy_of(record).min.max(1));
     let mut verified_at: Vec<Timestamp> = record.good_copies().map(|copy| copy.at).collect();
     verified_at.sort_unstable_by(|a, b| b.cmp(a));
     let oldest = verified_at.get(min - 1).or(verified_at.last()).copied().unwrap_or_default();
     let age = since(oldest, now).as_secs();
-    2 + AGES.iter().position(|limit| age <= *limit).unwrap_or(AGES.len())
+    FIRST_AGE_COLUMN
+        + AGE_LIMITS_S.iter().position(|limit| age <= *limit).unwrap_or(AGE_LIMITS_S.len())
 }
 
 /// Counts the files below a directory, with one row per direct child.

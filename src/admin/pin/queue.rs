@@ -1,4 +1,7 @@
 //! `cairn queue`: lists, pauses, resumes, retries and cancels replication work.
+//!
+//! The queue holds the *pins* (distinct file contents) that still need work on some backend. Every
+//! change made here is persisted before the response, so it survives a restart.
 
 use super::cursor::{cursor_of_key, key_of_cursor};
 use super::format::{find_paths, pin_details};
@@ -25,8 +28,8 @@ pub(crate) const OPERATIONS: &[Registered] = &[
     register::<CancelQueued>(),
 ];
 
-/// Number of rows processed per batch.
-const PAGE: usize = 512;
+/// Number of pins that one call to the replicator retries.
+const PINS_PER_BATCH: usize = 512;
 
 impl Operation for ListQueue {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueueListing> {
@@ -135,36 +138,51 @@ fn retry(
     selectors: &[What],
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<PinsRetried> {
-    let mut contents = 0u64;
-    if selectors.is_empty() {
-        let total = Some(volume.namespace.stats().queued);
-        let machine = volume.replicator.machine();
-        let mut after = None;
-        loop {
-            let (count, last) = machine.retry_page(after.as_ref(), PAGE).map_err(failed)?;
-            contents += count;
-            progress(ProgressReport { what: "files requeued".into(), done: contents, total });
-            if last.is_none() {
-                break;
-            }
-            after = last;
-        }
-        volume.replicator.hurry();
+    let contents = if selectors.is_empty() {
+        retry_whole_queue(volume, progress)?
     } else {
-        let mut page: Vec<Cid> = Vec::new();
-        each_pin(volume, selectors, &mut |_, root, _| {
-            contents += 1;
-            page.push(root);
-            if page.len() >= PAGE {
-                volume.replicator.retry(&std::mem::take(&mut page)).map_err(failed)?;
-            }
-            Ok(())
-        })?;
-        volume.replicator.retry(&page).map_err(failed)?;
-    }
+        retry_selected(volume, selectors)?
+    };
 
     volume.namespace.engine().persist().map_err(failed)?;
     Ok(PinsRetried { contents })
+}
+
+/// Retries every queued pin, and returns their number.
+fn retry_whole_queue(volume: &Volume, progress: &mut dyn FnMut(ProgressReport)) -> Result<u64> {
+    let total = Some(volume.namespace.stats().queued);
+    let machine = volume.replicator.machine();
+    let mut retried = 0u64;
+    let mut after = None;
+    loop {
+        let (count, last) = machine.retry_page(after.as_ref(), PINS_PER_BATCH).map_err(failed)?;
+        retried += count;
+        progress(ProgressReport { what: "files requeued".into(), done: retried, total });
+        if last.is_none() {
+            break;
+        }
+        after = last;
+    }
+
+    volume.replicator.hurry();
+    Ok(retried)
+}
+
+/// Retries the selected pins, and returns their number.
+fn retry_selected(volume: &Volume, selectors: &[What]) -> Result<u64> {
+    let mut retried = 0u64;
+    let mut batch: Vec<Cid> = Vec::new();
+    each_pin(volume, selectors, &mut |_, root, _| {
+        retried += 1;
+        batch.push(root);
+        if batch.len() >= PINS_PER_BATCH {
+            volume.replicator.retry(&std::mem::take(&mut batch)).map_err(failed)?;
+        }
+        Ok(())
+    })?;
+
+    volume.replicator.retry(&batch).map_err(failed)?;
+    Ok(retried)
 }
 
 fn cancel(

@@ -12,6 +12,7 @@ use crate::volume::lookup::known_backend;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicateToBackends>()];
 
+/// The name by which a request means the local store.
 const LOCAL: &str = "local";
 
 /// Returns the number of selected pins. With `must_be_local`, fails unless the local store has each.
@@ -34,6 +35,25 @@ fn count_pins(volume: &Volume, of: &[What], must_be_local: bool) -> Result<u64> 
 fn run_step<R: Operation>(request: R, context: &mut Context<'_>) -> Result<R::Response> {
     let Context { volume, mountpoint, sql, client, .. } = *context;
     request.run(Context { volume, mountpoint, sql, client, progress: &mut *context.progress })
+}
+
+/// Verifies the replicas of the selected pins on `backends`, or on all backends if none is named.
+/// Returns the number of replicas that were intact or have been repaired.
+fn verify_replicas(
+    selectors: &[What],
+    backends: &[String],
+    context: &mut Context<'_>,
+) -> Result<u64> {
+    let scopes: Vec<Option<String>> =
+        if backends.is_empty() { vec![None] } else { backends.iter().cloned().map(Some).collect() };
+
+    let mut verified = 0;
+    for backend in scopes {
+        let request = VerifyPins { backend, ..VerifyPins::all_replicas(selectors.to_vec()) };
+        let report = run_step(request, context)?;
+        verified += report.verified + report.repaired;
+    }
+    Ok(verified)
 }
 
 impl Operation for ReplicateToBackends {
@@ -78,17 +98,7 @@ impl Operation for ReplicateToBackends {
             return Err(Error::new(ErrorCode::Degraded, failures.join("; ")));
         }
 
-        let mut verified = None;
-        if verify {
-            // Without a named backend, one step verifies the replicas on all of them.
-            let scopes: Vec<Option<String>> =
-                if ids.is_empty() { vec![None] } else { ids.iter().cloned().map(Some).collect() };
-            for backend in scopes {
-                let request = VerifyPins { backend, ..VerifyPins::all_replicas(of.clone()) };
-                let report = run_step(request, &mut context)?;
-                *verified.get_or_insert(0) += report.verified + report.repaired;
-            }
-        }
+        let verified = if verify { Some(verify_replicas(&of, &ids, &mut context)?) } else { None };
 
         Ok(ReplicatedToBackends {
             contents,

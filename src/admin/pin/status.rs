@@ -1,4 +1,7 @@
 //! `cairn pin status`: the replicas of the named pins, or totals for a directory or the volume.
+//!
+//! A *pin* is one distinct file content, with the copies that it must have. Identical files share
+//! one pin.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +33,7 @@ impl Operation for GetPinStatus {
             return Ok(PinStatus::Totals(totals(volume)));
         }
 
-        let mut pins = status(volume, &self.of, progress)?;
+        let mut pins = selected_pins(volume, &self.of, progress)?;
         let stored = pins.iter_mut().filter_map(|pin| match pin {
             SelectedPin::Stored(pin) => Some(&mut **pin),
             SelectedPin::Directory { .. } | SelectedPin::Empty { .. } => None,
@@ -70,6 +73,7 @@ fn totals(volume: &Volume) -> PinTotals {
     }
 }
 
+/// Counts the files below a directory by state and by backend, which requires reading each pin.
 fn directory_totals(
     volume: &Volume,
     directory: &What,
@@ -88,20 +92,18 @@ fn directory_totals(
         }
 
         let is_damaged = record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost);
-        let is_short = matches!(record.pin, PinState::BelowMin | PinState::BelowTarget);
+        let lacks_copies = matches!(record.pin, PinState::BelowMin | PinState::BelowTarget);
         totals.damaged += u64::from(is_damaged);
-        if (is_damaged || is_short) && totals.affected_paths.len() < MAX_AFFECTED_PATHS {
+        if (is_damaged || lacks_copies) && totals.affected_paths.len() < MAX_AFFECTED_PATHS {
             totals.affected_paths.push(path.to_owned());
         }
 
         for copy in record.good_copies() {
-            let held = backends.entry(copy.backend.clone()).or_insert_with(|| BackendTotals {
-                id: copy.backend.to_string(),
-                copies: 0,
-                bytes: 0,
+            let backend_totals = backends.entry(copy.backend.clone()).or_insert_with(|| {
+                BackendTotals { id: copy.backend.to_string(), copies: 0, bytes: 0 }
             });
-            held.copies += 1;
-            held.bytes = held.bytes.saturating_add(record.size);
+            backend_totals.copies += 1;
+            backend_totals.bytes = backend_totals.bytes.saturating_add(record.size);
         }
 
         if totals.files.is_multiple_of(PROGRESS_EVERY) {
@@ -115,7 +117,11 @@ fn directory_totals(
     Ok(totals)
 }
 
-fn status(volume: &Volume, selectors: &[What], progress: Progress<'_>) -> Result<Vec<SelectedPin>> {
+fn selected_pins(
+    volume: &Volume,
+    selectors: &[What],
+    progress: Progress<'_>,
+) -> Result<Vec<SelectedPin>> {
     let mut pins = Vec::new();
     for selector in selectors {
         let (path, content) = match selector {

@@ -1,4 +1,6 @@
 //! `cairn policy set --dry-run`: previews the effect of changing the volume's policy.
+//!
+//! The preview counts *pins*. A pin is one distinct file content, which identical files share.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +11,49 @@ use crate::replication::Policy;
 use crate::types::error::{Result, busy, failed};
 use crate::volume::Volume;
 
-/// Number of pins read per page.
-const PAGE: usize = 1024;
+const PINS_PER_PAGE: usize = 1024;
 
-fn count(counts: &mut PinStateCounts, pin: PinState) {
-    match pin {
+/// The effect of the proposed policy on the pins that have been evaluated so far.
+#[derive(Default)]
+struct Totals {
+    pins: u64,
+    current_states: PinStateCounts,
+    proposed_states: PinStateCounts,
+    copies_to_make: u64,
+    bytes_to_upload: u64,
+    copies_to_release: u64,
+}
+
+impl Totals {
+    /// Adds a pin that would have the policy `proposed`, and thereby the state `proposed_state`.
+    fn add(&mut self, pin: &ContentRecord, proposed: &Policy, proposed_state: PinState) {
+        self.pins += 1;
+        count_state(&mut self.current_states, pin.pin);
+        count_state(&mut self.proposed_states, proposed_state);
+
+        let good_copies = pin.good_copies().count() as u64;
+        let missing_copies = u64::from(proposed.target).saturating_sub(good_copies);
+        self.copies_to_make += missing_copies;
+        self.bytes_to_upload += missing_copies.saturating_mul(pin.stored_bytes());
+        self.copies_to_release += good_copies.saturating_sub(u64::from(proposed.max));
+    }
+
+    fn into_preview(self, policy: &Policy) -> PolicyPreview {
+        PolicyPreview {
+            dry_run: true,
+            policy: policy.to_string(),
+            contents: self.pins,
+            before: self.current_states,
+            after: self.proposed_states,
+            copies_to_make: self.copies_to_make,
+            bytes_to_send: self.bytes_to_upload,
+            copies_to_give_up: self.copies_to_release,
+        }
+    }
+}
+
+fn count_state(counts: &mut PinStateCounts, state: PinState) {
+    match state {
         PinState::BelowMin => counts.below_min += 1,
         PinState::BelowTarget => counts.below_target += 1,
         PinState::AtTarget => counts.at_target += 1,
@@ -21,59 +61,36 @@ fn count(counts: &mut PinStateCounts, pin: PinState) {
     }
 }
 
-fn copies(record: &ContentRecord) -> u64 {
-    record.good_copies().count() as u64
-}
-
-/// Evaluates every pin against the proposed policy. Changes nothing.
+/// Evaluates every referenced pin as if the volume had `policy`, and the named policies in
+/// `definitions`. Changes nothing.
 pub(crate) fn preview(
     volume: &Volume,
     policy: &Policy,
     definitions: &BTreeMap<String, String>,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<PolicyPreview> {
-    let book = volume.replicator.policies().tried(policy, definitions).map_err(failed)?;
-    let mut before = PinStateCounts::default();
-    let mut after = PinStateCounts::default();
-    let mut copies_to_make = 0u64;
-    let mut bytes_to_send = 0u64;
-    let mut copies_to_give_up = 0u64;
-    let mut contents = 0u64;
+    let proposed_policies =
+        volume.replicator.policies().tried(policy, definitions).map_err(failed)?;
+    let total = Some(volume.namespace.stats().pins);
+    let mut totals = Totals::default();
     let mut cursor = None;
-    let total = volume.namespace.stats().pins;
     loop {
-        let page = volume.namespace.contents_page(cursor.as_ref(), PAGE).map_err(failed)?;
+        let page =
+            volume.namespace.contents_page(cursor.as_ref(), PINS_PER_PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
         cursor = Some(*last);
-        for (_, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-            let wanted = book.of(&record.policies);
-            contents += 1;
-            count(&mut before, record.pin);
-            count(&mut after, volume.replicator.judge(&wanted, &record.copies));
-            let missing = u64::from(wanted.target).saturating_sub(copies(record));
-            copies_to_make += missing;
-            bytes_to_send += missing.saturating_mul(record.stored_bytes());
-            copies_to_give_up += copies(record).saturating_sub(u64::from(wanted.max));
+
+        for (_, pin) in page.iter().filter(|(_, pin)| pin.refs > 0) {
+            let proposed = proposed_policies.of(&pin.policies);
+            let proposed_state = volume.replicator.judge(&proposed, &pin.copies);
+            totals.add(pin, &proposed, proposed_state);
         }
 
-        progress(ProgressReport {
-            what: "files checked".into(),
-            done: contents,
-            total: Some(total),
-        });
+        progress(ProgressReport { what: "files checked".into(), done: totals.pins, total });
         if volume.shutdown.is_triggered() {
             return Err(busy("the volume is being unmounted"));
         }
     }
 
-    Ok(PolicyPreview {
-        dry_run: true,
-        policy: policy.to_string(),
-        contents,
-        before,
-        after,
-        copies_to_make,
-        bytes_to_send,
-        copies_to_give_up,
-    })
+    Ok(totals.into_preview(policy))
 }

@@ -1,4 +1,5 @@
-//! Lists the earlier states, and a directory in one of them.
+//! Lists the earlier *states* of the volume, which are its snapshots and restore points, and the
+//! entries that a directory had in one of them.
 
 use std::collections::BTreeMap;
 
@@ -101,6 +102,7 @@ impl Operation for BrowsePast {
         let Some(top) = top.filter(TreeNode::is_directory) else { return Ok(directory) };
         directory.shown_at = Some(state.browsable_path(&names));
         let limit = usize::from(self.limit.max(1));
+        // One entry beyond the limit shows whether another page follows.
         let mut page = first_entries(&view, top.ino, after.as_ref(), limit + 1).map_err(failed)?;
         if page.len() > limit {
             page.pop_last();

@@ -3,13 +3,14 @@
 use super::select::{State, path_of};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{Compared, Comparison, Pair, TreeNode};
+use crate::metadata::{Compared, Comparison, Pair, TreeNode, TreeView};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::restore_points::{
     ChangeKind, ChangedPath, CompareTrees, Differences,
 };
 use crate::types::error::{Result, failed, not_found};
-use crate::types::{FileKind, Ino};
+use crate::types::{FileKind, Ino, Name};
+use crate::volume::Volume;
 use crate::volume::lookup::split_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CompareTrees>()];
@@ -17,6 +18,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<CompareTrees>()];
 /// Number of paths between progress reports.
 const PROGRESS_EVERY: u64 = 1024;
 
+/// Classifies the difference between the two versions of a path. Returns `None` if they are equal.
 fn change_of(pair: &Pair) -> Option<ChangeKind> {
     match (&pair.old, &pair.new) {
         (None, _) => Some(ChangeKind::Added),
@@ -30,22 +32,39 @@ fn size(node: Option<&TreeNode>) -> Option<u64> {
     node.filter(|node| node.inode.kind == FileKind::File).map(|node| node.inode.size)
 }
 
+/// Describes one change. The path of a directory gets a trailing slash.
+fn changed_path(change: ChangeKind, mut path: String, pair: &Pair) -> ChangedPath {
+    let old = pair.old.as_ref();
+    let new = pair.new.as_ref();
+    if new.or(old).is_some_and(TreeNode::is_directory) && path != "/" {
+        path.push('/');
+    }
+    ChangedPath { change, path, old_size: size(old), new_size: size(new) }
+}
+
+/// Returns the tree of `state`, and the inode of `path` if it exists there.
+fn open_tree<'v>(
+    volume: &'v Volume,
+    state: &State,
+    path: &[Name],
+) -> Result<(TreeView<'v>, Option<Ino>)> {
+    if !state.is_current() {
+        return state.open(volume, path);
+    }
+
+    // A cut is a consistent view that includes the writes to files that are still open.
+    let view = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
+    let ino = view.resolve(Ino::ROOT, path).map_err(failed)?;
+    Ok((view, ino))
+}
+
 impl Operation for CompareTrees {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<Differences> {
         let (top, _) = split_path(&self.path)?;
         let from = State::select(volume, &self.from)?;
         let to = State::select(volume, &self.to)?;
-        let open = |state: &State| {
-            if !state.is_current() {
-                return state.open(volume, &top);
-            }
-            let view = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
-            let ino = view.resolve(Ino::ROOT, &top).map_err(failed)?;
-            Ok((view, ino))
-        };
-
-        let (old, old_top) = open(&from)?;
-        let (new, new_top) = open(&to)?;
+        let (old, old_top) = open_tree(volume, &from, &top)?;
+        let (new, new_top) = open_tree(volume, &to, &top)?;
         if old_top.or(new_top).is_none() {
             return Err(not_found(format!("{} exists at neither time", path_of(&top))));
         }
@@ -72,15 +91,8 @@ impl Operation for CompareTrees {
                 }
 
                 if differences.changes.len() < self.limit as usize {
-                    let old = pair.old.as_ref();
-                    let new = pair.new.as_ref();
-                    let mut path = path_of(top.iter().chain(walk.names()));
-                    if new.or(old).is_some_and(TreeNode::is_directory) && path != "/" {
-                        path.push('/');
-                    }
-                    let old_size = size(old);
-                    let new_size = size(new);
-                    differences.changes.push(ChangedPath { change, path, old_size, new_size });
+                    let path = path_of(top.iter().chain(walk.names()));
+                    differences.changes.push(changed_path(change, path, &pair));
                 }
             }
 

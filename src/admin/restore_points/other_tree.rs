@@ -19,6 +19,8 @@ use crate::volume::workers::restore_points::mass_change::excuse_losses;
 /// A restore point keeps the previous tree.
 pub(crate) fn replace_tree(context: Context<'_>, source: &Volume) -> Result<()> {
     let Context { volume, mountpoint, client, progress, .. } = context;
+    // The user asked for files to be replaced. This guard and `excuse_losses` below keep that from
+    // being reported as a suspicious mass change.
     let _intended = volume.vfs.bursts().intend_losses();
     let interruption = Interruption::of_client(volume, client);
     let view = source.namespace.views.now().map_err(failed)?;

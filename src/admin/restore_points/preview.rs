@@ -1,4 +1,7 @@
-//! Reports what a restore in place would change, by the rules of `in_place`.
+//! Reports what restoring a path over its current version would change, without changing anything.
+//!
+//! The earlier *state* (a snapshot or restore point) is compared with the current tree, and each
+//! difference is classified by the rules that [`super::in_place`] applies.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,7 +21,7 @@ use crate::volume::lookup::split_path;
 pub(crate) const OPERATIONS: &[Registered] = &[register::<PreviewRestore>()];
 
 /// Number of paths that are named for each effect.
-const LISTED: usize = 10;
+const MAX_LISTED_PATHS: usize = 10;
 /// The comparison stops after this time, so that a huge tree still gets its confirmation page.
 const TIME_LIMIT: Duration = Duration::from_secs(25);
 
@@ -35,7 +38,7 @@ pub(super) fn is_hidden(name: &Name) -> bool {
     name.as_bytes().starts_with(HIDDEN.as_bytes())
 }
 
-/// Returns what restoring `old` does to a path that has `new` now.
+/// Returns what restoring `old` does to a path that has `new` now, or `None` if it changes nothing.
 pub(super) fn effect_of(
     volume: &Volume,
     old: &TreeNode,
@@ -62,7 +65,7 @@ pub(super) fn effect_of(
     }))
 }
 
-fn count(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> String) {
+fn add_affected(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> String) {
     if node.is_directory() {
         affected.directories += 1;
     } else {
@@ -70,7 +73,7 @@ fn count(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> S
         affected.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
     }
 
-    if affected.first.len() < LISTED {
+    if affected.first.len() < MAX_LISTED_PATHS {
         let slash = if node.is_directory() { "/" } else { "" };
         affected.first.push(format!("{}{slash}", path().trim_end_matches('/')));
     }
@@ -114,7 +117,7 @@ impl Operation for PreviewRestore {
                 && let Some(node) = pair.old.as_ref().or(pair.new.as_ref())
             {
                 let path = || path_of(top.iter().chain(walk.names()));
-                count(preview.effects.entry(effect).or_default(), node, path);
+                add_affected(preview.effects.entry(effect).or_default(), node, path);
             }
 
             if pair.old.iter().chain(&pair.new).any(TreeNode::is_directory) {

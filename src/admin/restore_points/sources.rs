@@ -15,6 +15,7 @@ use crate::volume::Volume;
 
 /// A backend that stays silent for this long counts as unreachable.
 const PROBE_DEADLINE: Duration = Duration::from_secs(15);
+/// Number of blocks that one presence request asks about.
 const PRESENCE_BATCH: usize = 512;
 
 /// The locations of an open volume.
@@ -51,7 +52,7 @@ impl VolumeSources {
         for (id, backend) in self.registry.reachable() {
             let mut absent = Vec::new();
             for batch in blocks.chunks(PRESENCE_BATCH) {
-                // The restore names the file if no other backend has the blocks.
+                // Blocks that this backend cannot confirm are looked for on the next one.
                 if !self.is_reachable(&id) {
                     absent.extend_from_slice(batch);
                     continue;
@@ -75,6 +76,7 @@ impl VolumeSources {
         blocks.is_empty()
     }
 
+    /// Returns whether the backend answers a listing request in time.
     fn probe(&self, id: &BackendId) -> bool {
         let Some(backend) = self.registry.get(id) else { return false };
         match self.bridge.wait_unless_stalled(PROBE_DEADLINE, backend.names("volumes/")) {
@@ -100,7 +102,8 @@ impl Sources for VolumeSources {
     }
 
     fn has_unrecorded(&self, root: &Cid) -> Result<bool, MetadataError> {
-        // A full replica records each file that it has, unless that is an edit of some of its blocks.
+        // A local store that is a replica records each file that it has. The exception is a partly
+        // edited file, which a file of a single raw block cannot be.
         if root.codec() == cid::RAW && !self.registry.is_local_cache() {
             return Ok(false);
         }
@@ -111,7 +114,8 @@ impl Sources for VolumeSources {
             return Ok(missing.is_empty());
         }
 
-        // A listing asks the backends only about a version that it would otherwise call lost.
+        // The missing blocks may be on the backends. Asking is slow, so sources that do not probe
+        // ask only about a version that they would otherwise report as lost.
         let is_recorded = self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere());
         Ok((self.probed.is_some() || !is_recorded) && self.backends_have(missing))
     }

@@ -1,7 +1,7 @@
 //! The thread that starts the schedules of a mounted volume when they are due.
 //!
-//! A machine that does not write runs only the schedules whose target is one of its directories. It
-//! raises the alarms of all that it knows, also of those of other nodes.
+//! The volume's writer runs every schedule. Any other machine runs only those whose target is one
+//! of its own directories, but still raises the alarms of every schedule that it knows about.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -20,6 +20,8 @@ use crate::volume::settings::shared::is_shared;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The client pid of a run that no process has requested.
+const NO_CLIENT: i32 = 0;
 
 /// The state of the scheduler's thread.
 pub(crate) struct Scheduler {
@@ -82,6 +84,12 @@ impl Scheduler {
             }
         }
 
+        self.clear_alarms_of_removed_schedules(volume);
+    }
+
+    /// Clears the alarms of this machine's schedules that no longer exist. The alarm of another
+    /// node's schedule has [`NODE_SEPARATOR`] in its subject, and is left alone.
+    fn clear_alarms_of_removed_schedules(&self, volume: &Volume) {
         for alarm in volume.events.alarms() {
             let name = alarm.subject.strip_prefix(ALARM_PREFIX);
             let name = name.filter(|name| !name.contains(NODE_SEPARATOR));
@@ -91,11 +99,13 @@ impl Scheduler {
         }
     }
 
-    /// A backup waits while this machine's tree is out of date, and becomes overdue if that lasts.
+    /// Returns whether this machine may run a schedule now. On a machine that does not write, a
+    /// backup waits while the tree is out of date, and becomes overdue if that lasts.
     fn may_run(&self, volume: &Volume, spec: &ScheduleSpec) -> bool {
-        let has_its_source = || spec.task != ScheduleTask::Backup || volume.staleness().is_none();
-        let writes = self.is_writer && !volume.vfs.is_frozen();
-        writes || (!is_shared(spec) && has_its_source())
+        let has_current_source =
+            || spec.task != ScheduleTask::Backup || volume.staleness().is_none();
+        let can_write = self.is_writer && !volume.vfs.is_frozen();
+        can_write || (!is_shared(spec) && has_current_source())
     }
 
     fn start_due(&self, volume: &Arc<Volume>) -> Result<()> {
@@ -113,7 +123,9 @@ impl Scheduler {
                     .read(spec, now, |record| record.next(spec.task, timing, now));
                 next.seconds <= now.seconds
             };
-            if !is_due() || Interruption::of_client(volume, 0).cause().map_err(failed)?.is_some() {
+            if !is_due()
+                || Interruption::of_client(volume, NO_CLIENT).cause().map_err(failed)?.is_some()
+            {
                 continue;
             }
 
@@ -126,7 +138,7 @@ impl Scheduler {
             let mountpoint = self.mountpoint.clone();
             let name = spec.name.clone();
             let run = move || {
-                if let Err(error) = permit.run(mountpoint.as_deref(), 0, &mut |_| {}) {
+                if let Err(error) = permit.run(mountpoint.as_deref(), NO_CLIENT, &mut |_| {}) {
                     tracing::warn!(%error, schedule = name, "a scheduled run did not succeed");
                 }
             };

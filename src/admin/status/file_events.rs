@@ -13,13 +13,14 @@ use crate::volume::lookup::resolve;
 
 /// Maximum number of inodes read below a directory.
 const MAX_INODES: usize = 100_000;
+const ENTRIES_PER_PAGE: usize = 1024;
 
 /// Returns the root CIDs of the files at or below `path`, which need not exist.
 pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, MetadataError> {
     let mut contents = HashSet::new();
     let Ok((top, _)) = resolve(volume, path.as_bytes()) else { return Ok(contents) };
     let mut pending = vec![top];
-    let mut budget = MAX_INODES;
+    let mut inodes_left = MAX_INODES;
     while let Some(ino) = pending.pop() {
         let inode = match volume.namespace.inode(ino) {
             Err(MetadataError::NotFound) => continue,
@@ -28,12 +29,16 @@ pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, M
         contents.extend(inode.content);
 
         let mut after = 0;
-        while inode.kind == FileKind::Directory && budget > 0 {
-            let page = match volume.namespace.read_directory(ino, after, budget.min(1024)) {
+        while inode.kind == FileKind::Directory && inodes_left > 0 {
+            let page = match volume.namespace.read_directory(
+                ino,
+                after,
+                inodes_left.min(ENTRIES_PER_PAGE),
+            ) {
                 Err(MetadataError::NotFound) => break,
                 page => page?,
             };
-            budget = budget.saturating_sub(page.entries.len());
+            inodes_left = inodes_left.saturating_sub(page.entries.len());
             pending.extend(page.entries.iter().map(|(_, entry)| entry.ino));
             match page.entries.last() {
                 Some((_, entry)) if !page.last => after = entry.cookie,
@@ -45,8 +50,8 @@ pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, M
     Ok(contents)
 }
 
-/// Returns the page of events that match `query`, or would if their subject were not one of
-/// `contents`.
+/// Returns a page of the events that match `query`, together with those that mention one of
+/// `contents` and match `query` in everything but their subject.
 ///
 /// The log can filter by only one subject. The events of several contents, and coalesced events,
 /// which list CIDs in their detail, are found by reading one unfiltered page of the maximum size.
@@ -73,7 +78,8 @@ pub(super) fn query(
 
 /// Merges pages into their first `limit` events if `is_forward`, or else their last.
 fn merge(pages: Vec<EventPage>, is_forward: bool, limit: usize) -> EventPage {
-    // Beyond this number, some page has not been searched yet.
+    // Each page has searched the log up to its `next`. Later events than the smallest of these are
+    // left for the next request, because another page could still find events before them.
     let mut next = pages.iter().map(|page| page.next).min().unwrap_or(0);
     let mut more = pages.iter().any(|page| page.more);
     let numbered =

@@ -49,6 +49,9 @@ impl AccessConfig {
     }
 
     /// Returns whether an HTTP client may give a backend the `setting`, in the form `KEY=VALUE`.
+    ///
+    /// `*` allows everything. A pattern that ends in `*` allows what starts with it, unless the
+    /// remainder contains `..`, which could lead out of an allowed directory.
     pub fn allows_source(&self, setting: &str) -> bool {
         self.http_sources.iter().any(|pattern| match pattern.strip_suffix('*') {
             Some("") => true,
@@ -58,6 +61,12 @@ impl AccessConfig {
     }
 
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        self.check_former_owner()?;
+        self.check_mount_flags()?;
+        self.check_http_sources()
+    }
+
+    fn check_former_owner(&self) -> Result<(), InvalidSetting> {
         if !self.former_owner.is_empty() && FileOwner::parse(&self.former_owner).is_none() {
             let reason = format!(
                 "{FORMER_OWNER_KEY}: `{}` is not a user id and a group id, such as 1000:1000",
@@ -66,6 +75,10 @@ impl AccessConfig {
             return Err(InvalidSetting::new(FORMER_OWNER_KEY, reason));
         }
 
+        Ok(())
+    }
+
+    fn check_mount_flags(&self) -> Result<(), InvalidSetting> {
         let is_known = |word: &&str| {
             RESTRICTIONS.iter().chain(&[NO_FLAGS]).any(|flag| word.eq_ignore_ascii_case(flag))
         };
@@ -77,6 +90,10 @@ impl AccessConfig {
             return Err(InvalidSetting::new(MOUNT_FLAGS_KEY, reason));
         }
 
+        Ok(())
+    }
+
+    fn check_http_sources(&self) -> Result<(), InvalidSetting> {
         let lacks_name = |pattern: &&String| *pattern != "*" && !pattern.contains('=');
         if let Some(pattern) = self.http_sources.iter().find(lacks_name) {
             let reason = format!(

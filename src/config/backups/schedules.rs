@@ -19,6 +19,25 @@ fn parse(volume: &Path, text: &str) -> Result<DocumentMut, ConfigError> {
     text.parse().map_err(|error: toml_edit::TomlError| invalid(volume, &error))
 }
 
+fn has_name(table: &toml_edit::Table, name: &str) -> bool {
+    table.get("name").and_then(Item::as_str) == Some(name)
+}
+
+/// Gives the schedule `name` the keys of `new`, and appends it to `tables` if it is missing.
+fn insert_or_update(tables: &mut ArrayOfTables, name: &str, new: &DocumentMut) {
+    if !tables.iter().any(|table| has_name(table, name)) {
+        tables.push(new.iter().map(|(key, value)| (key, value.clone())).collect());
+    }
+
+    for table in tables.iter_mut().filter(|table| has_name(table, name)) {
+        // Keys are changed one by one, which keeps the comments above them.
+        table.retain(|key, _| new.contains_key(key));
+        for (key, value) in new.as_table() {
+            table[key] = value.clone();
+        }
+    }
+}
+
 impl Config {
     /// Writes `backup.folders`. Unlike [`Config::set`], it accepts paths with spaces and commas.
     pub(crate) fn set_backup_folders(volume: &Path, folders: &[String]) -> Result<(), ConfigError> {
@@ -59,21 +78,10 @@ impl Config {
                 Err(_) => return Err(invalid(volume, &"start each entry with [[schedules]]")),
             };
 
-            let has_name =
-                |table: &toml_edit::Table| table.get("name").and_then(Item::as_str) == Some(name);
             if let Some(new) = &new {
-                if !tables.iter().any(has_name) {
-                    tables.push(new.iter().map(|(key, value)| (key, value.clone())).collect());
-                }
-                for table in tables.iter_mut().filter(|table| has_name(table)) {
-                    // Keys are changed one by one, which keeps the comments above them.
-                    table.retain(|key, _| new.contains_key(key));
-                    for (key, value) in new.as_table() {
-                        table[key] = value.clone();
-                    }
-                }
+                insert_or_update(&mut tables, name, new);
             } else {
-                tables.retain(|table| !has_name(table));
+                tables.retain(|table| !has_name(table, name));
             }
 
             if !tables.is_empty() {

@@ -1,4 +1,7 @@
 //! Requests that find deleted files, browse earlier states and prepare a restore.
+//!
+//! An earlier *state* of the volume is a snapshot or a restore point, and a [`Moment`] identifies
+//! one. A *restore in place* writes that state over the current files, instead of beside them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Requests and responses of `cairn schedule`.
+//!
+//! A *schedule* repeats a snapshot, backup, verification or drill. A *run* is one execution of it.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -24,8 +26,8 @@ pub(crate) struct SetSchedule {
 }
 
 impl SetSchedule {
-    /// Ends the hint for a name that is in use. The dashboard has no such option, and removes it
-    /// from the released `Job::problem`.
+    /// The end of the hint for a name that is already in use. The dashboard has no `--replace`
+    /// option, so it removes this text from the message that it shows.
     pub const OR_REPLACE: &str = ", or add --replace";
 }
 

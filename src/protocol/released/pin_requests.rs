@@ -1,4 +1,4 @@
-//! `RequestCommand`: the released requests of the Pinning Service API.
+//! The requests of the Pinning Service API, in the form that earlier releases made public.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The requests of `cairn snapshot`.
+//! The requests of `cairn snapshot`, in the form that earlier releases made public.
 
 use serde::{Deserialize, Serialize};
 

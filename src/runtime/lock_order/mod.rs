@@ -125,7 +125,7 @@ impl<T> OrderedMutex<T> {
     }
 }
 
-/// A reader-writer lock with a rank. The `try_` methods give up instead of deadlocking, so they may
+/// A reader-writer lock with a rank. The `try_` methods fail instead of deadlocking, so they may
 /// be called in any order.
 pub(crate) struct OrderedRwLock<T> {
     lock: RwLock<T>,

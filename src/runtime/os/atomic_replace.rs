@@ -13,6 +13,10 @@ use super::missing::if_exists;
 const ACL: &str = "system.posix_acl_access";
 const MAX_ACL_BYTES: usize = 64 << 10;
 
+const OWNER_READ_WRITE: u32 = 0o600;
+const PERMISSION_BITS: u32 = 0o777;
+const GROUP_BITS: u32 = 0o070;
+
 /// Replaces `path` by writing a temporary file and renaming it. Readers see either the old or the
 /// new content, even after a power loss. The new content is durable on return.
 ///
@@ -34,7 +38,8 @@ pub(crate) fn replace_file_with<T, E: From<io::Error>>(
     let temporary = path.with_extension("tmp");
     // A leftover from an earlier attempt may have a different mode.
     if_exists(fs::remove_file(&temporary))?;
-    let mode = if old.is_some() { 0o600 } else { mode };
+    // A replacement stays private until it has the access rights of the old file.
+    let mode = if old.is_some() { OWNER_READ_WRITE } else { mode };
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
     if let Some(old) = &old {
         copy_access(path, old, &file)?;
@@ -60,9 +65,26 @@ pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 /// Gives `file` the access rights of the file at `path`, as far as this user may, and never wider.
 fn copy_access(path: &Path, old: &Metadata, file: &File) -> io::Result<()> {
     let new = file.metadata()?;
-    let has_group = (new.uid(), new.gid()) == (old.uid(), old.gid())
+    let kept_group = (new.uid(), new.gid()) == (old.uid(), old.gid())
         || fchown(file, Some(old.uid()), Some(old.gid())).is_ok()
         || fchown(file, None, Some(old.gid())).is_ok();
+    let kept_acl = copy_acl(path, file);
+
+    // With another group, or without the ACL, the group bits could admit other users than before.
+    let mut mode = old.mode() & PERMISSION_BITS;
+    if !kept_group || !kept_acl {
+        mode &= !GROUP_BITS;
+    }
+    // A filesystem without modes gives every file the same one, and refuses a change.
+    if file.metadata()?.mode() & PERMISSION_BITS == mode {
+        return Ok(());
+    }
+    file.set_permissions(Permissions::from_mode(mode))
+}
+
+/// Gives `file` the ACL of the file at `path`, or none if that has none. Returns whether the two
+/// files now agree.
+fn copy_acl(path: &Path, file: &File) -> bool {
     let mut acl = vec![0; MAX_ACL_BYTES];
     let copied = match getxattr(path, ACL, &mut acl[..]) {
         Ok(len) => fsetxattr(file, ACL, &acl[..len], XattrFlags::empty()),
@@ -70,14 +92,7 @@ fn copy_access(path: &Path, old: &Metadata, file: &File) -> io::Result<()> {
         Err(Errno::NODATA) => fremovexattr(file, ACL),
         Err(error) => Err(error),
     };
-
-    let has_acl = matches!(copied, Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP));
-    let mode = old.mode() & if has_group && has_acl { 0o777 } else { 0o707 };
-    // A filesystem without modes gives every file the same one, and refuses a change.
-    if file.metadata()?.mode() & 0o777 == mode {
-        return Ok(());
-    }
-    file.set_permissions(Permissions::from_mode(mode))
+    matches!(copied, Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP))
 }
 
 #[cfg(test)]

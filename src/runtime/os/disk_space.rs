@@ -21,7 +21,7 @@ impl DiskSpace {
     /// # Errors
     /// Fails if statvfs(3) fails.
     pub fn at(path: &Path) -> rustix::io::Result<Self> {
-        Ok(Self::of(&rustix::fs::statvfs(path)?))
+        Ok(Self::from_statvfs(&rustix::fs::statvfs(path)?))
     }
 
     /// Returns the space of the filesystem that contains an open file or directory.
@@ -29,10 +29,10 @@ impl DiskSpace {
     /// # Errors
     /// Fails if fstatvfs(3) fails.
     pub fn under(file: impl AsFd) -> rustix::io::Result<Self> {
-        Ok(Self::of(&rustix::fs::fstatvfs(file)?))
+        Ok(Self::from_statvfs(&rustix::fs::fstatvfs(file)?))
     }
 
-    fn of(disk: &StatVfs) -> Self {
+    fn from_statvfs(disk: &StatVfs) -> Self {
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         let used = disk.f_blocks.saturating_sub(disk.f_bfree);
         Self {
@@ -65,15 +65,15 @@ mod tests {
 
     #[test]
     fn root_reserve_is_neither_free_nor_used() {
-        let half_kept = DiskSpace::of(&disk(100, 90, 40));
+        let half_kept = DiskSpace::from_statvfs(&disk(100, 90, 40));
         assert_eq!(half_kept, DiskSpace { capacity: 50 * 4096, available: 40 * 4096 });
-        let plain = DiskSpace::of(&disk(100, 90, 90));
+        let plain = DiskSpace::from_statvfs(&disk(100, 90, 90));
         assert_eq!(plain, DiskSpace { capacity: 100 * 4096, available: 90 * 4096 });
     }
 
     #[test]
     fn absurd_statvfs_values_do_not_panic() {
-        let free_exceeds_total = DiskSpace::of(&disk(10, 20, u64::MAX));
+        let free_exceeds_total = DiskSpace::from_statvfs(&disk(10, 20, u64::MAX));
         assert_eq!(free_exceeds_total.capacity, u64::MAX);
     }
 }

@@ -1,5 +1,5 @@
 //! Finds out whether a directory is encrypted at rest: by fscrypt, by a stacked filesystem, or by
-//! dm-crypt. The encryption of ZFS, of a drive itself and of a server does not show.
+//! dm-crypt. The encryption of ZFS, of a drive itself and of a server is not detected.
 
 use std::fs;
 use std::io;
@@ -39,7 +39,8 @@ pub(crate) fn encryption_of(directory: &Path) -> io::Result<Option<&'static str>
         return Ok(Some(product));
     }
 
-    // The device number of a btrfs filesystem is not that of its disk.
+    // The device number of a btrfs filesystem is not that of its disk, so the device that the mount
+    // names as its source is checked too.
     let disk =
         if mount.source.starts_with("/dev") { fs::metadata(&mount.source).ok() } else { None };
     let source = disk.map(|disk| format!("{}:{}", major(disk.rdev()), minor(disk.rdev())));

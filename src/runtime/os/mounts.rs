@@ -29,19 +29,20 @@ impl Mount {
         text.lines().filter_map(Self::parse).collect()
     }
 
+    /// Parses `ID PARENT DEVICE ROOT POINT OPTIONS [TAG...] - FILESYSTEM SOURCE OPTIONS`.
     fn parse(line: &str) -> Option<Self> {
-        let (left, right) = line.split_once(" - ")?;
-        let mut left = left.split(' ').skip(2);
-        let mut right = right.split(' ');
+        let (mount_fields, filesystem_fields) = line.split_once(" - ")?;
+        let mut mount_fields = mount_fields.split(' ').skip(2);
+        let mut filesystem_fields = filesystem_fields.split(' ');
         Some(Self {
-            device: left.next()?.to_owned(),
-            root: unescape(left.next()?),
-            point: unescape(left.next()?),
-            is_private: !left
+            device: mount_fields.next()?.to_owned(),
+            root: unescape(mount_fields.next()?),
+            point: unescape(mount_fields.next()?),
+            is_private: !mount_fields
                 .any(|field| field.starts_with("shared:") || field.starts_with("master:")),
-            filesystem: right.next()?.to_owned(),
-            source: unescape(right.next()?),
-            options: right.next().unwrap_or_default().to_owned(),
+            filesystem: filesystem_fields.next()?.to_owned(),
+            source: unescape(filesystem_fields.next()?),
+            options: filesystem_fields.next().unwrap_or_default().to_owned(),
         })
     }
 
@@ -72,18 +73,20 @@ impl Mount {
 
 /// Decodes the octal escapes, such as `\040`, of space, tab, newline and backslash.
 fn unescape(field: &str) -> PathBuf {
+    const ESCAPE_LEN: usize = r"\040".len();
+
     let bytes = field.as_bytes();
     let mut out = Vec::new();
     let mut position = 0;
     while position < bytes.len() {
         let code = field
-            .get(position + 1..position + 4)
+            .get(position + 1..position + ESCAPE_LEN)
             .and_then(|digits| u8::from_str_radix(digits, 8).ok());
         if bytes[position] == b'\\'
             && let Some(code) = code
         {
             out.push(code);
-            position += 4;
+            position += ESCAPE_LEN;
         } else {
             out.push(bytes[position]);
             position += 1;

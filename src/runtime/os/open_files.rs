@@ -14,6 +14,13 @@ use crate::types::printable;
 /// The most uses that a scan returns, apart from those for writing.
 const MAX_USES: usize = 4096;
 
+/// The owner's permission bits. On a link in `/proc/PID/fd`, they give the descriptor's access mode.
+const OWNER_READ: u32 = 0o400;
+const OWNER_WRITE: u32 = 0o200;
+
+/// The kernel encodes a device number as the major number above this many bits of minor number.
+const MINOR_BITS: u32 = 20;
+
 /// The way in which a process uses a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UseKind {
@@ -82,39 +89,56 @@ impl Process {
         })
     }
 
-    fn using(&self, kind: UseKind, path: PathBuf) -> FileUse {
+    fn file_use(&self, kind: UseKind, path: PathBuf) -> FileUse {
         FileUse { kind, pid: self.pid, program: self.read_text("comm").trim_end().to_owned(), path }
     }
 
     fn uses_below(&self, top: &Path) -> Vec<FileUse> {
-        let kind = |writes| if writes { UseKind::Writing } else { UseKind::Reading };
-        let mut uses = Vec::new();
-        for Descriptor { entry, path } in
-            self.descriptors().filter(|open| open.path.starts_with(top))
-        {
-            // The mode of the link is the access mode of the descriptor.
-            let access = entry.metadata().map_or(0o400, |link| link.mode() & 0o600);
-            // The daemon of an adopted folder holds the directory below its mount in this way.
-            if access != 0 || path != top {
-                uses.push(self.using(kind(access & 0o200 != 0), path));
-            }
-        }
+        let mut uses = self.descriptors_below(top);
+        uses.extend(self.mappings_below(top));
+        uses.extend(self.working_directory_below(top));
+        uses
+    }
 
+    fn descriptors_below(&self, top: &Path) -> Vec<FileUse> {
+        let mut uses = Vec::new();
+        for Descriptor { entry, path } in self.descriptors() {
+            if !path.starts_with(top) {
+                continue;
+            }
+
+            let mode = entry.metadata().map_or(OWNER_READ, |link| link.mode());
+            // A descriptor without access (`O_PATH`) for `top` itself is not a use. The daemon of
+            // an adopted folder has one, for the directory that its mount covers.
+            if mode & (OWNER_READ | OWNER_WRITE) == 0 && path == top {
+                continue;
+            }
+
+            let kind = if mode & OWNER_WRITE == 0 { UseKind::Reading } else { UseKind::Writing };
+            uses.push(self.file_use(kind, path));
+        }
+        uses
+    }
+
+    fn mappings_below(&self, top: &Path) -> Vec<FileUse> {
+        let mut uses = Vec::new();
+        // A line is `ADDRESSES PERMISSIONS OFFSET DEVICE INODE PATH`. The permissions end in `s` for
+        // a shared mapping, whose changes reach the file.
         for line in self.read_text("maps").lines() {
             let path = Path::new(line.find('/').map_or("", |start| &line[start..]));
             if path.starts_with(top) {
-                let access = line.split(' ').nth(1).unwrap_or_default();
-                let writes = access.contains('w') && access.ends_with('s');
-                uses.push(self.using(kind(writes), path.to_owned()));
+                let permissions = line.split(' ').nth(1).unwrap_or_default();
+                let can_write = permissions.contains('w') && permissions.ends_with('s');
+                let kind = if can_write { UseKind::Writing } else { UseKind::Reading };
+                uses.push(self.file_use(kind, path.to_owned()));
             }
         }
-
-        if let Ok(directory) = fs::read_link(self.dir.join("cwd"))
-            && directory.starts_with(top)
-        {
-            uses.push(self.using(UseKind::WorkingDirectory, directory));
-        }
         uses
+    }
+
+    fn working_directory_below(&self, top: &Path) -> Option<FileUse> {
+        let directory = fs::read_link(self.dir.join("cwd")).ok()?;
+        directory.starts_with(top).then(|| self.file_use(UseKind::WorkingDirectory, directory))
     }
 }
 
@@ -135,8 +159,8 @@ pub(crate) fn uses_below(top: &Path) -> Vec<FileUse> {
 /// Returns the processes that have an inotify watch on `directory`.
 pub(crate) fn watchers_of(directory: &Path) -> std::io::Result<Vec<FileUse>> {
     let found = fs::metadata(directory)?;
-    // The kernel's own encoding of a device number.
-    let device = rustix::fs::major(found.dev()) << 20 | rustix::fs::minor(found.dev());
+    // `/proc/PID/fdinfo` has a line for each watch, with its inode and device in hexadecimal.
+    let device = rustix::fs::major(found.dev()) << MINOR_BITS | rustix::fs::minor(found.dev());
     let watch = format!(" ino:{:x} sdev:{device:x} ", found.ino());
     let watches = |process: &Process| {
         process.descriptors().any(|Descriptor { entry, path }| {
@@ -145,7 +169,7 @@ pub(crate) fn watchers_of(directory: &Path) -> std::io::Result<Vec<FileUse>> {
         })
     };
     let watchers = Process::others().filter(watches);
-    Ok(watchers.map(|process| process.using(UseKind::Watching, directory.to_owned())).collect())
+    Ok(watchers.map(|process| process.file_use(UseKind::Watching, directory.to_owned())).collect())
 }
 
 /// Returns the mount table of each other mount namespace, with the name of one process in it.

@@ -22,6 +22,8 @@ use super::directory::Directory;
 use crate::runtime::{Shutdown, Worker};
 
 const COPY_BYTES: usize = 1 << 20;
+/// The first descriptor after standard input, output and error.
+const FIRST_OTHER_FD: i32 = 3;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -35,8 +37,9 @@ static STARTER: Mutex<Option<SyncSender<Job>>> = Mutex::new(None);
 fn unshare_descriptor_table() {
     // SAFETY: The call closes descriptors only in this thread's new table. This thread and those that
     // it starts run only the jobs of this module, which use no descriptor of another thread.
-    let result =
-        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+    let result = unsafe {
+        libc::syscall(libc::SYS_close_range, FIRST_OTHER_FD, u32::MAX, libc::CLOSE_RANGE_UNSHARE)
+    };
     if result != 0 {
         let error = io::Error::last_os_error();
         tracing::debug!(%error, "calls to the mount share the daemon's descriptors");
@@ -45,8 +48,8 @@ fn unshare_descriptor_table() {
 
 /// Returns the channel to the starter thread, and spawns that thread on first use.
 fn starter() -> io::Result<SyncSender<Job>> {
-    let mut known = STARTER.lock();
-    if let Some(sender) = &*known {
+    let mut starter = STARTER.lock();
+    if let Some(sender) = &*starter {
         return Ok(sender.clone());
     }
 
@@ -59,7 +62,7 @@ fn starter() -> io::Result<SyncSender<Job>> {
             }
         }
     })?;
-    Ok(known.insert(sender).clone())
+    Ok(starter.insert(sender).clone())
 }
 
 fn no_thread() -> io::Error {
@@ -150,7 +153,7 @@ pub(crate) fn copy_through_memory(from: &mut dyn Read, to: &mut dyn Write) -> io
 #[derive(Default)]
 pub(crate) struct MountProbe {
     /// A signal that is triggered when the latest `statfs` has returned.
-    returned: Mutex<Option<Shutdown>>,
+    reply_signal: Mutex<Option<Shutdown>>,
 }
 
 impl MountProbe {
@@ -158,24 +161,24 @@ impl MountProbe {
     /// that call, and no backend can delay it. If an earlier call is still pending, waits for that
     /// one.
     pub fn responds(&self, mountpoint: &Path, timeout: Duration) -> io::Result<bool> {
-        let mut latest = self.returned.lock();
-        let returned = match latest.clone() {
+        let mut latest = self.reply_signal.lock();
+        let reply_signal = match latest.clone() {
             Some(pending) if !pending.is_triggered() => pending,
             _ => {
-                let returned = Shutdown::default();
-                let guard = TriggerOnDrop(returned.clone());
+                let reply_signal = Shutdown::default();
+                let guard = TriggerOnDrop(reply_signal.clone());
                 let mountpoint = mountpoint.to_owned();
                 start(move || {
                     let _guard = guard;
                     // An error is a reply too.
                     rustix::fs::statfs(mountpoint).map(drop).unwrap_or_default();
                 })?;
-                latest.insert(returned).clone()
+                latest.insert(reply_signal).clone()
             }
         };
 
         drop(latest);
-        Ok(returned.wait(timeout))
+        Ok(reply_signal.wait(timeout))
     }
 }
 

@@ -22,7 +22,7 @@ impl SpaceReserve {
         DiskSpace::at(self.path.parent()?).ok().map(|space| space.available)
     }
 
-    /// Allocates the reserve, unless it exists or the disk is nearly full.
+    /// Allocates the reserve, unless it exists, or the free space is unknown or too small.
     pub fn claim(&self) {
         if self.path.exists() || self.available() < Some(self.bytes + self.margin_bytes) {
             return;

@@ -19,6 +19,11 @@ const CACHE_TTL: Duration = Duration::from_mins(1);
 /// Maximum number of cached users.
 const CACHE_ENTRIES: usize = 128;
 
+struct CachedUser {
+    looked_up_at: Instant,
+    user: Arc<User>,
+}
+
 /// A local user, as needed for file permission checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
@@ -34,21 +39,24 @@ impl User {
     /// # Errors
     /// Fails if the user does not exist or the lookup fails.
     pub fn find(name: &str) -> Result<Arc<Self>, String> {
-        static CACHE: Mutex<Option<HashMap<String, (Instant, Arc<User>)>>> = Mutex::new(None);
+        static CACHE: Mutex<Option<HashMap<String, CachedUser>>> = Mutex::new(None);
 
-        if let Some((since, user)) = CACHE.lock().get_or_insert_default().get(name)
-            && since.elapsed() < CACHE_TTL
+        if let Some(cached) = CACHE.lock().get_or_insert_default().get(name)
+            && cached.looked_up_at.elapsed() < CACHE_TTL
         {
-            return Ok(Arc::clone(user));
+            return Ok(Arc::clone(&cached.user));
         }
 
         let user = Arc::new(Self::look_up(name)?);
-        let mut known = CACHE.lock();
-        let known = known.get_or_insert_default();
-        if known.len() >= CACHE_ENTRIES {
-            known.clear();
+        let mut cache = CACHE.lock();
+        let cache = cache.get_or_insert_default();
+        if cache.len() >= CACHE_ENTRIES {
+            cache.clear();
         }
-        known.insert(name.to_owned(), (Instant::now(), Arc::clone(&user)));
+        cache.insert(
+            name.to_owned(),
+            CachedUser { looked_up_at: Instant::now(), user: Arc::clone(&user) },
+        );
         Ok(user)
     }
 
@@ -59,15 +67,17 @@ impl User {
             (None, Ok(uid)) => Entry::from_uid(Uid::from_raw(uid)).map_err(lookup_error)?,
             (found, _) => found,
         };
-        Self::of(entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?)
+        Self::from_entry(
+            entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?,
+        )
     }
 
     /// Returns the user with this id, if the user database has one. The result is not cached.
     pub(crate) fn with_id(uid: u32) -> Result<Option<Self>> {
-        Entry::from_uid(Uid::from_raw(uid)).map_err(usage)?.map(Self::of).transpose()
+        Entry::from_uid(Uid::from_raw(uid)).map_err(usage)?.map(Self::from_entry).transpose()
     }
 
-    fn of(entry: Entry) -> Result<Self> {
+    fn from_entry(entry: Entry) -> Result<Self> {
         let c_name = CString::new(entry.name.as_str()).map_err(usage)?;
         let gids = getgrouplist(&c_name, entry.gid);
         let gids = gids.map_err(|error| usage(format!("user `{}`: {error}", entry.name)))?;

@@ -1,4 +1,4 @@
-//! The requests of `cairn key`. No passphrase, and no key that decrypts, crosses the socket.
+//! The requests of `cairn key`. They never carry a passphrase or a key that can decrypt.
 
 use serde::{Deserialize, Serialize};
 

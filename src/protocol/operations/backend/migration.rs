@@ -1,4 +1,7 @@
 //! Requests that move replicas between backends: drain, replace, rebalance and migrate.
+//!
+//! Each starts a job that continues in the background. The same request with `stop` ends the job,
+//! and with `wait` it returns only when the job has finished or can make no more progress.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
