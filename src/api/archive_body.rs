@@ -1,4 +1,8 @@
 //! Streams the archive or file that a request writes as an HTTP response body.
+//!
+//! The daemon writes its output to a file descriptor. A download gives it the write end of a pipe,
+//! and a blocking task forwards the read end through a bounded channel, so a slow client slows the
+//! writer.
 
 use std::io::{PipeReader, Read};
 use std::os::fd::AsRawFd;
@@ -123,17 +127,19 @@ pub(crate) async fn download<R: IntoMessage>(
         (CONTENT_DISPOSITION, HeaderValue::from_str(&file).map_err(|error| failed(&error))?),
     ];
 
-    let first = tokio::time::timeout(FIRST_CHUNK_WAIT, receiver.recv()).await;
-    if matches!(first, Ok(None)) {
-        writing.await.map_err(|join_error| failed(&join_error))??;
-        return Ok((headers, Body::empty()).into_response());
-    }
+    let first_chunk = match tokio::time::timeout(FIRST_CHUNK_WAIT, receiver.recv()).await {
+        Ok(Some(chunk)) => Some(chunk),
+        // The pipe closed without data, so a failure can still become an error response.
+        Ok(None) => {
+            writing.await.map_err(|join_error| failed(&join_error))??;
+            return Ok((headers, Body::empty()).into_response());
+        }
+        Err(_timed_out) => None,
+    };
 
-    let first = first.ok().flatten();
-    let rest = unfold(
-        Download { chunks: receiver, request: Some(RunningRequest { task: writing, permit }) },
-        Download::next_chunk,
-    );
-    let body = futures_util::StreamExt::chain(futures_util::stream::iter(first), rest);
+    let request = Some(RunningRequest { task: writing, permit });
+    let later_chunks = unfold(Download { chunks: receiver, request }, Download::next_chunk);
+    let body =
+        futures_util::StreamExt::chain(futures_util::stream::iter(first_chunk), later_chunks);
     Ok((StatusCode::OK, headers, Body::from_stream(body)).into_response())
 }

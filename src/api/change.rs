@@ -1,4 +1,7 @@
 //! Extracts the caller and idempotency key of a mutating request, and builds its response.
+//!
+//! A change runs as a job. If the job finishes soon, the client gets its result; otherwise it gets
+//! the job's URL to poll. The idempotency key lets a client retry without starting a second job.
 
 use std::sync::Arc;
 

@@ -19,6 +19,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A body whose unread remainder is drained on drop.
 struct DrainOnDrop {
+    /// `None` once the body has ended or failed.
     body: Option<Body>,
     /// The client is waiting for `100 Continue`, which the first read would send.
     expects_continue: bool,
@@ -69,13 +70,13 @@ impl Drop for DrainOnDrop {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
 
         runtime.spawn(async move {
-            let mut rest = body.into_data_stream();
-            let mut read = 0;
+            let mut chunks = body.into_data_stream();
+            let mut discarded_bytes = 0;
             let discard = async {
-                while let Some(Ok(piece)) = rest.next().await
-                    && read < MAX_DRAIN_BYTES
+                while let Some(Ok(chunk)) = chunks.next().await
+                    && discarded_bytes < MAX_DRAIN_BYTES
                 {
-                    read += piece.len();
+                    discarded_bytes += chunk.len();
                 }
             };
 

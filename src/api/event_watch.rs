@@ -45,9 +45,12 @@ impl EventWatch {
         *running
     }
 
+    /// Subscribes to the daemon's events and publishes their numbers. Blocks until the last
+    /// subscriber has left or the daemon ends the stream.
     fn forward_events(&self, handler: &dyn Handler) {
         let query = EventQuery { limit: 1, ..EventQuery::default() };
         let mut has_subscribers = true;
+        // The handler passes `None` while there is no new event, and stops when this returns false.
         let mut forward = |item: Option<_>| {
             match item.map(decode::<Event>) {
                 Some(Ok(event)) => {
@@ -60,13 +63,14 @@ impl EventWatch {
             has_subscribers
         };
 
-        let ended = Message::new(&ListEvents { query, follow: true })
+        let outcome = Message::new(&ListEvents { query, follow: true })
             .and_then(|message| handler.call_stream(&message, &mut forward).transpose());
         if !has_subscribers {
+            // `running` is already cleared, and may by now describe a newer thread.
             return;
         }
 
-        if let Err(failure) = ended {
+        if let Err(failure) = outcome {
             tracing::debug!(%failure, "event subscription failed; falling back to polling");
         }
         *self.running.lock() = false;

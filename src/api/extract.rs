@@ -95,6 +95,7 @@ impl<S: Send + Sync> FromRequestParts<S> for VolumePath {
     }
 }
 
+/// Returns the percent-decoded bytes of the first `path` parameter in a query string.
 pub(super) fn path_in(query: &str) -> Option<Vec<u8>> {
     let mut pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let (_, path) = pairs.find(|(name, _)| percent_decode_str(name).eq(*b"path"))?;
@@ -110,12 +111,19 @@ pub fn time_of(text: &str) -> Option<Timestamp> {
 /// Parses the value of the query parameter `name` like [`time_of`].
 pub(super) fn time_parameter(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, Problem> {
     let Some(text) = text else { return Ok(None) };
-    let time = parse_time(text, Timestamp::from_system(SystemTime::now())).or_else(|error| {
-        // An unescaped `+` before a UTC offset arrives as a space.
-        let with_offset = text.rsplit_once(' ').filter(|(time, _)| time.contains(':'));
-        with_offset.and_then(|(time, offset)| time_of(&format!("{time}+{offset}"))).ok_or(error)
-    });
-    time.map(Some).map_err(|error| usage(format!("{name}: {error}")))
+    let error = match parse_time(text, Timestamp::from_system(SystemTime::now())) {
+        Ok(time) => return Ok(Some(time)),
+        Err(error) => error,
+    };
+
+    // An unescaped `+` before a UTC offset arrives as a space, so try again with the `+` restored.
+    if let Some((local_time, offset)) = text.rsplit_once(' ')
+        && local_time.contains(':')
+        && let Some(time) = time_of(&format!("{local_time}+{offset}"))
+    {
+        return Ok(Some(time));
+    }
+    Err(usage(format!("{name}: {error}")))
 }
 
 #[cfg(test)]

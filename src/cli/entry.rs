@@ -7,6 +7,9 @@ use super::args::tree::{ParseError, command, parse};
 use super::exit::report_failure;
 use super::verbs::run;
 
+/// The exit code for an invalid command line.
+const USAGE_EXIT_CODE: u8 = 2;
+
 /// Runs `cairn` or `mount.cairn`.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -17,6 +20,7 @@ pub fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let program_name = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
     let words = match program_name.and_then(|name| name.to_str()) {
+        // mount(8) runs the program under these names, with arguments in its own format.
         Some("mount.cairn" | "mount.fuse.cairn") => {
             match super::mount::helper::translate(&words[1..]) {
                 Ok(Some(words)) => words,
@@ -32,7 +36,7 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(ParseError::Volume(failure)) => return report_failure(&failure),
         Err(ParseError::Clap(error)) => {
-            let code = u8::try_from(error.exit_code()).unwrap_or(2);
+            let code = u8::try_from(error.exit_code()).unwrap_or(USAGE_EXIT_CODE);
             // Ignore write errors: the reader has closed the stream.
             error.print().unwrap_or_default();
             return ExitCode::from(code);

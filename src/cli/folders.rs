@@ -1,4 +1,7 @@
 //! Lists the folders of this user: those that are mounted, and adopted ones that are not.
+//!
+//! `cairn adopt` turns an existing folder into the mount of a volume, and `cairn leave` reverses
+//! that.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -30,6 +33,7 @@ fn folder_of(volume: PathBuf) -> Option<Folder> {
     if Transition::has_left(&volume) {
         return None;
     }
+    // The folder is recorded by an adoption that is still under way, or else by a finished one.
     let adopting = Transition::Adopting.folder(&volume).ok().flatten();
     let path = adopting.or_else(|| Some(AdoptedFolder::of_volume(&volume)?.path().to_owned()))?;
     Some(Folder { path, target, is_mounted: false })

@@ -31,6 +31,9 @@ pub(super) const MAX_SESSIONS: usize = 256;
 /// Maximum number of unused sign-in codes.
 const MAX_SIGN_INS: usize = 16;
 
+/// Number of random bytes in a secret.
+const SECRET_BYTES: usize = 32;
+
 /// Tokens and sessions of a volume.
 pub struct Auth {
     pub(super) tokens: TokenFile,
@@ -41,7 +44,7 @@ pub struct Auth {
 
 /// Generates a secret. The `kind` prefix makes it recognizable to people and secret scanners.
 fn generate_secret(kind: &str) -> Result<Secret> {
-    let mut bytes = [0; 32];
+    let mut bytes = [0; SECRET_BYTES];
     getrandom::fill(&mut bytes)
         .map_err(|error| failed(format!("cannot get random bytes: {error}")))?;
     Ok(Secret::new(format!("cairn_{kind}_{}", hex(&bytes))))
@@ -145,12 +148,12 @@ impl Auth {
         let name = "the owner (cairn open)".to_owned();
         let owner = Caller { name, role: Role::Admin, user: None };
         let now = self.clock.now();
-        let until = self.until(SIGN_IN);
+        let expires = self.until(SIGN_IN);
         self.sign_ins.lock().add(
             token_digest(secret.expose()),
             SessionOwner { caller: owner, token: None },
             now,
-            until,
+            expires,
         );
         Ok(secret)
     }
@@ -160,12 +163,12 @@ impl Auth {
     pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
         let secret = generate_secret("session")?;
         let now = self.clock.now();
-        let until = self.until(SESSION);
+        let expires = self.until(SESSION);
         self.sessions.lock().add(
             token_digest(secret.expose()),
             SessionOwner { caller, token },
             now,
-            until,
+            expires,
         );
         Ok(secret)
     }

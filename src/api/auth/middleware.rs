@@ -28,7 +28,7 @@ use crate::protocol::auth::Role;
 use crate::protocol::operations::status::cluster::AwaitLatest;
 
 /// Time limit for a handler to start its response.
-const DEADLINE: Duration = Duration::from_mins(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Allows only the dashboard's own scripts and forbids framing. The referrer policy is
 /// `same-origin` because with `no-referrer` browsers send no origin with forms.
@@ -71,15 +71,19 @@ fn is_known_host(host: &str, allowed_names: &[String]) -> bool {
 /// requests. The scheme is not compared because a reverse proxy may terminate TLS.
 fn is_same_origin(headers: &HeaderMap, server: &Authority) -> bool {
     let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok()?.parse::<Uri>().ok());
-    let port = |authority: &Authority, scheme: &str| {
-        authority.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 })
-    };
 
     let Some(origin) = origin else { return false };
     let Some(source) = origin.authority() else { return false };
     let scheme = origin.scheme_str().unwrap_or_default();
     source.host().eq_ignore_ascii_case(server.host())
-        && port(source, scheme) == port(server, scheme)
+        && effective_port(source, scheme) == effective_port(server, scheme)
+}
+
+/// Returns the explicit port of `authority`, or else the default port of `scheme`.
+fn effective_port(authority: &Authority, scheme: &str) -> u16 {
+    const HTTP_PORT: u16 = 80;
+    const HTTPS_PORT: u16 = 443;
+    authority.port_u16().unwrap_or(if scheme == "https" { HTTPS_PORT } else { HTTP_PORT })
 }
 
 /// Returns the session secret from the cookie named `cookie`.
@@ -133,6 +137,17 @@ fn wants_latest(headers: &HeaderMap) -> Result<bool, Problem> {
     }
 }
 
+/// Returns the host and port to which the request was addressed. Fails if that host is not allowed.
+fn check_host(provider: &Provider, request: &Request) -> Result<Authority, Problem> {
+    let server = request_authority(request.headers(), request.uri())
+        .ok_or_else(|| Problem::new(ProblemCode::Usage, "the Host header is missing or invalid"))?;
+    if !is_known_host(server.host(), &provider.site.hosts) {
+        let text = format!("host name `{}` is not allowed", server.host());
+        return Err(Problem::new(ProblemCode::UnknownHost, text));
+    }
+    Ok(server)
+}
+
 /// Authorizes a request and forwards it with its [`Caller`] attached.
 async fn authorize(
     provider: &Arc<Provider>,
@@ -141,12 +156,7 @@ async fn authorize(
 ) -> Result<Response, Problem> {
     let headers = request.headers();
     let path = request.uri().path().to_owned();
-    let server = request_authority(headers, request.uri())
-        .ok_or_else(|| Problem::new(ProblemCode::Usage, "the Host header is missing or invalid"))?;
-    if !is_known_host(server.host(), &provider.site.hosts) {
-        let text = format!("host name `{}` is not allowed", server.host());
-        return Err(Problem::new(ProblemCode::UnknownHost, text));
-    }
+    let server = check_host(provider, &request)?;
 
     let is_mutation =
         !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE);
@@ -268,13 +278,15 @@ pub(crate) async fn guard(
 ) -> Response {
     let request = drain_on_drop(request);
     let is_page = wants_page(request.uri().path(), request.headers());
-    let is_pinning = request.uri().path().starts_with("/psa/");
+    // The IPFS Pinning Service API has its own format for errors.
+    let is_pinning_api = request.uri().path().starts_with("/psa/");
     let result = match provider.requests.try_acquire() {
         Err(_) => Err(Problem::new(ProblemCode::TooMany, "too many concurrent requests")),
         // Uploads have a timeout per chunk instead of per request.
         Ok(_permit) if is_upload(&request) => authorize(&provider, request, next).await,
         Ok(_permit) => {
-            match tokio::time::timeout(DEADLINE, authorize(&provider, request, next)).await {
+            match tokio::time::timeout(RESPONSE_TIMEOUT, authorize(&provider, request, next)).await
+            {
                 Ok(result) => result,
                 Err(_) => Err(Problem::new(ProblemCode::Timeout, "the request timed out")),
             }
@@ -286,7 +298,7 @@ pub(crate) async fn guard(
         Err(problem) if is_page && problem.code == ProblemCode::Unauthenticated => {
             (StatusCode::SEE_OTHER, [(LOCATION, "/sign-in")]).into_response()
         }
-        Err(problem) if is_pinning => problem.for_pins().into_response(),
+        Err(problem) if is_pinning_api => problem.for_pins().into_response(),
         Err(problem) => problem.into_response(),
     };
 

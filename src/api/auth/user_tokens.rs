@@ -8,7 +8,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::request::Message;
 
 /// Read-only routes that apply the caller's permissions or reveal nothing about individual files.
-const READS: [&str; 18] = [
+const READ_ONLY_PATHS: [&str; 18] = [
     "/",
     "/api",
     "/api/health",
@@ -28,12 +28,12 @@ const READS: [&str; 18] = [
     "/file",
     "/metrics",
 ];
-/// Path prefixes that are allowed like [`READS`].
-const READS_BELOW: [&str; 2] = ["/api/jobs/", "/api/replication/backends/"];
+/// Path prefixes that are allowed like [`READ_ONLY_PATHS`].
+const READ_ONLY_PREFIXES: [&str; 2] = ["/api/jobs/", "/api/replication/backends/"];
 /// Routes allowed for every method. [`check_change`] further restricts the operations.
-const ALL_METHODS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/files"];
-/// Path prefixes that are allowed like [`ALL_METHODS`].
-const ALL_METHODS_BELOW: [&str; 3] = ["/api/files/", "/api/uploads/", "/files/"];
+const ANY_METHOD_PATHS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/files"];
+/// Path prefixes that are allowed like [`ANY_METHOD_PATHS`].
+const ANY_METHOD_PREFIXES: [&str; 3] = ["/api/files/", "/api/uploads/", "/files/"];
 
 /// Fails if the caller is bound to a user and the request is not `allowed` for such callers.
 fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
@@ -49,11 +49,13 @@ fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
 
 /// Fails if the caller is bound to a user, and the lists above do not allow `method` on the route.
 pub(crate) fn check_route(caller: &Caller, method: &Method, path: &str) -> Result<(), Problem> {
-    let listed = |exact: &[&str], below: &[&str]| {
-        exact.contains(&path) || below.iter().any(|prefix| path.starts_with(prefix))
+    let is_listed = |paths: &[&str], prefixes: &[&str]| {
+        paths.contains(&path) || prefixes.iter().any(|prefix| path.starts_with(prefix))
     };
-    let reads = matches!(*method, Method::GET | Method::HEAD);
-    check(caller, listed(&ALL_METHODS, &ALL_METHODS_BELOW) || reads && listed(&READS, &READS_BELOW))
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
+    let is_allowed = is_listed(&ANY_METHOD_PATHS, &ANY_METHOD_PREFIXES)
+        || (is_read && is_listed(&READ_ONLY_PATHS, &READ_ONLY_PREFIXES));
+    check(caller, is_allowed)
 }
 
 /// Fails if the caller is bound to a user, unless the change is maintenance that names no file and

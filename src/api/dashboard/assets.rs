@@ -13,7 +13,10 @@ use crate::api::extract::PathParam;
 use crate::types::cid::sha256;
 use crate::types::hex;
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const SCRIPT_MEDIA_TYPE: &str = "text/javascript; charset=utf-8";
+
+/// Number of bytes of the content's SHA-256 digest that appear in an asset's URL.
+const URL_HASH_BYTES: usize = 6;
 
 /// A file that is served at `/assets/NAME`.
 struct Asset {
@@ -33,9 +36,21 @@ const FILES: &[Asset] = &[
         media_type: "image/svg+xml",
         content: include_str!("assets/icon.svg"),
     },
-    Asset { name: "live.js", media_type: SCRIPT, content: include_str!("assets/live.js") },
-    Asset { name: "choose.js", media_type: SCRIPT, content: include_str!("assets/choose.js") },
-    Asset { name: "upload.js", media_type: SCRIPT, content: include_str!("assets/upload.js") },
+    Asset {
+        name: "live.js",
+        media_type: SCRIPT_MEDIA_TYPE,
+        content: include_str!("assets/live.js"),
+    },
+    Asset {
+        name: "choose.js",
+        media_type: SCRIPT_MEDIA_TYPE,
+        content: include_str!("assets/choose.js"),
+    },
+    Asset {
+        name: "upload.js",
+        media_type: SCRIPT_MEDIA_TYPE,
+        content: include_str!("assets/upload.js"),
+    },
 ];
 
 /// URL of the stylesheet.
@@ -44,7 +59,7 @@ pub(super) static STYLE: LazyLock<String> = LazyLock::new(|| versioned_url("styl
 pub(super) static ICON: LazyLock<String> = LazyLock::new(|| versioned_url("icon.svg"));
 /// URLs of all scripts.
 pub(super) static SCRIPTS: LazyLock<Vec<String>> = LazyLock::new(|| {
-    let scripts = FILES.iter().filter(|asset| asset.media_type == SCRIPT);
+    let scripts = FILES.iter().filter(|asset| asset.media_type == SCRIPT_MEDIA_TYPE);
     scripts.map(|script| versioned_url(script.name)).collect()
 });
 
@@ -53,7 +68,7 @@ fn versioned_url(name: &str) -> String {
     let asset = FILES.iter().find(|asset| asset.name == name);
     debug_assert!(asset.is_some(), "no asset is named {name}");
     let bytes = asset.map_or("", |asset| asset.content);
-    let hash = hex(&sha256(bytes.as_bytes())[..6]);
+    let hash = hex(&sha256(bytes.as_bytes())[..URL_HASH_BYTES]);
     format!("/assets/{name}?{hash}")
 }
 

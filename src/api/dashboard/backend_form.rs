@@ -12,6 +12,7 @@ use crate::backends::{BackendSpec, Setting};
 
 /// The keys of the common settings that most users need.
 const BASIC: [&str; 4] = ["domain", "capacity", "alarm", "bandwidth"];
+/// The keys of the settings that are folded away under "Advanced settings".
 const ADVANCED: [&str; 10] = [
     "tier",
     "host",
@@ -26,26 +27,30 @@ const ADVANCED: [&str; 10] = [
 ];
 
 /// Returns the names of the form's fields.
-fn names() -> impl Iterator<Item = &'static str> {
+fn field_names() -> impl Iterator<Item = &'static str> {
     BASIC.into_iter().chain(ADVANCED)
 }
 
+/// Returns the value of `key` in the query of a backend's URL, or an empty string if it is absent.
 fn url_setting(url: &str, key: &str) -> String {
     let url = Url::parse(url).ok();
     let mut pairs = url.iter().flat_map(Url::query_pairs);
-    pairs.find(|(known, _)| known == key).map_or_else(String::new, |(_, value)| value.into_owned())
+    pairs.find(|(name, _)| name == key).map_or_else(String::new, |(_, value)| value.into_owned())
 }
 
 /// Returns the form's values for the settings in `url`.
 pub(super) fn values(url: &str) -> Fields {
-    Fields::of(names().map(|key| (key, url_setting(url, key))))
+    Fields::of(field_names().map(|key| (key, url_setting(url, key))))
 }
 
+/// Renders the form for the backend `id`, with the values and errors in `fields`.
 pub(super) fn form(id: &str, fields: &Fields) -> Markup {
     let controls = |keys: &[&str]| {
         html! {
             div.grid {
-                @for setting in keys.iter().filter_map(|key| Setting::common(key)) { (Input::of(setting).text(fields)) }
+                @for setting in keys.iter().filter_map(|key| Setting::common(key)) {
+                    (Input::of(setting).text(fields))
+                }
             }
         }
     };
@@ -54,7 +59,10 @@ pub(super) fn form(id: &str, fields: &Fields) -> Markup {
         p.quiet { "Changes apply immediately. An empty field restores the default." }
         form method="post" action={ "/backends/" (id) } {
             (controls(&BASIC))
-            details open[fields.has_error_in(ADVANCED)] { summary { "Advanced settings" } (controls(&ADVANCED)) }
+            details open[fields.has_error_in(ADVANCED)] {
+                summary { "Advanced settings" }
+                (controls(&ADVANCED))
+            }
             p.actions { (primary_button("set", "Save settings")) }
         }
     }
@@ -62,7 +70,7 @@ pub(super) fn form(id: &str, fields: &Fields) -> Markup {
 
 /// Returns the submitted settings that differ from those in `url`, and marks the invalid ones.
 pub(super) fn parse_form(url: &str, fields: &mut Fields) -> BTreeMap<String, String> {
-    let submitted = names().map(|key| (key.to_owned(), fields.value(key).to_owned()));
+    let submitted = field_names().map(|key| (key.to_owned(), fields.value(key).to_owned()));
     let changes: BTreeMap<_, _> =
         submitted.filter(|(key, value)| *value != url_setting(url, key)).collect();
 
@@ -93,7 +101,8 @@ mod tests {
         assert_eq!(changes, BTreeMap::from(wanted));
         let changed = spec.with(&changes).unwrap();
         assert_eq!(changed.url, "file:///mnt/b?tier=disk&bandwidth=1MiB");
-        let all = names().map(|key| (key.into(), Setting::common(key).unwrap().example.into()));
+        let all =
+            field_names().map(|key| (key.into(), Setting::common(key).unwrap().example.into()));
         spec.with(&all.collect()).unwrap();
     }
 }

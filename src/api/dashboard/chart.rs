@@ -11,6 +11,8 @@ const WIDTH: f64 = 1000.0;
 const HEIGHT: f64 = 200.0;
 /// Number of line colours. Further lines are dashed.
 const COLOURS: usize = 6;
+/// Shortest time span, in seconds, over which a slope is estimated.
+const MIN_SLOPE_SPAN_S: i64 = 3600;
 
 /// A named series of (Unix time in seconds, value) points.
 pub(super) struct Line<'a> {
@@ -32,17 +34,19 @@ pub(super) struct TimeAxis {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the error is far below one pixel")]
-fn share(part: i64, total: i64) -> f64 {
-    part as f64 / total.max(1) as f64
+fn to_f64(number: i64) -> f64 {
+    number as f64
 }
 
 impl TimeAxis {
+    /// Returns the SVG path data for `points`. A value equal to `scale` is at the top of the chart.
     fn path(&self, points: &[(i64, f64)], scale: f64) -> String {
         debug_assert!(scale > 0.0, "a scale of zero gives no coordinates");
         let mut path = String::new();
         let mut last: Option<i64> = None;
         for (time, value) in points {
-            let x = (share(time - self.from, self.to - self.from) * WIDTH).clamp(0.0, WIDTH);
+            let fraction = to_f64(time - self.from) / to_f64((self.to - self.from).max(1));
+            let x = (fraction * WIDTH).clamp(0.0, WIDTH);
             let y = HEIGHT - value / scale * HEIGHT;
             let is_contiguous = last.is_some_and(|last| time - last <= 2 * self.step);
             last = Some(*time);
@@ -94,6 +98,7 @@ impl TimeAxis {
     }
 }
 
+/// Returns the CSS classes that give a line its colour and dashes.
 fn class(number: usize) -> String {
     let dashes = if number >= COLOURS { " dashed" } else { "" };
     format!("line-{}{dashes}", number % COLOURS)
@@ -103,19 +108,19 @@ fn class(number: usize) -> String {
 pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
     let &(first, _) = points.first()?;
     let &(last, _) = points.last()?;
-    if last - first < 3600 {
+    if last - first < MIN_SLOPE_SPAN_S {
         return None;
     }
 
-    let elapsed = |second: i64| share(second - first, 1);
-    let count = share(i64::try_from(points.len()).ok()?, 1);
+    let elapsed = |second: i64| to_f64(second - first);
+    let count = to_f64(i64::try_from(points.len()).ok()?);
     let mean_elapsed = points.iter().map(|(second, _)| elapsed(*second)).sum::<f64>() / count;
-    let mean = points.iter().map(|(_, value)| value).sum::<f64>() / count;
+    let mean_value = points.iter().map(|(_, value)| value).sum::<f64>() / count;
     let mut covariance = 0.0;
     let mut variance = 0.0;
     for (second, value) in points {
         let deviation = elapsed(*second) - mean_elapsed;
-        covariance += deviation * (value - mean);
+        covariance += deviation * (value - mean_value);
         variance += deviation * deviation;
     }
     (variance > 0.0).then(|| covariance / variance)

@@ -29,13 +29,20 @@ pub(super) fn bytes(bytes: u64) -> String {
 
 pub(super) use crate::types::counted;
 
-/// Formats a duration in a single unit.
+/// Formats a duration in the largest unit of which it has at least two.
 pub(super) fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", grouped(seconds / 86_400)),
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+
+    if seconds < 2 * MINUTE {
+        format!("{seconds} s")
+    } else if seconds < 2 * HOUR {
+        format!("{} min", seconds / MINUTE)
+    } else if seconds < 2 * DAY {
+        format!("{} h", seconds / HOUR)
+    } else {
+        format!("{} days", grouped(seconds / DAY))
     }
 }
 
@@ -46,7 +53,8 @@ pub(super) fn moment(timestamp: &str) -> Markup {
 
 /// Formats an RFC 3339 time in UTC as plain text, to the second.
 pub(super) fn moment_text(timestamp: &str) -> String {
-    format!("{} UTC", timestamp.get(..19).unwrap_or(timestamp).replace('T', " "))
+    let to_the_second = timestamp.get(.."YYYY-MM-DDThh:mm:ss".len()).unwrap_or(timestamp);
+    format!("{} UTC", to_the_second.replace('T', " "))
 }
 
 /// Like [`moment`], for a Unix time.
@@ -104,9 +112,13 @@ impl Render for BadgeStyle {
 
 /// Renders an abbreviated CID, with the full value in its `title`.
 pub(super) fn cid(cid: &str) -> Markup {
-    let tail = cid.len().checked_sub(6).and_then(|start| cid.get(start..));
-    let short = match (cid.get(..8), tail) {
-        (Some(head), Some(tail)) if cid.len() > 20 => format!("{head}…{tail}"),
+    const HEAD_CHARS: usize = 8;
+    const TAIL_CHARS: usize = 6;
+    const MAX_UNABBREVIATED_CHARS: usize = 20;
+
+    let tail = cid.len().checked_sub(TAIL_CHARS).and_then(|start| cid.get(start..));
+    let short = match (cid.get(..HEAD_CHARS), tail) {
+        (Some(head), Some(tail)) if cid.len() > MAX_UNABBREVIATED_CHARS => format!("{head}…{tail}"),
         _ => cid.to_owned(),
     };
     html! { code.cid title=(cid) { (short) } }
@@ -163,7 +175,8 @@ pub(super) fn pin_name(pin: &Pin) -> Markup {
     }
 }
 
-/// Describes a failure domain without device numbers and prefixes.
+/// Describes a failure domain, which is storage that fails as a unit, for a person. `domain` has the
+/// form `KIND:NAME`. A device is named after its shortest mountpoint.
 fn domain_name(domain: &str, mounts: &[Mount]) -> String {
     match domain.split_once(':') {
         Some(("device", device)) => {
@@ -369,11 +382,17 @@ pub(super) struct Share<'a> {
     pub link: &'a str,
 }
 
+/// Width of a stacked bar, in the units of its `viewBox`.
+const BAR_WIDTH: u64 = 1000;
+/// Minimum width of a nonzero part, so that it stays visible.
+const MIN_SHARE_WIDTH: u64 = 6;
+
 /// Renders a stacked bar with a legend.
 pub(super) fn shares(parts: &[Share<'_>]) -> Markup {
     let total = parts.iter().map(|part| part.count).sum::<u64>().max(1);
-    // Give nonzero parts a minimum width so that they stay visible.
-    let width = |count: u64| if count == 0 { 0 } else { (count * 1000 / total).max(6) };
+    let width = |count: u64| {
+        if count == 0 { 0 } else { (count * BAR_WIDTH / total).max(MIN_SHARE_WIDTH) }
+    };
     let offset = |index: usize| parts[..index].iter().map(|part| width(part.count)).sum::<u64>();
     html! {
         svg.shares viewBox="0 0 1000 10" preserveAspectRatio="none" aria-hidden="true" {

@@ -1,4 +1,6 @@
 //! Renders the copies of a pin, taking into account which backends are reachable.
+//!
+//! A pin is a file's content together with the copies that it must have, each on one backend.
 
 use maud::{Markup, html};
 
@@ -78,6 +80,7 @@ impl Outages {
 
     /// Renders the number of reachable copies against the target.
     pub fn count(&self, pin: &Pin) -> Markup {
+        // `pin.pin` and `pin.have` are the recorded state and count, which ignore a recent outage.
         let mut class = pin.pin.map_or("plain", |state| pin_style(state).class);
         let mut have = pin.have;
         if pin.copies.iter().any(|copy| self.affects(copy)) {
@@ -105,14 +108,15 @@ impl Outages {
     pub fn table(&self, pin: &Pin) -> Markup {
         let has_reasons = pin.copies.iter().any(|copy| !copy.reason.is_empty());
         let columns = ["Backend", "State", "Last checked", "Verification", "Reason"];
+        let column_count = if has_reasons { columns.len() } else { columns.len() - 1 };
         html! {
             h2 { "Copies" }
             @if !pin.missing.is_empty() { p.notice.warn { (sentence(&pin.missing)) } }
-            @if let Some(row) = pin.queue.as_ref().filter(|row| !row.waits.is_empty()) {
-                p { (sentence(&row.waits)) }
+            @if let Some(queued) = pin.queue.as_ref().filter(|queued| !queued.waits.is_empty()) {
+                p { (sentence(&queued.waits)) }
             }
             table.narrow {
-                (head(&columns[..if has_reasons { 5 } else { 4 }]))
+                (head(&columns[..column_count]))
                 tbody {
                     @for copy in &pin.copies {
                         @let Style { class, label, .. } = self.style(copy);

@@ -59,12 +59,14 @@ impl<'a> Input<'a> {
         self.input(fields, Some(max))
     }
 
+    /// Renders a number field if there is a `max`, and a text field otherwise.
     fn input(self, fields: &Fields, max: Option<u8>) -> Markup {
         let name = self.name;
         let control = html! {
             input id=(name) name=(name) value=(fields.raw(name).unwrap_or_default())
                 type=[max.map(|_| "number")] min=[max.map(|_| 1)] max=[max]
-                placeholder=[self.example.map(|example| format!("e.g. {example}"))] required[self.is_required] autocomplete="off"
+                placeholder=[self.example.map(|example| format!("e.g. {example}"))]
+                required[self.is_required] autocomplete="off"
                 aria-describedby=(self.described_by(fields))
                 aria-invalid=[fields.error(name).map(|_| "true")]
                 autofocus[fields.first_invalid() == Some(name)];
@@ -105,6 +107,7 @@ impl<'a> Input<'a> {
         }
     }
 
+    /// Returns the IDs of the control's error and help, for `aria-describedby`.
     fn described_by(self, fields: &Fields) -> String {
         let name = self.name;
         match fields.error(name) {

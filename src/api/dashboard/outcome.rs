@@ -2,6 +2,10 @@
 //!
 //! After a form has run a change, the browser is redirected to a page whose URL names the job. This
 //! file turns the job's progress, its error or its JSON response into the notice on that page.
+//!
+//! [`describe`] selects one function for each action. Such a function takes the action's response,
+//! and returns either a sentence or an [`Outcome`] with warnings. In the texts, a *pin* is a file's
+//! content together with the copies that it must have.
 
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
@@ -88,14 +92,20 @@ impl Outcome {
         self
     }
 
-    /// Adds the first of `problems` as warnings. Any makes the outcome alarming.
+    /// Adds a warning for each of the first few `problems`, and one that counts the others. Any
+    /// problem makes the outcome alarming.
     fn with_problems(mut self, title: &str, problems: &Problems) -> Self {
-        const SHOWN: usize = 10;
+        const MAX_LISTED: usize = 10;
+
         self.is_alarming |= problems.count > 0;
-        let more = problems.count.saturating_sub(SHOWN as u64);
-        let first = problems.first.iter().take(SHOWN);
-        self.warn(first.map(|problem| format!("{title} {}: {}.", problem.path, problem.reason)))
-            .warn((more > 0).then(|| format!("{title} {} more.", grouped(more))))
+        for problem in problems.first.iter().take(MAX_LISTED) {
+            self.warnings.push(format!("{title} {}: {}.", problem.path, problem.reason));
+        }
+        let unlisted = problems.count.saturating_sub(MAX_LISTED as u64);
+        if unlisted > 0 {
+            self.warnings.push(format!("{title} {} more.", grouped(unlisted)));
+        }
+        self
     }
 }
 
@@ -163,14 +173,14 @@ fn describe(job: &Job) -> Option<Outcome> {
         Action::Resume => outcome_of(job, |pauses| format!("Resumed {}.", pause_scope(pauses))),
         Action::Heal => outcome_of(job, healed),
         Action::Checkpoint => outcome_of(job, checkpointed),
-        Action::TestBackend => outcome_of(job, tested),
-        Action::AddBackend => outcome_of(job, added),
+        Action::TestBackend => outcome_of(job, tested_backend),
+        Action::AddBackend => outcome_of(job, added_backend),
         Action::SetBackend => outcome_of(job, changed_backend),
-        Action::RecoverBackend => outcome_of(job, recovered),
+        Action::RecoverBackend => outcome_of(job, recovered_backend),
         Action::EjectBackend => outcome_of(job, ejected),
         Action::SetReadOnly => outcome_of(job, changed_read_only),
         Action::Drain => outcome_of(job, drained),
-        Action::RemoveBackend => outcome_of(job, removed),
+        Action::RemoveBackend => outcome_of(job, removed_backend),
         Action::SimulateLoss => outcome_of(job, simulated_loss),
         Action::Rebalance => outcome_of(job, rebalanced),
         Action::SetPolicy | Action::PreviewPolicy => outcome_of(job, policy_set),
@@ -284,16 +294,20 @@ fn backed_up(response: &Created) -> Outcome {
 }
 
 fn verified_backups(response: &Verified) -> Outcome {
-    let whole = response.backups.iter().filter(|backup| backup.is_whole()).count() as u64;
+    let intact = response.backups.iter().filter(|backup| backup.is_whole()).count() as u64;
     let total = counted(response.backups.len() as u64, "backup", "backups");
     let text =
-        format!("Read {}. No damage found in {whole} of {total}.", bytes(response.bytes_read));
-    let outcome = Outcome::from(text).with_problems("Damaged:", &response.damaged_parts);
-    response.backups.iter().fold(outcome, |outcome, backup| {
-        outcome
+        format!("Read {}. No damage found in {intact} of {total}.", bytes(response.bytes_read));
+    let mut outcome = Outcome::from(text).with_problems("Damaged:", &response.damaged_parts);
+    for backup in &response.backups {
+        outcome = outcome
             .with_problems(&format!("{} cannot restore", backup.id), &backup.affected)
-            .with_problems(&format!("In {}, only Cairn can restore", backup.id), &backup.lost_nodes)
-    })
+            .with_problems(
+                &format!("In {}, only Cairn can restore", backup.id),
+                &backup.lost_nodes,
+            );
+    }
+    outcome
 }
 
 fn drilled(response: &Restored) -> Outcome {
@@ -338,6 +352,7 @@ fn renamed(response: &EditedFiles) -> String {
 }
 
 fn deleted(response: &EditedFiles) -> String {
+    // The count includes the deleted path itself.
     match response.entries.saturating_sub(1) {
         0 => format!("Deleted {}.", response.path),
         inside => {
@@ -407,11 +422,11 @@ fn healed(response: &HealReport) -> Outcome {
         )
     };
 
-    let blocked = response.cannot.iter();
-    Outcome::from(text).warn(
-        blocked
-            .map(|group| format!("{} cannot be repaired: {}.", pins(group.contents), group.reason)),
-    )
+    let warnings = response
+        .cannot
+        .iter()
+        .map(|group| format!("{} cannot be repaired: {}.", pins(group.contents), group.reason));
+    Outcome::from(text).warn(warnings)
 }
 
 fn checkpointed(response: &CheckpointStatus) -> Outcome {
@@ -424,7 +439,7 @@ fn checkpointed(response: &CheckpointStatus) -> Outcome {
     .warn(response.refused.iter().cloned())
 }
 
-fn tested(response: &BackendTestReport) -> String {
+fn tested_backend(response: &BackendTestReport) -> String {
     let total: f64 = response.steps.iter().map(|step| step.ms).sum();
     let passed = format!(
         "The backend passed all {} steps of the test in {total:.0} ms.",
@@ -433,7 +448,7 @@ fn tested(response: &BackendTestReport) -> String {
     response.warnings.iter().fold(passed, |text, warning| format!("{text} Warning: {warning}."))
 }
 
-fn added(response: &AddedBackend) -> Outcome {
+fn added_backend(response: &AddedBackend) -> Outcome {
     let id = &response.id;
     let text = if response.moved {
         format!("Found the backend {id} at its new address.")
@@ -468,7 +483,7 @@ fn simulated_loss(report: &LossReport) -> Outcome {
     Outcome { is_alarming, ..Outcome::from(reports::loss(report)) }
 }
 
-fn recovered(response: &RecoveredBackend) -> Outcome {
+fn recovered_backend(response: &RecoveredBackend) -> Outcome {
     let id = &response.id;
     if response.state == Some(BackendState::Down) {
         return Outcome::from(html! {}).warn([format!("{id} is still unreachable.")]);
@@ -503,7 +518,7 @@ fn drained(response: &DrainReport) -> String {
     format!("Started draining {id}: {} left to move{eta}.", copies(response.copies_left))
 }
 
-fn removed(response: &RemovedBackend) -> Outcome {
+fn removed_backend(response: &RemovedBackend) -> Outcome {
     let lost = response.last_copies_given_up;
     let warning = || {
         format!(

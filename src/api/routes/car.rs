@@ -1,4 +1,4 @@
-//! Routes that export and import CAR archives.
+//! Routes that export and import CAR archives, the IPFS format for a set of blocks.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -75,6 +75,7 @@ pub(super) struct ImportParams {
 pub(super) async fn import(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
+    // This only validates the query. `VolumePath` reads the path as bytes.
     QueryParams(_): QueryParams<ImportParams>,
     VolumePath(path): VolumePath,
     body: Body,

@@ -60,11 +60,7 @@ impl EventsParams {
             return Err(usage(format!("limit must be 1 to {}", EventQuery::LIMIT_MAX)));
         }
 
-        let severity = self.severity.map(|name| {
-            let known = || Severity::ALL.map(Severity::as_str).join(", ");
-            Severity::from_name(&name)
-                .ok_or_else(|| usage(format!("invalid severity `{name}`: use one of {}", known())))
-        });
+        let severity = self.severity.as_deref().map(parse_severity);
 
         Ok(EventQuery {
             after: self.after,
@@ -86,6 +82,13 @@ pub(super) async fn events(
     QueryParams(params): QueryParams<EventsParams>,
 ) -> JsonResult<EventsPage> {
     read_page(&provider, params.query()?).await.map(Json)
+}
+
+fn parse_severity(name: &str) -> Result<Severity, Problem> {
+    Severity::from_name(name).ok_or_else(|| {
+        let valid_names = Severity::ALL.map(Severity::as_str).join(", ");
+        usage(format!("invalid severity `{name}`: use one of {valid_names}"))
+    })
 }
 
 async fn read_page(provider: &Provider, query: EventQuery) -> Result<EventsPage, Problem> {
@@ -112,9 +115,11 @@ async fn forward_events(
 ) {
     let mut event_watch = provider.follow();
     loop {
+        // An event that arrives from here on ends the wait below, so none is missed.
         event_watch.mark_unchanged();
 
-        // The volume is being unmounted. The client reconnects to the next daemon.
+        // A failure means that the volume is being unmounted. The client then reconnects to the
+        // next daemon.
         let Ok(page) = read_page(provider, query.clone()).await else { return };
         for event in &page.events {
             let data = match encode(event) {
@@ -156,10 +161,12 @@ pub(super) async fn follow(
         )
     })?;
 
+    // With only a start time, read from the beginning of the log and let `since` filter it. With no
+    // start at all, begin after the newest event.
     query.after = last_event_id(&headers).or(query.after).or(query.since.map(|_| 0));
     if query.after.is_none() {
-        let last = EventQuery { limit: 1, ..EventQuery::default() };
-        query.after = Some(read_page(&provider, last).await?.next);
+        let newest = EventQuery { limit: 1, ..EventQuery::default() };
+        query.after = Some(read_page(&provider, newest).await?.next);
     } else {
         // Validate the query before the stream starts.
         read_page(&provider, query.clone()).await?;
@@ -173,6 +180,6 @@ pub(super) async fn follow(
 
     let events =
         futures_util::stream::poll_fn(move |context| receiver.poll_recv(context)).take(limit);
-    let alive = KeepAlive::new().interval(KEEP_ALIVE_INTERVAL);
-    Ok(Sse::new(events).keep_alive(alive).into_response())
+    let keep_alive = KeepAlive::new().interval(KEEP_ALIVE_INTERVAL);
+    Ok(Sse::new(events).keep_alive(keep_alive).into_response())
 }

@@ -37,8 +37,8 @@ pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static st
 #[utoipa::path(get, path = "/metrics", tag = "about", responses((status = 200, body = String, content_type = "application/openmetrics-text")))]
 pub(super) async fn metrics(State(provider): ProviderState) -> Result<Response, Problem> {
     let text = provider.call(GetStats {}).await?.text;
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    Ok(([(CONTENT_TYPE, kind)], text).into_response())
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    Ok(([(CONTENT_TYPE, content_type)], text).into_response())
 }
 
 /// Get the volume's health state, a one-sentence summary and the active alarms.

@@ -43,18 +43,11 @@ pub(super) async fn history(
         return Err(Problem::new(ProblemCode::Usage, format!("points must be 1 to {MAX_POINTS}")));
     }
 
-    let seconds = |name, text: Option<&str>| -> Result<_, Problem> {
-        Ok(time_parameter(name, text)?.map(|time| time.seconds))
-    };
+    let metric_names = params.metric.iter().flat_map(|names| names.split(','));
     let request = GetHistory {
-        metrics: params
-            .metric
-            .iter()
-            .flat_map(|names| names.split(','))
-            .map(str::to_owned)
-            .collect(),
-        from: seconds("from", params.from.as_deref())?,
-        to: seconds("to", params.to.as_deref())?,
+        metrics: metric_names.map(str::to_owned).collect(),
+        from: time_parameter("from", params.from.as_deref())?.map(|time| time.seconds),
+        to: time_parameter("to", params.to.as_deref())?.map(|time| time.seconds),
         points,
     };
     provider.call(request).await.map(Json)

@@ -1,4 +1,8 @@
 //! Routes for the backends that are Cairn storage nodes, and for the nodes of a cluster.
+//!
+//! A *storage node* is a `cairn serve` process that holds copies, like any other backend. A node of
+//! a *cluster* is a machine that mounts the volume, and one of them is elected to write to it.
+//! `/api/nodes` lists both in the shape of a backend.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -26,7 +30,7 @@ use crate::replication::BackendState;
 use crate::types::error::Result;
 
 /// Backend kind of a Cairn storage node.
-const KIND: &str = "cairn";
+const STORAGE_NODE_KIND: &str = "cairn";
 
 /// The result of testing a Cairn storage node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -41,9 +45,11 @@ pub struct CheckedNode {
     pub result: Value,
 }
 
-async fn nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
+async fn storage_nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
     let locations = provider.call(ListBackends {}).await?;
-    let nodes: Vec<_> = locations.iter().filter(|backend| backend.kind == KIND).collect();
+    let nodes: Vec<_> =
+        locations.iter().filter(|backend| backend.kind == STORAGE_NODE_KIND).collect();
+    // The round trip through JSON converts each location to the API's `Backend` type.
     Ok(decode(encode(&nodes)?)?)
 }
 
@@ -67,7 +73,8 @@ pub(super) struct ListedNode {
     epoch: Option<u64>,
 }
 
-fn listed(node: ClusterNode) -> Result<ListedNode> {
+/// Describes a node of the cluster as a backend without copies. It is up if its health is known.
+fn listed_cluster_node(node: ClusterNode) -> Result<ListedNode> {
     let ClusterNode { id, role, state, address, health, epoch, lag_ms, problem, .. } = node;
     let backend = decode(json!({
         "id": id,
@@ -87,11 +94,11 @@ fn listed(node: ClusterNode) -> Result<ListedNode> {
 /// its cluster.
 #[utoipa::path(get, path = "/api/nodes", tag = "nodes", responses((status = 200, body = Vec<ListedNode>)))]
 pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<ListedNode>>, Problem> {
-    let storage = nodes(&provider).await?.into_iter().map(|backend| {
+    let storage = storage_nodes(&provider).await?.into_iter().map(|backend| {
         Ok(ListedNode { backend, cluster_state: None, health: None, lag_ms: None, epoch: None })
     });
     let members = provider.call(GetCluster {}).await?.into_iter().flat_map(|cluster| cluster.nodes);
-    Ok(Json(storage.chain(members.map(listed)).collect::<Result<_>>()?))
+    Ok(Json(storage.chain(members.map(listed_cluster_node)).collect::<Result<_>>()?))
 }
 
 /// Show the cluster's leader, epoch and nodes. Null if the volume is not mounted in a cluster.
@@ -130,7 +137,7 @@ pub(super) async fn check(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<CheckedNode>>, Problem> {
     caller.need(Role::Operator)?;
-    let checks = nodes(&provider).await?.into_iter().map(|node| async {
+    let checks = storage_nodes(&provider).await?.into_iter().map(|node| async {
         let Backend { id, url, .. } = node;
         let request = TestBackend { url: url.clone(), make: false };
         let response = provider.call(request).await;

@@ -18,6 +18,11 @@ struct Assignment {
 #[derive(Default)]
 pub(crate) struct SettingsPatch(BTreeMap<String, Assignment>);
 
+/// Returns whether `key` belongs to the policy. The keys of `cairn.toml` all contain a dot.
+fn is_policy_key(key: &str) -> bool {
+    !key.contains('.')
+}
+
 /// Returns the value of one policy key in text form.
 pub(crate) fn policy_part(policy: &Policy, key: &str) -> String {
     let part = policy.parts().into_iter().find(|(name, _)| *name == key);
@@ -57,7 +62,7 @@ impl SettingsPatch {
     ) -> Result<(), Problem> {
         let Some(value) = value.map(|value| value.to_string()) else { return Ok(()) };
         // A separator would let the value set other keys of the policy.
-        if !key.contains('.') && value.contains([',', ';', '=']) {
+        if is_policy_key(key) && value.contains([',', ';', '=']) {
             return Err(usage(format!("invalid value `{}` for {field}", printable(&value))));
         }
         self.insert(field, key, value)
@@ -78,14 +83,15 @@ impl SettingsPatch {
         Ok(())
     }
 
+    /// Builds the request, which takes the policy keys as one comma-separated text.
     pub fn into_request(self) -> SetSettings {
         let mut values = BTreeMap::new();
         let mut policy = Vec::new();
         for (key, Assignment { value, .. }) in self.0 {
-            if key.contains('.') {
-                values.insert(key, value);
-            } else {
+            if is_policy_key(&key) {
                 policy.push(format!("{key}={value}"));
+            } else {
+                values.insert(key, value);
             }
         }
         SetSettings { values, policy: policy.join(",") }

@@ -1,4 +1,7 @@
 //! Names the programs and mounts that a move into or out of a volume affects.
+//!
+//! `cairn adopt` and `cairn leave` print a plan before they move a folder's files. The functions
+//! here contribute its warnings.
 
 use std::path::Path;
 
@@ -25,15 +28,19 @@ pub(super) fn describe_users(folder: &Path) -> Result<Option<String>> {
 /// Returns the line of a plan about the bind mounts that will not show the new mount.
 pub(super) fn describe_bind_mounts(folder: &Path) -> Result<Option<String>> {
     let own_mounts = Mount::all().map_err(failed)?;
-    let Some(holder) = Mount::containing(folder, &own_mounts) else { return Ok(None) };
-    let in_filesystem = holder.root.join(folder.strip_prefix(&holder.point).map_err(failed)?);
+    let Some(folder_mount) = Mount::containing(folder, &own_mounts) else { return Ok(None) };
+    let path_in_filesystem =
+        folder_mount.root.join(folder.strip_prefix(&folder_mount.point).map_err(failed)?);
+    // A bind mount of the folder, or of something in it, keeps showing the underlying filesystem.
+    // So does a private bind mount of an ancestor, because new mounts do not propagate to it.
     let is_left_behind = |mount: &&Mount| {
-        let binds_ancestor = in_filesystem.starts_with(&mount.root) && mount.is_private;
-        mount.device == holder.device && (mount.root.starts_with(&in_filesystem) || binds_ancestor)
+        let binds_ancestor = path_in_filesystem.starts_with(&mount.root) && mount.is_private;
+        mount.device == folder_mount.device
+            && (mount.root.starts_with(&path_in_filesystem) || binds_ancestor)
     };
 
     let mut binds = Findings::default();
-    for mount in own_mounts.iter().filter(is_left_behind).filter(|mount| *mount != holder) {
+    for mount in own_mounts.iter().filter(is_left_behind).filter(|mount| *mount != folder_mount) {
         binds.add(printable(&mount.point.to_string_lossy()));
     }
     for (process, mounts) in other_mount_tables() {

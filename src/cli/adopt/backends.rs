@@ -1,7 +1,8 @@
 //! Examines the backends of an adoption by their URLs, before anything is created.
 //!
-//! Backends that share a disk, a server or a bucket would be lost together, so they determine how
-//! many independent copies the new volume's policy can ask for.
+//! An adoption turns an existing folder into the mount of a new volume. Backends that share a disk,
+//! a server or a bucket would be lost together, so they determine how many independent copies the
+//! volume's policy can ask for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -34,12 +35,14 @@ pub(super) fn device_of(path: &Path) -> Result<u64> {
     Ok(metadata.map_err(|error| failed(format!("{}: {error}", path.display())))?.dev())
 }
 
+/// Returns the disks under the filesystem that holds `path`, or will hold it.
 fn disks_at(path: &Path) -> Result<BTreeSet<String>> {
     let device = device_of(path)?;
     let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
     Ok(Medium::of(&device, existing(path)).map_err(failed)?.disks)
 }
 
+/// Returns the value of `key` in the query of the backend's URL.
 fn setting(spec: &BackendSpec, key: &str) -> Option<String> {
     let url = Url::parse(&spec.url).ok()?;
     url.query_pairs().find(|(name, _)| name == key).map(|(_, value)| value.into_owned())
@@ -58,7 +61,8 @@ fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>> {
     Ok([format!("{} {endpoint}", url.host_str().unwrap_or(url.scheme()))].into())
 }
 
-/// Parses the URLs of the backends that are not `known` yet. `/mnt/usb/cairn` is called `usb`.
+/// Parses the URLs of the backends that are not `known` yet. Without `id=` in its URL, a backend on
+/// a disk is named after that disk if possible: `/mnt/usb/cairn` is called `usb`.
 pub(super) fn new_backends(urls: &[String], known: &[BackendSpec]) -> Result<Vec<BackendSpec>> {
     let mut specs = known.to_vec();
     for url in urls {
@@ -79,15 +83,13 @@ pub(super) fn new_backends(urls: &[String], known: &[BackendSpec]) -> Result<Vec
 }
 
 pub(super) fn url_with_id(spec: &BackendSpec) -> String {
-    format!("{}{}id={}", spec.url, if spec.url.contains('?') { '&' } else { '?' }, spec.id)
+    let separator = if spec.url.contains('?') { '&' } else { '?' };
+    format!("{}{separator}id={}", spec.url, spec.id)
 }
 
-/// Returns the default policy, lowered to the number of independent copies that are possible.
-pub(super) fn attainable_policy(
-    volume: &Path,
-    role: LocalRole,
-    backends: &[BackendSpec],
-) -> Result<Policy> {
+/// Counts the writable backends that share no disk, server or bucket with the volume directory or
+/// with a backend that was counted before them.
+fn count_independent(volume: &Path, backends: &[BackendSpec]) -> Result<u8> {
     let mut used = disks_at(volume)?;
     let mut independent = 0u8;
     for spec in backends.iter().filter(|spec| !spec.is_read_only()) {
@@ -97,7 +99,16 @@ pub(super) fn attainable_policy(
             used.extend(needed);
         }
     }
+    Ok(independent)
+}
 
+/// Returns the default policy, lowered to the number of independent copies that are possible.
+pub(super) fn attainable_policy(
+    volume: &Path,
+    role: LocalRole,
+    backends: &[BackendSpec],
+) -> Result<Policy> {
+    let independent = count_independent(volume, backends)?;
     if independent == 0 {
         return Err(usage(
             "no backend is on another disk or machine than the volume, so nothing would protect the \
@@ -106,7 +117,9 @@ pub(super) fn attainable_policy(
     }
 
     let default = Policy::default();
-    let target = default.target.min(independent.saturating_add((role != LocalRole::Cache).into()));
+    // The local store counts as a copy unless it is only a cache.
+    let local_copies = u8::from(role != LocalRole::Cache);
+    let target = default.target.min(independent.saturating_add(local_copies));
     Ok(Policy { min: default.min.min(target), target, ..default })
 }
 
@@ -120,7 +133,8 @@ pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<Back
         settings.insert("removable".to_owned(), "1".to_owned());
     }
 
-    // A removable disk is complete without that setting.
+    // `complete=1` gives a backend every file. A removable disk gets them all without that setting.
+    // So far, `settings` is non-empty only for a USB disk.
     let is_removable =
         spec.is_removable() || (!settings.is_empty() && setting(spec, "removable").is_none());
     if !is_removable && !spec.is_read_only() {

@@ -31,6 +31,7 @@ pub(crate) fn wants_autostart(folder: &Path) -> Result<bool> {
         .map_err(failed)
 }
 
+/// Records which volume the folder has, and enables the systemd unit that mounts it.
 pub(crate) fn enable_autostart(folder: &Path, volume: &Path) -> Result<()> {
     remember(folder, volume).and_then(|()| Unit::of(folder)?.enable()).map_err(cannot_set_up)
 }
@@ -59,10 +60,10 @@ pub(crate) fn describe_autostart(folder: &Path, volume: &Path) -> Result<String>
 /// schedule already. The volume need not exist yet.
 pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
     let schedules = Settings::load(volume).map(|settings| settings.schedules).unwrap_or_default();
-    if schedules
+    let is_scheduled = schedules
         .iter()
-        .any(|schedule| schedule.task == ScheduleTask::Snapshot || schedule.name == SCHEDULE_NAME)
-    {
+        .any(|schedule| schedule.task == ScheduleTask::Snapshot || schedule.name == SCHEDULE_NAME);
+    if is_scheduled {
         return Ok(false);
     }
     propose(&format!("Keep a snapshot of each day for {KEPT_DAYS} days?")).map_err(failed)

@@ -1,4 +1,8 @@
 //! The reasons to refuse an adoption that lie outside the folder's files.
+//!
+//! An adoption moves a folder's files into a volume, and mounts the volume in their place. These
+//! checks run before anything moves: the volume must not belong to another folder, the mount must
+//! not depend on a file inside the folder, and a trial mount must succeed.
 
 use std::fs::{File, FileTimes};
 use std::io;
@@ -40,8 +44,8 @@ pub(super) fn refuse_other_folders_volume(
     let target = Target::of_volume(Some(volume.to_owned()))?;
 
     let owner = match (AdoptedFolder::of_volume(volume), target.mountpoint()) {
-        (Some(known), _) if known.is_at(folder) => return Ok(()),
-        (Some(known), _) => shown(known.path()),
+        (Some(adopted), _) if adopted.is_at(folder) => return Ok(()),
+        (Some(adopted), _) => shown(adopted.path()),
         (None, Some(mountpoint)) => shown(&mountpoint),
         (None, None) => {
             let is_used_elsewhere = !remembered(folder).is_some_and(is_this_volume)
@@ -77,7 +81,7 @@ fn credential_files(spec: &BackendSpec) -> Vec<PathBuf> {
         for word in words.chain([whole]) {
             let in_home = word.strip_prefix("~/").or_else(|| word.strip_prefix("$HOME/"));
             files.extend(match in_home {
-                Some(rest) => home.as_ref().map(|home| home.join(rest)),
+                Some(relative) => home.as_ref().map(|home| home.join(relative)),
                 None => word.starts_with('/').then(|| word.into()),
             });
         }
@@ -92,28 +96,40 @@ fn credential_files(spec: &BackendSpec) -> Vec<PathBuf> {
     files
 }
 
+/// A file or directory that must be readable before the folder can be mounted.
+struct Prerequisite {
+    path: PathBuf,
+    /// What the path holds, as a noun phrase that follows "the".
+    role: String,
+    /// The hint to give if the path is inside the folder.
+    remedy: &'static str,
+}
+
 /// Fails if the folder holds something that mounting it requires, such as a backend's credentials.
 /// That file would be out of reach whenever the folder is unmounted.
 pub(super) fn refuse_files_needed_to_mount(folder: &Path, backends: &[BackendSpec]) -> Result<()> {
-    let mut needs = Vec::new();
+    let mut prerequisites = Vec::new();
     for spec in backends {
-        let role = format!("credentials of the backend \"{}\"", spec.id);
-        let remedy = "move them out of the folder, and name that place in the backend's URL";
-        needs.extend(credential_files(spec).into_iter().map(|file| (file, role.clone(), remedy)));
+        prerequisites.extend(credential_files(spec).into_iter().map(|path| Prerequisite {
+            path,
+            role: format!("credentials of the backend \"{}\"", spec.id),
+            remedy: "move them out of the folder, and name that place in the backend's URL",
+        }));
     }
 
-    needs.push((
-        program_path().map_err(failed)?,
-        "program".to_owned(),
-        "install cairn outside the folder, and run that copy",
-    ));
-    needs.push((
-        state_directory().map_err(failed)?.join("cairn"),
-        "record of each folder's volume".to_owned(),
-        "adopt the folders inside it one by one, or set XDG_STATE_HOME to a directory outside it",
-    ));
+    prerequisites.push(Prerequisite {
+        path: program_path().map_err(failed)?,
+        role: "program".to_owned(),
+        remedy: "install cairn outside the folder, and run that copy",
+    });
+    prerequisites.push(Prerequisite {
+        path: state_directory().map_err(failed)?.join("cairn"),
+        role: "record of each folder's volume".to_owned(),
+        remedy: "adopt the folders inside it one by one, or set XDG_STATE_HOME to a directory \
+                 outside it",
+    });
 
-    for (path, role, remedy) in needs {
+    for Prerequisite { path, role, remedy } in prerequisites {
         if resolved(&path)?.starts_with(folder) {
             return Err(usage(format!(
                 "the folder holds {}, the {role}, which its mount needs first",
@@ -131,13 +147,15 @@ pub(super) fn check_mountable(folder: &Path) -> Result<()> {
         return Err(failed(format!("{} is on a read-only filesystem", shown(folder))));
     }
 
+    // Try the mount beside the folder. If no directory can be created there, try inside the folder,
+    // and lastly in the system's temporary directory.
     let beside = folder.parent().map(mount_in);
     let inside = || keeping_times(folder, || mount_in(folder));
-    let rehearsal = match beside {
-        Some(Ok(rehearsal)) => rehearsal,
+    let trial = match beside {
+        Some(Ok(trial)) => trial,
         _ => inside().or_else(|_| mount_in(&std::env::temp_dir())).map_err(failed)?,
     };
-    rehearsal.map_err(|error| {
+    trial.map_err(|error| {
         failed(format!(
             "a trial mount at {} was refused, so nothing was changed: {}",
             shown(folder),
@@ -150,7 +168,8 @@ pub(super) fn check_mountable(folder: &Path) -> Result<()> {
     })
 }
 
-/// Tries a mount on a temporary directory in `parent`. The outer error is that of creating it.
+/// Tries a mount on a temporary directory in `parent`. The outer error means that the directory
+/// could not be created, so nothing was tried. The inner result is the outcome of the trial.
 fn mount_in(parent: &Path) -> io::Result<io::Result<()>> {
     let directory = tempfile::Builder::new().prefix(".cairn-trial-").tempdir_in(parent)?.keep();
     let mounted = crate::fuse::rehearse_mount(&directory);

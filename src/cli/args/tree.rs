@@ -34,12 +34,11 @@ pub(crate) enum ParseError {
 
 /// Returns the complete command tree.
 pub(crate) fn command() -> Command {
-    let root = Arguments::command().mut_subcommands(|verb| match verb.get_name() {
-        name if WITHOUT_VOLUME.contains(&name) => verb,
-        "init" | "recover" => {
-            verb.arg(volume_argument("DIR", "Volume directory to create; the same as --volume"))
-        }
-        _ => with_positional_volume(verb),
+    let root = Arguments::command().mut_subcommands(|subcommand| match subcommand.get_name() {
+        name if WITHOUT_VOLUME.contains(&name) => subcommand,
+        "init" | "recover" => subcommand
+            .arg(volume_argument("DIR", "Volume directory to create; the same as --volume")),
+        _ => with_positional_volume(subcommand),
     });
     crate::cli::help::grouped(with_conventions(root))
 }
@@ -50,6 +49,7 @@ pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Arguments, ParseError> {
     let mut matches = matches_of(&words).map_err(ParseError::Clap)?;
     if let Some(positional) = positional_volume(&matches).cloned() {
         if let Some(volume) = matches.get_one::<PathBuf>("volume") {
+            // The target is built only to check that both name the same volume.
             Target::of_volume_or_path(Some(positional), Some(volume.clone()))
                 .map_err(ParseError::Volume)?;
         } else {
@@ -109,12 +109,12 @@ fn with_conventions(mut command: Command) -> Command {
         }
     }
 
-    let expanding = |arg: Arg| {
+    let with_home_expansion = |arg: Arg| {
         if is_path(&arg) {
             arg.value_parser(PathBufValueParser::new().try_map(expand_home))
         } else {
             arg
         }
     };
-    command.mut_args(expanding).mut_subcommands(with_conventions)
+    command.mut_args(with_home_expansion).mut_subcommands(with_conventions)
 }

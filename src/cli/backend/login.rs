@@ -10,7 +10,7 @@ use crate::cli::output::Output;
 use crate::types::error::{Result, failed, usage};
 use crate::types::input::path::parse_path;
 
-const STEPS: &str = "\
+const OAUTH_CLIENT_STEPS: &str = "\
 Cairn signs in with an OAuth client of your own. To create one:
   1. Create a project at https://console.cloud.google.com and enable the Google Drive API for it.
   2. Under Google Auth Platform, set the audience to External and publish the app. While it is in
@@ -23,6 +23,8 @@ struct SignedIn {
     config: PathBuf,
 }
 
+/// Signs in to the Google Drive at `url`. `client` is the JSON file of the user's OAuth client,
+/// which is asked for if it is missing and there has been no earlier sign-in.
 pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Result<()> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     let login = DriveLogin::of(&spec).map_err(usage)?;
@@ -52,11 +54,11 @@ pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Resu
 
 fn ask_for_client() -> Result<PathBuf> {
     if !std::io::stdin().is_terminal() {
-        let problem = format!("no OAuth client was given\n{STEPS}");
+        let problem = format!("no OAuth client was given\n{OAUTH_CLIENT_STEPS}");
         return Err(usage(problem).with_hint("pass its file with --client"));
     }
 
-    eprint!("{STEPS}\n\nPath of the JSON file: ");
+    eprint!("{OAUTH_CLIENT_STEPS}\n\nPath of the JSON file: ");
     let mut line = String::new();
     std::io::stdin().read_line(&mut line).map_err(failed)?;
     parse_path(line.trim()).map_err(usage)

@@ -1,4 +1,8 @@
 //! `cairn simulate-loss`: reports the impact of losing one or more backends.
+//!
+//! The daemon computes the report and changes nothing. This module words it: what would be lost,
+//! which files would have too few copies, and what healing (creating replacement copies on the
+//! remaining backends) would take.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -52,20 +56,27 @@ fn joined(ids: &[BackendId]) -> String {
 }
 
 fn amount(tally: &LossTally) -> String {
-    // An older daemon reports no `files`.
+    // `contents` counts identical files once. It is the fallback for an older daemon, which does
+    // not report `files`.
     format!("{} ({})", files(tally.files.max(tally.contents)), ByteSize(tally.bytes))
 }
 
-fn lines(report: &LossReport) -> Vec<String> {
+/// Returns the report's first sentence, which says whether data would be lost.
+fn verdict(report: &LossReport) -> String {
     let gone = joined(&report.gone);
-    let mut lines = vec![match (report.lost.contents, report.uncertain.contents) {
-        (0, 0) if report.lost_versions > 0 => {
-            format!("Without {gone}, no present file would be lost.")
-        }
-        (0, 0) => format!("Without {gone}, no data would be lost."),
-        (0, _) => format!("Without {gone}, data might be lost."),
-        _ => format!("Without {gone}, {} would be lost.", amount(&report.lost)),
-    }];
+    if report.lost.contents > 0 {
+        format!("Without {gone}, {} would be lost.", amount(&report.lost))
+    } else if report.uncertain.contents > 0 {
+        format!("Without {gone}, data might be lost.")
+    } else if report.lost_versions > 0 {
+        format!("Without {gone}, no present file would be lost.")
+    } else {
+        format!("Without {gone}, no data would be lost.")
+    }
+}
+
+fn lines(report: &LossReport) -> Vec<String> {
+    let mut lines = vec![verdict(report)];
 
     let including = if report.lost.contents > 0 { ", including lost files" } else { "" };
     let below_min = format!("would fall below the minimum number of copies{including}");
@@ -120,7 +131,9 @@ fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
 
     lines.extend(totals_lines("BACKEND", &shares.collect::<Vec<_>>()));
     lines.push(match heal.seconds {
-        Some(s) => format!("It would take about {}.", format_duration(Duration::from_secs(s))),
+        Some(seconds) => {
+            format!("It would take about {}.", format_duration(Duration::from_secs(seconds)))
+        }
         None => format!(
             "The time is unknown: nothing was uploaded to {} since mounting, and no bandwidth= is \
              set.",
@@ -134,6 +147,7 @@ fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
     lines
 }
 
+/// Describes the replacement copies that no remaining backend could take, and why.
 fn unplaced_lines(heal: &HealEstimate) -> Vec<String> {
     if heal.unplaced_copies == 0 {
         return Vec::new();

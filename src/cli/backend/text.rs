@@ -1,4 +1,7 @@
 //! Words the results of `cairn backend` as sentences.
+//!
+//! Each function takes the daemon's response to one subcommand, and returns the text that is
+//! printed without `--json`.
 
 use std::time::Duration;
 
@@ -61,6 +64,8 @@ pub(super) fn read_only(ReadOnlyState { id, read_only, .. }: &ReadOnlyState) -> 
     }
 }
 
+/// Describes the ejection of a removable backend, or its return to use. `is_disk_free` says whether
+/// its disk can now be unmounted.
 pub(super) fn ejected(backend: &EjectedBackend, is_disk_free: bool) -> String {
     let id = &backend.id;
     if !backend.ejected {
@@ -133,6 +138,7 @@ pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
     lines
 }
 
+/// Describes the data that a backend already held, and that now counts as copies of files.
 pub(super) fn adopted(report: &AdoptionReport) -> Vec<String> {
     let verb = if report.dry_run { "Would adopt" } else { "Adopted" };
     let count = copies(report.adopted);

@@ -55,9 +55,10 @@ impl FromArgMatches for ExtractArguments {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut declared = Declared::from_arg_matches(matches)?;
         let positions = matches.indices_of("files").into_iter().flatten();
-        let archives =
+        let files_before_to =
             positions.filter(|position| Some(*position) < matches.index_of("to")).count();
-        let paths = declared.files.split_off(archives.max(1).min(declared.files.len()));
+        let archive_count = files_before_to.max(1).min(declared.files.len());
+        let paths = declared.files.split_off(archive_count);
         Ok(Self { declared, paths })
     }
 
@@ -83,11 +84,12 @@ fn print_warning(archive: &Archive, output: &Output) {
 }
 
 pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<()> {
-    let ExtractArguments { declared: arguments, paths } = arguments;
-    let destination = expand_home(arguments.to.clone()).map_err(usage)?;
-    let inputs = Inputs { files: &arguments.files, roots: &arguments.root };
+    let ExtractArguments { declared, paths } = arguments;
+    let destination = expand_home(declared.to.clone()).map_err(usage)?;
+    let inputs = Inputs { files: &declared.files, roots: &declared.root };
 
-    // The copy of a compressed archive is as large as its files, so it goes to their disk.
+    // A compressed archive is first decompressed to a temporary copy, which is as large as the
+    // extracted files. It is therefore put on the destination's disk.
     let absolute = std::path::absolute(&destination).map_err(usage)?;
     let copy_dir = absolute.ancestors().find(|ancestor| ancestor.is_dir());
     let read = inputs.read(Tolerance::Damage, copy_dir, output)?;
@@ -95,7 +97,7 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
     print_warning(&read.archive, output);
 
     let paths = paths.iter().map(|path| path_in_backup(path)).collect();
-    let options = Options { destination, paths, overwrite: arguments.overwrite };
+    let options = Options { destination, paths, overwrite: declared.overwrite };
     // A signal ends the extraction by an error, so that the incomplete file is deleted.
     let terminated = termination_flag()?;
     let extracted = with_progress(output, Some(&terminated), |progress| {
@@ -121,8 +123,8 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
         output.note(&error.to_string());
     }
 
-    let rest = if extracted.failed.count > 0 { "intact" } else { "extracted" };
-    salvage_outcome(&extracted.damaged, rest, output)?;
+    let fate_of_the_rest = if extracted.failed.count > 0 { "intact" } else { "extracted" };
+    salvage_outcome(&extracted.damaged, fate_of_the_rest, output)?;
 
     if extracted.failed.count > 0 {
         return Err(failed(format!(
@@ -149,7 +151,7 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
     let tree = Tree::of(&read.archive).map_err(|error| inputs.failure(&error))?;
     print_warning(&read.archive, output);
 
-    let mut lost = 0;
+    let mut damaged_paths = 0;
     let walked = tree.walk_files(&mut |step| {
         let (path, node, dag) = match step {
             Step::Make { path, node, dag, .. } | Step::Link { path, original: node, dag, .. } => {
@@ -159,7 +161,7 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
                 let path = Some(printable_path(&path.to_bytes())).filter(|path| !path.is_empty());
                 let path = path.as_deref().unwrap_or(".");
                 print_stderr(format_args!("cairn: damaged: {path}: {}", printable(&reason)));
-                lost += 1;
+                damaged_paths += 1;
                 return Ok(0);
             }
             Step::Filled { .. } | Step::Origin { .. } => return Ok(0),
@@ -182,8 +184,8 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
     });
     walked.map_err(|error| inputs.failure(&error))?;
 
-    if lost > 0 {
-        let paths = counted(lost, "path", "paths");
+    if damaged_paths > 0 {
+        let paths = counted(damaged_paths, "path", "paths");
         return Err(damaged(format!("damage affects {paths}; the listed ones are intact")));
     }
     Ok(())

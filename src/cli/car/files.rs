@@ -9,7 +9,7 @@ use crate::cli::output::{Output, print_stderr, shown};
 use crate::types::error::{Error, ErrorCode, Result, damaged, not_found};
 use crate::types::{counted, grouped, printable};
 
-const SUFFIXES: [&str; 4] = [".car", ".car.zst", ".car.zstd", ".car.gz"];
+const ARCHIVE_SUFFIXES: [&str; 4] = [".car", ".car.zst", ".car.zstd", ".car.gz"];
 
 pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> Error {
     let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
@@ -30,7 +30,9 @@ pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>> {
             let entry = entry.map_err(|e| failure(path, e))?;
             let name = entry.file_name().to_string_lossy().to_lowercase();
             // macOS leaves `._NAME` beside each file on a foreign disk.
-            if SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) && !name.starts_with("._") {
+            if ARCHIVE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+                && !name.starts_with("._")
+            {
                 in_directory.push(entry.path());
             }
         }
@@ -73,12 +75,17 @@ pub(super) fn print_problems(title: &str, problems: &Problems, output: &Output) 
     }
 }
 
-/// Names what a salvage has left out, and fails if there is any. `done` is what happened to the rest.
-pub(super) fn salvage_outcome(lost: &Problems, done: &str, output: &Output) -> Result<()> {
+/// Prints the paths that were `lost` to damage in an archive, and fails if there are any.
+/// `fate_of_the_rest` completes the sentence "everything else was ...".
+pub(super) fn salvage_outcome(
+    lost: &Problems,
+    fate_of_the_rest: &str,
+    output: &Output,
+) -> Result<()> {
     print_problems("damaged:", lost, output);
     if lost.count == 0 {
         return Ok(());
     }
     let paths = counted(lost.count, "path", "paths");
-    Err(damaged(format!("damage affects {paths}; everything else was {done}")))
+    Err(damaged(format!("damage affects {paths}; everything else was {fate_of_the_rest}")))
 }

@@ -1,4 +1,7 @@
 //! `cairn car`: lists, verifies and extracts archives without a volume.
+//!
+//! A CAR archive is a header that names root CIDs, followed by *sections*, each of which holds one
+//! block and its CID. This module lists the sections and verifies them; `extract` handles files.
 
 use std::io::{BufWriter, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -87,7 +90,8 @@ fn list(file: &Path, output: &Output) -> Result<()> {
         let bytes = section.data.len();
         if is_json {
             let row = serde_json::to_string(&SectionRow { bytes, cid, offset }).map_err(failed)?;
-            add(format_args!("{}{row}", std::mem::replace(&mut separator, ",")))?;
+            add(format_args!("{separator}{row}"))?;
+            separator = ",";
         } else {
             add(format_args!("{cid} {offset:>12} {bytes:>9}\n"))?;
         }
@@ -97,7 +101,12 @@ fn list(file: &Path, output: &Output) -> Result<()> {
         add(format_args!("]\n"))?;
     }
 
-    let mut listing = listing.into_inner().map_err(failed)?;
+    print_listing(listing.into_inner().map_err(failed)?)
+}
+
+/// Copies a finished listing to standard output. A reader that stops early, such as `head`, is not
+/// an error.
+fn print_listing(mut listing: tempfile::SpooledTempFile) -> Result<()> {
     listing.rewind().map_err(failed)?;
     match std::io::copy(&mut listing, &mut std::io::stdout().lock()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {

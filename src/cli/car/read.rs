@@ -15,21 +15,25 @@ use crate::runtime::raise_descriptor_limit;
 use crate::types::error::{Error, Result, usage};
 use crate::types::input::cid::parse_cid;
 
+const READ_BUFFER_BYTES: usize = 1 << 20;
+
+/// Opens an archive for reading. `-` is standard input.
 pub(super) fn open(file: &Path) -> Result<Box<dyn Read>> {
     if file == Path::new("-") {
         return Ok(Box::new(std::io::stdin()));
     }
-    Ok(Box::new(BufReader::with_capacity(1 << 20, File::open(file).map_err(|e| failure(file, e))?)))
+    let opened = File::open(file).map_err(|error| failure(file, error))?;
+    Ok(Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, opened)))
 }
 
 /// A reader that shows how much has been read.
-struct Measured {
+struct ProgressReader {
     input: Box<dyn Read>,
     display: Progress,
     report: ProgressReport,
 }
 
-impl Read for Measured {
+impl Read for ProgressReader {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.input.read(buffer)?;
         self.report.done += count as u64;
@@ -48,16 +52,16 @@ pub(super) struct Inputs<'i> {
 /// Archives that were read as one.
 pub(super) struct ReadArchives {
     pub archive: Archive,
+    /// The scanner's temporary directory, which is deleted on drop.
     _spool: TempDir,
 }
 
 impl Inputs<'_> {
-    /// Returns the error of all the archives together.
+    /// Converts an error that concerns the input as a whole. It names the archive if there is only
+    /// one.
     pub fn failure(&self, error: &ArchiveError) -> Error {
-        archive_failure(
-            if let [only] = self.files { only } else { Path::new("the archives") },
-            error,
-        )
+        let subject = if let [only] = self.files { only } else { Path::new("the archives") };
+        archive_failure(subject, error)
     }
 
     /// Reads and hashes everything. Input that cannot be reread is copied to an unlinked file in
@@ -87,8 +91,10 @@ impl Inputs<'_> {
                 _ => None,
             };
             let report = ProgressReport { what: "bytes verified".into(), done: 0, total };
-            let mut input = Measured { input: open(file)?, display: output.progress(), report };
+            let mut input =
+                ProgressReader { input: open(file)?, display: output.progress(), report };
 
+            // Only a regular file has a known size, and only such a file can be read again.
             let rereadable = total.map(|_| Rereadable::Path(file.clone()));
             scanner
                 .add(&mut input, rereadable, &mut |_| {})

@@ -18,6 +18,11 @@ const EXHAUSTED_BYTES: u64 = 96 << 20;
 /// Free space below which a disk is reported, unless that is a large share of it.
 const LOW_BYTES: u64 = 2 << 30;
 
+/// The read, write and execute bits of a file mode.
+const PERMISSION_BITS: u32 = 0o777;
+/// The permission bits that apply to users other than the owner.
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+
 /// Checks that this user can write to the volume directory, and that other users cannot read it.
 pub(super) fn permissions(dir: &Path) -> Finding {
     let check = Check("permissions");
@@ -47,8 +52,8 @@ pub(super) fn permissions(dir: &Path) -> Finding {
         return check.problem(format!("this user cannot write to {}", path.display()), fix);
     }
 
-    let mode = metadata.mode() & 0o777;
-    if mode & 0o077 != 0 {
+    let mode = metadata.mode() & PERMISSION_BITS;
+    if mode & GROUP_AND_OTHER_BITS != 0 {
         let detail = format!("{shown} has mode {mode:o}, so other users may read the stored data");
         return check
             .warning(detail, format!("run {}", Suggestion::program("chmod 700").path(dir)));
@@ -66,7 +71,8 @@ pub(super) fn filesystem(dir: &Path) -> Finding {
     }
 }
 
-/// Returns whether `free` bytes are little on a disk of `total` bytes.
+/// Returns whether a disk of `total` bytes is low on space: `free` is below both [`LOW_BYTES`] and
+/// 10% of the disk, or below 1% of it.
 pub(super) fn is_low(free: u64, total: u64) -> bool {
     free < LOW_BYTES.min(total / 10) || free < total / 100
 }

@@ -24,27 +24,30 @@ pub(crate) fn version(output: &Output) {
     output.lines(&version, &[format!("cairn {VERSION_AND_COMMIT}")]);
 }
 
+/// Writes the man pages of `command` and its subcommands to `dir`.
 pub(crate) fn man_pages(command: clap::Command, dir: &Path) -> Result<()> {
-    // A package may be built without `/proc`, which an open directory needs.
+    // Write directly unless root could be led astray by another user's links. The safer way needs
+    // `/proc`, which may be missing where a package is built.
     if !rustix::process::geteuid().is_root() || !is_replaceable(&dir.join("cairn.1")) {
         fs::create_dir_all(dir).map_err(failed)?;
         return clap_mangen::generate_to(command, dir).map_err(failed);
     }
+    write_as_new_files(command, dir).map_err(|error| failed(format!("{}: {error}", shown(dir))))
+}
 
-    // Another user may have planted links here, so each page gets a new file.
-    let write = || {
-        let directory = Directory::create_all(dir, 0o777)?;
-        let pages = tempfile::tempdir()?;
-        clap_mangen::generate_to(command, pages.path())?;
-        for page in fs::read_dir(pages.path())? {
-            let page = page?;
-            let path = directory.entry(page.file_name());
-            if_exists(fs::remove_file(&path))?;
-            io::copy(&mut File::open(page.path())?, &mut File::create_new(&path)?)?;
-        }
-        Ok(())
-    };
-    write().map_err(|error: io::Error| failed(format!("{}: {error}", shown(dir))))
+/// Generates the pages in a temporary directory, and copies each to a newly created file in `dir`.
+/// No write follows a link that another user may have planted there.
+fn write_as_new_files(command: clap::Command, dir: &Path) -> io::Result<()> {
+    let directory = Directory::create_all(dir, 0o777)?;
+    let pages = tempfile::tempdir()?;
+    clap_mangen::generate_to(command, pages.path())?;
+    for page in fs::read_dir(pages.path())? {
+        let page = page?;
+        let path = directory.entry(page.file_name());
+        if_exists(fs::remove_file(&path))?;
+        io::copy(&mut File::open(page.path())?, &mut File::create_new(&path)?)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn completions(mut command: clap::Command, shell: Shell) {

@@ -87,15 +87,16 @@ fn members<'c>(root: &'c Command, names: &'c [&str]) -> impl Iterator<Item = &'c
 
 /// Replaces clap's single list of commands with one list per group.
 pub(super) fn grouped(root: Command) -> Command {
+    // A style prints as its escape sequence, and with `:#` as the sequence that resets it.
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
-    let width = root.get_subcommands().map(|verb| verb.get_name().len()).max().unwrap_or(0);
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut template = vec!["{about-with-newline}\n{usage-heading} {usage}".to_owned()];
     for (title, names) in GROUPS {
         template.push(format!("\n{header}{title}:{header:#}"));
-        template.extend(members(&root, names).map(|verb| {
-            let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
-            format!("  {literal}{:width$}{literal:#}  {about}", verb.get_name())
+        template.extend(members(&root, names).map(|command| {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            format!("  {literal}{:width$}{literal:#}  {about}", command.get_name())
         }));
     }
 

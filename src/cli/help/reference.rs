@@ -8,6 +8,9 @@ use crate::cli::args::tree::command;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/reference/cli.md");
 
+/// The Markdown heading level of a top-level command, which is one below that of its group.
+const COMMAND_HEADING_LEVEL: usize = 3;
+
 const INTRODUCTION: &str = "\
 # Command reference
 
@@ -43,6 +46,7 @@ count, unless `--log-level` or `--log-format` is set.
 /// Escapes Markdown syntax outside code spans, and joins the lines.
 fn escaped(text: &str) -> String {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    // Splitting at backticks puts prose at the even positions and code at the odd ones.
     let pieces = text.split('`').enumerate().map(|(index, piece)| match index % 2 {
         0 => piece.replace('<', "\\<").replace('*', "\\*").replace('~', "\\~"),
         _ => piece.to_owned(),
@@ -131,7 +135,9 @@ fn page() -> String {
     page.push(format!("| Code | Meaning |\n|---|---|\n{}", codes.collect::<Vec<_>>().join("\n")));
     for (title, names) in GROUPS {
         page.push(format!("## {title}"));
-        members(&root, names).for_each(|verb| describe(verb, 3, &mut page));
+        for command in members(&root, names) {
+            describe(command, COMMAND_HEADING_LEVEL, &mut page);
+        }
     }
     page.join("\n\n") + "\n"
 }

@@ -1,4 +1,7 @@
 //! Obtains a passphrase or a key from a file, a command, the environment or a prompt.
+//!
+//! The volume's encryption key is stored in *slots*. Each slot holds the key wrapped for one
+//! passphrase, recovery key or age key, and any of them unlocks the backends.
 
 use std::cell::OnceCell;
 use std::io::IsTerminal;
@@ -31,7 +34,7 @@ pub(crate) struct PassphraseOptions {
     passphrase_command: Option<String>,
 }
 
-/// Returns `None` without a terminal, or if the answer is empty.
+/// Asks for a passphrase without echo. Returns `None` without a terminal, or if the answer is empty.
 fn prompt(text: &str) -> Result<Option<Passphrase>> {
     if !std::io::stdin().is_terminal() {
         return Ok(None);
@@ -42,6 +45,7 @@ fn prompt(text: &str) -> Result<Option<Passphrase>> {
 }
 
 impl PassphraseOptions {
+    /// Returns the passphrase that an option or the environment supplies, without prompting.
     fn configured(&self) -> Result<Option<Passphrase>> {
         let source = self.passphrase_file.clone().map(SecretSource::File);
         let source = source.or_else(|| self.passphrase_command.clone().map(SecretSource::Command));

@@ -17,13 +17,13 @@ fn backends_of(dir: &Path) -> Vec<BackendSpec> {
 /// Returns the warnings for the backends at `urls`, which join those of the volume in `dir`.
 fn plaintext_warnings<'u>(dir: &Path, urls: impl IntoIterator<Item = &'u String>) -> Vec<String> {
     let mut specs = backends_of(dir);
-    let known = specs.len();
+    let existing_count = specs.len();
     for spec in urls.into_iter().filter_map(|url| BackendSpec::parse(url, &[]).ok()) {
-        if specs.iter().all(|known| !known.is_same_backend(&spec)) {
+        if specs.iter().all(|other| !other.is_same_backend(&spec)) {
             specs.push(spec);
         }
     }
-    specs[known..].iter().filter_map(|spec| plaintext_warning(spec, &specs)).collect()
+    specs[existing_count..].iter().filter_map(|spec| plaintext_warning(spec, &specs)).collect()
 }
 
 /// At a terminal, fails unless the user accepts the warnings for `urls`.
@@ -60,10 +60,11 @@ pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<()> {
 
 /// Warns that a backup without keys is plaintext, if the user may believe otherwise.
 pub(crate) fn warn_of_plaintext_backup(dir: &Path, remedy: &str, output: &Output) {
-    let variable = BACKEND_VARIABLES.into_iter().find(|name| was_set(name));
-    let guesses = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
-    let guess = guesses.into_iter().find(|name| was_set(name));
-    let reason = match (variable, guess) {
+    let backend_variable = BACKEND_VARIABLES.into_iter().find(|name| was_set(name));
+    // Cairn does not read these variables, but a user may expect them by analogy.
+    let plausible_names = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
+    let unused_variable = plausible_names.into_iter().find(|name| was_set(name));
+    let reason = match (backend_variable, unused_variable) {
         (Some(name), _) => format!("{name} is for backends"),
         (None, Some(name)) => format!("{name} has no effect"),
         (None, None) if backends_of(dir).iter().any(BackendSpec::is_encrypted) => {

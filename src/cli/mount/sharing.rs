@@ -2,7 +2,9 @@
 //!
 //! A follower is a read-only mount that tracks a backend which another machine writes. A node of a
 //! cluster shares the volume with others, and writes only while it leads or forwards to the leader.
-//! A volume remembers its cluster, so a later mount rejoins without the options.
+//! A *leecher* is a node that only reads, and a *store* is a node's own full copy of the volume,
+//! which it serves to the others. A volume remembers its cluster, so a later mount rejoins without
+//! the options.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -33,6 +35,7 @@ pub(super) fn followed<'r>(request: &'r Mount, options: &'r Options) -> Option<&
     request.follow.as_ref().or(options.follow.as_ref())
 }
 
+/// Converts the directory of `--store` to a backend. It must be local, and outside any Cairn mount.
 fn store_spec(dir: &Path) -> Result<BackendSpec> {
     let invalid = |cause: &dyn Display| usage(format!("--store {}: {cause}", dir.display()));
     if dir.to_string_lossy().contains("://") {
@@ -81,12 +84,22 @@ pub(super) fn recall_cluster(dir: &Path, request: &Mount, options: &mut Options)
         return Ok(());
     };
 
+    apply_remembered(cluster, request, options)
+}
+
+/// Fills in the options from a remembered cluster. Options that were given take precedence.
+fn apply_remembered(
+    cluster: RememberedCluster,
+    request: &Mount,
+    options: &mut Options,
+) -> Result<()> {
     let store = cluster.store.map(|url| BackendSpec::parse(&url, &[])).transpose();
     let store = store.map_err(usage)?.as_ref().and_then(BackendSpec::path);
     options.cluster = Some(cluster.url);
     options.store = options.store.take().or(store);
     let role = request.role.unwrap_or(*options.role.get_or_insert(cluster.role));
     options.forwards |= cluster.forwards && role != ClusterRole::Leecher;
+    // A restriction such as `nosuid` is restored unless it, or its opposite (`suid`), was given.
     for flag in cluster.restrictions {
         let is_given = |word: &String| *word == flag || Some(&**word) == flag.strip_prefix("no");
         if !options.kernel.iter().any(is_given) {
@@ -146,7 +159,8 @@ pub(super) fn prepare_shared(
                 .map_err(|error| usage(format!("--store: {error}")))?;
         }
 
-        // A local copy counts only while its node leads.
+        // A node's local store counts as a copy only while that node leads, so a new volume's
+        // local store is a cache by default.
         let role = local.role.or((!Identity::exists(dir)).then_some(LocalRole::Cache));
         let joining = Joining {
             dir,
@@ -159,7 +173,8 @@ pub(super) fn prepare_shared(
         let prepared =
             joining.prepare(|backends| prepare_volume(backends, LocalChange { role, ..local }));
 
-        // A mistake in the options has its own advice.
+        // Suggest mounting alone only to a node that has joined before. A usage error keeps its
+        // own hint.
         let is_unreachable = |error: &Error| error.code != ErrorCode::Usage && has_joined(dir);
         return prepared.map_err(|error| {
             if is_unreachable(&error) { error.with_hint(ALONE_HINT) } else { error }

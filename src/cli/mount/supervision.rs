@@ -1,4 +1,8 @@
-//! Lets a folder's unit run its daemon, and tells the desktop if that unit cannot mount.
+//! Mounts a folder through its systemd unit, and notifies the desktop if that unit cannot mount.
+//!
+//! systemd restarts a daemon that dies, so `cairn mount` prefers an enabled unit to starting the
+//! daemon itself. The unit sees neither the command's options nor the shell's environment, so it is
+//! used only if they would make no difference.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -29,16 +33,16 @@ const CREDENTIAL_VARIABLES: [(&str, &str); 5] = [
 ];
 /// Variables of Cairn that mean nothing to a daemon.
 const CLIENT_VARIABLES: [&str; 2] = ["CAIRN_VOLUME", "CAIRN_PASSPHRASE"];
-/// Failures that follow each other within this time are one condition.
+/// A failure within this time of the previous one causes no further notification.
 const SAME_FAILURE_WITHIN: Duration = Duration::from_mins(15);
 
-fn variables() -> impl Iterator<Item = String> {
+fn variable_names() -> impl Iterator<Item = String> {
     std::env::vars_os().filter_map(|(name, _)| name.into_string().ok())
 }
 
 /// Returns whether the unit's daemon would be the one that the request asks for.
-fn is_plain(request: &Mount) -> bool {
-    let sets_daemon =
+fn has_default_options(request: &Mount) -> bool {
+    let affects_daemon =
         |name: String| name.starts_with("CAIRN_") && !CLIENT_VARIABLES.contains(&&*name);
     request.options.is_empty()
         && !request.read_only
@@ -49,9 +53,11 @@ fn is_plain(request: &Mount) -> bool {
         && !request.no_cluster
         && request.role.is_none()
         && request.store.is_none()
-        && !variables().any(sets_daemon)
+        && !variable_names().any(affects_daemon)
 }
 
+/// Returns whether a backend's credentials may depend on this shell's environment: its URL names a
+/// source other than a file, or it names none and a variable for its scheme is set.
 fn may_use_shell_credentials(spec: &BackendSpec) -> bool {
     let sources = spec.local_sources();
     if !sources.is_empty() {
@@ -59,10 +65,11 @@ fn may_use_shell_credentials(spec: &BackendSpec) -> bool {
     }
     let mut for_scheme =
         CREDENTIAL_VARIABLES.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
-    for_scheme.any(|(_, prefix)| variables().any(|name| name.starts_with(prefix)))
+    for_scheme.any(|(_, prefix)| variable_names().any(|name| name.starts_with(prefix)))
 }
 
-/// Fails unless the unit's mount is as good as one from this shell.
+/// Fails if the unit's mount is not visible to this process, or cannot reach a backend whose
+/// credentials may be in this shell's environment.
 fn check_mount(volume: &Path, output: &Output) -> Result<()> {
     let target = Target::of_volume(Some(volume.to_owned()))?;
     if target.mountpoint().is_none() {
@@ -94,7 +101,7 @@ pub(super) fn mount_through_unit(request: &Mount, volume: &Path, output: &Output
     let Some(unit) = Unit::of(&mountpoint).ok().filter(Unit::is_enabled) else { return false };
     let is_its_volume =
         remembered(&mountpoint).is_some_and(|last| is_same_directory(&last, volume));
-    if !has_systemd() || !is_its_volume || !is_plain(request) {
+    if !has_systemd() || !is_its_volume || !has_default_options(request) {
         return false;
     }
 
@@ -122,14 +129,15 @@ pub(super) fn report_failure(mountpoint: &Path, failure: &Error) {
         return;
     }
 
+    // The modification time of a marker file records when this mountpoint last failed.
     let digest = blake3::hash(mountpoint.as_os_str().as_bytes());
     let marker = directory.join(format!("cairn-{}.failed", &digest.to_hex()[..32]));
     let age = marker.metadata().and_then(|metadata| metadata.modified()).map(|time| time.elapsed());
-    let is_known = matches!(age, Ok(Ok(age)) if age < SAME_FAILURE_WITHIN);
+    let was_reported = matches!(age, Ok(Ok(age)) if age < SAME_FAILURE_WITHIN);
 
     let name = printable(&mountpoint.file_name().unwrap_or_default().to_string_lossy());
     let summary = format!("{name} is not mounted");
-    let shown = if is_known { Ok(()) } else { desktop::notify(&summary, &failure.to_string()) };
+    let shown = if was_reported { Ok(()) } else { desktop::notify(&summary, &failure.to_string()) };
     if let Err(error) = shown.and_then(|()| File::create(marker)) {
         tracing::info!(%error, "cannot show the failure on the desktop");
     }

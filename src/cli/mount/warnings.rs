@@ -4,13 +4,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rustix::fs::Access;
+use serde::de::DeserializeOwned;
 
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, print_stderr};
 use crate::config::{FORMER_OWNER_KEY, FileOwner, LocalRole, Settings};
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
-use crate::protocol::request::{Message, decode};
+use crate::protocol::request::{Message, Request, decode};
 use crate::protocol::socket::send;
 use crate::replication::voting::MIN_VOTERS;
 use crate::types::{BackendId, Suggestion, counted};
@@ -18,7 +19,8 @@ use crate::volume::mountpoint::transition::Transition;
 
 /// Warns that the mount will hide the files in `mountpoint`, if it has any.
 pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
-    // A volume that has left this folder is read-only, and has the same files.
+    // After `cairn leave`, the folder holds the volume's files and the volume is read-only, so the
+    // mount hides nothing that it does not show itself.
     if matches!(Transition::Left.folder(volume), Ok(Some(left)) if is_same_directory(&left, mountpoint))
     {
         return;
@@ -62,28 +64,35 @@ pub(super) fn warn_of_foreign_owner(mountpoint: &Path, volume: &Path, output: &O
     }
 }
 
+/// Sends `request` to the volume's daemon. Returns `None` on any failure: the mount has succeeded,
+/// so a daemon that does not respond only costs a warning.
+fn query_daemon<T: DeserializeOwned>(dir: &Path, request: &impl Request) -> Option<T> {
+    let message = Message::new(request).ok()?;
+    let response = send(dir, &message, &mut |_| {}, &mut |_| true)?;
+    decode(response.ok()?).ok()
+}
+
+/// Returns whether the volume's local store is a cache, which does not count as a copy.
+fn is_local_store_a_cache(dir: &Path) -> bool {
+    Settings::load(dir).is_ok_and(|settings| settings.config.store.role == LocalRole::Cache)
+}
+
 /// Warns about backends that share a failure domain. The daemon itself warns about those on the
 /// volume's disk.
 pub(super) fn warn_of_shared_devices(dir: &Path) {
-    // The mount has succeeded, so a daemon that does not respond only costs the warning.
-    let response = Message::new(&ListBackends {})
-        .ok()
-        .and_then(|message| send(dir, &message, &mut |_| {}, &mut |_| true));
-    let Some(Ok(mut locations)) = response.map(|value| decode::<Vec<Location>>(value?)) else {
-        return;
-    };
-    if Settings::load(dir).is_ok_and(|settings| settings.config.store.role == LocalRole::Cache) {
+    let Some(mut locations) = query_daemon::<Vec<Location>>(dir, &ListBackends {}) else { return };
+    if is_local_store_a_cache(dir) {
         locations.retain(|location| location.id != BackendId::local().as_str());
     }
 
     for (index, location) in locations.iter().enumerate() {
         let Some(domain) = &location.domain else { continue };
-        let Some(twin) = locations[..index].iter().find(|other| other.domain == location.domain)
+        let Some(earlier) = locations[..index].iter().find(|other| other.domain == location.domain)
         else {
             continue;
         };
         let is_device = domain.starts_with("device:");
-        if is_device && twin.id == BackendId::local().as_str() {
+        if is_device && earlier.id == BackendId::local().as_str() {
             continue;
         }
 
@@ -95,21 +104,17 @@ pub(super) fn warn_of_shared_devices(dir: &Path) {
         print_stderr(format_args!(
             "cairn: warning: backend \"{}\" is {shared} as \"{}\", so their copies count as one; \
              add a backend {other} with `cairn backend add URL`",
-            location.id, twin.id
+            location.id, earlier.id
         ));
     }
 }
 
 /// Warns if the volume has backends, but too few for its policy.
 pub(super) fn warn_of_unmet_policy(dir: &Path, output: &Output) {
-    let response = Message::new(&GetStatus {})
-        .ok()
-        .and_then(|message| send(dir, &message, &mut |_| {}, &mut |_| true));
-    let Some(Ok(status)) = response.map(|value| decode::<VolumeStatus>(value?)) else { return };
-    let is_cache =
-        Settings::load(dir).is_ok_and(|settings| settings.config.store.role == LocalRole::Cache);
+    let Some(status) = query_daemon::<VolumeStatus>(dir, &GetStatus {}) else { return };
+    let local_copies = u64::from(!is_local_store_a_cache(dir));
     let copies = status.places;
-    if copies < status.wanted_places && copies > u64::from(!is_cache) {
+    if copies < status.wanted_places && copies > local_copies {
         let policy = format!("min={},target={copies}", copies.min(2));
         output.note(&format!(
             "the policy asks for {} copies, and the backends allow {}; add one with {}, or accept \

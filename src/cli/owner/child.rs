@@ -31,17 +31,18 @@ pub(in crate::cli) fn drop_privileges() -> Result<()> {
 }
 
 fn become_user(uid: u32) -> io::Result<()> {
+    // A new session has no controlling terminal, so the user cannot type into root's.
     rustix::process::setsid()?;
     close_inherited_files()?;
     let working_directory = std::env::current_dir();
     std::env::set_current_dir("/")?;
 
-    let known = User::with_id(uid).map_err(io::Error::other)?;
-    let groups = known.map_or_else(|| vec![NO_GROUP], |user| user.groups);
+    let account = User::with_id(uid).map_err(io::Error::other)?;
+    let groups = account.map_or_else(|| vec![NO_GROUP], |user| user.groups);
     let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw).collect();
     let primary = groups.first().copied().unwrap_or(Gid::from_raw(NO_GROUP));
     let user = Uid::from_raw(uid);
-    give_pipes(user)?;
+    chown_standard_pipes(user)?;
     setgroups(&groups)?;
     setresgid(primary, primary, primary)?;
     setresuid(user, user, user)?;
@@ -62,7 +63,7 @@ fn become_user(uid: u32) -> io::Result<()> {
 
 /// Lets `user` open the standard streams by name, such as `/dev/stdin`. They are this command's own
 /// pipes, or `/dev/null`.
-fn give_pipes(user: Uid) -> io::Result<()> {
+fn chown_standard_pipes(user: Uid) -> io::Result<()> {
     for stream in [io::stdin().as_fd(), io::stdout().as_fd(), io::stderr().as_fd()] {
         if FileType::from_raw_mode(rustix::fs::fstat(stream)?.st_mode) == FileType::Fifo {
             std::os::unix::fs::fchown(stream, Some(user.as_raw()), None)?;
@@ -79,7 +80,7 @@ fn close_inherited_files() -> io::Result<()> {
 
     for descriptor in descriptors.into_iter().filter(|number| *number > libc::STDERR_FILENO) {
         match nix::unistd::close(descriptor) {
-            // That of the listing is closed already.
+            // `EBADF` is for the descriptor that listed the directory, which is closed already.
             Ok(()) | Err(nix::Error::EBADF) => {}
             Err(error) => return Err(error.into()),
         }

@@ -60,7 +60,8 @@ pub(super) fn enter_volume(dir: &Path) -> Result<PathBuf> {
 /// Like [`enter_volume`], for a command that creates the volume if it is missing.
 pub(super) fn enter_or_reserve(dir: &Path) -> Result<PathBuf> {
     if Identity::exists(dir) {
-        // A filesystem without permissions often lacks more, which no mount option would repair.
+        // The refusal may be due to a filesystem that does not record owners. Such a filesystem
+        // often lacks other features too, so `check_folder`'s error takes precedence.
         return enter_volume(dir).or_else(|refusal| check_folder(dir).and(Err(refusal)));
     }
     // This comes first, so that a refusal leaves no directory behind.

@@ -10,6 +10,10 @@ use crate::types::counted;
 use crate::types::error::{Result, usage};
 use crate::types::input::time::exact_local_time;
 
+fn has_extension(path: &Path, expected: &str) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(expected))
+}
+
 /// The file that `-o` names for a table.
 pub(super) struct TableFile {
     path: PathBuf,
@@ -17,13 +21,11 @@ pub(super) struct TableFile {
 }
 
 impl TableFile {
+    /// Opens the file. A name such as `rows.csv.gz` is refused, because it would get Parquet.
     pub fn open(path: &Path) -> Result<Self> {
-        let inner_extension = path.file_stem().map(Path::new).and_then(Path::extension);
-        let is_parquet =
-            path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("parquet"));
-        if inner_extension.is_some_and(|extension| extension.eq_ignore_ascii_case("csv"))
-            && !is_parquet
-        {
+        let has_inner_csv =
+            path.file_stem().is_some_and(|stem| has_extension(Path::new(stem), "csv"));
+        if has_inner_csv && !has_extension(path, "parquet") {
             let problem = format!("{} would get Parquet, not compressed CSV", shown(path));
             return Err(usage(problem).with_hint("pipe the output of `-o -` into a compressor"));
         }
@@ -37,8 +39,7 @@ impl TableFile {
         request: impl FnOnce(i32, TableFormat) -> Result<SavedTable>,
     ) -> Result<()> {
         let is_stdout = self.file.is_stdout();
-        let is_csv =
-            self.path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("csv"));
+        let is_csv = has_extension(&self.path, "csv");
         let (format, name) = if is_csv || self.path == Path::new("-") {
             (TableFormat::Csv, "CSV")
         } else {

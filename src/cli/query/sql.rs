@@ -79,10 +79,10 @@ fn table(result: &Found) -> Vec<String> {
             && rows.iter().all(|row| row[*column].is_number() || row[*column].is_null())
     };
 
-    let numbers: Vec<usize> = (0..result.columns.len()).filter(is_number).collect();
+    let numeric_columns: Vec<usize> = (0..result.columns.len()).filter(is_number).collect();
     let header: Vec<String> = result.columns.iter().map(|name| printable(name)).collect();
     let header: Vec<&str> = header.iter().map(String::as_str).collect();
-    let mut table = Table::new(&header).right_align(&numbers);
+    let mut table = Table::new(&header).right_align(&numeric_columns);
     for row in rows {
         table.row(row.iter().map(text).collect());
     }

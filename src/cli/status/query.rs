@@ -9,6 +9,7 @@ use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::types::Suggestion;
 use crate::types::error::{ErrorCode, Result};
 
+/// Returns the volume's status, which includes a mount whose daemon has exited.
 pub(super) fn query(target: &Target, output: &Output) -> Result<VolumeStatus> {
     let dead_mount = target.dead_mount();
     let mut status = target.call(&GetStatus {}, output)?;
@@ -44,7 +45,8 @@ pub(super) fn check_code(status: &VolumeStatus) -> Option<ErrorCode> {
     (status.state != VolumeState::Ok).then_some(code)
 }
 
-/// Returns the state for a person. A laptop without its disk is the normal case, and no emergency.
+/// Returns the state as text output shows it. A volume that only waits for a removable disk, as on
+/// a laptop, gets a label that does not read as an emergency.
 pub(super) fn state_label(status: &VolumeStatus) -> &'static str {
     if status.awaits_disk() { "waiting for a disk" } else { status.state.as_str() }
 }

@@ -1,8 +1,8 @@
 //! `cairn config confirm`: enables what a recovery has disabled, and what other nodes have sent
 //! through an open etcd.
 //!
-//! Such settings wait for confirmation because anyone who could write to a backend, or reach etcd,
-//! may have made them.
+//! An *open* etcd is one that does not authenticate its clients. Such settings wait for
+//! confirmation because anyone who could write to a backend, or reach etcd, may have made them.
 
 use serde::Serialize;
 
@@ -28,13 +28,13 @@ struct Waiting {
     credentials: Vec<BackendSpec>,
 }
 
-const NOTHING: &str = "Nothing is disabled.";
+const NOTHING_DISABLED: &str = "Nothing is disabled.";
 
 fn labelled(label: &str, items: &[String]) -> Vec<String> {
     items.iter().map(|item| format!("{label}: {item}")).collect()
 }
 
-fn to_set_up(omitted: &[String]) -> Vec<String> {
+fn set_up_again_lines(omitted: &[String]) -> Vec<String> {
     omitted.iter().map(|item| format!("Set up again: {}", printable(item))).collect()
 }
 
@@ -43,9 +43,10 @@ pub(super) fn show(target: &Target, output: &Output) -> Result<()> {
     let mut protections = Protections::disabled(target.volume())?;
     let received = Unconfirmed::load(target.volume())?;
     let mut lines =
-        [protections.details(), received.details(), to_set_up(&protections.omitted)].concat();
+        [protections.details(), received.details(), set_up_again_lines(&protections.omitted)]
+            .concat();
     if lines.is_empty() {
-        lines.push(NOTHING.to_owned());
+        lines.push(NOTHING_DISABLED.to_owned());
     }
 
     protections.append(received.protections());
@@ -54,7 +55,8 @@ pub(super) fn show(target: &Target, output: &Output) -> Result<()> {
     Ok(())
 }
 
-/// Shows everything and asks. Returns the digest of what other nodes have sent.
+/// Shows the waiting settings, and fails unless the user accepts them. Returns the digest of those
+/// that other nodes have sent, which identifies to the daemon what was reviewed.
 fn review(target: &Target) -> Result<String> {
     let received = Unconfirmed::load(target.volume())?;
     let details = [Protections::disabled(target.volume())?.details(), received.details()].concat();
@@ -104,11 +106,11 @@ pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result
     let mut lines = [
         labelled("Enabled", &report.enabled),
         labelled("Discarded", &report.discarded),
-        to_set_up(&report.not_restored),
+        set_up_again_lines(&report.not_restored),
     ]
     .concat();
     if lines.is_empty() {
-        lines.push(NOTHING.to_owned());
+        lines.push(NOTHING_DISABLED.to_owned());
     }
     output.lines(&report, &lines);
     outcome

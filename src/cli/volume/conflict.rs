@@ -85,17 +85,7 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
         |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ConflictVerb::Ls { target } => {
-            let listing = select_volume(target)?.call(&ListConflicts {}, output)?;
-            let mut lines = match listing.conflicts.as_slice() {
-                [] => vec!["The volume has no conflict.".to_owned()],
-                conflicts => table(conflicts),
-            };
-            if !listing.leftovers.is_empty() {
-                let heading = "Former leaders left unacknowledged changes, which expire:";
-                lines.extend([String::new(), heading.to_owned()]);
-                lines.extend(table(&listing.leftovers));
-            }
-            output.lines(&listing, &lines);
+            list(&select_volume(target)?, output)?;
         }
         ConflictVerb::Show { target, id, mount: Some(mountpoint), .. } => {
             let volume = select_volume(target)?.call(&CheckoutConflict { id }, output)?.volume;
@@ -112,6 +102,22 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
         }
     }
 
+    Ok(())
+}
+
+/// Prints the unresolved conflicts, and the changes that former leaders of a cluster left behind.
+fn list(target: &Target, output: &Output) -> Result<()> {
+    let listing = target.call(&ListConflicts {}, output)?;
+    let mut lines = match listing.conflicts.as_slice() {
+        [] => vec!["The volume has no conflict.".to_owned()],
+        conflicts => table(conflicts),
+    };
+    if !listing.leftovers.is_empty() {
+        let heading = "Former leaders left unacknowledged changes, which expire:";
+        lines.extend([String::new(), heading.to_owned()]);
+        lines.extend(table(&listing.leftovers));
+    }
+    output.lines(&listing, &lines);
     Ok(())
 }
 
@@ -188,7 +194,7 @@ fn differences(comparison: &Comparison) -> Vec<String> {
     match comparison.total - lines.len() as u64 {
         0 if lines.is_empty() => lines.push("Names, contents, owners and modes are equal.".into()),
         0 => {}
-        more => lines.push(format!("and {} more; use --path or --limit", grouped(more))),
+        unlisted => lines.push(format!("and {} more; use --path or --limit", grouped(unlisted))),
     }
     lines
 }

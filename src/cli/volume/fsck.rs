@@ -21,7 +21,8 @@ pub(crate) fn fsck(target: MountOrVolume, repair: bool, deep: bool, output: &Out
     let may_lack_files = rebuilt.as_ref().is_some_and(|rebuilt| rebuilt.may_lack_files);
     let rebuilt = rebuilt.map(|rebuilt| rebuilt.description);
 
-    // A node repairs its folder without owning the stores of its cluster.
+    // A cluster's node opens its volume only for inspection, so that it does not take ownership of
+    // the storage that it shares with the other nodes.
     let report = if needs_cluster(target.volume())? {
         target.call_as(Intent::Inspect, &request, output)?
     } else {
@@ -58,7 +59,7 @@ fn describe(report: &FsckReport, target: &Target, may_lack_files: bool) -> Vec<S
     lines
 }
 
-/// Rebuilds the metadata of an unmounted volume if it is damaged.
+/// Rebuilds the metadata if it is damaged. Returns `None` if it is intact, or the volume is in use.
 fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<Rebuilt>> {
     if Lock::is_held(target.volume()) {
         return Ok(None);

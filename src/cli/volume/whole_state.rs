@@ -1,4 +1,9 @@
-//! The part of `cairn recover` that concerns the last whole state: the newest one that lacks no file.
+//! The part of `cairn recover` that concerns the last whole state.
+//!
+//! The backends may lack the data of some recent changes, so the newest state can have gaps. The
+//! *last whole state* is the newest restore point for which they have all the data. The functions
+//! here decide whether a recovery counts as a success, and tell the user how to return to that
+//! state.
 
 use std::path::Path;
 
@@ -42,10 +47,11 @@ pub(super) fn keep_newest_state(dir: &Path, name: &str) -> Result<()> {
     let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
     let points = volume.namespace.points.list();
     let point = points.all.iter().find(|point| point.name() == name);
-    let kept = point.map(|point| volume.namespace.points.keep(point.number, HOLD_S, None));
+    let hold = point.map(|point| volume.namespace.points.keep(point.number, HOLD_S, None));
 
+    // The volume is closed even if the hold has failed.
     volume.close()?;
-    kept.transpose().map(drop).map_err(failed)
+    hold.transpose().map(drop).map_err(failed)
 }
 
 /// Fails if the backends have lost files of the whole state that was recovered.
@@ -83,7 +89,8 @@ pub(super) fn suggest_whole_state(wholeness: &Wholeness, dir: &Path, output: &Ou
     }
 }
 
-/// Fails if the newest state was recovered, and is not what the user can expect.
+/// Judges a recovery of the newest state. Fails if a whole state was `wanted` and this one has gaps,
+/// or if it has later changes without some earlier ones.
 pub(super) fn outcome_of_newest(
     wholeness: &Wholeness,
     wanted: Wanted,

@@ -1,7 +1,8 @@
 //! The activity page: the replication queue and recent jobs.
 //!
-//! The queue lists the pins that wait for copies, most at risk first. The jobs are the changes that
-//! were requested over HTTP since the volume was mounted.
+//! The queue lists the pins that wait for copies, most at risk first. A pin is a file's content
+//! together with the copies that it must have. The jobs are the changes that were requested over
+//! HTTP since the volume was mounted.
 
 use maud::{Markup, html};
 
@@ -28,13 +29,13 @@ use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::protocol::request::IntoMessage;
 
 /// Number of queue entries shown, highest risk first.
-const QUEUED: u16 = 50;
+const SHOWN_QUEUE_ITEMS: u16 = 50;
 /// Number of jobs shown, newest first.
-const JOBS: usize = 50;
+const SHOWN_JOBS: usize = 50;
 
 /// Serves `GET /activity`: the queue and recent jobs.
 pub(crate) async fn activity(view: View) -> Page {
-    let queue = view.call(ListQueue { limit: QUEUED, after: None }).await?;
+    let queue = view.call(ListQueue { limit: SHOWN_QUEUE_ITEMS, after: None }).await?;
     let status = view.call(GetStatus {}).await?;
     let jobs = view.provider.jobs.list();
     let body = html! {
@@ -116,8 +117,9 @@ fn queue_section(queue: &QueueListing, status: &VolumeStatus) -> Markup {
 
 fn queue_row(item: &QueueItem, outages: &Outages) -> Markup {
     let pin = with_current_path(ListedPin { path: None, details: item.details.clone() });
-    let row = item.details.queue.as_ref();
-    let reason = row.map(|row| if row.reason.is_empty() { &row.waits } else { &row.reason });
+    let queued = item.details.queue.as_ref();
+    let reason =
+        queued.map(|queued| if queued.reason.is_empty() { &queued.waits } else { &queued.reason });
     html! {
         tr {
             th scope="row" { (pin_name(&pin)) }
@@ -143,7 +145,7 @@ fn job_table(jobs: &[Job]) -> Markup {
             table {
                 (head(&["Job", "State", "Caller", "#Started"]))
                 tbody {
-                    @for job in jobs.iter().take(JOBS) {
+                    @for job in jobs.iter().take(SHOWN_JOBS) {
                         tr {
                             th scope="row" { (capital(&job.what)) }
                             (cell("State", job_state(job)))

@@ -36,7 +36,7 @@ const RESERVED_FIELDS: [&str; 4] = ["kind", "scheme", "place", "do"];
 struct KindForm {
     /// The kind that supplies the texts and the settings.
     kind: &'static BackendKind,
-    /// URL schemes and their labels. A selector is shown only if there are several.
+    /// Pairs of a URL scheme and its label. A selector is shown only if there are several.
     schemes: Vec<(&'static str, &'static str)>,
 }
 
@@ -68,7 +68,7 @@ impl KindForm {
     }
 
     /// Returns the settings of the kind that the form shows without unfolding.
-    fn basic(&self) -> impl Iterator<Item = &'static Setting> {
+    fn basic_settings(&self) -> impl Iterator<Item = &'static Setting> {
         self.settings().filter(|setting| !setting.is_expert)
     }
 
@@ -78,7 +78,7 @@ impl KindForm {
     }
 
     /// Returns the settings that are folded away.
-    fn advanced(&self) -> impl Iterator<Item = &'static Setting> {
+    fn advanced_settings(&self) -> impl Iterator<Item = &'static Setting> {
         common_settings().chain(self.settings().filter(|setting| setting.is_expert))
     }
 
@@ -115,16 +115,19 @@ impl KindForm {
         };
 
         // Submitted settings are tried first.
-        let mut keys: Vec<_> =
-            self.basic().chain(self.advanced()).map(|setting| setting.key).collect();
+        let mut keys: Vec<_> = self
+            .basic_settings()
+            .chain(self.advanced_settings())
+            .map(|setting| setting.key)
+            .collect();
         keys.sort_by_key(|key| fields.non_empty(key).is_none());
         if let Some(key) = keys.iter().find(|key| reason_if_toggled(key).is_none()) {
             return Some(key);
         }
 
         keys.into_iter().find(|key| {
-            let is_candidate =
-                fields.non_empty(key).is_some() || self.basic().any(|setting| setting.key == *key);
+            let is_candidate = fields.non_empty(key).is_some()
+                || self.basic_settings().any(|setting| setting.key == *key);
             is_candidate && reason_if_toggled(key).as_deref() != Some(reason)
         })
     }
@@ -138,20 +141,22 @@ impl KindForm {
         };
         let scheme = find_scheme(fields.value("scheme")).unwrap_or(self.name());
         if typed.starts_with(['/', '~']) {
-            let settings = typed.find('?').filter(|start| typed[*start..].contains('='));
-            let (path, settings) = typed.split_at(settings.unwrap_or(typed.len()));
+            // A `?` starts the settings only if an `=` follows. Otherwise it is part of the path.
+            let settings_start = typed.find('?').filter(|start| typed[*start..].contains('='));
+            let (path, settings) = typed.split_at(settings_start.unwrap_or(typed.len()));
             let path = path_in_url(parse_path(path)?.as_os_str().as_bytes());
             return Ok(format!("{scheme}://{path}{settings}"));
         }
 
+        // A `://` after a `/` or `?` belongs to a path or a setting, and does not end a scheme.
         match typed.split_once("://").filter(|(start, _)| !start.contains(['/', '?'])) {
             None if self.kind.address_example.starts_with('/') => {
                 Err(usage(format!("enter an absolute path, like `{}`", self.kind.address_example)))
             }
             None => Ok(format!("{scheme}://{typed}")),
-            Some((start, _)) if find_scheme(start).is_some() => Ok(typed.to_owned()),
-            Some((start, _)) => Err(usage(format!(
-                "enter the address without `{start}://`, like `{}`",
+            Some((typed_scheme, _)) if find_scheme(typed_scheme).is_some() => Ok(typed.to_owned()),
+            Some((typed_scheme, _)) => Err(usage(format!(
+                "enter the address without `{typed_scheme}://`, like `{}`",
                 self.kind.address_example
             ))),
         }
@@ -161,7 +166,7 @@ impl KindForm {
     /// submitted, and gets its example value if not.
     fn with_settings(&self, address: &str, fields: &Fields, toggled: &str) -> String {
         let mut query = Serializer::new(String::new());
-        for setting in self.basic().chain(self.advanced()) {
+        for setting in self.basic_settings().chain(self.advanced_settings()) {
             let example = (setting.key == toggled).then(|| setting.example.to_owned());
             if let Some(value) = fields.non_empty(setting.key).xor(example) {
                 query.append_pair(setting.key, &value);
@@ -213,13 +218,14 @@ pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page
 
 /// Returns the help for a drop-down list, if the setting is documented as `1` or `0`.
 fn flag_help(setting: &Setting) -> Option<String> {
-    if let Some(rest) = setting.help.strip_prefix("Set to 1 ") {
-        return Some(format!("Choose Yes {rest}"));
+    if let Some(effect) = setting.help.strip_prefix("Set to 1 ") {
+        return Some(format!("Choose Yes {effect}"));
     }
-    let rest = setting.help.strip_prefix("Set to 0 ")?;
-    Some(format!("Choose No {rest}"))
+    let effect = setting.help.strip_prefix("Set to 0 ")?;
+    Some(format!("Choose No {effect}"))
 }
 
+/// Renders the control for one setting: a drop-down list for a flag, and a text field otherwise.
 fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
     if let Some(help) = flag_help(setting) {
         let choices = [("", "Default"), ("1", "Yes"), ("0", "No")];
@@ -242,7 +248,7 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
     let kind = form.kind;
     let address = Input::new("place", kind.address_label, "Where this backend stores the copies.");
     let scheme = Input::new("scheme", "Type", "The protocol or storage layout.");
-    let shows_advanced = form.advanced().any(|setting| {
+    let shows_advanced = form.advanced_settings().any(|setting| {
         fields.non_empty(setting.key).is_some() || fields.error(setting.key).is_some()
     });
 
@@ -259,10 +265,10 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
                 (scheme.select(fields, &form.schemes))
             }
             (address.example(kind.address_example).required().text(fields))
-            @for setting in form.basic() { (input(kind, setting, fields)) }
+            @for setting in form.basic_settings() { (input(kind, setting, fields)) }
             details open[shows_advanced] {
                 summary { "Advanced settings" }
-                @for setting in form.advanced() { (input(kind, setting, fields)) }
+                @for setting in form.advanced_settings() { (input(kind, setting, fields)) }
             }
             p.actions { (button("test", "Test")) (primary_button("add", "Add backend")) }
             p.quiet { "The test writes 1 MiB, reads it back and deletes it." }
@@ -287,8 +293,8 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
         return Ok(View::redirect("/backends", &[job]));
     }
 
-    // A failure that names the directory is shown at its field. The released `Job::problem` has
-    // only its text.
+    // A failure that names the directory is shown at the address field. A job keeps only the text of
+    // its error, so the text is searched for the address.
     let address = fields.value("place");
     if let Some(problem) = &job.problem
         && address.starts_with('/')
@@ -314,7 +320,7 @@ mod tests {
             // The `ca` setting is valid only with TLS.
             let by_tls = form.schemes.iter().find(|(scheme, _)| scheme.ends_with("https"));
             fields.extend(by_tls.map(|(scheme, _)| ("scheme", (*scheme).to_owned())));
-            for setting in form.basic().chain(common_settings()) {
+            for setting in form.basic_settings().chain(common_settings()) {
                 let example = setting.example.split(" or ").next().unwrap();
                 fields.push((setting.key, example.to_owned()));
             }

@@ -44,6 +44,7 @@ pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
     page(&view, &backend, &backend_form::values(&backend.url), &html! {}).await
 }
 
+/// Renders the page. `settings` fills the settings form, and `notice` reports a failed change.
 async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Markup) -> Page {
     let locations = view.call(ListBackends {}).await?;
     let id = &backend.id;
@@ -82,7 +83,7 @@ async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Marku
 }
 
 fn facts(backend: &Location, locations: &[Location]) -> Markup {
-    let speed = |name: &str, ms: Option<u64>| {
+    let duration_fact = |name: &str, ms: Option<u64>| {
         ms.map(|ms| fact(name, format!("{} ms", grouped(ms)))).unwrap_or_default()
     };
     let details = backend.backend();
@@ -95,8 +96,8 @@ fn facts(backend: &Location, locations: &[Location]) -> Markup {
             (explained_fact("Failure domain", domain, "Storage that can fail together."))
             @if let Some(tier) = tier { (fact("Tier", tier)) }
             (fact("Read latency", read_time(backend)))
-            (speed("Download time per MiB", details.and_then(|details| details.read_mib_ms)))
-            (speed("Upload time per MiB", details.and_then(|details| details.send_mib_ms)))
+            (duration_fact("Download time per MiB", details.and_then(|details| details.read_mib_ms)))
+            (duration_fact("Upload time per MiB", details.and_then(|details| details.send_mib_ms)))
             (fact("Monthly cost", price(details.map(|details| &*details.cost_per_month))))
             @if let Some(BackendDetails { month, errors, .. }) = details {
                 @let requests = counted(month.requests, "request", "requests");
@@ -185,10 +186,12 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
         "resume" => (Action::Resume, ResumeQueue { backend: Some(id) }.into_message()),
         "read_only" => (Action::SetReadOnly, SetReadOnly { id, off: false }.into_message()),
         "writable" => (Action::SetReadOnly, SetReadOnly { id, off: true }.into_message()),
-        word @ ("eject" | "undo_eject") => (
-            Action::EjectBackend,
-            EjectBackend { id, force: false, undo: word != "eject" }.into_message(),
-        ),
+        "eject" => {
+            (Action::EjectBackend, EjectBackend { id, force: false, undo: false }.into_message())
+        }
+        "undo_eject" => {
+            (Action::EjectBackend, EjectBackend { id, force: false, undo: true }.into_message())
+        }
         "stop_drain" => {
             (Action::Drain, DrainBackend { id, stop: true, wait: false }.into_message())
         }

@@ -27,13 +27,16 @@ pub(crate) async fn backends(view: View) -> Page {
     let body = html! {
         h1 { "Backends" }
         div #warnings data-live {
-            @for warning in status.safety.iter().flat_map(|safety| &safety.warnings) { p.notice.warn { (sentence(warning)) } }
+            @for warning in status.safety.iter().flat_map(|safety| &safety.warnings) {
+                p.notice.warn { (sentence(warning)) }
+            }
         }
         div.tools {
             @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
             (cluster_link(&view, &status).await?)
             p.quiet {
-                "Copies can be spread over " (counted(status.places, "failure domain", "failure domains"))
+                "Copies can be spread over "
+                (counted(status.places, "failure domain", "failure domains"))
                 "; the policy needs " (grouped(status.wanted_places)) "."
             }
         }
@@ -57,16 +60,18 @@ pub(crate) async fn backends(view: View) -> Page {
     Ok(view.page("Backends", &body))
 }
 
-fn table(locations: &[Location], can_choose: bool) -> Markup {
+fn table(locations: &[Location], has_checkboxes: bool) -> Markup {
     html! {
         table {
             (head(&["Name", "State", "#Copies", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))
             tbody {
                 @for backend in locations {
+                    @let monthly_cost = backend.backend().map(|details| &*details.cost_per_month);
                     tr {
                         th scope="row" {
-                            @if can_choose {
-                                input type="checkbox" name="id" value=(backend.id) aria-label={ "Select " (backend.id) };
+                            @if has_checkboxes {
+                                input type="checkbox" name="id" value=(backend.id)
+                                    aria-label={ "Select " (backend.id) };
                                 " "
                             }
                             a href={ "/backends/" (backend.id) } { (backend.id) }
@@ -78,7 +83,7 @@ fn table(locations: &[Location], can_choose: bool) -> Markup {
                         (number("Used", used_space(backend)))
                         (cell("Failure domain", failure_domain(backend, locations)))
                         (number("Read latency", read_time(backend)))
-                        (number("Monthly cost", price(backend.backend().map(|details| &*details.cost_per_month))))
+                        (number("Monthly cost", price(monthly_cost)))
                     }
                 }
             }

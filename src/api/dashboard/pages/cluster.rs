@@ -1,4 +1,7 @@
 //! The page that shows the nodes of a cluster, or the lag of a follower.
+//!
+//! The nodes of a cluster elect one *leader*, which writes to the volume. The *epoch* numbers the
+//! leaderships. A *follower* shows another machine's changes, and its *lag* is how far it is behind.
 
 use maud::{Markup, html};
 
@@ -35,7 +38,10 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
         }
     } else {
         html! {
-            p.empty { "This volume is mounted on its own. To share it between machines, mount it with " code { "--cluster" } "." }
+            p.empty {
+                "This volume is mounted on its own. To share it between machines, mount it with "
+                code { "--cluster" } "."
+            }
         }
     };
 
@@ -49,22 +55,30 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
 
 fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
     let columns = ["Node", "Role", "State", "Health", "Can lead", "#Lag", "#Epoch", "#Actions"];
+    let column_count = if can_change { columns.len() } else { columns.len() - 1 };
     html! {
         @if let Some(leader) = &status.leader {
-            p { "Cluster " strong { (status.name) } " is led by " strong { (leader) } ", in epoch " (status.epoch) "." }
+            p {
+                "Cluster " strong { (status.name) } " is led by " strong { (leader) }
+                ", in epoch " (status.epoch) "."
+            }
         } @else {
             p.notice.bad { "Cluster " (status.name) " has no leader, so no node can write." }
         }
         @for text in [status.stores_sentence(), status.failover_sentence()].iter().flatten() {
             @if status.successors().is_empty() { p.notice.warn { (text) } } @else { p { (text) } }
         }
-        @if let Some(error) = &status.etcd_error { p.notice.bad { "This node holds no lease. " (sentence(error)) } }
+        @if let Some(error) = &status.etcd_error {
+            p.notice.bad { "This node holds no lease. " (sentence(error)) }
+        }
         table.files {
-            (head(&columns[..if can_change { 8 } else { 7 }]))
+            (head(&columns[..column_count]))
             tbody { @for node in &status.nodes { (row(node, node.id == status.node, can_change)) } }
         }
         @for node in &status.nodes {
-            @for remark in node.remarks() { p.notice.warn { strong { (node.id) ": " } (sentence(&remark)) } }
+            @for remark in node.remarks() {
+                p.notice.warn { strong { (node.id) ": " } (sentence(&remark)) }
+            }
         }
     }
 }
@@ -90,17 +104,22 @@ fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
             (cell("Can lead", node.can_lead_text().unwrap_or("–")))
             (number("Lag", or_dash(lag)))
             (number("Epoch", or_dash(node.epoch.map(|epoch| epoch.to_string()))))
-            @if can_change {
-                (number("", html! {
-                    @if node.state == NodeState::Follower && node.role != ClusterRole::Leecher {
-                        a href={ "/cluster?promote=" (path_in_url(node.id.as_bytes())) } aria-label={ "Promote " (node.id) } { "Promote" }
-                    } @else if node.state == NodeState::Down {
-                        form method="post" action="/cluster" {
-                            input type="hidden" name="node" value=(node.id);
-                            (button("remove", "Remove"))
-                        }
-                    }
-                }))
+            @if can_change { (number("", node_action(node))) }
+        }
+    }
+}
+
+/// Renders the link that promotes a follower, or the button that removes a node that is down. A
+/// leecher only reads, so it cannot be promoted.
+fn node_action(node: &ClusterNode) -> Markup {
+    html! {
+        @if node.state == NodeState::Follower && node.role != ClusterRole::Leecher {
+            a href={ "/cluster?promote=" (path_in_url(node.id.as_bytes())) }
+                aria-label={ "Promote " (node.id) } { "Promote" }
+        } @else if node.state == NodeState::Down {
+            form method="post" action="/cluster" {
+                input type="hidden" name="node" value=(node.id);
+                (button("remove", "Remove"))
             }
         }
     }
@@ -110,7 +129,10 @@ fn promote_form(node: &str) -> Markup {
     html! {
         nav.way aria-label="Cluster" { a href="/cluster" { "All nodes" } }
         h1 { "Make " (node) " the leader?" }
-        p { "The current leader uploads all of its changes first, so nothing is lost. Programs that write to its mount then get an error." }
+        p {
+            "The current leader uploads all of its changes first, so nothing is lost. "
+            "Programs that write to its mount then get an error."
+        }
         form method="post" action="/cluster" {
             input type="hidden" name="node" value=(node);
             (confirm_or_cancel("promote", "Promote", "/cluster"))

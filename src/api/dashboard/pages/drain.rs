@@ -1,4 +1,6 @@
 //! Previews the drain of one or more backends, and starts it once confirmed.
+//!
+//! A drain moves every copy off a backend, so that the backend can be removed.
 
 use maud::{Markup, html};
 
@@ -26,8 +28,9 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
         previews.push(view.call(PreviewDrain { id: id.clone() }).await?);
     }
 
-    // Each preview assumes that the other backends stay in service.
-    let together = match ids {
+    // Each preview assumes that the other backends stay in service. For several backends,
+    // the simulated loss of all of them gives the combined figures.
+    let combined = match ids {
         [_] => None,
         _ => Some(view.call(SimulateLoss { ids: ids.to_vec() }).await?.heal),
     };
@@ -40,7 +43,7 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
             "A draining backend receives no new copies. Each of its copies is released once another "
             "backend has a verified replacement. You can stop the drain, but moved copies do not return."
         }
-        @if let Some(heal) = &together {
+        @if let Some(heal) = &combined {
             p.notice.warn[heal.unplaced_copies > 0] {
                 "Draining them together uploads " (counted(heal.copies, "copy", "copies")) " (" (bytes(heal.bytes)) "). "
                 @if heal.unplaced_copies > 0 {
@@ -50,7 +53,7 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
             }
         }
         @for preview in &previews {
-            @if together.is_some() { h2 { (preview.id) } }
+            @if combined.is_some() { h2 { (preview.id) } }
             (effect(preview))
         }
         form method="post" action="/backends" {
@@ -61,6 +64,7 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
     Ok(view.page("Backends", &body))
 }
 
+/// Renders where the copies of one backend would go, and which of them cannot move yet.
 fn effect(preview: &DrainPreview) -> Markup {
     html! {
         p { (preview.id) " holds " (counted(preview.copies, "copy", "copies")) " (" (bytes(preview.bytes)) ")." }

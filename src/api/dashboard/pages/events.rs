@@ -41,7 +41,8 @@ const SEVERITY: Input = Input::new("severity", "Minimum severity", "Hides less s
 const KIND: Input = Input::new("kind", "Type", "HTTP requests form the audit log.");
 const BACKEND: Input = Input::new("backend", "Backend", "Only events on this backend.");
 const SINCE: Input = Input::new("since", "Since", TIME_HELP);
-const FOLDED: [&str; 3] = ["kind", "backend", "since"];
+/// The filters that are folded away unless one of them is in use.
+const FOLDED_FILTERS: [&str; 3] = ["kind", "backend", "since"];
 
 const SEVERITIES: &[(&str, &str)] =
     &[("", "Info"), ("notice", "Notice"), ("warning", "Warning"), ("alarm", "Alarm")];
@@ -71,11 +72,16 @@ struct Matches {
 }
 
 impl Matches {
-    /// Keeps the newest events. Those of one instant stay together, because pages end at a time.
+    /// Keeps the newest [`SHORT_PAGE`] events, and any others with the same time as the oldest of
+    /// them. The next page is selected by a time, so it could not continue within one instant.
     fn shortened(mut self) -> Self {
-        let Some(last) = self.events.iter().nth_back(SHORT_PAGE - 1) else { return self };
-        let older = self.events.iter().take_while(|event| event.time != last.time).count();
-        Self { events: self.events.split_off(older), has_more: self.has_more || older > 0 }
+        let Some(oldest_kept) = self.events.iter().nth_back(SHORT_PAGE - 1) else { return self };
+        let older_count =
+            self.events.iter().take_while(|event| event.time != oldest_kept.time).count();
+        Self {
+            events: self.events.split_off(older_count),
+            has_more: self.has_more || older_count > 0,
+        }
     }
 }
 
@@ -111,11 +117,11 @@ async fn cid_of(view: &View, path: &str) -> Result<Option<String>, Problem> {
 
 /// Finds the events that mention `term`, or that concern the file whose path it is.
 async fn search(view: &View, term: &str, query: EventQuery) -> Result<Matches, Problem> {
-    let root = cid_of(view, term).await?;
-    let lower = term.to_lowercase();
+    let file_cid = cid_of(view, term).await?;
+    let lowercase_term = term.to_lowercase();
     let mentions = |text: &str| {
-        text.to_lowercase().contains(&lower)
-            || root.as_ref().is_some_and(|root| text.contains(root))
+        text.to_lowercase().contains(&lowercase_term)
+            || file_cid.as_ref().is_some_and(|file_cid| text.contains(file_cid))
     };
 
     let recent =
@@ -124,16 +130,16 @@ async fn search(view: &View, term: &str, query: EventQuery) -> Result<Matches, P
         recent.into_iter().filter(|event| mentions(&event.subject) || mentions(&event.detail));
     let mut by_number: BTreeMap<u64, Event> = matching.map(|event| (event.number, event)).collect();
     let mut has_more = false;
-    for subject in [Some(term.to_owned()), root].into_iter().flatten() {
+    for subject in [Some(term.to_owned()), file_cid].into_iter().flatten() {
         let by_subject = list(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
         has_more |= by_subject.has_more;
         by_number.extend(by_subject.events.into_iter().map(|event| (event.number, event)));
     }
 
-    let older = by_number.len().saturating_sub(PAGE_SIZE);
+    let older_count = by_number.len().saturating_sub(PAGE_SIZE);
     Ok(Matches {
-        events: by_number.into_values().skip(older).collect(),
-        has_more: has_more || older > 0,
+        events: by_number.into_values().skip(older_count).collect(),
+        has_more: has_more || older_count > 0,
     })
 }
 
@@ -202,7 +208,7 @@ fn search_form(fields: &Fields, kinds: &[(&str, &str)], backends: &[(&str, &str)
     html! {
         form method="get" action="/events" role="search" {
             div.grid { (SUBJECT.text(fields)) (SEVERITY.select(fields, SEVERITIES)) }
-            details open[!fields.query(&FOLDED).is_empty() || !fields.is_valid()] {
+            details open[!fields.query(&FOLDED_FILTERS).is_empty() || !fields.is_valid()] {
                 summary { "Type, backend and time" }
                 div.grid {
                     (KIND.select(fields, kinds))
@@ -271,13 +277,13 @@ fn describe(event: &Event) -> Description {
     let text = if is_alarm { without_alarm_kind(&event.detail) } else { event.detail.as_str() };
     let (start, rest) = text.split_once(": ").unwrap_or((text, ""));
     let is_pin = Cid::try_from(event.subject.as_str()).is_ok();
-    let batch = match start.split_once(' ') {
+    let batch_size = match start.split_once(' ') {
         Some((count, "contents" | "pins" | "files")) if is_pin => parse_count(count).ok(),
         _ => None,
     };
 
     let link = html! { a.pin href={ "/pins/" (event.subject) } { (cid(&event.subject)) } };
-    let (subject, details) = match batch {
+    let (subject, details) = match batch_size {
         Some(count) => (
             html! { (counted(count, "pin", "pins")) },
             html! { details { summary { "Files" } (rest) } },
@@ -293,7 +299,7 @@ fn describe(event: &Event) -> Description {
     Description {
         subject: html! { (subject) @if let Some(backend) = backend { " on " (backend) } },
         details,
-        is_batch: batch.is_some(),
+        is_batch: batch_size.is_some(),
     }
 }
 

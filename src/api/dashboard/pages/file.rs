@@ -1,7 +1,8 @@
 //! The detail page of a file or directory: its replicas, effective policy and actions.
 //!
-//! A file with data has a pin, whose copies the page lists. A directory has none, and links to the
-//! pins below it. Sections that reveal other files are hidden from a token that is bound to a user.
+//! A pin is a file's content together with the copies that it must have. The page lists the copies
+//! of a file's pin. A directory has no pin, and links to the pins below it. Sections that reveal
+//! other files are hidden from a token that is bound to a user.
 
 use maud::{Markup, html};
 
@@ -51,7 +52,7 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
     };
 
     let name = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
-    let href = path_in_url(path.strip_prefix(b"/").unwrap_or(&path));
+    let url_path = path_in_url(path.strip_prefix(b"/").unwrap_or(&path));
     let body = html! {
         (breadcrumbs(&path))
         h1 { @if name.is_empty() { "All files" } @else { (name) } }
@@ -67,23 +68,23 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
         p { "CID " code.whole { (info.cid) } " "
             button type="button" data-copy=(info.cid) hidden { "Copy CID" } }
         @if let Some(pin) = &pin { (gateway_link(view, pin, &info.cid, &name).await?) }
-        (actions(view, &href, &name, is_directory))
+        (actions(view, &url_path, &name, is_directory))
         @if view.caller.user.is_none() {
             p {
                 @if is_directory {
-                    a href={ "/pins?find=/" (href) } { "Pins in this folder" }
+                    a href={ "/pins?find=/" (url_path) } { "Pins in this folder" }
                 } @else if pin.is_some() {
                     a href={ "/pins/" (info.cid) } { "Pin" }
                 }
                 @if is_directory || pin.is_some() { " · " }
-                a href={ "/events?subject=/" (href) } { "Events" }
+                a href={ "/events?subject=/" (url_path) } { "Events" }
             }
         }
         @if let Some(pin) = &pin { (outages.table(pin)) }
-        @if view.caller.user.is_none() && !is_in_snapshots(href.as_bytes()) {
+        @if view.caller.user.is_none() && !is_in_snapshots(url_path.as_bytes()) {
             (versions::section(view, &path, is_directory).await?)
         }
-        (policy_section(view, &href, &explained, submitted))
+        (policy_section(view, &url_path, &explained, submitted))
     };
     Ok(view.page("Files", &body))
 }
@@ -92,8 +93,8 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
 async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
     let gateway = &view.provider.site.gateway;
     let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
-    let good = pin.copies.iter().filter(|copy| is_stored(copy.state));
-    let holders: Vec<&str> = good.filter_map(|copy| copy.backend.as_deref()).collect();
+    let stored = pin.copies.iter().filter(|copy| is_stored(copy.state));
+    let holders: Vec<&str> = stored.filter_map(|copy| copy.backend.as_deref()).collect();
     let locations = view.call(ListBackends {}).await?;
     let is_public = |location: &Location| {
         crate::backends::kind_named(&location.kind).is_some_and(|kind| kind.is_on_ipfs)
@@ -112,27 +113,28 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     })
 }
 
-fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
+/// Renders the buttons that the caller's role allows. `name` is empty for the root directory.
+fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Markup {
     let archive = if name.is_empty() { "volume.car".to_owned() } else { format!("{name}.car") };
     html! {
         form.actions method="post" action="/file" {
-            input type="hidden" name="path" value=(href);
+            input type="hidden" name="path" value=(url_path);
             @if is_directory {
-                a.button href={ "/files?path=" (href) } { "Open" }
+                a.button href={ "/files?path=" (url_path) } { "Open" }
             }
             @if view.may(Role::Operator) {
                 @if !is_directory {
-                    a.button href={ "/api/files/" (href) } download=(name) { "Download" }
+                    a.button href={ "/api/files/" (url_path) } download=(name) { "Download" }
                 }
-                a.button href={ "/api/files/" (href) "?format=car" } download=(archive) {
+                a.button href={ "/api/files/" (url_path) "?format=car" } download=(archive) {
                     "Export as CAR"
                 }
                 (button("replicate", "Replicate"))
                 (button("verify", "Verify copies"))
             }
-            @if view.may(Role::Admin) && !name.is_empty() && !is_in_snapshots(href.as_bytes()) {
-                a.button href={ "/files/rename?path=" (href) } { "Rename or move" }
-                a.button.danger href={ "/files/delete?path=" (href) } { "Delete…" }
+            @if view.may(Role::Admin) && !name.is_empty() && !is_in_snapshots(url_path.as_bytes()) {
+                a.button href={ "/files/rename?path=" (url_path) } { "Rename or move" }
+                a.button.danger href={ "/files/delete?path=" (url_path) } { "Delete…" }
             }
         }
     }
@@ -141,13 +143,16 @@ fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
 /// Renders the effective policy with its sources, and for an admin the form that overrides it.
 fn policy_section(
     view: &View,
-    href: &str,
+    url_path: &str,
     explained: &PolicyExplanation,
     submitted: Option<&Fields>,
 ) -> Markup {
-    let bare = |path: &str| path.trim_matches('/').to_owned();
-    let own = explained.rules.last().filter(|rule| bare(&rule.from) == bare(&explained.path));
-    let current = Fields::of(own.map(|rule| ("text", rule.text.clone())));
+    // The last rule is the path's own override only if it was set on that very path.
+    let own_rule = explained
+        .rules
+        .last()
+        .filter(|rule| rule.from.trim_matches('/') == explained.path.trim_matches('/'));
+    let current = Fields::of(own_rule.map(|rule| ("text", rule.text.clone())));
     html! {
         h2 { "Policy" }
         p { code.whole { (explained.policy) } }
@@ -169,7 +174,7 @@ fn policy_section(
         }
         @if view.may(Role::Admin) {
             form.stack method="post" action="/file" {
-                input type="hidden" name="path" value=(href);
+                input type="hidden" name="path" value=(url_path);
                 (POLICY.text(submitted.unwrap_or(&current)))
                 p.actions { (button("policy", "Save policy")) }
             }

@@ -40,14 +40,20 @@ fn as_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).replace(['\r', '\n'], "")
 }
 
-/// Returns the bytes of a field. An unedited field yields `original`, which it may be unable to show.
+/// Returns the bytes of a field that was filled in with `original`. If the user left it unchanged,
+/// this is `original` itself, because a text field cannot hold invalid UTF-8 or line breaks.
 fn edited(fields: &Fields, name: &str, original: &[u8]) -> Vec<u8> {
     let is_unchanged = fields.raw(name).is_none_or(|text| text == as_text(original));
     if is_unchanged { original.to_vec() } else { fields.value(name).into() }
 }
 
 /// Runs an edit with the caller's permissions, and records its path in the audit log.
-async fn run(view: &View, action: Action, path: &[u8], edit: FileEdit) -> Result<Job, Problem> {
+async fn run_edit(
+    view: &View,
+    action: Action,
+    path: &[u8],
+    edit: FileEdit,
+) -> Result<Job, Problem> {
     let operation = match &edit {
         FileEdit::CreateDirectory => "create folder".to_owned(),
         FileEdit::Rename { to } => format!("rename to /{}", printable_path(to)),
@@ -95,7 +101,8 @@ pub(crate) async fn create_folder(
         Err(invalid) => invalid.to_string(),
         Ok(name) => {
             let path = join(&directory, name.as_bytes());
-            let job = run(&view, Action::CreateFolder, &path, FileEdit::CreateDirectory).await?;
+            let job =
+                run_edit(&view, Action::CreateFolder, &path, FileEdit::CreateDirectory).await?;
             match job.problem {
                 Some(problem) => format!("cannot create the folder: {problem}"),
                 None => return Ok(View::redirect(&listing_url(&directory), &[job])),
@@ -133,6 +140,14 @@ pub(crate) async fn rename_form(view: View, VolumePath(path): VolumePath) -> Pag
     Ok(rename_page(&view, &path, &fields))
 }
 
+/// Returns whether `path` does not exist or is not a folder. Any other problem is left for the
+/// rename to report, because a rename needs no permission to list its destination.
+async fn is_missing_folder(view: &View, path: &[u8]) -> bool {
+    let probe = ListFiles { path: path.to_vec(), name: None, limit: 1, after: None, order: None };
+    let listed = view.call(probe).await.map_err(|problem| problem.code);
+    matches!(listed, Err(ProblemCode::NotFound | ProblemCode::Usage))
+}
+
 /// Handles `POST /files/rename?path=`.
 pub(crate) async fn rename(
     view: View,
@@ -151,11 +166,7 @@ pub(crate) async fn rename(
     }
 
     if directory != old_directory {
-        let probe =
-            ListFiles { path: directory.clone(), name: None, limit: 1, after: None, order: None };
-        // The rename itself reports any other problem. It needs no permission to list.
-        let listed = view.call(probe).await.map_err(|problem| problem.code);
-        if matches!(listed, Err(ProblemCode::NotFound | ProblemCode::Usage)) {
+        if is_missing_folder(&view, &directory).await {
             fields.reject("folder", format!("there is no folder /{}", printable_path(&directory)));
         }
     } else if name == old_name {
@@ -164,7 +175,7 @@ pub(crate) async fn rename(
 
     if fields.is_valid() {
         let edit = FileEdit::Rename { to: join(&directory, &name) };
-        let job = run(&view, Action::Rename, &path, edit).await?;
+        let job = run_edit(&view, Action::Rename, &path, edit).await?;
         let Some(problem) = &job.problem else {
             return Ok(View::redirect(&listing_url(&directory), &[job]));
         };
@@ -237,6 +248,6 @@ pub(crate) async fn delete(view: View, VolumePath(path): VolumePath, fields: Fie
         "delete_all" => true,
         _ => return Err(fields.unknown()),
     };
-    let job = run(&view, Action::Delete, &path, FileEdit::Delete { recursive }).await?;
+    let job = run_edit(&view, Action::Delete, &path, FileEdit::Delete { recursive }).await?;
     Ok(View::redirect(&listing_url(&split_path(&path).directory), &[job]))
 }

@@ -66,6 +66,7 @@ pub(super) fn split_path(path: &[u8]) -> SplitPath {
     SplitPath { directory: parts.join(&b'/'), name: name.to_vec() }
 }
 
+/// Splits a path at its slashes, and leaves out empty components.
 pub(super) fn components(path: &[u8]) -> Vec<&[u8]> {
     path.split(|byte| *byte == b'/').filter(|part| !part.is_empty()).collect()
 }
@@ -139,6 +140,7 @@ pub(crate) async fn files(
     Ok(page(&view, &path.unwrap_or_default(), &params, &html! {}).await?)
 }
 
+/// Renders the listing of the directory `path`, or the search below it if `params` has a name.
 async fn page(
     view: &View,
     path: &[u8],
@@ -170,8 +172,9 @@ async fn page(
     let entries: Vec<Entry> = listing.entries.into_iter().map(Entry::from).collect();
     let title = String::from_utf8_lossy(&split_path(path).name).into_owned();
 
-    // Earlier states have no per-user permissions.
-    let has_past = view.caller.user.is_none() && !is_in_snapshots(path);
+    // Earlier states are hidden from a token that is bound to a user, because they are not filtered
+    // by that user's permissions.
+    let shows_history = view.caller.user.is_none() && !is_in_snapshots(path);
     let body = html! {
         (notice)
         @if !title.is_empty() { (breadcrumbs(path)) }
@@ -181,7 +184,7 @@ async fn page(
             @if can_edit { a.button href={ "/files/folder?path=" (href) } { "New folder" } }
             a.button href={ "/file?path=" (href) } { "Folder details" }
         }
-        @if has_past { (time_picker(view, path, None).await) }
+        @if shows_history { (time_picker(view, path, None).await) }
         @if can_edit { (upload_form(path)) }
         div #entries data-live[is_live] {
             @if entries.is_empty() {
@@ -194,9 +197,9 @@ async fn page(
             }
         }
         (pager(params.after.as_ref().map(|_| first_page.as_str()), next.as_deref()))
-        @if has_past && order.is_some() {
+        @if shows_history && order.is_some() {
             section #deleted data-live[is_live] { (deleted_section(view, path).await) }
-        } @else if has_past {
+        } @else if shows_history {
             p { a href={ "/deleted?name=" (term) } { "Search the deleted files" } }
         }
     };
@@ -261,10 +264,12 @@ fn empty_text(order: Option<FileOrder>, next_page: Option<&str>) -> &'static str
 
 /// Renders the upload field, from which a script uploads files in chunks, and a fallback form.
 fn upload_form(path: &[u8]) -> Markup {
-    let to = path_in_url(path);
-    let to = if to.is_empty() || to.ends_with('/') { to } else { format!("{to}/") };
+    let mut directory = path_in_url(path);
+    if !directory.is_empty() && !directory.ends_with('/') {
+        directory.push('/');
+    }
     html! {
-        form #upload data-to={ "/api/files/" (to.trim_start_matches('/')) } hidden {
+        form #upload data-to={ "/api/files/" (directory.trim_start_matches('/')) } hidden {
             label for="chosen" { "Upload files" }
             input #chosen type="file" multiple aria-describedby="chosen-help";
             p.help #chosen-help {
@@ -313,7 +318,8 @@ fn sort_link(href: &str, by: SortBy, current: FileOrder) -> Markup {
         SortBy::Modified => ("modified", "Modified"),
     };
 
-    // The largest and the newest files come first.
+    // The current column reverses its order. Any other starts with the largest or the newest files,
+    // or with names from A to Z.
     let descending = if current.by == by { !current.descending } else { by != SortBy::Name };
     html! {
         a href={ "/files?path=" (href) "&sort=" (if descending { "-" } else { "" }) (key) } {

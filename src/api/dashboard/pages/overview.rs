@@ -29,6 +29,7 @@ use crate::types::grouped;
 
 /// Number of events shown on the overview.
 const RECENT_EVENTS: usize = 6;
+/// Time to wait for the cluster's status before assuming that the volume is in a cluster.
 const CLUSTER_WAIT: Duration = Duration::from_secs(1);
 
 /// Serves `GET /`.
@@ -92,7 +93,7 @@ fn summary(view: &View, status: &VolumeStatus) -> Markup {
         volume_style(status.state)
     };
 
-    // The summary is released as one text, whose first sentence is the verdict.
+    // The daemon sends the summary as one text. Its first sentence is the verdict.
     let end = status.summary.find(". ").map_or(status.summary.len(), |stop| stop + 1);
     let (verdict, causes) = status.summary.split_at(end);
     let shows_paths = view.caller.user.is_none();
@@ -118,7 +119,7 @@ fn summary(view: &View, status: &VolumeStatus) -> Markup {
     }
 }
 
-/// Renders the last whole state of each removable disk that is unplugged.
+/// Renders, for each removable disk that is unplugged, the newest state that it can fully restore.
 fn unplugged_disks(safety: &Safety) -> Markup {
     let is_unplugged = |id: &str| safety.unplugged.iter().any(|disk| disk.id == id);
     html! {
@@ -151,16 +152,16 @@ fn join_names(backends: &[String]) -> String {
 /// Renders a link to the Cluster page, unless the volume is mounted on its own.
 pub(super) async fn cluster_link(view: &View, status: &VolumeStatus) -> Result<Markup, Problem> {
     let follows = status.safety.as_ref().is_some_and(|safety| safety.following.is_some());
-    let has_cluster = async {
-        // Only a cluster responds slowly, when it waits for a node that is down.
-        let response = tokio::time::timeout(CLUSTER_WAIT, view.call(GetCluster {})).await;
-        match response {
-            Ok(cluster) => cluster.map(|status| status.is_some()),
-            Err(_) => Ok(true),
-        }
-    };
-    let is_shown = view.caller.user.is_none() && (follows || has_cluster.await?);
+    let is_shown = view.caller.user.is_none() && (follows || is_in_cluster(view).await?);
     Ok(html! { @if is_shown { a.button href="/cluster" { "Cluster" } } })
+}
+
+async fn is_in_cluster(view: &View) -> Result<bool, Problem> {
+    match tokio::time::timeout(CLUSTER_WAIT, view.call(GetCluster {})).await {
+        Ok(cluster) => Ok(cluster?.is_some()),
+        // Only a cluster responds slowly, when it waits for a node that is down.
+        Err(_timed_out) => Ok(true),
+    }
 }
 
 /// Renders the age of the last backup. Its source and target appear only with `shows_paths`.
@@ -215,10 +216,11 @@ fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
 
 /// Formats a share, rounded down so that only a complete one shows as 100%.
 fn percent(part: u64, total: u64) -> String {
-    let tenths = part.saturating_mul(1000) / total.max(1);
-    match tenths % 10 {
-        0 => format!("{}%", tenths / 10),
-        rest => format!("{}.{rest}%", tenths / 10),
+    let per_mille = part.saturating_mul(1000) / total.max(1);
+    let whole_percent = per_mille / 10;
+    match per_mille % 10 {
+        0 => format!("{whole_percent}%"),
+        tenths => format!("{whole_percent}.{tenths}%"),
     }
 }
 
@@ -226,6 +228,7 @@ fn percent(part: u64, total: u64) -> String {
 fn fully_copied_fact(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     let outages = Outages::of(&status.backends);
+    // The copies on an unreachable backend keep counting for a grace period.
     let still_counted = status.backends.iter().filter(|backend| {
         backend.is_counted() && backend.copies > 0 && outages.ids().contains(&backend.id)
     });

@@ -1,5 +1,6 @@
 //! The detail page of a pin, and the actions on one or more pins.
 //!
+//! A pin is a file's content together with the copies that it must have; identical files share one.
 //! The forms of this page and of the list of pins both post to [`change`]. Unpinning reduces a
 //! file to one copy, so it first shows the result of a dry run and asks for confirmation.
 
@@ -26,7 +27,7 @@ use crate::protocol::operations::status::events::ListEvents;
 use crate::types::grouped;
 
 /// Number of events shown for one pin.
-const HISTORY: usize = 50;
+const HISTORY_EVENTS: usize = 50;
 /// Number of files named in the preview of an unpin.
 const PREVIEW_FILES: usize = 100;
 
@@ -40,12 +41,13 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
 
     let paths = stored.details.paths.clone();
     let pin = Pin::from(*stored);
-    let unnamed = pin.files.saturating_sub(paths.len() as u64);
-    let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
+    let unlisted_files = pin.files.saturating_sub(paths.len() as u64);
+    let query =
+        EventQuery { subject: Some(id.clone()), limit: HISTORY_EVENTS, ..EventQuery::default() };
     let events = view.call(ListEvents::page(query)).await?.into_page()?;
     let outages = view.outages().await?;
     let file_name = paths.first().and_then(|path| path.rsplit('/').next());
-    let users = counted(pin.files, "file or saved version", "files and saved versions");
+    let used_by = counted(pin.files, "file or saved version", "files and saved versions");
 
     let body = html! {
         nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
@@ -57,12 +59,12 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
         dl.facts {
             (fact("Size", bytes(pin.size)))
             (fact("Copies", outages.count(&pin)))
-            (fact("Used by", users))
+            (fact("Used by", used_by))
         }
         @if !paths.is_empty() {
             ul.whole {
                 @for path in &paths { li { (file_link(path)) } }
-                @if unnamed > 0 { li { "and " (grouped(unnamed)) " more, current or saved" } }
+                @if unlisted_files > 0 { li { "and " (grouped(unlisted_files)) " more, current or saved" } }
             }
         }
         @if view.may(Role::Operator) {
@@ -97,9 +99,11 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     }
 
     let of: Vec<What> = cids.iter().cloned().map(What::Cid).collect();
+    // Accept only a pin page as the place to return to, so that a form cannot redirect elsewhere.
     let back =
         Some(fields.value("back")).filter(|back| back.starts_with("/pins")).unwrap_or("/pins");
     match (fields.non_empty("to"), fields.value("do")) {
+        // A chosen destination backend implies replication, whatever `do` says.
         (to @ Some(_), _) | (to, "replicate") => {
             view.change(Action::Replicate, ReplicatePins { of, to, wait: true }, back).await
         }
@@ -119,11 +123,11 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
 }
 
 fn file_list(paths: &[&str]) -> Markup {
-    let unnamed = paths.len().saturating_sub(PREVIEW_FILES) as u64;
+    let unlisted_files = paths.len().saturating_sub(PREVIEW_FILES) as u64;
     html! {
         ul.whole {
             @for path in paths.iter().take(PREVIEW_FILES) { li { (file_link(path)) } }
-            @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+            @if unlisted_files > 0 { li { "and " (grouped(unlisted_files)) " more" } }
         }
     }
 }

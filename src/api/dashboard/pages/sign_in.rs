@@ -48,12 +48,12 @@ fn form(error_text: Option<&str>) -> Markup {
     Layout::new("Sign in", Visitor::SignedOut).render(&body)
 }
 
-/// Returns the `Set-Cookie` value for a session cookie that lasts `lasts_s` seconds.
-fn cookie(provider: &Provider, value: &str, lasts_s: u64) -> Result<HeaderValue, Problem> {
+/// Returns the `Set-Cookie` value for a session cookie that lasts `max_age_s` seconds.
+fn cookie(provider: &Provider, value: &str, max_age_s: u64) -> Result<HeaderValue, Problem> {
     let secure = if provider.site.is_secure { "; Secure" } else { "" };
     let name = &provider.site.cookie;
     let text =
-        format!("{name}={value}; Path=/; Max-Age={lasts_s}; HttpOnly; SameSite=Strict{secure}");
+        format!("{name}={value}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Strict{secure}");
     HeaderValue::from_str(&text)
         .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))
 }
@@ -72,21 +72,16 @@ fn start_session(provider: &Provider, secret: &str) -> Result<Option<Response>, 
         p { a href="/" { "Continue to the overview" } }
     };
     let refresh = HeaderValue::from_static("0; url=/");
-    Ok(Some(
-        (
-            [(SET_COOKIE, cookie), (REFRESH, refresh)],
-            Layout::new("Signed in", Visitor::SignedOut).render(&body),
-        )
-            .into_response(),
-    ))
+    let page = Layout::new("Signed in", Visitor::SignedOut).render(&body);
+    Ok(Some(([(SET_COOKIE, cookie), (REFRESH, refresh)], page).into_response()))
 }
 
 /// Serves `GET /sign-in[?once=..]`: shows the form, or redeems a sign-in code.
 pub(crate) async fn form_page(
     State(provider): ProviderState,
-    QueryParams(offered): QueryParams<SignInParams>,
+    QueryParams(params): QueryParams<SignInParams>,
 ) -> Result<Response, ErrorPage> {
-    let Some(once) = offered.once else { return Ok(form(None).into_response()) };
+    let Some(once) = params.once else { return Ok(form(None).into_response()) };
     let text = "This link has expired or was already used. Run `cairn open` for a new one.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
     Ok(start_session(&provider, &once)?.unwrap_or_else(refused))

@@ -72,8 +72,8 @@ fn url_of(backend_type: &str, endpoint: Option<&str>) -> Result<String, Problem>
     };
 
     match endpoint.and_then(|endpoint| endpoint.trim().split_once("://")) {
-        Some(("http", rest)) => Ok(format!("{scheme}://{rest}")),
-        Some(("https", rest)) => Ok(format!("{scheme}+https://{rest}")),
+        Some(("http", address)) => Ok(format!("{scheme}://{address}")),
+        Some(("https", address)) => Ok(format!("{scheme}+https://{address}")),
         _ => Err(usage(format!(
             "backend_type `{backend_type}` needs an `endpoint` that starts with http:// or https://"
         ))),
@@ -114,12 +114,15 @@ impl BackendDescription {
         let capacity =
             self.max_storage_gb.map(|gb| bytes_of_gb("max_storage_gb", gb)).transpose()?;
         let mut settings = self.settings;
-        for (key, value) in [
+        // An empty value removes a setting.
+        let read_only = self.enabled.map(|enabled| if enabled { "" } else { "1" });
+        let settings_from_fields = [
             ("capacity", capacity.map(|bytes| bytes.to_string())),
             ("price_gb_month", self.cost_per_gb.map(|price| price.to_string())),
             ("priority", self.priority.map(|priority| priority.to_string())),
-            ("read_only", self.enabled.map(|enabled| if enabled { "" } else { "1" }.to_owned())),
-        ] {
+            ("read_only", read_only.map(str::to_owned)),
+        ];
+        for (key, value) in settings_from_fields {
             let Some(value) = value else { continue };
             if settings.insert(key.to_owned(), value).is_some() {
                 return Err(usage(format!("the setting `{key}` is given twice")));

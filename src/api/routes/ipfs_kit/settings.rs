@@ -1,4 +1,7 @@
-//! The volume's settings under IPFS Kit's names.
+//! The volume's settings under the names that clients of IPFS Kit's replication API use.
+//!
+//! Each field stands for a key of the replication policy or of `cairn.toml`. A request's fields are
+//! translated to those keys and merged into a [`SettingsPatch`], which rejects contradictions.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -53,6 +56,7 @@ fn strategy(field: &str, name: &str) -> Result<String, Problem> {
 }
 
 impl IpfsKitSettings {
+    /// Returns the `current` settings, with every field set.
     pub fn of(current: &VolumeSettings) -> Self {
         let VolumeSettings { values, replication, capacity, .. } = current;
         let strategy = policy_part(values, "strategy");
@@ -111,28 +115,28 @@ impl IpfsKitSettings {
         patch.set("target_replicas", "target", self.target_replicas)?;
         patch.set("max_replicas", "max", self.max_replicas)?;
         patch.set("auto_replication", "replication.automatic", self.auto_replication)?;
-        for (field, key, seconds) in [
-            ("health_check_interval", "replication.probe_interval_s", self.health_check_interval),
-            (
-                "replication_check_interval",
-                "replication.check_interval_s",
-                self.replication_check_interval,
-            ),
-        ] {
-            patch.set(field, key, seconds)?;
-        }
+        let probe_interval_s = self.health_check_interval;
+        patch.set("health_check_interval", "replication.probe_interval_s", probe_interval_s)?;
+        let check_interval_s = self.replication_check_interval;
+        patch.set(
+            "replication_check_interval",
+            "replication.check_interval_s",
+            check_interval_s,
+        )?;
 
         for (field, key, gb) in [
             ("max_size_gb", "capacity.local_alarm_bytes", self.max_size_gb),
             ("max_total_storage_gb", "capacity.alarm_bytes", self.max_total_storage_gb),
         ] {
-            patch.set(field, key, gb.map(|gb| bytes_of_gb(field, gb)).transpose()?)?;
+            let bytes = gb.map(|gb| bytes_of_gb(field, gb)).transpose()?;
+            patch.set(field, key, bytes)?;
         }
 
         for (field, name) in
             [("replication_strategy", self.replication_strategy), ("policy", self.policy)]
         {
-            patch.set(field, "strategy", name.map(|name| strategy(field, &name)).transpose()?)?;
+            let cairn_name = name.map(|name| strategy(field, &name)).transpose()?;
+            patch.set(field, "strategy", cairn_name)?;
         }
 
         let mut preferred = self.preferred_backends.iter().flatten();

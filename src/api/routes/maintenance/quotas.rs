@@ -1,4 +1,7 @@
 //! Routes that list, set and remove directory quotas.
+//!
+//! The `*Params` types only validate and document the query. The handlers take the path from
+//! [`VolumePath`], because it need not be UTF-8.
 
 use axum::Json;
 use axum::extract::State;

@@ -16,6 +16,9 @@ use crate::protocol::operations::restore_points::{
     CompareTrees, Differences, ListVersions, RestorePath, RestoredPath, Versions,
 };
 
+/// Number of paths that a comparison lists unless the request has a `limit`.
+const DEFAULT_DIFF_LIMIT: u32 = 1000;
+
 /// List the versions of a path in the restore points and snapshots, oldest first.
 #[utoipa::path(get, path = "/api/versions", tag = "snapshots", params(("path" = Option<String>, Query, description = "Path from the volume root; need not exist any more (default: the root)")), responses((status = 200, body = Versions)))]
 pub(crate) async fn versions(
@@ -46,7 +49,8 @@ pub(crate) async fn diff(
 ) -> JsonResult<Differences> {
     let to = to.unwrap_or_else(|| "now".into());
     let path = path.unwrap_or_default();
-    provider.call(CompareTrees { from, to, path, limit: limit.unwrap_or(1000) }).await.map(Json)
+    let limit = limit.unwrap_or(DEFAULT_DIFF_LIMIT);
+    provider.call(CompareTrees { from, to, path, limit }).await.map(Json)
 }
 
 /// The path to restore.

@@ -30,6 +30,7 @@ pub(super) struct Authority {
     key: KeyPair,
 }
 
+/// Returns the parameters of a certificate for the host `names`, valid from now for `lifetime`.
 fn params(names: Vec<String>, subject: &str, lifetime: Duration) -> Result<CertificateParams> {
     let mut params = CertificateParams::new(names).map_err(failed)?;
     let now = rcgen::date_time_ymd(1970, 1, 1)
@@ -47,6 +48,7 @@ impl Authority {
     pub fn new(cluster: &str, key: Option<&str>) -> Result<Self> {
         let key = key.map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
         let mut params = params(Vec::new(), &format!("Cairn cluster {cluster}"), LIFETIME)?;
+        // A path length of zero forbids intermediate authorities.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         Ok(Self { params, key })
@@ -62,7 +64,7 @@ impl Authority {
     /// gateway, which it reaches on loopback.
     pub fn for_etcd(&self, name: &str, address: &str, lifetime: Duration) -> Result<Identity> {
         let mut names = ["localhost", "127.0.0.1", "::1"].map(String::from).to_vec();
-        names.retain(|known| known != address);
+        names.retain(|other| other != address);
         names.insert(0, address.to_owned());
         let mut params = params(names, &format!("etcd on {name}"), lifetime)?;
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);

@@ -1,4 +1,8 @@
 //! The machines of a cluster, and the settings and scripts that each of them gets.
+//!
+//! `cairn cluster certs` writes one folder per machine, with its certificates, the environment file
+//! of its etcd member, and scripts that mount the cluster and run `etcdctl`. [`Layout`] generates
+//! the texts. They name files by the paths that they have once the folder is installed.
 
 use std::path::{Path, PathBuf};
 
@@ -29,12 +33,12 @@ impl Layout {
     pub fn remove(&mut self, name: &str) -> Result<()> {
         let position = self.machines.iter().position(|machine| machine.name == name);
         let position = position.ok_or_else(|| {
-            let known: Vec<&str> =
+            let names: Vec<&str> =
                 self.machines.iter().map(|member| member.name.as_str()).collect();
             not_found(format!(
                 "the cluster has no machine `{}`; its machines: {}",
                 printable(name),
-                known.join(", ")
+                names.join(", ")
             ))
         })?;
         self.machines.remove(position);
@@ -45,22 +49,22 @@ impl Layout {
     /// port with a different machine.
     pub fn add(&mut self, machine: Machine) -> Result<bool> {
         let clashes =
-            |known: &&Machine| known.name == machine.name || known.shares_port_with(&machine);
+            |listed: &&Machine| listed.name == machine.name || listed.shares_port_with(&machine);
         match self.machines.iter().find(clashes) {
             None => self.machines.push(machine),
-            Some(known) if *known == (Machine { joins: known.joins, ..machine }) => {
+            Some(listed) if *listed == (Machine { joins: listed.joins, ..machine }) => {
                 return Ok(false);
             }
-            Some(known) => {
+            Some(listed) => {
                 return Err(usage(format!(
                     "the cluster already has the machine {}={}",
-                    known.name,
-                    known.at(known.client_port)
+                    listed.name,
+                    listed.at(listed.client_port)
                 ))
                 .with_hint(format!(
                     "give each machine its own name and address; to replace that one, add \
                      --remove {}",
-                    known.name
+                    listed.name
                 )));
             }
         }
@@ -76,7 +80,8 @@ impl Layout {
         }
     }
 
-    /// Returns the members that etcd has once `machine` is one of them.
+    /// Returns the members that etcd has once `machine` is one of them: the founding members, and
+    /// those that joined no later than `machine`.
     fn members_with(&self, machine: &Machine) -> String {
         let position = self.machines.iter().position(|member| member == machine).unwrap_or(0);
         let members = self
@@ -118,12 +123,12 @@ impl Layout {
             "# Both ports accept only the certificates of this cluster.".into(),
         ];
 
-        for port in ["ETCD", "ETCD_PEER"] {
+        for prefix in ["ETCD", "ETCD_PEER"] {
             lines.extend([
-                format!("{port}_CERT_FILE={}", quoted(&folder.join("etcd.pem"))),
-                format!("{port}_KEY_FILE={}", quoted(&folder.join("etcd.key"))),
-                format!("{port}_TRUSTED_CA_FILE={}", quoted(&folder.join("ca.pem"))),
-                format!("{port}_CLIENT_CERT_AUTH=true"),
+                format!("{prefix}_CERT_FILE={}", quoted(&folder.join("etcd.pem"))),
+                format!("{prefix}_KEY_FILE={}", quoted(&folder.join("etcd.key"))),
+                format!("{prefix}_TRUSTED_CA_FILE={}", quoted(&folder.join("ca.pem"))),
+                format!("{prefix}_CLIENT_CERT_AUTH=true"),
             ]);
         }
 
@@ -141,7 +146,7 @@ impl Layout {
             settings.push(format!("{key}={}", encoded.collect::<String>().replace("%2F", "/")));
         }
 
-        // On separate machines, the host name is the node's.
+        // A node is named after its host by default, so nodes on one host need explicit names.
         settings.extend(self.in_place.as_ref().map(|_| format!("node={}", machine.name)));
         format!("etcd+https://{}/{}?{}", members.join(","), self.cluster, settings.join("&"))
     }

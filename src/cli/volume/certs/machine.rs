@@ -10,7 +10,7 @@ use crate::daemon::cluster::url::check_name;
 use crate::types::error::{Error, Result, usage};
 use crate::types::printable;
 
-const CLIENT_PORT: u16 = 2379;
+const DEFAULT_CLIENT_PORT: u16 = 2379;
 
 /// A machine of a cluster, with the address and the ports of its etcd member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,24 +34,25 @@ impl FromStr for Machine {
                 .with_hint("write [NAME=]ADDRESS[:PORT[:PEER_PORT]], such as a=10.0.0.1 or nas.lan")
         };
 
-        let (name, rest) = match text.trim().split_once('=') {
-            Some((name, rest)) => (Some(name), rest),
+        let (name, endpoint) = match text.trim().split_once('=') {
+            Some((name, endpoint)) => (Some(name), endpoint),
             None => (None, text.trim()),
         };
-        if rest.contains("://") {
+        if endpoint.contains("://") {
             return Err(invalid("it is a URL, not an address"));
         }
-        if rest.contains(',') {
+        if endpoint.contains(',') {
             return Err(invalid("separate the machines with spaces, not commas"));
         }
 
-        let rest =
-            if rest.parse::<std::net::Ipv6Addr>().is_ok() { &format!("[{rest}]") } else { rest };
-        let host_end = match rest.find(']') {
+        // Brackets set an IPv6 address apart from the ports.
+        let is_bare_ipv6 = endpoint.parse::<std::net::Ipv6Addr>().is_ok();
+        let endpoint = if is_bare_ipv6 { &format!("[{endpoint}]") } else { endpoint };
+        let host_end = match endpoint.find(']') {
             Some(bracket) => bracket + 1,
-            None => rest.find(':').unwrap_or(rest.len()),
+            None => endpoint.find(':').unwrap_or(endpoint.len()),
         };
-        let (host, ports) = rest.split_at(host_end);
+        let (host, ports) = endpoint.split_at(host_end);
 
         let host = Host::parse(host).map_err(|_| invalid("it has no valid address"))?;
         let address = host.to_string().trim_matches(['[', ']']).to_owned();
@@ -62,9 +63,10 @@ impl FromStr for Machine {
             return Err(invalid("other machines cannot reach it at that address"));
         }
 
+        // `ports` is empty or starts with a colon. The peer port defaults to the next higher one.
         let ports: Result<Vec<u16>, _> = ports.split(':').skip(1).map(str::parse).collect();
         let (client_port, peer_port) = match ports.as_deref() {
-            Ok([]) => (CLIENT_PORT, CLIENT_PORT + 1),
+            Ok([]) => (DEFAULT_CLIENT_PORT, DEFAULT_CLIENT_PORT + 1),
             Ok(&[client]) if client != 0 && client != u16::MAX => (client, client + 1),
             Ok(&[client, peer]) if client != 0 && peer != 0 && client != peer => (client, peer),
             Ok([_, _, _, ..]) => return Err(invalid("it has more than two ports")),
@@ -102,7 +104,8 @@ impl Machine {
         format!("https://{}", self.at(self.peer_port))
     }
 
-    /// etcd listens only on an IP address. With 0.0.0.0 it also accepts IPv6.
+    /// Returns the URL on which etcd listens. etcd accepts no host name here, so a machine that is
+    /// not on loopback gets 0.0.0.0, with which etcd also accepts IPv6.
     pub fn listen_url(&self, port: u16) -> String {
         let address = if self.is_loopback() { self.at(port) } else { format!("0.0.0.0:{port}") };
         format!("https://{address}")

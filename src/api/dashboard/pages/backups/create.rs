@@ -39,7 +39,7 @@ const REPEATED: Input =
 const RECIPIENT: Input =
     Input::new("recipient", "Public key", "From `age-keygen`. A restore needs its private key.")
         .example("age1…");
-const CHOICES: [(&str, &str); 3] = [
+const ENCRYPTION_CHOICES: [(&str, &str); 3] = [
     ("passphrase", "With a passphrase"),
     ("recipient", "With an age public key"),
     ("none", "None: anyone with the disk can read it"),
@@ -148,7 +148,7 @@ async fn page(view: &View, fields: &Fields) -> Page {
         form.stack #backup method="post" action="/backups/new" {
             (FOLDER.help(&help).text(fields))
             (PATH.text(fields))
-            (ENCRYPTION.select(fields, &CHOICES))
+            (ENCRYPTION.select(fields, &ENCRYPTION_CHOICES))
             div.passphrase { (PASSPHRASE.secret(fields)) (REPEATED.secret(fields)) }
             div.recipient { (RECIPIENT.text(fields)) }
             p.actions { (primary_button("create", "Back up")) a.button href="/backups" { "Cancel" } }
@@ -181,10 +181,28 @@ fn parse_key(fields: &mut Fields) -> Option<TypedKey> {
     }
 }
 
+/// Marks the form as invalid if its choice differs from the `existing` encryption of the folder. A
+/// folder without backups has none yet, so a passphrase for it must be typed twice.
+fn check_encryption(fields: &mut Fields, existing: Option<&Encryption>, key: Option<&TypedKey>) {
+    if let Some(existing) = existing {
+        let EncryptionChoice { value, description } = EncryptionChoice::from(existing);
+        if value != fields.value("encryption") {
+            let message =
+                format!("the backups there are {description}; choose that, or a new folder");
+            fields.reject("encryption", message);
+        }
+    } else if matches!(key, Some(TypedKey::Passphrase(_)))
+        && fields.raw("passphrase") != fields.raw("repeated")
+    {
+        fields.reject("repeated", "the two passphrases differ");
+    }
+}
+
 /// Returns the request, or marks the invalid fields.
 async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
     let key = parse_key(fields);
     let path: Vec<u8> = fields.value("path").into();
+    // Listing one entry checks that the folder to back up exists.
     let listing = ListFiles { path: path.clone(), name: None, limit: 1, after: None, order: None };
     if let Err(problem) = view.call(listing).await {
         fields.reject("path", problem.detail);
@@ -201,19 +219,7 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
             return None;
         }
     };
-    match folder.description.encryption.as_ref().map(EncryptionChoice::from) {
-        Some(EncryptionChoice { value, description }) if value != fields.value("encryption") => {
-            let message =
-                format!("the backups there are {description}; choose that, or a new folder");
-            fields.reject("encryption", message);
-        }
-        None if matches!(key, Some(TypedKey::Passphrase(_)))
-            && fields.raw("passphrase") != fields.raw("repeated") =>
-        {
-            fields.reject("repeated", "the two passphrases differ");
-        }
-        _ => {}
-    }
+    check_encryption(fields, folder.description.encryption.as_ref(), key.as_ref());
 
     let mut target = TargetName::Path(folder.path);
     if let Some(key) = key {

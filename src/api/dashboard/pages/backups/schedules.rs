@@ -54,9 +54,9 @@ const KEEP: [Input; 6] = [
     Input::new("keep_monthly", "Keep monthly", "One for each of this many months."),
     Input::new("keep_yearly", "Keep yearly", "One for each of this many years."),
 ];
-const WITHIN: Input =
+const KEEP_WITHIN: Input =
     Input::new("keep_within", "Keep within", "All up to this age.").example("30d");
-const OPEN: Input =
+const FOLDER_TO_OPEN: Input =
     Input::new("folder", "Folder", "A folder with backups, also of another volume.").required();
 const ENCRYPT_TO: Input = Input::new(
     "encrypt_to",
@@ -132,7 +132,7 @@ fn folders_section(view: &View, fields: &Fields, folders: &[String]) -> Markup {
             details open[fields.error("folder").is_some()] {
                 summary { "Open other backups" }
                 form.stack method="post" action="/backups" {
-                    (OPEN.text(fields))
+                    (FOLDER_TO_OPEN.text(fields))
                     p.actions { (button("open", "Open")) }
                 }
             }
@@ -156,9 +156,10 @@ fn has_keys(spec: &ScheduleSpec) -> bool {
 fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
     let columns = ["Name", "Task", "Target", "Last run", "Next run", "#Actions"];
     let can_run = view.may(Role::Operator);
+    let column_count = if can_run { columns.len() } else { columns.len() - 1 };
     html! {
         table.files {
-            (head(&columns[..if can_run { 6 } else { 5 }]))
+            (head(&columns[..column_count]))
             tbody {
                 @for status in schedules {
                     @let spec = &status.schedule;
@@ -276,9 +277,9 @@ fn form(fields: &Fields) -> Markup {
                 (ENCRYPT_TO.text(fields))
                 (SAMPLE.text(fields))
             }
-            details open[fields.has_error_in(KEEP.iter().chain([&WITHIN]).map(|input| input.name))] {
+            details open[fields.has_error_in(KEEP.iter().chain([&KEEP_WITHIN]).map(|input| input.name))] {
                 summary { "Retention (default: keep everything)" }
-                div.grid { @for input in KEEP { (input.text(fields)) } (WITHIN.text(fields)) }
+                div.grid { @for input in KEEP { (input.text(fields)) } (KEEP_WITHIN.text(fields)) }
             }
             p.actions { (primary_button("add", "Add schedule")) }
         }
@@ -332,24 +333,27 @@ async fn admit_target(
 }
 
 /// Handles `POST /backups`.
-pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let name = fields.value("schedule").to_owned();
     match fields.value("do") {
         "run" => view.change(Action::RunSchedule, RunSchedule { name }, "/backups").await,
         "delete" => view.change(Action::RemoveSchedule, RemoveSchedule { name }, "/backups").await,
-        "open" => {
-            view.caller.need(Role::Admin)?;
-            let admitted = admit_folder(&view, fields.value("folder"), Admit::ExistingTarget).await;
-            match admitted {
-                Ok(folder) => {
-                    return Ok(View::redirect(&url_of(&TargetName::Path(folder.path)), &[]));
-                }
-                Err(problem) => fields.reject("folder", problem.detail),
-            }
-            Ok(rejected(page(&view, &fields, &html! {}).await?))
-        }
+        "open" => open_folder(&view, fields).await,
         "add" => add(&view, fields).await,
         _ => Err(fields.unknown()),
+    }
+}
+
+/// Redirects to the backups in the folder that the user typed, or shows the form with its error.
+async fn open_folder(view: &View, mut fields: Fields) -> FormResult {
+    view.caller.need(Role::Admin)?;
+    let admitted = admit_folder(view, fields.value("folder"), Admit::ExistingTarget).await;
+    match admitted {
+        Ok(folder) => Ok(View::redirect(&url_of(&TargetName::Path(folder.path)), &[])),
+        Err(problem) => {
+            fields.reject("folder", problem.detail);
+            Ok(rejected(page(view, &fields, &html! {}).await?))
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The page of a backup target: lists its backups, browses one, and restores or downloads from it.
 //!
+//! A target is a location that stores backups, independently of the volume and its backends.
 //! The query selects the target and one of three views: the list of backups, a directory in one
 //! backup, or the restore form. An encrypted target shows the unlock form until its key is given.
 
@@ -33,7 +34,8 @@ use crate::types::{grouped, path_in_url, printable_path};
 /// Number of names per page.
 const PAGE_SIZE: usize = 200;
 
-/// Returns a query parameter that [`Fields::path`] decodes to the bytes that `href` encodes.
+/// Returns the query parameter `name` for `href`, a path that is percent-encoded already. It is
+/// encoded again because the query is decoded once, and [`Fields::path`] decodes the value once more.
 fn parameter(name: &str, href: &str) -> String {
     format!("&{name}={}", path_in_url(href.as_bytes()))
 }
@@ -79,7 +81,7 @@ pub(crate) async fn download(
 async fn list_page(view: &View, opened: &Target) -> Page {
     let Target { name: target, description } = opened;
     let backups = match view.call(ListBackups { target: target.clone(), backend: None }).await {
-        // Another disk, with another key, is at that path now.
+        // The remembered key no longer fits, as when another disk is now mounted at that path.
         Err(problem) if description.needs_key && problem.code == ProblemCode::Usage => {
             return Ok(opened.unlock_page(view, &Fields::default()));
         }
@@ -179,8 +181,9 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
     let request =
         BrowseBackup { target: target.clone(), at, path: path.clone(), after, limit: PAGE_SIZE };
     let directory = view.call(request).await?;
-    let top = format!("{}&backup={}", url_of(target), path_in_url(id.as_bytes()));
-    let link = |name: &str, path: &[u8]| format!("{top}{}", parameter(name, &path_in_url(path)));
+    let browse_url = format!("{}&backup={}", url_of(target), path_in_url(id.as_bytes()));
+    let link =
+        |name: &str, path: &[u8]| format!("{browse_url}{}", parameter(name, &path_in_url(path)));
     let first = (!is_first).then(|| link("in", &path));
     let next = directory.next.as_ref().map(|next| link("in", &path) + &parameter("after", next));
     let parent = path.iter().rposition(|byte| *byte == b'/').map_or(&[][..], |end| &path[..end]);
@@ -209,7 +212,7 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
         @if directory.entries.is_empty() {
             p.empty { "This folder is empty." }
         } @else {
-            (entry_table(view, &directory, &top, &download))
+            (entry_table(view, &directory, &browse_url, &download))
         }
         (pager(first.as_deref(), next.as_deref()))
     };
@@ -225,9 +228,10 @@ fn entry_table(
 ) -> Markup {
     let can_restore = view.may(Role::Admin);
     let columns = ["Name", "#Size", "Modified", "#Actions"];
+    let column_count = if can_restore { columns.len() } else { columns.len() - 1 };
     html! {
         table.files.compact {
-            (head(&columns[..if can_restore { 4 } else { 3 }]))
+            (head(&columns[..column_count]))
             tbody {
                 @for entry in &directory.entries {
                     @let name = entry.path.rsplit('/').next().unwrap_or_default();
@@ -269,9 +273,9 @@ async fn restore_page(
 ) -> Page {
     view.caller.need(Action::RestoreBackup.role())?;
     let at = Some(id.to_owned());
-    let top =
+    let root_request =
         BrowseBackup { target: target.clone(), at, path: Vec::new(), after: Vec::new(), limit: 0 };
-    let backup = view.call(top).await?;
+    let backup = view.call(root_request).await?;
     let original = [backup.source.as_bytes(), b"/", path].concat();
     let shown = printable_path(&components(&original).join(&b'/'));
     let destination = view.call(SuggestDestination { path: original }).await?;
@@ -306,7 +310,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         return target.unlock(&view, fields).await;
     }
 
-    // A schedule's public key suffices to add a backup.
+    // Creating a backup needs no unlocking, because a schedule's public key suffices to encrypt it.
     if target.is_locked() && fields.value("do") != "create" {
         return Ok(rejected(target.unlock_page(&view, &fields)));
     }

@@ -20,7 +20,7 @@ use crate::protocol::operations::backup::{
 };
 use crate::types::path_in_url;
 
-const HELP: &str = "It is not saved. The backups stay unlocked for this session, until 15 minutes \
+const KEY_HELP: &str = "It is not saved. The backups stay unlocked for this session, until 15 minutes \
                     after their last use.";
 
 /// Returns the name and the value of the form field that identifies a target.
@@ -70,7 +70,7 @@ pub(super) fn folder_links(folders: &[String]) -> Markup {
 
 /// The target that a request names.
 pub(super) struct Target {
-    /// With the caller's key, if it needs one and has been unlocked.
+    /// The name to use in requests. It carries the caller's key once the target is unlocked.
     pub name: TargetName,
     pub description: TargetDescription,
 }
@@ -124,7 +124,7 @@ impl Target {
             @if view.may(Role::Admin) {
                 form.stack method="post" action="/backups/target" {
                     (hidden(&self.name))
-                    (Input::new("key", label, HELP).required().secret(fields))
+                    (Input::new("key", label, KEY_HELP).required().secret(fields))
                     p.actions { (primary_button("unlock", "Unlock")) }
                 }
             }

@@ -36,20 +36,9 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
         .next
         .as_ref()
         .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
-    let parts = components(&path);
+
     let body = html! {
-        @if let Some((file_name, parents)) = parts.split_last() {
-            nav.way aria-label="Folders" {
-                a href=(address("/past", b"", at)) { "All files" }
-                @for (depth, parent) in parents.iter().enumerate() {
-                    @let ancestor = parts[..=depth].join(&b'/');
-                    " / " a href=(address("/past", &ancestor, at)) { (printable_path(parent)) }
-                }
-            }
-            h1 { (printable_path(file_name)) }
-        } @else {
-            h1 { "Files" }
-        }
+        (heading(&path, at))
         (time_picker(&view, &path, at).await)
         @if let Some(shown_at) = &listing.shown_at {
             p.notice.warn {
@@ -79,6 +68,24 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
     Ok(view.page("Files", &body).into_response())
 }
 
+/// Renders the folder's name, below links to its ancestors in the same state `at`.
+fn heading(path: &[u8], at: Option<&str>) -> Markup {
+    let parts = components(path);
+    let Some((file_name, parents)) = parts.split_last() else { return html! { h1 { "Files" } } };
+    html! {
+        nav.way aria-label="Folders" {
+            a href=(address("/past", b"", at)) { "All files" }
+            @for (depth, parent) in parents.iter().enumerate() {
+                @let ancestor = parts[..=depth].join(&b'/');
+                " / " a href=(address("/past", &ancestor, at)) { (printable_path(parent)) }
+            }
+        }
+        h1 { (printable_path(file_name)) }
+    }
+}
+
+/// Renders an entry of the restore point or snapshot `at`. `shown_at` is the path in the volume at
+/// which that state of the entry's folder can be read.
 fn row(view: &View, entry: &PastEntry, at: Option<&str>, shown_at: &[u8]) -> Markup {
     let file_name = split_path(&entry.path).name;
     let label = printable_path(&file_name);

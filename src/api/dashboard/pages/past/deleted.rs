@@ -1,4 +1,7 @@
 //! The page of the deleted files and folders, newest first.
+//!
+//! The list comes from the restore points, which are automatic earlier states of the volume. If
+//! they are turned off, the page also shows the trash.
 
 use maud::html;
 
@@ -12,7 +15,10 @@ use crate::api::extract::VolumePath;
 use crate::protocol::operations::past::ListDeleted;
 use crate::types::{path_in_url, printable_path};
 
+/// Number of paths that the page shows at first.
 const FIRST_LIMIT: u16 = 50;
+/// "Show more" multiplies the number of paths by this factor, up to [`MAX_LIMIT`].
+const LIMIT_GROWTH: u16 = 4;
 const MAX_LIMIT: u16 = 3200;
 
 /// Serves `GET /deleted?path=&name=&limit=`.
@@ -22,7 +28,12 @@ pub(crate) async fn deleted(view: View, VolumePath(directory): VolumePath, query
         ListDeleted { directory: directory.clone(), name: query.non_empty("name"), limit };
     let listing = view.call(request).await?;
     let body = html! {
-        h1 { "Deleted files" @if let Some(path) = &directory { " in /" (printable_path(path).trim_start_matches('/')) } }
+        h1 {
+            "Deleted files"
+            @if let Some(path) = &directory {
+                " in /" (printable_path(path).trim_start_matches('/'))
+            }
+        }
         div.tools {
             form.search method="get" action="/deleted" role="search" {
                 label.hidden for="name" { "Full or partial name" }
@@ -37,7 +48,7 @@ pub(crate) async fn deleted(view: View, VolumePath(directory): VolumePath, query
         }
         @if listing.has_more && limit < MAX_LIMIT {
             p { a href={
-                "/deleted?limit=" (limit * 4) "&" (query.query(&["name"]))
+                "/deleted?limit=" (limit * LIMIT_GROWTH) "&" (query.query(&["name"]))
                 @if let Some(path) = &directory { "&path=" (path_in_url(path)) }
             } { "Show more" } }
         } @else if listing.has_more {

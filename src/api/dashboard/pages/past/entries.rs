@@ -1,5 +1,7 @@
 //! The parts that the file browser shares with the pages of earlier states: the time picker and
 //! the table of deleted paths.
+//!
+//! A *moment* is a restore point or a snapshot. A parameter `at` holds the name of one.
 
 use maud::{Markup, html};
 
@@ -42,7 +44,9 @@ pub(crate) async fn time_picker(view: &View, path: &[u8], at: Option<&str>) -> M
     }
 }
 
+/// Renders the time picker for `moments`, which are ordered oldest first.
 fn picker(moments: &[Moment], path: &[u8], at: Option<&str>) -> Markup {
+    // The position after the last moment stands for the present.
     let chosen =
         moments.iter().position(|moment| Some(moment.name.as_str()) == at).unwrap_or(moments.len());
     let stride = moments.len().div_ceil(NEARBY_MOMENTS);
@@ -64,8 +68,12 @@ fn picker(moments: &[Moment], path: &[u8], at: Option<&str>) -> Markup {
                 }
             }
             button type="submit" { "Show" }
-            @if let Some(moment) = moments[..chosen].last() { a href=(address("/past", path, Some(&moment.name))) { "← Earlier" } }
-            @if chosen < moments.len() { a href=(address("/past", path, Some(later))) { "Later →" } }
+            @if let Some(moment) = moments[..chosen].last() {
+                a href=(address("/past", path, Some(&moment.name))) { "← Earlier" }
+            }
+            @if chosen < moments.len() {
+                a href=(address("/past", path, Some(later))) { "Later →" }
+            }
         }
     }
 }

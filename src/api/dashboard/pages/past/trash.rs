@@ -46,27 +46,13 @@ pub(crate) async fn trash(view: View, query: Fields) -> Page {
 /// Renders a page of the entries whose paths contain `name`.
 pub(super) async fn section(
     view: &View,
-    mut after: Option<String>,
+    after: Option<String>,
     name: &str,
 ) -> Result<Markup, Problem> {
     let first_page = format!("/trash?name={}", path_in_url(name.as_bytes()));
     let first = after.as_ref().map(|_| first_page.as_str());
-    let term = name.to_lowercase();
-    let mut entries: Vec<TrashEntry> = Vec::new();
-    for _ in 0..MAX_REQUESTS_PER_PAGE {
-        let page = view.call(ListTrash { after, limit: PAGE_SIZE - entries.len() }).await?;
-        entries.extend(page.contents);
-        entries.retain(|entry| {
-            entry.path.as_deref().unwrap_or_default().to_lowercase().contains(&term)
-        });
-        after = page.next;
-        if after.is_none() || entries.len() >= PAGE_SIZE {
-            break;
-        }
-    }
-
-    entries.sort_by_key(|entry| Reverse(entry.deleted_s));
-    let next = after.map(|after| format!("{first_page}&after={after}"));
+    let Matches { entries, next_cursor } = search(view, after, name).await?;
+    let next = next_cursor.map(|after| format!("{first_page}&after={after}"));
     Ok(html! {
         @if entries.is_empty() {
             p.empty {
@@ -84,6 +70,35 @@ pub(super) async fn section(
         }
         (pager(first, next.as_deref()))
     })
+}
+
+/// One page of search results.
+struct Matches {
+    /// The most recently deleted entry comes first.
+    entries: Vec<TrashEntry>,
+    /// Where the search continues, unless it reached the end of the trash.
+    next_cursor: Option<String>,
+}
+
+/// Collects entries after `cursor` whose paths contain `name`, ignoring case. It stops when the
+/// page is full, the trash ends or [`MAX_REQUESTS_PER_PAGE`] requests have been made.
+async fn search(view: &View, mut cursor: Option<String>, name: &str) -> Result<Matches, Problem> {
+    let term = name.to_lowercase();
+    let mut entries: Vec<TrashEntry> = Vec::new();
+    for _ in 0..MAX_REQUESTS_PER_PAGE {
+        let page = view.call(ListTrash { after: cursor, limit: PAGE_SIZE - entries.len() }).await?;
+        entries.extend(page.contents);
+        entries.retain(|entry| {
+            entry.path.as_deref().unwrap_or_default().to_lowercase().contains(&term)
+        });
+        cursor = page.next;
+        if cursor.is_none() || entries.len() >= PAGE_SIZE {
+            break;
+        }
+    }
+
+    entries.sort_by_key(|entry| Reverse(entry.deleted_s));
+    Ok(Matches { entries, next_cursor: cursor })
 }
 
 fn row(view: &View, entry: &TrashEntry) -> Markup {
@@ -105,6 +120,7 @@ fn row(view: &View, entry: &TrashEntry) -> Markup {
     }
 }
 
+/// Renders the forms that restore the content `cid`, whose last known path is in the field `was`.
 async fn restore_page(view: &View, fields: &Fields) -> Page {
     view.caller.need(Action::RestoreTrash.role())?;
     let last_path = fields.raw("was").unwrap_or_default();
@@ -147,10 +163,8 @@ pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
     match (fields.value("do"), fields.raw("was")) {
         ("restore", Some(last_path)) => {
             let request = RestoreTrashPath { path: last_path.into(), to: None };
-            Ok(show_result(
-                last_path.as_bytes(),
-                view.run(Action::RestoreTrashPath, request).await?,
-            ))
+            let job = view.run(Action::RestoreTrashPath, request).await?;
+            Ok(show_result(last_path.as_bytes(), job))
         }
         ("copy", _) => {
             let request =

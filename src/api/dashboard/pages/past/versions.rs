@@ -1,4 +1,4 @@
-//! The earlier versions of a path.
+//! The table of a path's earlier versions, each with the restore point that holds it.
 
 use maud::{Markup, html};
 
@@ -21,12 +21,14 @@ fn url_of(path: &[u8]) -> String {
     format!("/versions?path={}", path_in_url(path))
 }
 
+/// Renders the versions, newest first. The first row is the present state, and has no restore link.
 fn table(view: &View, path: &[u8], listing: &Versions) -> Markup {
     let can_restore = view.may(Role::Admin);
     let columns = ["As of", "Restore point", "Modified", "#Size", "Content", "#Actions"];
+    let column_count = if can_restore { columns.len() } else { columns.len() - 1 };
     html! {
         table.files {
-            (head(&columns[..if can_restore { 6 } else { 5 }]))
+            (head(&columns[..column_count]))
             tbody {
                 @for (position, version) in listing.versions.iter().rev().enumerate() {
                     @let at = &version.at;
