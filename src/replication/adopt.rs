@@ -1,8 +1,9 @@
 //! Adoption: records data that a backend already holds as replicas, without uploading it.
 //!
-//! A pin is adopted if every node of its DAG can be read from the backend and matches its hash, and
-//! every leaf is present with the right length. The replica starts as `Claimed`; like any other, it
-//! is read back and verified at the lowest priority. Adoption never deletes data.
+//! A *pin* is a file's content with the record of its replicas. A pin is adopted if every node of
+//! its DAG can be read from the backend and matches its hash, and every leaf is present with the
+//! right length. The replica starts as `Claimed`, which means not yet verified; like any other, it
+//! is read back at the lowest priority. Adoption never deletes data.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -41,8 +42,11 @@ struct Candidate<'p> {
     record: &'p ContentRecord,
 }
 
-/// Returns whether the walk found a complete DAG. A failed call says nothing about the DAG, so it
-/// is returned as an error.
+/// Returns whether the walk found a complete DAG.
+///
+/// The callbacks of a walk can only return a [`ContentError`]. When a backend call fails, they set
+/// its error aside as `failure` and stop the walk. That says nothing about the DAG, so it is
+/// returned as an error.
 fn is_complete_walk(
     failure: Option<ReplicationError>,
     walked: Result<(), ContentError>,
@@ -203,6 +207,46 @@ fn find_candidates<'p>(
     candidates
 }
 
+/// The result of examining one candidate.
+enum Finding {
+    /// The root block was not found.
+    Absent,
+    /// The root block was found, but a block is missing or corrupt.
+    Incomplete,
+    Adoptable,
+}
+
+/// Examines a candidate whose root block the backend has.
+fn examine(
+    backend: &dyn Backend,
+    calls: &BackendCalls,
+    candidate: &Candidate<'_>,
+) -> Result<Finding> {
+    let is_whole = is_whole(backend, calls, candidate.root, candidate.record)?;
+    Ok(if is_whole { Finding::Adoptable } else { Finding::Incomplete })
+}
+
+/// Uploads a candidate from `source`, and examines the result. A dry run uploads nothing, and
+/// assumes that a source with the root block has the others too.
+fn import_and_examine(
+    source: &BlockSource<'_>,
+    backend: &dyn Backend,
+    calls: &BackendCalls,
+    candidate: &Candidate<'_>,
+    dry_run: bool,
+) -> Result<Finding> {
+    if source(candidate.root)?.is_none() {
+        return Ok(Finding::Absent);
+    }
+    if dry_run {
+        return Ok(Finding::Adoptable);
+    }
+    if !import_from(source, backend, calls, candidate.root)? {
+        return Ok(Finding::Incomplete);
+    }
+    examine(backend, calls, candidate)
+}
+
 impl Replicator {
     /// Finds unrecorded replicas on a backend and records them. Blocks from `source`, if given, are
     /// uploaded first. A dry run changes nothing.
@@ -235,31 +279,25 @@ impl Replicator {
             let presences = calls.wait(backend.presence(&roots))?;
 
             let mut outcomes = Vec::new();
-            for (Candidate { root, record }, presence) in candidates.into_iter().zip(presences) {
-                if !matches!(presence, Presence::Present(_)) {
-                    let Some(source) = source else { continue };
-                    if source(root)?.is_none() {
-                        continue;
-                    }
-                    if dry_run {
+            for (candidate, presence) in candidates.into_iter().zip(presences) {
+                let finding = if matches!(presence, Presence::Present(_)) {
+                    examine(&*backend, &calls, &candidate)?
+                } else if let Some(source) = source {
+                    import_and_examine(source, &*backend, &calls, &candidate, dry_run)?
+                } else {
+                    Finding::Absent
+                };
+
+                match finding {
+                    Finding::Absent => {}
+                    Finding::Incomplete => counts.incomplete += 1,
+                    Finding::Adoptable => {
                         counts.adopted += 1;
-                        counts.bytes += record.size;
-                        continue;
-                    }
-                    if !import_from(source, &*backend, &calls, root)? {
-                        counts.incomplete += 1;
-                        continue;
+                        counts.bytes += candidate.record.size;
+                        let outcome = Outcome::Stored(CopyState::Claimed, VerifyMethod::None);
+                        outcomes.push((*candidate.root, outcome));
                     }
                 }
-
-                if !is_whole(&*backend, &calls, root, record)? {
-                    counts.incomplete += 1;
-                    continue;
-                }
-
-                counts.adopted += 1;
-                counts.bytes += record.size;
-                outcomes.push((*root, Outcome::Stored(CopyState::Claimed, VerifyMethod::None)));
             }
 
             if !dry_run {

@@ -1,4 +1,7 @@
 //! Helpers for walking a file's DAG, shared by upload, download and verification.
+//!
+//! The callbacks of `content::walk_post_order` can only return a [`ContentError`]. A callback that
+//! meets another error saves it and returns [`stopped`]. [`outcome`] then recovers the saved one.
 
 use std::collections::HashSet;
 
@@ -16,10 +19,10 @@ pub(crate) fn stopped() -> ContentError {
 
 /// Returns the error saved by a callback, if any, or else the result of the walk.
 pub(crate) fn outcome(
-    saved: Option<ReplicationError>,
+    saved_error: Option<ReplicationError>,
     walked: Result<(), ContentError>,
 ) -> Result<(), ReplicationError> {
-    match (saved, walked) {
+    match (saved_error, walked) {
         (Some(error), _) => Err(error),
         (None, walked) => walked.map_err(|e| ReplicationError::Io(std::io::Error::other(e))),
     }

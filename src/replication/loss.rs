@@ -1,5 +1,8 @@
 //! Simulates the loss of one or more locations, one pin record at a time and without I/O.
 //!
+//! A *location* is a backend or the local store, and a *pin* is a file's content with the record of
+//! its replicas.
+//!
 //! Surviving locations keep their current state, and a lost local store is replaced by an empty
 //! disk. Re-replication is forecast by the planner, and consumes free space as it proceeds.
 
@@ -72,6 +75,7 @@ pub enum Harm {
 pub struct Loss {
     /// The lost locations.
     gone: Vec<BackendId>,
+    /// The locations as they are now.
     before: Locations,
     /// The surviving locations, whose free space shrinks as the simulation places replicas.
     after: Locations,
@@ -103,11 +107,11 @@ pub struct Loss {
 
 /// Returns `locations` without the lost backends. The local store stays, as an empty disk.
 fn surviving_locations(locations: &Locations, gone: &[BackendId]) -> Locations {
-    let kept = locations
+    let surviving = locations
         .all
         .iter()
         .filter(|location| location.id.is_local() || !gone.contains(&location.id));
-    let mut survivors = Locations::new(kept.cloned().collect());
+    let mut survivors = Locations::new(surviving.cloned().collect());
     survivors.moves.clone_from(&locations.moves);
     survivors.thrifty = locations.thrifty;
     survivors
@@ -155,13 +159,13 @@ impl Loss {
             return;
         }
 
-        let mut kept = record.clone();
-        kept.copies.retain(|copy| !self.gone.contains(&copy.backend));
-        if kept.copies.len() == record.copies.len() {
+        let mut surviving = record.clone();
+        surviving.copies.retain(|copy| !self.gone.contains(&copy.backend));
+        if surviving.copies.len() == record.copies.len() {
             return;
         }
 
-        let held = self.after.held(&kept.copies, policy.distinct);
+        let held = self.after.held(&surviving.copies, policy.distinct);
         let falls_below_min = held.len() < min && replicas_before >= min;
         let falls_below_target = held.len() < target && replicas_before >= target;
         if falls_below_min {
@@ -171,10 +175,10 @@ impl Loss {
             self.below_target.add(record);
         }
 
-        let harm = if kept.good_copies().next().is_none() {
+        let harm = if surviving.good_copies().next().is_none() {
             self.lost.add(record);
             Some(Harm::Lost)
-        } else if !kept.copies.iter().any(|copy| self.is_certain(copy)) {
+        } else if !surviving.copies.iter().any(|copy| self.is_dependable(copy)) {
             self.uncertain.add(record);
             Some(Harm::Uncertain)
         } else if falls_below_min {
@@ -189,12 +193,12 @@ impl Loss {
         }
 
         if !held.is_empty() {
-            self.forecast_repair(root, &kept, policy);
+            self.forecast_repair(root, &surviving, policy);
         }
     }
 
     /// Returns whether a surviving replica is verified, trusted and reachable.
-    fn is_certain(&self, copy: &CopyRecord) -> bool {
+    fn is_dependable(&self, copy: &CopyRecord) -> bool {
         match self.after.standing(copy) {
             Some((number, Standing::Good)) => {
                 copy.state == CopyState::Verified && self.after.all[number].readable
@@ -212,10 +216,10 @@ impl Loss {
     }
 
     /// Forecasts the re-replication of one pin and adds it to the totals.
-    fn forecast_repair(&mut self, root: &Cid, kept: &ContentRecord, policy: &Policy) {
-        let bytes = kept.stored_bytes();
+    fn forecast_repair(&mut self, root: &Cid, surviving: &ContentRecord, policy: &Policy) {
+        let bytes = surviving.stored_bytes();
         let target = usize::from(policy.target);
-        let content = Content { root, record: kept, policy };
+        let content = Content { root, record: surviving, policy };
         let moment = Moment { places: &self.after, now: self.now, proof_age: self.proof_age };
         let predicted = forecast(&content, &moment);
         let uploads =
@@ -239,7 +243,7 @@ impl Loss {
             return;
         }
 
-        if let Some(source) = self.cheapest_source(kept) {
+        if let Some(source) = self.cheapest_source(surviving) {
             // The data is downloaded to the local store once and uploaded from there.
             *self.read_from.entry(source).or_default() += bytes;
         }
@@ -252,17 +256,17 @@ impl Loss {
             let healed = self.healed.entry(location.id.clone()).or_default();
             healed.copies += 1;
             healed.bytes = healed.bytes.saturating_add(bytes);
-            healed.blocks = healed.blocks.saturating_add(kept.blocks.max(1));
+            healed.blocks = healed.blocks.saturating_add(surviving.blocks.max(1));
         }
     }
 
     /// Returns the location to read from: the local store, or else the cheapest backend.
-    fn cheapest_source(&self, kept: &ContentRecord) -> Option<BackendId> {
+    fn cheapest_source(&self, surviving: &ContentRecord) -> Option<BackendId> {
         let location = |copy: &CopyRecord| match self.after.standing(copy) {
             Some((number, Standing::Good)) => Some(&self.after.all[number]),
             _ => None,
         };
-        let good = kept.copies.iter().filter_map(location);
+        let good = surviving.copies.iter().filter_map(location);
         let best =
             good.min_by_key(|location| (!location.id.is_local(), location.settings.price.gb_out));
         best.map(|location| location.id.clone())
@@ -296,17 +300,17 @@ impl Loss {
         let price = |id: &BackendId| {
             self.after.get(id).map_or_else(Price::default, |location| location.settings.price)
         };
-        let times = |Micros(unit_price), count: u64| u128::from(unit_price) * u128::from(count);
+        let charge = |Micros(unit_price), count: u64| u128::from(unit_price) * u128::from(count);
 
         let mut one_time = 0u128;
         let mut monthly = 0u128;
         for (id, healed) in &self.healed {
             let price = price(id);
-            one_time += times(price.request, healed.blocks);
-            monthly += times(price.gb_month, healed.bytes) / GB;
+            one_time += charge(price.request, healed.blocks);
+            monthly += charge(price.gb_month, healed.bytes) / GB;
         }
         for (id, bytes) in &self.read_from {
-            one_time += times(price(id).gb_out, *bytes) / GB;
+            one_time += charge(price(id).gb_out, *bytes) / GB;
         }
 
         let saturated = |money: u128| u64::try_from(money).unwrap_or(u64::MAX);

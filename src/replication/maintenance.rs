@@ -1,7 +1,9 @@
 //! On-demand maintenance: recovering and probing backends, and repairing pins.
 //!
-//! The probes and the sweep do the same work periodically. These operations do it at once and on the
-//! caller's thread, so that a command can report the result.
+//! A *pin* is a file's content with the record of its replicas.
+//!
+//! The probes and the sweep do the same work periodically. These operations do it at once and on
+//! the caller's thread, so that a command can report the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,6 +176,7 @@ impl Replicator {
                 Err(ReplicationError::Backend(error)) => {
                     return registry.failed_to_open(id, &error);
                 }
+                // The other errors, such as a shutdown, say nothing about the backend.
                 Err(_) => return,
             };
 

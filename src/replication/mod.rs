@@ -7,8 +7,8 @@
 //! `fetch` reads a block from any good replica, and `checkpoint` replicates the metadata.
 //!
 //! A crash repeats work and never loses it. A slow or unreachable backend delays neither another
-//! backend nor a read that another can serve. `src/docs/internals/replication.md` describes the ordering
-//! and the guarantees.
+//! backend nor a read that another can serve. `src/docs/internals/replication.md` describes the
+//! ordering and the guarantees.
 
 mod adopt;
 mod alerts;

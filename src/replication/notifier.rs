@@ -13,7 +13,7 @@ use crate::types::BackendId;
 /// it does not miss a notification sent during the check.
 #[derive(Debug, Default)]
 pub(super) struct Notifier {
-    count: Mutex<u64>,
+    generation: Mutex<u64>,
     changed: Condvar,
     activity: Option<Activity>,
 }
@@ -25,30 +25,31 @@ impl Notifier {
         Self { activity: Some(activity), ..Self::default() }
     }
 
-    /// Returns the notification count. Call this before checking for work.
+    /// Returns the number of notifications so far. Call this before checking for work.
     pub fn generation(&self) -> u64 {
-        *self.count.lock()
+        *self.generation.lock()
     }
 
     /// Wakes all waiters.
     pub fn notify(&self) {
-        let mut count = self.count.lock();
-        *count = count.wrapping_add(1);
-        drop(count);
+        let mut generation = self.generation.lock();
+        *generation = generation.wrapping_add(1);
+        drop(generation);
         self.changed.notify_all();
         if let Some(activity) = &self.activity {
             activity.note();
         }
     }
 
-    /// Blocks until a notification newer than `generation` arrives or the timeout expires.
-    pub fn wait(&self, generation: u64, timeout: Duration) {
+    /// Blocks until a notification newer than `seen_generation` arrives or the timeout expires.
+    /// While the volume is idle, it sleeps until the next activity instead.
+    pub fn wait(&self, seen_generation: u64, timeout: Duration) {
         if self.activity.as_ref().is_some_and(Activity::sleep) {
             return;
         }
-        let mut count = self.count.lock();
-        if *count == generation {
-            self.changed.wait_for(&mut count, timeout);
+        let mut generation = self.generation.lock();
+        if *generation == seen_generation {
+            self.changed.wait_for(&mut generation, timeout);
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The entry point of the replication layer, which accepts new pins and serves reads.
 //!
+//! A *pin* is a file's content, identified by its root CID, with the record of its replicas.
+//!
 //! A [`Replicator`] owns the state that the layer's threads share, and starts three of them: the
 //! scheduler, the verifier and the probes. Its methods delegate to the modules that do the work:
 //! `send` for uploads and acknowledgements, `fetch` for reads, and `machine` for planning.
@@ -280,7 +282,7 @@ impl Replicator {
     }
 
     /// Waits until the queue is empty. Returns false if work remains when the deadline expires.
-    /// Without a deadline, gives up when progress stalls because the remaining work keeps failing
+    /// Without a deadline, it ends when progress stalls because the remaining work keeps failing
     /// or no reachable backend can accept it.
     pub fn drain(&self, deadline: Option<Duration>, progress: &mut dyn FnMut(Progress)) -> bool {
         let shared = &self.shared;
@@ -293,7 +295,7 @@ impl Replicator {
         let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
         shared.request_hurried_scan();
         let mut last = self.progress();
-        let mut last_active = Instant::now();
+        let mut last_active_at = Instant::now();
 
         let stall_limit = self.stall_limit();
 
@@ -312,12 +314,12 @@ impl Replicator {
 
             if current != last || !shared.is_idle() {
                 last = current;
-                last_active = Instant::now();
+                last_active_at = Instant::now();
             }
 
             let is_late = match deadline {
                 Some(limit) => start.elapsed() >= limit,
-                None => last_active.elapsed() >= stall_limit,
+                None => last_active_at.elapsed() >= stall_limit,
             };
             if is_late
                 || (shared.is_idle() && self.awaits_only_disks())
@@ -328,7 +330,7 @@ impl Replicator {
         }
     }
 
-    /// Returns the time without progress after which a drain gives up.
+    /// Returns the time without progress after which a drain ends.
     fn stall_limit(&self) -> Duration {
         // Long enough for two probes and two upload attempts.
         let options = self.shared.machine.options();
@@ -340,11 +342,12 @@ impl Replicator {
         if is_paused { Duration::ZERO } else { limit }
     }
 
-    /// Ends the long `gather=` delays. A caller that waits for the whole queue repeats this.
+    /// Ends the long batching delays that `gather=` sets. A caller that waits for the whole queue
+    /// repeats this.
     pub(crate) fn flush_batches(&self) {
         let now = self.shared.clock.now();
-        let is_holding = self.shared.machine.queues().lock().flush(now);
-        if is_holding {
+        let has_delayed_batches = self.shared.machine.queues().lock().flush(now);
+        if has_delayed_batches {
             self.shared.wake_workers();
         }
     }
@@ -365,8 +368,8 @@ impl Replicator {
         }
     }
 
-    /// Like [`Replicator::fetch`], for a block of the content at `root`. As after a read of the file, a
-    /// replica that fails is then verified.
+    /// Like [`Replicator::fetch`], for a block of the content at `root`. As after a read of the
+    /// file, a replica that fails is then verified.
     pub(crate) fn fetch_of(&self, root: &Cid, id: &Cid) -> Result<Bytes> {
         let whereabouts = self.shared.replica_locations(root)?;
         self.shared.fetcher.wanted(&Wanted { whereabouts, ..Wanted::new(*id) })
@@ -420,7 +423,8 @@ impl Replicator {
         Arc::clone(&self.shared.fetcher).fetch_block(wanted)
     }
 
-    /// Like [`Replicator::fetch_block`], but also ends when [`Replicator::downloaded`] has the block.
+    /// Like [`Replicator::fetch_block`], but also ends when [`Replicator::downloaded`] has the
+    /// block.
     pub(crate) fn await_readable(
         &self,
         wanted: Wanted,

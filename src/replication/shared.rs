@@ -46,16 +46,19 @@ pub(super) struct Shared {
     pub scheduler: Notifier,
     /// Signals that there is work to upload.
     pub workers: WorkerNotifiers,
+    /// Signals that the replicas of a pin (a file's content) have changed.
     pub waiters: Waiters,
     /// Resolves the policy numbers in pin records.
     pub policies: Arc<PolicyBook>,
     pub bytes_sent: AtomicU64,
     /// Nodes whose entire subtree a backend is known to hold.
     pub complete_nodes: CompleteNodes,
+    /// The recent uploads and edits, which can spare a replica its verification.
     pub evidence: Arc<Evidence>,
     /// Limits the upload bytes in flight.
     pub memory_budget: MemoryBudget,
     pub streaming_uploads: StreamingUploads,
+    /// Keeps file data from filling a cluster's voting stores.
     pub voter_space: Arc<VoterSpace>,
     /// The unreferenced contents that are being uploaded, which no queue shows.
     pub unqueued_uploads: Mutex<Vec<Cid>>,
@@ -167,6 +170,8 @@ impl Shared {
         self.machine.queues().lock().is_idle() && self.machine.is_swept()
     }
 
+    /// Classifies the number of failure domains that hold good `copies` against the policy's
+    /// limits.
     pub fn judge(&self, policy: &Policy, copies: &[CopyRecord]) -> PinState {
         let held = self.registry.locations().held(copies, policy.distinct).len();
         judge(policy.min, policy.target, policy.max, held)
@@ -177,8 +182,8 @@ impl Shared {
         let Some(record) = self.namespace.content(root)? else {
             return Ok(ReplicaLocations::default());
         };
-        let elsewhere = record.good_copies().filter(|copy| !copy.backend.is_local());
-        let copies = elsewhere.map(|copy| {
+        let remote_copies = record.good_copies().filter(|copy| !copy.backend.is_local());
+        let copies = remote_copies.map(|copy| {
             let verified = copy.state == CopyState::Verified;
             let holds = if verified { Holds::Verified } else { Holds::Claimed };
             RecordedReplica { backend: copy.backend.clone(), holds }

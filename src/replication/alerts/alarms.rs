@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::types::Timestamp;
 use crate::types::macros::named_enum;
 
-/// Follows a backend's id in the subject of the alarm for a whole point that cannot advance.
+/// Follows a backend's id in the subject of the alarm that is raised when its *whole point*, the
+/// last restore point of which it has all data, cannot advance.
 pub(crate) const WHOLE_POINT_ALARM: &str = "/whole_point";
 
 /// Maximum subjects tracked individually per alarm kind.

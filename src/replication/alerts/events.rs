@@ -5,6 +5,9 @@
 //! overflow the buffer are counted and reported. Alarms have a much larger limit, which is reached
 //! only while the store cannot be written.
 //!
+//! The emitter also owns the active alarms. Each transition of an alarm (a [`Fire`]) is recorded as
+//! an event, and queued for the user's notification hooks.
+//!
 //! Lock order: `writing` (held across a transaction), then `pending`. `alarms` is not held together
 //! with either.
 
@@ -76,6 +79,7 @@ struct Inner {
 /// The events that have not been written yet.
 #[derive(Default)]
 struct PendingEvents {
+    /// The events that are never coalesced.
     single: Vec<EventRecord>,
     groups: BTreeMap<GroupKey, EventGroup>,
     /// The number of events that overflowed the buffer.
@@ -122,6 +126,7 @@ impl EventGroup {
 }
 
 impl PendingEvents {
+    /// Empties the buffer, and returns its events by time, followed by a report of any overflow.
     fn take(&mut self, now: Timestamp) -> Vec<EventRecord> {
         let mut events = std::mem::take(&mut self.single);
         for (GroupKey { kind, backend }, group) in std::mem::take(&mut self.groups) {
@@ -191,7 +196,8 @@ impl Inner {
         self.changed.notify_all();
     }
 
-    /// Returns events whose write failed to the front of the buffer, and counts those that overflow.
+    /// Returns events whose write failed to the front of the buffer, and counts those that
+    /// overflow.
     fn requeue(&self, events: Vec<EventRecord>, error: &MetadataError) {
         if !self.failing.swap(true, Ordering::Relaxed) {
             tracing::error!(%error, "cannot write the event log; retrying every second");
@@ -503,7 +509,8 @@ pub(crate) fn state_at(record: &ContentRecord, backend: &BackendId) -> Option<Co
     record.copies.iter().find(|copy| copy.backend == *backend).map(|copy| copy.state)
 }
 
-/// Returns the event for a replica's change of state. A state of `None` means that it has no record.
+/// Returns the event for a replica's change of state. A state of `None` means that it has no
+/// record.
 fn transition_event(before: Option<CopyState>, after: Option<CopyState>) -> Option<EventKind> {
     use CopyState::{Claimed, Corrupt, Lost, Released, Verified};
 

@@ -37,7 +37,7 @@ impl OutageContext<'_> {
         let since = backend.away_since.map_or(self.now.seconds, |since| since.seconds);
         let elapsed = self.now.seconds.saturating_sub(since).try_into().unwrap_or(0);
         let elapsed = Duration::from_secs(elapsed);
-        let lead =
+        let opening =
             format!("Backend \"{}\" has been unreachable for {}", backend.id, rough(elapsed));
 
         let coverage = self.namespace.holdings.coverage();
@@ -46,15 +46,16 @@ impl OutageContext<'_> {
                 && self.reachable_domains(holders).len() == reachable
         };
 
+        // Find the lowest number of reachable copies that any file on the backend has.
         let worst = (0..self.locations.all.len())
             .map(|reachable| (reachable, coverage.files(|holders| is_affected(holders, reachable))))
             .find(|(_, files)| *files > 0);
         let Some((reachable, files)) = worst else {
-            return format!("{lead}; it holds no copies.");
+            return format!("{opening}; it holds no copies.");
         };
         let files = counted(files, "file has", "files have");
         if reachable == 0 {
-            return format!("{lead}; {files} no reachable copy.");
+            return format!("{opening}; {files} no reachable copy.");
         }
 
         let replaceable =
@@ -63,7 +64,18 @@ impl OutageContext<'_> {
             "no new copies are needed".to_owned()
         } else if replaceable == 0 {
             "no other backend can take new copies".to_owned()
-        } else if self.paused {
+        } else {
+            self.replacement_schedule(backend, elapsed)
+        };
+
+        let copies = counted(reachable as u64, "reachable copy", "reachable copies");
+        let only = if reachable < usize::from(self.policy.target) { "only " } else { "" };
+        format!("{opening}; {files} {only}{copies}; {outlook}.")
+    }
+
+    /// Says when the copies on a backend that has been unreachable for `elapsed` are replaced.
+    fn replacement_schedule(&self, backend: &BackendStatus, elapsed: Duration) -> String {
+        if self.paused {
             "new copies wait for `cairn queue resume`".to_owned()
         } else if backend.given_up {
             "new copies are being made".to_owned()
@@ -71,11 +83,7 @@ impl OutageContext<'_> {
             format!("new copies start in {}", rough(self.grace.saturating_sub(elapsed)))
         } else {
             "new copies wait for `cairn heal`".to_owned()
-        };
-
-        let copies = counted(reachable as u64, "reachable copy", "reachable copies");
-        let only = if reachable < usize::from(self.policy.target) { "only " } else { "" };
-        format!("{lead}; {files} {only}{copies}; {outlook}.")
+        }
     }
 
     /// Returns the detail of the `backend_down` alarm: the sentence, followed by the cause.
@@ -89,10 +97,10 @@ impl OutageContext<'_> {
 
     fn reachable_domains(&self, holders: &Holders) -> DomainSet {
         let mut domains = DomainSet::default();
-        for number in holders.copies.iter().filter_map(|copy| self.locations.number(&copy.id)) {
-            let location = self.locations.all.get(number);
+        for index in holders.copies.iter().filter_map(|copy| self.locations.number(&copy.id)) {
+            let location = self.locations.all.get(index);
             if location.is_some_and(|location| location.readable && location.holds_copies()) {
-                domains.insert(self.locations.domain(number, self.policy.distinct));
+                domains.insert(self.locations.domain(index, self.policy.distinct));
             }
         }
         domains
@@ -112,9 +120,9 @@ pub(crate) fn rough(duration: Duration) -> String {
     format_duration(Duration::from_secs(seconds))
 }
 
-/// Splits a backend's error message, which has the form `context: cause: root cause; hint`, into its
-/// chain of causes and its hint. The released `BackendError::message` and `BackendStatus::last_error`
-/// have both in one text.
+/// Splits a backend's error message, which has the form `context: cause: root cause; hint`, into
+/// its chain of causes and its hint. The released `BackendError::message` and
+/// `BackendStatus::last_error` have both in one text.
 fn split_hint(message: &str) -> (&str, Option<&str>) {
     match message.split_once("; ") {
         Some((chain, hint)) => (chain, Some(hint)),

@@ -6,6 +6,9 @@ use crate::backends::{BackendError, ErrorKind};
 use crate::replication::error::ReplicationError;
 use crate::runtime::{Bridge, Cancel};
 
+/// A call is abandoned once it has stalled for this many times its timeout.
+const STALL_FACTOR: u32 = 20;
+
 /// Runs async backend calls from a thread, with cancellation and a timeout.
 #[derive(Debug, Clone)]
 pub(crate) struct BackendCalls {
@@ -24,8 +27,8 @@ impl BackendCalls {
         Self { down: Some(down), ..self.clone() }
     }
 
-    /// Blocks on a call to a backend that has the standard timeouts. An outer timeout, twenty times
-    /// as long, guards against a backend that ignores them.
+    /// Blocks on a call to a backend that has the standard timeouts. A much longer outer timeout
+    /// guards against a backend that ignores them.
     pub fn wait<T>(
         &self,
         future: impl Future<Output = Result<T, BackendError>>,
@@ -39,7 +42,8 @@ impl BackendCalls {
             }
         };
 
-        match self.bridge.wait_unless_stalled(self.deadline.saturating_mul(20), stoppable) {
+        match self.bridge.wait_unless_stalled(self.deadline.saturating_mul(STALL_FACTOR), stoppable)
+        {
             Ok(result) => result,
             Err(stalled) => Err(BackendError::new(ErrorKind::Timeout, stalled.to_string()).into()),
         }
@@ -47,12 +51,14 @@ impl BackendCalls {
 
     /// Sleeps for `time`. Returns false if the replicator stops first.
     pub fn pause(&self, time: Duration) -> bool {
-        let stop = &self.stop;
-        let waited = async { tokio::time::timeout(time, stop.cancelled()).await };
-        self.bridge.wait(time + Duration::from_secs(1), waited).is_ok_and(|end| end.is_err())
+        let stop_or_timeout = async { tokio::time::timeout(time, self.stop.cancelled()).await };
+        let outcome = self.bridge.wait(time + Duration::from_secs(1), stop_or_timeout);
+        // The sleep is complete if waiting for the stop has timed out.
+        matches!(outcome, Ok(Err(_)))
     }
 }
 
+/// Resolves when `down` is cancelled. Without a token, it never resolves.
 async fn went_down(down: Option<&Cancel>) {
     match down {
         Some(down) => down.cancelled().await,

@@ -1,6 +1,8 @@
 //! Waits until one backend has the verified copies that it should have.
 //!
-//! A pass visits each content once, so it ends even while files are being written.
+//! A *pass* lists the volume's file contents page by page, and keeps those that it still waits for
+//! in a bounded *window*. It visits each content once, so it ends even while files are being
+//! written.
 
 use std::collections::HashMap;
 
@@ -36,11 +38,12 @@ pub(crate) struct CatchUp<'c> {
     after: Option<Cid>,
     /// Whether all contents have been listed.
     is_listed: bool,
-    /// The contents that are waited for, with their failed attempts before the wait.
+    /// The contents that are waited for. Each has the number of its failed attempts before the wait
+    /// began, or `None` until it is first checked.
     window: HashMap<Cid, Option<u32>>,
     /// Number of contents that need no more waiting.
     pub done: u64,
-    /// The number of those that the pass has given up on.
+    /// The number of those that are blocked, or have failed too often.
     pub failed: u64,
     /// The last error among the failed contents.
     pub error: Option<String>,
@@ -79,8 +82,8 @@ impl<'c> CatchUp<'c> {
             let page = shared.namespace.contents_page(self.after.as_ref(), WINDOW)?;
             self.after = page.last().map(|(root, _)| *root);
             self.is_listed = page.is_empty();
-            let used = page.iter().filter(|(_, record)| record.refs > 0);
-            self.window.extend(used.map(|(root, _)| (*root, None)));
+            let referenced = page.iter().filter(|(_, record)| record.refs > 0);
+            self.window.extend(referenced.map(|(root, _)| (*root, None)));
         }
 
         let locations = shared.registry.locations();
@@ -141,20 +144,22 @@ impl<'c> CatchUp<'c> {
         locations: &Locations,
     ) -> RemainingWork {
         let machine = self.replicator.machine();
-        let Some(number) = locations.number(self.id) else { return RemainingWork::Blocked };
-        let backend = &locations.all[number];
+        let Some(index) = locations.number(self.id) else { return RemainingWork::Blocked };
+        let backend = &locations.all[index];
         let plan = machine.plan(root, record, &machine.moment(locations)).plan;
         let is_for_backend = |(id, job): &(BackendId, Job)| id == self.id && *job != Job::Release;
         if matches!(&plan, Plan::Act(jobs) if jobs.iter().any(is_for_backend)) {
             return RemainingWork::Planned;
         }
         if let Some(copy) = record.good_copies().find(|copy| copy.backend == *self.id) {
-            let is_read = backend.settings.scrub != Scrub::Audit && !backend.paused;
-            let is_due = is_read && copy.state == CopyState::Claimed;
+            let is_read_back = backend.settings.scrub != Scrub::Audit && !backend.paused;
+            let is_due = is_read_back && copy.state == CopyState::Claimed;
             return if is_due { RemainingWork::ReadBack } else { RemainingWork::Nothing };
         }
 
-        let is_wanted = (locations.complete.contains(&number) || matches!(plan, Plan::Stuck(_)))
+        // The backend has no copy, and none is planned. That is a failure only if it should have
+        // one: it gets every file, or the planner cannot satisfy the content's policy elsewhere.
+        let is_wanted = (locations.complete.contains(&index) || matches!(plan, Plan::Stuck(_)))
             && !backend.draining
             && !machine.policy_of(record).exclude.contains(self.id);
         if is_wanted && !backend.takes(record.stored_bytes()) {

@@ -1,7 +1,13 @@
 //! One backend of the registry: its handle, and the wrappers around it.
 //!
-//! A call passes through the GC tracker, the write gate, the read-only switch and the usage meter, in
-//! that order. Uploads of file data use a second handle, which applies the rate limit first.
+//! A call passes through these wrappers, in order:
+//!
+//! 1. The GC tracker, which tells garbage collection about the blocks that are in use.
+//! 2. The write gate, which refuses the writes of a session that does not own the volume.
+//! 3. The read-only switch, which the user sets.
+//! 4. The meter, which counts billable usage.
+//!
+//! Uploads of file data use a second handle, which applies the rate limit first.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -48,9 +54,10 @@ pub(super) struct Entry {
     /// Limits prefetches to three quarters of the backend's concurrent calls (`wrap::standard`), so
     /// that other calls need not queue behind them.
     pub prefetch_permits: Arc<Semaphore>,
+    /// Holds prefetches back while the link is busy.
     pub downloads: Arc<TransferWindow>,
     pub gate: Arc<GateState>,
-    /// The id in the backend's marker when it was last open.
+    /// The id in the backend's marker, which identifies its storage, when it was last open.
     pub marker: Option<Uuid>,
     /// Whether each write waits for a blockchain.
     pub confirms_slowly: bool,
@@ -82,8 +89,8 @@ impl Entry {
         }
     }
 
-    /// Records why the backend could not be opened. The handle of an absent disk is dropped, because
-    /// it would keep that disk's filesystem in use.
+    /// Records why the backend could not be opened. The handle of an absent disk is dropped,
+    /// because it would keep that disk's filesystem in use.
     pub fn note_open_failure(
         &mut self,
         error: &BackendError,
@@ -101,35 +108,35 @@ impl Entry {
 
     /// Returns the spec to open the backend with, made read-only if writes are forbidden.
     pub fn effective_spec(&self) -> BackendSpec {
-        let closed = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
-        if closed { self.spec.read_only() } else { self.spec.clone() }
+        let forbids_writes = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
+        if forbids_writes { self.spec.read_only() } else { self.spec.clone() }
     }
 
     /// Returns the properties of an open backend that the backend table records.
     pub fn facts(&self, backend: &dyn Backend) -> Facts {
         let capabilities = backend.capabilities();
         // A session without ownership opens all backends read-only, which says nothing about them.
-        let forced = self.gate.refusal().is_some() && !self.spec.is_read_only();
+        let is_forced_read_only = self.gate.refusal().is_some() && !self.spec.is_read_only();
         Facts {
             kind: backend.kind().to_owned(),
             domain: capabilities.failure_domain,
             durable: capabilities.durable,
-            read_only: capabilities.read_only && !forced,
+            read_only: capabilities.read_only && !is_forced_read_only,
         }
     }
 
-    /// Installs an opened backend, or records why it failed to open. `locked` is the caller's write
-    /// guard on `backend_table`.
+    /// Installs an opened backend, or records why it failed to open. `locked_table` is the caller's
+    /// write guard on `backend_table`.
     pub fn install(
         &mut self,
         backend: Result<Arc<dyn Backend>, BackendError>,
         backend_table: &Arc<RwLock<BackendTable>>,
-        locked: &mut BackendTable,
+        locked_table: &mut BackendTable,
         now: Timestamp,
     ) {
         match backend {
             Ok(backend) => {
-                locked.opened(&self.spec.id, self.facts(backend.as_ref()), now);
+                locked_table.opened(&self.spec.id, self.facts(backend.as_ref()), now);
                 self.opened(backend, backend_table);
                 // The backend has recovered, so new calls need an uncancelled token.
                 if self.down.is_cancelled() {
@@ -137,13 +144,14 @@ impl Entry {
                 }
             }
             Err(error) => {
-                locked.failed(&self.spec.id, &unreachable(&error), now);
-                self.note_open_failure(&error, locked, now);
+                locked_table.failed(&self.spec.id, &unreachable(&error), now);
+                self.note_open_failure(&error, locked_table, now);
             }
         }
     }
 
-    /// Puts the wrappers around a backend that has just been opened, and makes it the current handle.
+    /// Puts the wrappers around a backend that has just been opened, and makes it the current
+    /// handle.
     pub fn opened(&mut self, backend: Arc<dyn Backend>, backend_table: &Arc<RwLock<BackendTable>>) {
         if let Some(voter) = backend.journal().and_then(JournalStore::voter)
             && let Some(term) = self.gate.term.get()
@@ -155,7 +163,8 @@ impl Entry {
         self.confirms_slowly =
             kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
 
-        // Three quarters of the calls that the backend's limiter admits.
+        // The backend's limiter admits twice `parallel_puts` calls, of which this is three
+        // quarters.
         let prefetches = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         self.prefetch_permits = Arc::new(Semaphore::new(prefetches));
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
@@ -182,7 +191,8 @@ impl Entry {
 
 /// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
 pub(super) fn unreachable(error: &BackendError) -> BackendError {
-    let readable = matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
-    let kind = if readable { ErrorKind::Unavailable } else { error.kind };
+    let implies_readable =
+        matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
+    let kind = if implies_readable { ErrorKind::Unavailable } else { error.kind };
     BackendError { kind, retry_after_ms: None, ..error.duplicate() }
 }

@@ -1,8 +1,10 @@
 //! Exposes the local store through the `Backend` trait.
 //!
 //! The volume's own commits bypass this adapter. It serves code that moves blocks between locations
-//! without regard to which one is local. Each name is a file in one directory, with `/` encoded as
-//! `%`, which cannot occur in a name.
+//! without regard to which one is local.
+//!
+//! Besides blocks, a backend stores *names*, each of which points to a CID. Here each name is a
+//! file in one directory, with `/` encoded as `%`, which cannot occur in a name.
 
 use std::io::Write;
 use std::ops::Range;
@@ -20,7 +22,7 @@ use crate::store::{IndexChange, LocalStore, StoreError};
 use crate::types::{Block, Cid};
 
 /// Upper bound on the blocks in a listing page.
-const PAGE_MAX: usize = 10_000;
+const MAX_PAGE_BLOCKS: usize = 10_000;
 
 /// A [`Backend`] backed by the local store.
 #[derive(Clone)]
@@ -100,7 +102,7 @@ impl LocalBackend {
             }
         };
 
-        let limit = limit.clamp(1, PAGE_MAX);
+        let limit = limit.clamp(1, MAX_PAGE_BLOCKS);
         let blocks = self.store.list(after.as_ref(), limit).map_err(store_error)?;
         let next = match blocks.last() {
             Some((last, _)) if blocks.len() == limit => Some(last.to_string()),

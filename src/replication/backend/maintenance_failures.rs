@@ -10,6 +10,11 @@ use crate::backends::{Notice, Topic};
 use crate::replication::error::ReplicationError;
 use crate::types::BackendId;
 
+/// Consecutive failures of garbage collection after which the user gets a notice.
+const COLLECTION_FAILURE_LIMIT: u32 = 2;
+/// The same for a *trim*, which deletes old journal segments and checkpoints.
+const TRIM_FAILURE_LIMIT: u32 = 3;
+
 /// One kind of work on one backend.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct StreakKey {
@@ -57,8 +62,8 @@ impl MaintenanceFailures {
         let mut notices = Vec::new();
         for (key, streak) in self.streaks.lock().iter() {
             let (work, limit) = match key.topic {
-                Topic::Collection => ("garbage collection", 2),
-                _ => ("the deletion of old journal segments and checkpoints", 3),
+                Topic::Collection => ("garbage collection", COLLECTION_FAILURE_LIMIT),
+                _ => ("the deletion of old journal segments and checkpoints", TRIM_FAILURE_LIMIT),
             };
             if streak.count >= limit {
                 let text = format!("{work} keeps failing: {}", streak.last_cause);

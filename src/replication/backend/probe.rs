@@ -1,7 +1,8 @@
 //! Probes backends periodically to detect recovery and to refresh their space usage.
 //!
 //! A full probe writes to the backend, which keeps its disk spinning. While the volume is idle, a
-//! reachable backend gets a full probe only once a day, and otherwise only a usage query.
+//! reachable backend gets a full probe only once a day, and otherwise a *light* probe,
+//! which only queries the usage.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +21,9 @@ use crate::types::BackendId;
 
 /// The interval between full probes of an idle volume's backends.
 const IDLE_FULL_PROBE: Duration = Duration::from_hours(24);
+/// The interval at which the waiting thread checks whether the replicator has stopped.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_STOP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts the thread that schedules probes. It also propagates shutdown to the other threads.
 pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), ReplicationError> {
@@ -28,11 +32,12 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
     Ok(())
 }
 
+/// Runs rounds of probes until shutdown.
 fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
     // At most one probe per backend is in flight, even if the backend hangs.
     let in_flight: Arc<Mutex<BTreeSet<BackendId>>> = Arc::default();
     let mut last_probe: Option<Instant> = None;
-    let mut fully_probed = shared.clock.now();
+    let mut last_full_probe = shared.clock.now();
     loop {
         if shared.registry.follow_timetables() {
             shared.scheduler.notify();
@@ -42,11 +47,11 @@ fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
         let is_regular =
             last_probe.is_none_or(|time| time.elapsed() >= shared.machine.options().probe_interval);
         let prefers_light = shared.registry.activity().is_idle()
-            && apart(fully_probed, shared.clock.now()) < IDLE_FULL_PROBE;
+            && apart(last_full_probe, shared.clock.now()) < IDLE_FULL_PROBE;
         if is_regular {
             last_probe = Some(Instant::now());
             if !prefers_light {
-                fully_probed = shared.clock.now();
+                last_full_probe = shared.clock.now();
             }
         }
 
@@ -81,18 +86,19 @@ fn allows_light_probe(shared: &Shared, id: &BackendId) -> bool {
     }
 }
 
-/// Waits for the next probe round, and keeps the free space of voters current. Returns true on shutdown.
+/// Waits for the next probe round. Meanwhile, requests reports of free space from the voting stores
+/// of a cluster. Returns true on shutdown.
 fn wait_for_next_round(shared: &Shared, shutdown: &Shutdown) -> bool {
     let mut waited = Duration::ZERO;
     loop {
         shared.voter_space.request_reports(&shared.calls.bridge);
 
-        let times = shared.machine.options();
-        let round = times.retry_interval.min(times.probe_interval);
+        let options = shared.machine.options();
+        let round = options.retry_interval.min(options.probe_interval);
         // Wait in short slices, because the replicator may be dropped while the daemon keeps
         // running.
         let idle = shared.registry.activity().is_idle();
-        let slice = Duration::from_millis(if idle { 5000 } else { 250 }).min(round);
+        let slice = if idle { IDLE_STOP_CHECK_INTERVAL } else { STOP_CHECK_INTERVAL }.min(round);
         if shutdown.wait(slice) || shared.is_stopped() {
             return true;
         }
@@ -142,11 +148,12 @@ async fn probe(
     }
 }
 
+/// Opens a backend again, and records the result in the registry.
 async fn reopen(shared: &Shared, spec: &BackendSpec) {
-    let wanted = spec.clone();
+    let owned_spec = spec.clone();
     let dir = shared.options.places_dir.clone();
     let registry = Arc::clone(&shared.registry);
-    let open = move || registry.open(&wanted, dir.as_deref());
+    let open = move || registry.open(&owned_spec, dir.as_deref());
     let opened = shared.calls.bridge.spawn_blocking(open).await;
     match opened.map(|opened| shared.registry.admit(&spec.id, opened)) {
         Ok(Ok(backend)) => {

@@ -19,7 +19,8 @@ use crate::types::{BackendId, Timestamp};
 pub(crate) struct ReadSource {
     pub id: BackendId,
     pub backend: Arc<dyn Backend>,
-    /// Delay before a hedged request to the next source, if the hedge budget allows one.
+    /// Delay before the block is also requested from the next source. Such *hedged* requests are
+    /// limited by a budget.
     pub hedge_after: Duration,
     /// Delay after which the next source is tried regardless of the budget.
     pub patience: Duration,
@@ -54,6 +55,7 @@ impl Drop for ReadGuard {
 /// A source, with a copy of the measurements that rank it. Ranking then needs no lock.
 pub(super) struct ReadCandidate {
     source: ReadSource,
+    // These fields are passed on to `Source`, which documents them.
     trust: Trust,
     holds: Holds,
     expected: Option<Duration>,

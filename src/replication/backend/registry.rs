@@ -1,8 +1,12 @@
 //! The volume's open backends, with the wrappers around each one.
 //!
 //! The [`Registry`] connects real backends to the [`BackendTable`], which performs no I/O. Callers
-//! take a handle from it, and report the result of each call back. A backend that the table marks as
-//! down has its calls in flight cancelled, and [`Registry::get`] withholds it until it returns.
+//! take a handle from it, and report the result of each call back. A backend that the table marks
+//! as down has its calls in flight cancelled, and [`Registry::get`] withholds it until it returns.
+//!
+//! The registry also knows whether this session (this mount of the volume) may write to backends. A
+//! *passive* session only reads, and a *follower* is a passive one that shows another node's
+//! changes. A session is *fenced*, and writes no more, once another has taken over the volume.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -46,8 +50,8 @@ pub(crate) struct WaitProgress {
     pub is_late: bool,
 }
 
-/// The volume's open backends, and the [`BackendTable`] that tracks their health. The local store is not
-/// included.
+/// The volume's open backends, and the [`BackendTable`] that tracks their health. The local store
+/// is not included.
 ///
 /// Reads are cheap. `backend add|remove` changes the registry while the volume is mounted. Lock
 /// order: `entries`, then `backend_table`.
@@ -57,6 +61,7 @@ pub struct Registry {
     clock: Arc<dyn Clock>,
     ownership: RwLock<Option<Arc<Ownership>>>,
     gate: Arc<GateState>,
+    /// See [`Registry::arrange`].
     membership_lock: Mutex<()>,
     activity: Activity,
     is_following: AtomicBool,
@@ -129,7 +134,8 @@ impl Registry {
         }
     }
 
-    /// Makes this the session of a follower, which changes neither the backends nor the tree's rows.
+    /// Makes this the session of a follower, which changes neither the backends nor the tree's
+    /// rows.
     pub(crate) fn set_following(&self) {
         self.set_passive();
         self.is_following.store(true, Ordering::Release);
@@ -506,9 +512,9 @@ impl Registry {
     pub fn settle_spending(&self) {
         let now = self.clock.now();
         let entries = self.entries.read();
-        let used: Vec<_> =
+        let metered: Vec<_> =
             entries.iter().map(|(id, entry)| (id.clone(), entry.meter.take())).collect();
-        self.backend_table.write().spend(&used, now);
+        self.backend_table.write().spend(&metered, now);
     }
 
     /// Returns the projected cost of the current month at the present rate of use.
@@ -586,7 +592,7 @@ impl Registry {
         let entry = entries.get_mut(id).filter(|entry| entry.ejection.is_none());
         let Some(entry) = entry else { return false };
         let mut backend_table = self.backend_table.write();
-        let before = backend_table.get(id).map(|member| member.health.state);
+        let previous_state = backend_table.get(id).map(|member| member.health.state);
         let has_returned = if let Some(backend) = opened {
             let facts = entry.facts(backend.as_ref());
             entry.opened(backend, &self.backend_table);
@@ -599,12 +605,12 @@ impl Registry {
             backend_table.reached(id, now)
         };
 
-        let after = backend_table.get(id).map(|member| member.health.state);
-        if after != before {
+        let new_state = backend_table.get(id).map(|member| member.health.state);
+        if new_state != previous_state {
             self.activity.note();
         }
 
-        if after != Some(BackendState::Down) && entry.down.is_cancelled() {
+        if new_state != Some(BackendState::Down) && entry.down.is_cancelled() {
             entry.down = Cancel::default();
         }
 
@@ -746,7 +752,7 @@ impl Registry {
     fn record_failure(&self, id: &BackendId, error: &BackendError, call: FailedCall) {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return };
-        let before = self.state(id);
+        let previous_state = self.state(id);
         let now = self.clock.now();
         {
             let mut backend_table = self.backend_table.write();
@@ -766,16 +772,16 @@ impl Registry {
             }
         }
 
-        let after = self.state(id);
-        if after == Some(BackendState::Down) {
+        let new_state = self.state(id);
+        if new_state == Some(BackendState::Down) {
             entry.down.cancel();
         } else if entry.down.is_cancelled() {
             entry.down = Cancel::default();
         }
 
-        if after != before {
+        if new_state != previous_state {
             self.activity.note();
-            tracing::warn!(backend = %id, state = ?after, error = %error, "backend changed state");
+            tracing::warn!(backend = %id, state = ?new_state, error = %error, "backend changed state");
         }
     }
 

@@ -1,7 +1,8 @@
 //! Blocks every write to the backends of a session that does not own the volume.
 //!
-//! The planner and the checkpointer start no writes in such a session. The gate also stops the
-//! work that was already in flight when the session was fenced.
+//! A session does not own the volume if it is read-only, or if it is *fenced*: another session has
+//! taken over. The planner and the checkpointer start no writes in such a session. The gate also
+//! stops the work that was already in flight when the session was fenced.
 
 use std::sync::{Arc, OnceLock};
 
@@ -19,6 +20,8 @@ pub(crate) struct GateState {
     pub read_only: OnceLock<()>,
     /// Why the session was fenced.
     pub fenced: OnceLock<String>,
+    /// The term in which this session leads a cluster.
+    ///
     /// A storage node refuses the writes of this term once it has seen a later one.
     pub term: OnceLock<Term>,
 }
@@ -26,8 +29,10 @@ pub(crate) struct GateState {
 impl GateState {
     /// Returns the reason why writes are refused, if any.
     pub fn refusal(&self) -> Option<String> {
-        let fenced = self.fenced.get().map(|reason| format!("this mount is fenced: {reason}"));
-        fenced.or_else(|| self.read_only.get().map(|()| "the volume is open read-only".to_owned()))
+        if let Some(reason) = self.fenced.get() {
+            return Some(format!("this mount is fenced: {reason}"));
+        }
+        self.read_only.get().map(|()| "the volume is open read-only".to_owned())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Evicts least recently used data when the local store is a cache and exceeds its limit.
 //!
-//! A pass proceeds as follows:
+//! The unit of eviction is a *pin*: a file's content, with the record of its replicas. The blocks
+//! that are selected for eviction are the *victims*. A pass proceeds as follows:
 //!
 //! 1. Select the least recently used pins among those recently verified on enough distinct,
 //!    readable backends. A pin whose blocks were all downloaded needs the replicas, but no recent
@@ -13,7 +14,7 @@
 //!
 //! A large file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted
 //! with its last leaves. Leaves that a sequential reader is about to read stay. Memory use is the
-//! victim set (at most [`BLOCKS_MAX`]) plus the mark.
+//! victim set (at most [`MAX_VICTIMS`]) plus the mark.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -40,7 +41,8 @@ use crate::store::{CollectReport, Collection, LocalStore, Staging, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, SegmentId, Timestamp, cid};
 
-/// Returns the store files that staged records refer to. No collection may remove them.
+/// Returns the store files that hold *staged* data, which has been written to open files but not
+/// committed yet. No collection may remove them.
 ///
 /// # Errors
 /// Returns `Index` if the records cannot be read.
@@ -51,13 +53,15 @@ pub fn staged_files(namespace: &Namespace) -> Result<HashSet<SegmentId>, StoreEr
 }
 
 /// Maximum number of pins evicted per pass.
-const ROOTS_MAX: usize = 16_384;
+const MAX_EVICTED_PINS: usize = 16_384;
 /// Maximum number of blocks evicted per pass. Each takes about 100 bytes of memory.
-const BLOCKS_MAX: usize = 131_072;
+const MAX_VICTIMS: usize = 131_072;
 /// Maximum number of pins that one pass submits for verification.
-const VERIFICATIONS_MAX: usize = 256;
+const MAX_VERIFICATIONS: usize = 256;
 /// Files up to this size are never evicted partially.
 const SMALL_CONTENT_BYTES: u64 = 4 << 20;
+/// The assumed average size of a block, for estimating their number.
+const TYPICAL_BLOCK_BYTES: u64 = 256 << 10;
 /// Number of roots per presence query.
 const PRESENCE_BATCH: usize = 512;
 
@@ -239,11 +243,11 @@ impl Evictor {
         while let Some(collection) = self.store.begin_collection() {
             let mut victims = HashSet::new();
             let kept = self.mark(|_, record| record.good_copies().next().is_none())?;
-            while victims.len() < BLOCKS_MAX
+            while victims.len() < MAX_VICTIMS
                 && let Some(root) = remaining.pop()
             {
                 let mut blocks = self.local_blocks(&root)?;
-                let is_partial = blocks.leaves.len() > BLOCKS_MAX;
+                let is_partial = blocks.leaves.len() > MAX_VICTIMS;
                 blocks.leaves.retain(|leaf| !kept.contains(&leaf.cid));
                 victims.extend(blocks.leaves.iter().map(|leaf| leaf.cid));
                 if is_partial && !blocks.leaves.is_empty() {
@@ -269,13 +273,13 @@ impl Evictor {
         collection: Collection<'_>,
         is_kept: &dyn Fn(&Cid) -> bool,
     ) -> Result<CollectReport> {
-        let live = |id: &Cid| self.shared.is_stopped() || is_kept(id);
+        let is_live = |id: &Cid| self.shared.is_stopped() || is_kept(id);
         let mut persist = || {
             let persisted = self.shared.namespace.engine().persist();
             persisted.map_err(|error| StoreError::Index(error.to_string()))
         };
-        let named = || staged_files(&self.shared.namespace);
-        let report = collection.run(&live, &named, &mut persist)?;
+        let staged_segments = || staged_files(&self.shared.namespace);
+        let report = collection.run(&is_live, &staged_segments, &mut persist)?;
         self.store.recount()?;
         Ok(report)
     }
@@ -350,18 +354,11 @@ impl Evictor {
         let mut chosen = self.choose(&survey, spared.as_ref(), wanted)?;
         let mut report = CollectReport::default();
 
-        // A follower has no data of its own, and no other collector for the blocks of deleted files.
+        // A follower has no data of its own, and no other collector for the blocks of deleted
+        // files.
         let is_following = self.shared.registry.is_following();
         if !chosen.victims.is_empty() || is_following {
-            let mut mark = self.mark(|root, _| !chosen.roots.contains(root))?;
-            if !is_following {
-                let allowed = self.safe_to_evict(&chosen.roots, &survey.downloaded)?;
-                failpoint::reach("replication.evict.decided");
-                for refused in chosen.roots.difference(&allowed) {
-                    self.mark_cached(&mut mark, refused)?;
-                }
-            }
-
+            let mark = self.mark_survivors(&chosen.roots, &survey.downloaded, is_following)?;
             chosen.victims.retain(|id| !mark.contains(id));
             let is_kept = |id: &Cid| {
                 if is_following { mark.contains(id) } else { !chosen.victims.contains(id) }
@@ -370,6 +367,7 @@ impl Evictor {
         }
 
         telemetry::metrics().store_cache_evicted_bytes.inc_by(report.bytes_removed);
+        // The leaves of a partly evicted file may be shared with its other parts, and then stay.
         *self.evicts_whole_files.lock() =
             chosen.is_partial && report.bytes_removed < chosen.bytes / 2;
         let remaining = wanted.saturating_sub(report.bytes_freed);
@@ -388,6 +386,25 @@ impl Evictor {
         Ok(Some(Eviction { evicted, state }))
     }
 
+    /// Marks the blocks that must stay: those of every pin but the `chosen` ones, and those of the
+    /// chosen pins whose replicas cannot be confirmed. A follower confirms nothing.
+    fn mark_survivors(
+        &self,
+        chosen: &HashSet<Cid>,
+        downloaded: &HashSet<Cid>,
+        is_following: bool,
+    ) -> Result<Mark> {
+        let mut mark = self.mark(|root, _| !chosen.contains(root))?;
+        if !is_following {
+            let allowed = self.safe_to_evict(chosen, downloaded)?;
+            failpoint::reach("replication.evict.decided");
+            for refused in chosen.difference(&allowed) {
+                self.mark_cached(&mut mark, refused)?;
+            }
+        }
+        Ok(mark)
+    }
+
     /// Publishes the state after a pass, and wakes the threads that wait for space.
     fn finish_pass(&self, state: CacheState) {
         *self.state.lock() = state;
@@ -401,8 +418,8 @@ impl Evictor {
         let moment = machine.moment(&locations);
         let busy = self.busy_roots()?;
 
-        let mut evictable = LruHeap::new(ROOTS_MAX);
-        let mut unverified = LruHeap::new(VERIFICATIONS_MAX);
+        let mut evictable = LruHeap::new(MAX_EVICTED_PINS);
+        let mut unverified = LruHeap::new(MAX_VERIFICATIONS);
         let mut state = CacheState { at_s: moment.now.seconds, ..CacheState::default() };
         let kept = KeptPaths::load(&self.shared.namespace)?.roots(&self.shared.namespace)?;
         let is_spared = |root: &Cid| {
@@ -430,6 +447,9 @@ impl Evictor {
             let entry = LruEntry { last_used_us, root: *root };
             let bytes = record.stored_bytes();
             let content = Content { root, record, policy: &policy };
+            // A pin is *dirty* while it has too few replicas (`Copies`), or while they lack a
+            // recent verification (`Proof`). Data that was downloaded from them needs no such
+            // verification.
             let mut dirty =
                 if self.shared.registry.is_following() { None } else { content.dirty(&moment) };
             if dirty == Some(Dirty::Proof)
@@ -494,7 +514,7 @@ impl Evictor {
         let mut chosen = Selection::default();
         let evicts_whole_files = *self.evicts_whole_files.lock();
         for root in &survey.evictable {
-            if chosen.bytes >= wanted || chosen.victims.len() >= BLOCKS_MAX {
+            if chosen.bytes >= wanted || chosen.victims.len() >= MAX_VICTIMS {
                 break;
             }
             let mut blocks = self.local_blocks(root)?;
@@ -514,7 +534,7 @@ impl Evictor {
 
             let bytes = blocks.bytes();
             let remaining = wanted - chosen.bytes;
-            let free_slots = BLOCKS_MAX - chosen.victims.len();
+            let free_slots = MAX_VICTIMS - chosen.victims.len();
             chosen.roots.insert(*root);
             if blocks.leaves.len() <= free_slots
                 && (bytes <= remaining.max(SMALL_CONTENT_BYTES) || evicts_whole_files)
@@ -524,6 +544,7 @@ impl Evictor {
                 continue;
             }
 
+            // Evict only a part of this pin. The position in the store orders its leaves by age.
             blocks.leaves.sort_by_key(|leaf| (leaf.location.segment, leaf.location.offset));
             for leaf in blocks.leaves.into_iter().take(free_slots) {
                 if chosen.bytes >= wanted {
@@ -567,7 +588,7 @@ impl Evictor {
             if !children.is_empty() {
                 blocks.nodes.push(StoredBlock { cid: id, location });
                 stack.extend(children);
-            } else if blocks.leaves.len() <= BLOCKS_MAX {
+            } else if blocks.leaves.len() <= MAX_VICTIMS {
                 blocks.leaves.push(StoredBlock { cid: id, location });
             }
         }
@@ -579,7 +600,7 @@ impl Evictor {
     fn mark(&self, stays: impl Fn(&Cid, &ContentRecord) -> bool) -> Result<Mark> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
-        let mut mark = Mark::new(stats.pins.saturating_add(stats.bytes >> 18));
+        let mut mark = Mark::new(stats.pins.saturating_add(stats.bytes / TYPICAL_BLOCK_BYTES));
         for (_, staged) in namespace.staged()? {
             if let Some(base) = staged.base {
                 self.mark_cached(&mut mark, &base)?;
@@ -660,17 +681,17 @@ impl Evictor {
         holders: impl Fn(&Cid, &ContentRecord) -> Vec<BackendId>,
     ) -> Result<HashMap<Cid, Vec<BackendId>>> {
         let shared = &self.shared;
-        let mut witnesses: HashMap<BackendId, Vec<Cid>> = HashMap::new();
+        let mut roots_by_backend: HashMap<BackendId, Vec<Cid>> = HashMap::new();
         let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
         for root in roots {
             let Some(record) = shared.namespace.content(root)? else { continue };
             for id in holders(root, &record) {
-                witnesses.entry(id).or_default().push(*root);
+                roots_by_backend.entry(id).or_default().push(*root);
             }
             confirmed.insert(*root, Vec::new());
         }
 
-        for (id, roots) in witnesses {
+        for (id, roots) in roots_by_backend {
             let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
             let calls = shared.calls.until(down);
             for batch in roots.chunks(PRESENCE_BATCH) {
@@ -683,6 +704,7 @@ impl Evictor {
                         shared.registry.failed(&id, &error);
                         break;
                     }
+                    // The remaining replicas on this backend stay unconfirmed, which is safe.
                     Err(_) => break,
                 };
 

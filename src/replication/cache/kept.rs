@@ -9,9 +9,10 @@ use crate::metadata::{MetadataError, Namespace, Note};
 use crate::store::MarkSet;
 use crate::types::Ino;
 
-/// The filter of kept contents is sized for this many times the number of pins, because a false
-/// positive keeps a file that could be evicted.
+/// The filter of kept contents is sized for this many times the number of contents in the volume,
+/// because a false positive keeps a file that could be evicted.
 const FILTER_FACTOR: u64 = 4;
+/// The memory limit of that filter.
 const FILTER_BYTES: u64 = 16 << 20;
 
 /// The kept files and folders. They are identified by inode, so they stay kept when they are
@@ -46,8 +47,8 @@ impl KeptPaths {
 
         let roots =
             MarkSet::new(namespace.stats().pins.saturating_mul(FILTER_FACTOR), FILTER_BYTES);
-        for top in &self.0 {
-            namespace.each_file(*top, &mut |_, root| {
+        for kept_ino in &self.0 {
+            namespace.each_file(*kept_ino, &mut |_, root| {
                 roots.insert(root);
                 ControlFlow::Continue(())
             })?;

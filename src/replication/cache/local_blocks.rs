@@ -1,4 +1,6 @@
-//! The part of a pin's DAG that the local store holds, from which eviction picks its victims.
+//! The part of a file's DAG that the local store holds, from which eviction picks blocks to remove.
+//!
+//! The *leaves* of the DAG hold the file's data, and its *nodes* link to other blocks.
 
 use std::collections::HashSet;
 
@@ -11,7 +13,7 @@ pub(super) struct StoredBlock {
     pub location: Location,
 }
 
-/// The locally stored blocks of one pin.
+/// The locally stored blocks of one file's content.
 #[derive(Default)]
 pub(super) struct LocalBlocks {
     pub leaves: Vec<StoredBlock>,
@@ -35,9 +37,9 @@ impl LocalBlocks {
     /// because the file `is_being_read`, the nodes stay too: the leaves could not be found without
     /// them.
     pub fn spare(&mut self, spared: &HashSet<Cid>, is_being_read: bool) {
-        let count = self.leaves.len();
+        let leaves_before = self.leaves.len();
         self.leaves.retain(|leaf| !spared.contains(&leaf.cid));
-        if is_being_read || self.leaves.len() < count {
+        if is_being_read || self.leaves.len() < leaves_before {
             self.nodes.clear();
         }
     }

@@ -25,10 +25,11 @@ const MIN_FILES_FOR_PACKS: u64 = 16;
 pub(crate) fn fetch_each(shared: &Arc<Shared>, roots: &[Cid], cancel: &Cancel) -> Vec<Result<u64>> {
     let batch = Arc::new(Batch {
         roots: roots.to_vec(),
-        next: AtomicUsize::new(0),
+        next_index: AtomicUsize::new(0),
         cancel: cancel.clone(),
     });
 
+    // The calling thread downloads too, so one thread fewer is started.
     let mut threads = Vec::new();
     for _ in 1..roots.len().min(MAX_CONCURRENT_CONTENTS) {
         let batch = Arc::clone(&batch);
@@ -63,20 +64,22 @@ struct Download {
 struct Batch {
     roots: Vec<Cid>,
     /// Index of the first root that no thread has taken.
-    next: AtomicUsize,
+    next_index: AtomicUsize,
     cancel: Cancel,
 }
 
 impl Batch {
     /// Downloads roots until none is left.
     fn fetch_remaining(&self, shared: &Shared) -> Vec<Download> {
+        // When a local replica is refilled with many files, most blocks of each pack (an object
+        // that holds many blocks) will be needed. Downloading them together saves requests.
         let files = shared.namespace.stats().queued.max(self.roots.len() as u64);
-        let by_pack = files >= MIN_FILES_FOR_PACKS && !shared.registry.is_local_cache();
+        let downloads_packs = files >= MIN_FILES_FOR_PACKS && !shared.registry.is_local_cache();
         let mut results = Vec::new();
         loop {
-            let index = self.next.fetch_add(1, Ordering::Relaxed);
+            let index = self.next_index.fetch_add(1, Ordering::Relaxed);
             let Some(root) = self.roots.get(index) else { return results };
-            if by_pack
+            if downloads_packs
                 && !self.cancel.is_cancelled()
                 && let Err(error) = fetch_neighbours(shared, root)
             {
@@ -95,7 +98,7 @@ impl Batch {
 /// blocks.
 fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
     let is_stopped = || shared.is_stopped() || cancel.is_cancelled();
-    let mut count = 0;
+    let mut block_count = 0;
     let mut failure = None;
     let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.replica_locations(root)?);
     let walked = walk_post_order(
@@ -113,7 +116,7 @@ fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
             })
         },
         &mut |_, _| {
-            count += 1;
+            block_count += 1;
             Ok(())
         },
     );
@@ -123,6 +126,6 @@ fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
     }
 
     dag_walk::outcome(failure, walked)?;
-    shared.fetcher.local_writer.settle()?;
-    Ok(count)
+    shared.fetcher.local_writer.flush()?;
+    Ok(block_count)
 }

@@ -52,7 +52,7 @@ const NODE_BYTES: u64 = 48 << 10;
 const PERMIT_BYTES: u64 = 4 << 10;
 /// The size from which readers get a block before it is stored. A smaller block is stored too
 /// quickly for that to help.
-const MIN_EARLY_BYTES: usize = 256 << 10;
+const MIN_UNSTORED_READ_BYTES: usize = 256 << 10;
 
 /// The longest time for which a follower's read waits for the writer's upload.
 const UPLOAD_WAIT: Duration = Duration::from_mins(1);
@@ -101,7 +101,7 @@ pub(crate) struct Fetcher {
     /// The memory budget for prefetches.
     permits: Arc<Semaphore>,
     /// The share of that budget for whole-file downloads. The rest is reserved for readahead.
-    full_content_permits: Arc<Semaphore>,
+    whole_file_permits: Arc<Semaphore>,
 }
 
 /// The reason for a prefetch, which selects the memory budgets that it draws on.
@@ -138,7 +138,7 @@ type FetchResult = Result<Bytes, String>;
 struct Flight {
     finished: watch::Receiver<Option<FetchResult>>,
     /// The verified block, while it is being stored.
-    early: watch::Receiver<Option<Bytes>>,
+    verified: watch::Receiver<Option<Bytes>>,
     /// Set once a reader waits for the block.
     urgent: Arc<watch::Sender<bool>>,
 }
@@ -148,7 +148,7 @@ struct FlightGuard {
     fetcher: Arc<Fetcher>,
     wanted: Wanted,
     finished: watch::Sender<Option<FetchResult>>,
-    early: watch::Sender<Option<Bytes>>,
+    verified: watch::Sender<Option<Bytes>>,
     result: FetchResult,
     permits: Vec<OwnedSemaphorePermit>,
 }
@@ -196,7 +196,7 @@ impl Fetcher {
             calls,
             flights: Mutex::default(),
             permits: permits(prefetch_bytes),
-            full_content_permits: permits(prefetch_bytes / 2),
+            whole_file_permits: permits(prefetch_bytes / 2),
         }
     }
 
@@ -225,8 +225,9 @@ impl Fetcher {
         self.calls.bridge.block_on(self.download(wanted.clone(), priority))
     }
 
-    /// Like [`Fetcher::read_in_background`], for a local replica. Fails unless the block is stored, and downloads
-    /// nothing onto a full disk.
+    /// Like [`Fetcher::read_in_background`], for filling a local replica. Fails unless the block is
+    /// stored, and downloads nothing onto a full disk. Neither applies to a store with a cache
+    /// budget.
     pub fn refill(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         if self.store.budget().is_some() || self.is_here(&wanted.cid)? {
             return self.read_in_background(wanted);
@@ -267,20 +268,22 @@ impl Fetcher {
     /// Like [`Fetcher::fetch_block`], but also ends when [`Fetcher::downloaded`] has the block.
     pub async fn await_readable(self: Arc<Self>, wanted: Wanted) -> Result<()> {
         let id = wanted.cid;
-        let Flight { finished, mut early, .. } =
+        let Flight { finished, mut verified, .. } =
             self.join_or_start_flight(wanted, Vec::new(), Priority::Demand);
-        let is_early = async { early.wait_for(Option::is_some).await.is_ok() };
+        let is_verified = async { verified.wait_for(Option::is_some).await.is_ok() };
         tokio::select! {
             biased;
-            true = is_early => Ok(()),
+            true = is_verified => Ok(()),
             result = self.await_result(id, finished) => result.map(drop),
         }
     }
 
-    /// Returns a verified block that is still being stored, or that the store just had no space for.
+    /// Returns a verified block that is still being stored, or that the store just had no space
+    /// for.
     pub fn downloaded(&self, id: &Cid) -> Option<Bytes> {
-        let early = self.flights.lock().get(id).and_then(|flight| flight.early.borrow().clone());
-        early.or_else(|| self.local_writer.unstored(id))
+        let verified =
+            self.flights.lock().get(id).and_then(|flight| flight.verified.borrow().clone());
+        verified.or_else(|| self.local_writer.unstored(id))
     }
 
     /// Returns whether downloaded bytes match their CID.
@@ -289,7 +292,8 @@ impl Fetcher {
         self.verifier.is_intact(Block { cid: *id, data: data.clone() }, in_flight).await
     }
 
-    /// Returns whether all blocks match their CIDs. Waits briefly for other callers to fill the batch.
+    /// Returns whether all blocks match their CIDs. Waits briefly for other callers to fill the
+    /// batch.
     pub async fn are_intact(&self, blocks: Vec<Block>) -> bool {
         let checks = blocks.into_iter().map(|block| self.verifier.is_intact(block, usize::MAX));
         !futures_util::future::join_all(checks).await.contains(&false)
@@ -332,7 +336,7 @@ impl Fetcher {
         let mut permits = Vec::with_capacity(2);
         let count = permits_for(wanted.bytes).min(permits_for(Block::MAX_LEN as u64));
         let is_whole_file = kind == PrefetchKind::WholeFile;
-        let budgets = [Some(&self.permits), is_whole_file.then_some(&self.full_content_permits)];
+        let budgets = [Some(&self.permits), is_whole_file.then_some(&self.whole_file_permits)];
         for budget in budgets.into_iter().flatten() {
             let Ok(permit) = Arc::clone(budget).try_acquire_many_owned(count) else { return false };
             permits.push(permit);
@@ -366,19 +370,19 @@ impl Fetcher {
             }
             Entry::Vacant(vacant) => {
                 let (sender, finished) = watch::channel(None);
-                let (early_sender, early) = watch::channel(None);
+                let (verified_sender, verified) = watch::channel(None);
                 let urgent = Arc::new(watch::Sender::new(is_urgent));
                 let urgency = urgent.subscribe();
                 let guard = FlightGuard {
                     fetcher: Arc::clone(self),
                     wanted,
                     finished: sender,
-                    early: early_sender,
+                    verified: verified_sender,
                     result: Err("the read was interrupted".to_owned()),
                     permits,
                 };
 
-                let flight = vacant.insert(Flight { finished, early, urgent }).clone();
+                let flight = vacant.insert(Flight { finished, verified, urgent }).clone();
                 self.calls.bridge.spawn(run_flight(guard, urgency));
                 flight
             }
@@ -421,7 +425,7 @@ impl Fetcher {
         }
 
         dag_walk::outcome(failure, walked)?;
-        self.local_writer.settle()?;
+        self.local_writer.flush()?;
         Ok(LocalReplica::Intact { bytes_read })
     }
 
@@ -440,8 +444,8 @@ impl Fetcher {
         }
     }
 
-    /// Downloads the block of a flight and stores it. Also starts the repair of the corrupt copies that
-    /// this finds.
+    /// Downloads the block of a flight and stores it. Also starts the repair of the corrupt copies
+    /// that this finds.
     async fn fetch_remote(
         &self,
         flight: &FlightGuard,
@@ -450,20 +454,12 @@ impl Fetcher {
         let wanted = &flight.wanted;
         let is_prefetch = !flight.permits.is_empty();
 
-        // An earlier download may have completed since the caller's local lookup. Only then is a
-        // thread needed; otherwise neighbouring leaves stay together, and share a request.
-        let mut is_locally_corrupt = false;
-        if matches!(self.store.contains(&wanted.cid), Ok(true)) {
-            let store = Arc::clone(&self.store);
-            let id = wanted.cid;
-            match self.calls.bridge.spawn_blocking(move || store.get(&id)).await {
-                Ok(Ok(Some(data))) => return Ok(data),
-                Ok(Err(StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => {
-                    is_locally_corrupt = true;
-                }
-                _ => {}
-            }
-        }
+        // An earlier download may have completed since the caller's local lookup.
+        let is_locally_corrupt = match self.recheck_local(wanted.cid).await {
+            LocalCopy::Intact(data) => return Ok(data),
+            LocalCopy::Corrupt => true,
+            LocalCopy::Unavailable => false,
+        };
 
         let outcome = tokio::select! {
             biased;
@@ -476,13 +472,14 @@ impl Fetcher {
         let data = result?;
         telemetry::metrics().replication_blocks_fetched.inc();
 
-        // A reader waits for the repair of a corrupt copy, and for memory that no budget covers.
+        // Readers get a large leaf before it is stored, with two exceptions. They wait if it
+        // replaces a corrupt local copy, and if no budget accounts for its memory.
         if !is_locally_corrupt
             && (is_prefetch || memory.is_some())
-            && data.len() >= MIN_EARLY_BYTES
+            && data.len() >= MIN_UNSTORED_READ_BYTES
             && wanted.cid.codec() == cid::RAW
         {
-            flight.early.send_replace(Some(data.clone()));
+            flight.verified.send_replace(Some(data.clone()));
         }
 
         let block = Block { cid: wanted.cid, data: data.clone() };
@@ -500,6 +497,24 @@ impl Fetcher {
         Ok(data)
     }
 
+    /// Reads a block from the local store, if its index lists it. Only then is a blocking thread
+    /// needed. Otherwise the downloads of neighbouring leaves stay together, and share a request.
+    async fn recheck_local(&self, id: Cid) -> LocalCopy {
+        if !matches!(self.store.contains(&id), Ok(true)) {
+            return LocalCopy::Unavailable;
+        }
+
+        let store = Arc::clone(&self.store);
+        match self.calls.bridge.spawn_blocking(move || store.get(&id)).await {
+            Ok(Ok(Some(data))) => LocalCopy::Intact(data),
+            Ok(Err(StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => {
+                LocalCopy::Corrupt
+            }
+            // After any other failure, the download can still serve the reader.
+            _ => LocalCopy::Unavailable,
+        }
+    }
+
     /// Emits a repair event in the background, if the block has actually been stored.
     fn report_local_repair(&self, id: Cid) {
         let store = Arc::clone(&self.store);
@@ -512,8 +527,8 @@ impl Fetcher {
         });
     }
 
-    /// Returns whether this node knows no leader and reaches no majority of the voters. Nothing that
-    /// its backends lack can arrive then.
+    /// Returns whether this node knows no leader and reaches no majority of the voters. Nothing
+    /// that its backends lack can arrive then.
     pub fn is_cut_off(&self) -> bool {
         let Some(set) = self.registry.voting.newest_set() else { return false };
         let reachable = set.voters.values().filter(|id| self.registry.get(id).is_some()).count();
@@ -522,8 +537,8 @@ impl Fetcher {
             && self.registry.peers().is_some_and(|peers| peers.leader_problem().is_some())
     }
 
-    /// Reads a block from the backends, or else from a cluster's other nodes. A follower may learn of a
-    /// file before its upload has ended, and then waits for it.
+    /// Reads a block from the backends, or else from a cluster's other nodes. A follower may learn
+    /// of a file before its upload has ended, and then waits for it.
     async fn read_anywhere(
         &self,
         wanted: &Wanted,
@@ -600,6 +615,14 @@ impl Fetcher {
     }
 }
 
+/// The state of a block in the local store, just before its download.
+enum LocalCopy {
+    Intact(Bytes),
+    Corrupt,
+    /// The block is absent, or could not be read for another reason than damage.
+    Unavailable,
+}
+
 /// The outcome of repairing a corrupt block on a backend.
 enum RepairOutcome {
     Replaced,
@@ -646,7 +669,7 @@ async fn replace_corrupt_block(
     }
 
     let Some(ownership) = ownership else { return Ok(RepairOutcome::NotOurs) };
-    let claim = {
+    let is_owner = {
         let own_bridge = bridge.clone();
         let id = id.clone();
         let backend = Arc::clone(backend);
@@ -654,7 +677,7 @@ async fn replace_corrupt_block(
             ownership.holds(&id, &Source { backend: &backend, bridge: &own_bridge })
         })
     };
-    if !claim.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {
+    if !is_owner.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {
         return Ok(RepairOutcome::NotOurs);
     }
 

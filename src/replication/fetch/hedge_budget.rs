@@ -1,4 +1,6 @@
 //! A token bucket that limits the rate of hedged requests.
+//!
+//! A *hedge* is a second request for a block, sent to another backend because the first is slow.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -22,16 +24,16 @@ impl Default for HedgeBudget {
 impl HedgeBudget {
     /// Credits the budget for one request.
     pub fn earn(&self) {
-        let more =
+        let add_token =
             |saved: u32| (saved < REQUESTS_PER_HEDGE * MAX_SAVED_HEDGES).then_some(saved + 1);
         // The update fails, harmlessly, when the bucket is full.
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).unwrap_or_default();
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_token).unwrap_or_default();
     }
 
     /// Takes one hedge from the budget. Returns false if the budget is exhausted.
     pub fn spend(&self) -> bool {
-        let less = |saved: u32| saved.checked_sub(REQUESTS_PER_HEDGE);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        let take_hedge = |saved: u32| saved.checked_sub(REQUESTS_PER_HEDGE);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_hedge).is_ok()
     }
 }
 

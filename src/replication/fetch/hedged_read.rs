@@ -3,10 +3,13 @@
 //! The best backend is tried first. The next is tried when a response fails, is corrupt or is late,
 //! and the first valid response wins.
 //!
-//! A response is *late* once it takes four deviations longer than the backend's usual latency; a
-//! hedged request then follows if the budget allows. It *hangs* after twice that time, and at least
-//! one second; the next backend is then tried regardless of the budget. Prefetches are not hedged,
-//! and use only a share of a backend's concurrent calls and what the link has left.
+//! A response is *late* once it exceeds the backend's usual latency by four times its usual
+//! deviation. If the budget allows, a *hedged* request then goes to the next backend, while the
+//! first stays in flight. A response *hangs* after twice that time, and at least one second; the
+//! next backend is then tried regardless of the budget.
+//!
+//! A *prefetch* is a read for which no reader waits yet. It is not hedged, and uses only a share of
+//! a backend's concurrent calls and the spare capacity of the link.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -53,7 +56,7 @@ struct PendingRead {
 /// The capacity that a prefetch holds on a backend.
 struct PrefetchAdmission {
     /// One of the backend's concurrent prefetch calls.
-    permit: OwnedSemaphorePermit,
+    prefetch_permit: OwnedSemaphorePermit,
     /// A share of the backend's download window.
     slot: WindowSlot,
 }
@@ -87,10 +90,10 @@ async fn request(
     };
     let slot = slot.unwrap_or_else(|| source.downloads.admit_now(wanted.bytes));
     let start = Instant::now();
-    let busy = source.enter();
+    let read_guard = source.enter();
     let result = source.backend.get_with_neighbours(&wanted.cid).await;
     let latency = start.elapsed();
-    drop(busy);
+    drop(read_guard);
 
     if result.is_ok() {
         slot.complete();
@@ -129,8 +132,8 @@ impl<'r> HedgedRead<'r> {
         let mut untried = sources.into_iter();
         let mut outstanding = FuturesUnordered::new();
         let mut may_hedge = true;
-        let mut hedges = 0u32;
-        let mut permit = None;
+        let mut hedges_sent = 0u32;
+        let mut prefetch_permit = None;
         let mut urgent = self.urgent.clone();
         let budget = (!self.is_prefetch).then_some(&self.fetcher.demand_budget);
         self.fetcher.hedges.earn();
@@ -141,7 +144,7 @@ impl<'r> HedgedRead<'r> {
                 let mut slot = None;
                 if self.failures.is_empty() {
                     if let Some(admission) = self.admit_prefetch(&source).await {
-                        permit = Some(admission.permit);
+                        prefetch_permit = Some(admission.prefetch_permit);
                         slot = Some(admission.slot);
                     }
                 } else {
@@ -151,9 +154,9 @@ impl<'r> HedgedRead<'r> {
                 outstanding.push(request(source, self.wanted, slot, budget));
             }
 
-            let Some(last) = self.pending.last() else { break };
-            let late_at = last.since + last.source.hedge_after;
-            let hangs_at = last.since + last.source.patience;
+            let Some(newest_request) = self.pending.last() else { break };
+            let late_at = newest_request.since + newest_request.source.hedge_after;
+            let hangs_at = newest_request.since + newest_request.source.patience;
             let has_more_sources = untried.len() > 0;
             let is_urgent = *urgent.borrow();
             let response = tokio::select! {
@@ -161,14 +164,14 @@ impl<'r> HedgedRead<'r> {
                 Some(response) = outstanding.next() => response,
                 () = wait_until_urgent(&mut urgent), if !is_urgent => {
                     // The prefetch has become a demand fetch, so free its permit.
-                    drop(permit.take());
+                    drop(prefetch_permit.take());
                     continue;
                 }
                 () = sleep_until(late_at), if has_more_sources && is_urgent && may_hedge => {
                     may_hedge = self.fetcher.hedges.spend();
                     if may_hedge && let Some(source) = untried.next() {
                         metrics.replication_hedges_sent.inc();
-                        hedges += 1;
+                        hedges_sent += 1;
                         self.add_pending(&source);
                         outstanding.push(request(source, self.wanted, None, budget));
                     }
@@ -186,11 +189,11 @@ impl<'r> HedgedRead<'r> {
 
             let Response { source, result, latency, memory } = response;
             // The backend can serve the next prefetch while this one is verified.
-            drop(permit.take());
+            drop(prefetch_permit.take());
 
             let has_overtaken = self.remove_pending(&source);
             if let Some(data) = self.check_response(source, result, latency).await {
-                if hedges > 0 && has_overtaken {
+                if hedges_sent > 0 && has_overtaken {
                     metrics.replication_hedges_won.inc();
                 }
                 return self.succeed(data, memory);
@@ -223,9 +226,10 @@ impl<'r> HedgedRead<'r> {
     async fn admit_prefetch(&self, source: &ReadSource) -> Option<PrefetchAdmission> {
         let mut urgent = self.urgent.clone();
         let admitted = async {
-            let permit = Arc::clone(&source.prefetch_permits).acquire_owned().await.ok()?;
+            let prefetch_permit =
+                Arc::clone(&source.prefetch_permits).acquire_owned().await.ok()?;
             let slot = source.downloads.admit(self.wanted.bytes).await;
-            Some(PrefetchAdmission { permit, slot })
+            Some(PrefetchAdmission { prefetch_permit, slot })
         };
         tokio::select! {
             biased;
@@ -257,7 +261,7 @@ impl<'r> HedgedRead<'r> {
     ) -> Option<Bytes> {
         let registry = &self.fetcher.registry;
         let id = &self.wanted.cid;
-        let suspect = self.wanted.whereabouts.root_at(&source.id);
+        let replica_root = self.wanted.whereabouts.root_at(&source.id);
         let (reason, is_corrupt) = match result {
             Ok(data) if self.fetcher.is_intact(id, &data).await => {
                 registry.note_read(&source.id, data.len() as u64, latency);
@@ -269,8 +273,8 @@ impl<'r> HedgedRead<'r> {
                 registry.failed(&source.id, &error);
                 if error.kind == ErrorKind::NotFound && source.should_have {
                     registry.note_read_fault(&source.id, ReadFault::Missing);
-                    if suspect.is_some() {
-                        self.schedule_repair(source.clone(), suspect);
+                    if replica_root.is_some() {
+                        self.schedule_repair(source.clone(), replica_root);
                     }
                 }
                 (error.message, error.kind == ErrorKind::Corrupt)
@@ -283,7 +287,7 @@ impl<'r> HedgedRead<'r> {
             telemetry::metrics().replication_copies_corrupt.inc();
             tracing::error!(backend = %source.id, cid = %id, "a replica returned a corrupt block");
             registry.note_read_fault(&source.id, ReadFault::WrongBytes);
-            self.schedule_repair(source, suspect);
+            self.schedule_repair(source, replica_root);
         }
         None
     }

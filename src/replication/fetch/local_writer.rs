@@ -19,13 +19,16 @@ use crate::types::{Block, Cid};
 pub(crate) struct LocalWriter {
     store: Arc<LocalStore>,
     bridge: Bridge,
-    state: Mutex<State>,
+    state: Mutex<FlushState>,
     unstored: UnstoredBlocks,
 }
 
+/// The progress of the background flush. A ticket stands for a position in the store's writes.
 #[derive(Default)]
-struct State {
+struct FlushState {
+    /// The latest write that must be flushed.
     newest: PackTicket,
+    /// The latest write for which a flush has ended.
     synced: PackTicket,
     /// Whether a background flush is running.
     syncing: bool,
@@ -61,6 +64,7 @@ impl LocalWriter {
         true
     }
 
+    /// Stores a verified block, or keeps it in memory if the store has no space for it.
     fn keep(self: &Arc<Self>, block: &Block) {
         if !self.unstored.is_empty() && self.store.has_room(Block::MAX_LEN as u64) {
             self.unstored.clear();
@@ -80,6 +84,7 @@ impl LocalWriter {
         }
     }
 
+    /// Schedules a background flush of the write with this `ticket`.
     fn sync_later(self: &Arc<Self>, ticket: PackTicket) {
         let mut state = self.state.lock();
         state.newest = state.newest.max(ticket);
@@ -111,7 +116,7 @@ impl LocalWriter {
     }
 
     /// Blocks until everything stored so far is durable.
-    pub fn settle(&self) -> Result<(), ReplicationError> {
+    pub fn flush(&self) -> Result<(), ReplicationError> {
         let newest = self.state.lock().newest;
         Ok(self.store.sync(newest)?)
     }

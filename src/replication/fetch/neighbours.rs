@@ -27,15 +27,17 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     let id = &source.id;
     let Some((backend, down)) = shared.registry.get_with_cancel(id) else { return Ok(()) };
     let Some(pack) = backend.pack_of(root) else { return Ok(()) };
+    // Another thread may download the same pack while this one waits for the lock.
     let _lock = fetcher.pack_locks.lock(pack);
     if fetcher.is_here(root)? || !fetcher.has_room(TYPICAL_BYTES) {
         return Ok(());
     }
 
-    // The download of each file reports an index that cannot be read.
+    // A block is skipped if the local index cannot be read. The download of its file reports that.
     let is_missing = |block: &Cid| fetcher.is_here(block).is_ok_and(|is_here| !is_here);
     let blocks = shared.calls.until(down).wait(async {
-        // The downloads in flight have timeouts of their own.
+        // Waiting for a slot is not a stall: the downloads that occupy the slots have their own
+        // timeouts.
         let slot = progress::paused(source.downloads.admit(TYPICAL_BYTES)).await;
         let blocks = backend.get_neighbours(root, &is_missing).await;
         if blocks.is_ok() {

@@ -1,6 +1,7 @@
 //! Puts a node's own store first among the sources of a read, so that the bytes cross no network.
 //!
-//! Measured read times cannot do that: an idle network is as fast as a disk, but all nodes share it.
+//! Measured read times cannot do that: an idle network is as fast as a disk, but all nodes share
+//! it.
 
 use crate::backends::peer::members::node_of;
 use crate::replication::backend::read_source::ReadSource;

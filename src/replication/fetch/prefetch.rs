@@ -19,14 +19,14 @@ pub(crate) struct DagPrefetcher<'f> {
     fetcher: &'f Arc<Fetcher>,
     replicas: ReplicaLocations,
     /// A stack with the remaining children of each loaded node.
-    nodes: Vec<IntoIter<Child>>,
+    pending_children: Vec<IntoIter<Child>>,
     /// Blocks that were prefetched but not loaded yet.
     prefetched: HashSet<Cid>,
 }
 
 impl<'f> DagPrefetcher<'f> {
     pub fn new(fetcher: &'f Arc<Fetcher>, replicas: ReplicaLocations) -> Self {
-        Self { fetcher, replicas, nodes: Vec::new(), prefetched: HashSet::new() }
+        Self { fetcher, replicas, pending_children: Vec::new(), prefetched: HashSet::new() }
     }
 
     /// Returns a request for `id` with this file's replica locations.
@@ -39,16 +39,19 @@ impl<'f> DagPrefetcher<'f> {
         self.prefetched.remove(id);
         let links = children(node);
         if !links.is_empty() {
-            self.nodes.push(links.into_iter());
+            self.pending_children.push(links.into_iter());
         }
-        self.refill()
+        self.start_prefetches()
     }
 
-    fn refill(&mut self) -> Result<(), ReplicationError> {
+    /// Starts prefetches in the order of the walk, until the limit is reached or the fetcher
+    /// declines.
+    fn start_prefetches(&mut self) -> Result<(), ReplicationError> {
         while self.prefetched.len() < MAX_IN_FLIGHT {
-            let Some(children) = self.nodes.last_mut() else { return Ok(()) };
+            let Some(children) = self.pending_children.last_mut() else { return Ok(()) };
+            // The child is only peeked at, so that it is tried again if the fetcher declines it.
             let Some(Child { cid: id, len }) = children.as_slice().first().copied() else {
-                self.nodes.pop();
+                self.pending_children.pop();
                 continue;
             };
 
@@ -62,7 +65,7 @@ impl<'f> DagPrefetcher<'f> {
                 self.prefetched.insert(id);
             }
 
-            if let Some(children) = self.nodes.last_mut() {
+            if let Some(children) = self.pending_children.last_mut() {
                 children.next();
             }
         }

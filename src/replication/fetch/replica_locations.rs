@@ -1,4 +1,7 @@
 //! The backends recorded as holding a file's content, which readers try first.
+//!
+//! The locations are in one of three states: unknown, *uploading* (the writer has recorded no
+//! replica yet), or *replicated* on the listed backends.
 
 use std::sync::Arc;
 
@@ -13,7 +16,7 @@ pub struct ReplicaLocations {
     known: Option<Arc<Replicas>>,
 }
 
-/// A good replica on a backend, according to its pin's record.
+/// A good replica on a backend, according to the content's record.
 #[derive(Debug)]
 pub(crate) struct RecordedReplica {
     pub backend: BackendId,
@@ -36,7 +39,7 @@ impl ReplicaLocations {
         Self { known: Some(Arc::new(Replicas { root, copies, strategy })) }
     }
 
-    /// Creates the locations of a pin that the writer has not recorded on any backend yet.
+    /// Creates the locations of a content that the writer has not recorded on any backend yet.
     pub(crate) fn uploading(root: Cid, strategy: Strategy) -> Self {
         Self { known: Some(Arc::new(Replicas { root, copies: Vec::new(), strategy })) }
     }
@@ -50,7 +53,7 @@ impl ReplicaLocations {
         self.known.is_some() && !self.is_uploading()
     }
 
-    /// Returns a backend's replica state, or `None` if the locations are unknown.
+    /// Returns a backend's replica state, or `None` if no replica is known anywhere.
     pub(crate) fn state_at(&self, id: &BackendId) -> Option<Holds> {
         if self.is_uploading() {
             return None;
@@ -67,7 +70,8 @@ impl ReplicaLocations {
         replicas.copies.iter().any(|copy| copy.backend == *id).then_some(replicas.root)
     }
 
-    /// Returns the strategy of the pin's policy.
+    /// Returns the strategy of the content's policy, which decides whether reads prefer cheap
+    /// backends.
     pub(crate) fn strategy(&self) -> Option<Strategy> {
         self.known.as_ref().map(|replicas| replicas.strategy)
     }

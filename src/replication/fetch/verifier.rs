@@ -1,4 +1,7 @@
 //! Checks downloaded blocks against their CIDs, several at once where that is faster.
+//!
+//! A block may wait briefly for other downloads to fill its batch. Hashing threads are started on
+//! demand, and end when the queue is empty. Only one of them gathers a batch at a time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ struct State {
     queue: VecDeque<Request>,
     /// The downloads that were in flight when the last block arrived, that one included.
     in_flight: usize,
+    /// The number of hashing threads that are running.
     threads: usize,
     /// Whether one of the threads waits for its batch to fill.
     is_gathering: bool,
@@ -62,6 +66,7 @@ impl Verifier {
         })
     }
 
+    /// Queues a block. Starts a thread if none is running, or if a full batch waits for one.
     fn enqueue(self: &Arc<Self>, request: Request, in_flight: usize, batch_len: usize) {
         let mut state = self.state.lock();
         state.queue.push_back(request);
@@ -90,6 +95,7 @@ impl Verifier {
             return None;
         }
 
+        // Wait for a full batch, but not for more blocks than are being downloaded.
         let deadline = Instant::now() + BATCH_DELAY;
         state.is_gathering = true;
         while state.queue.len() < batch_len.min(state.in_flight)

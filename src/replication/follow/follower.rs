@@ -1,7 +1,13 @@
 //! [`Follower`], which moves a tree forward along the writer's history.
 //!
-//! The tree is always one manifest plus the consecutive journal records after it, as a recovery would
-//! load them. Both positions are stored in the transaction that applies their rows.
+//! A follower is a node that shows the changes of another, the *writer*. The *tree* is its local
+//! copy of the metadata. The writer publishes checkpoints, each described by a *manifest*, and
+//! between them a *stream* of journal records. The follower downloads the records into a local
+//! *spool*.
+//!
+//! The tree is always one manifest (its *head*) plus the consecutive records after it, as a
+//! recovery would load them. Both positions are stored in the transaction that applies their rows.
+//! In a cluster, the leader's *watermark* limits them to changes that no failover can take back.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -260,22 +266,23 @@ impl Follower {
         Ok(received.insert(&record, Durability::Synced)?)
     }
 
-    /// Reads the backends and applies what is new. Returns whether the tree then has everything that
-    /// was acknowledged on the backends that responded, as of the call.
+    /// Reads the backends and applies what is new. Returns whether the tree then has everything
+    /// that was acknowledged on the backends that responded, as of the call.
     pub fn update(&self, poll: &Poll<'_>) -> Result<bool> {
-        let called = Instant::now();
+        let called_at = Instant::now();
         let mut tail = self.tail.lock();
         let progress = self.progress();
-        // Another caller's update began after this call.
+        // If another caller's update began after this call and has succeeded, it serves this one
+        // too.
         if !poll.is_final
             && matches!(poll.scope, Scope::Newer)
             && progress.problem.is_none()
-            && progress.current_at > Some(called)
+            && progress.current_at > Some(called_at)
         {
             return Ok(true);
         }
 
-        let started = Instant::now();
+        let started_at = Instant::now();
         let outcome = self.update_locked(&mut tail, poll);
         let mut progress = self.progress.lock();
         progress.problem = match &outcome {
@@ -284,7 +291,7 @@ impl Follower {
         };
 
         if progress.problem.is_none() {
-            progress.current_at = Some(started);
+            progress.current_at = Some(started_at);
         }
         outcome.map(|problem| problem.is_none())
     }
@@ -343,11 +350,13 @@ impl Follower {
             ));
         }
 
-        let from = if newer.is_some() { position_of(&head.manifest) } else { current.record };
-        let applied = if is_same_writer { current.record } else { 0 };
-        let last = watermark.map_or(u64::MAX, |mark| mark.record.max(applied));
+        let start_after =
+            if newer.is_some() { position_of(&head.manifest) } else { current.record };
+        // A watermark never takes back records that the tree already has.
+        let last_applied = if is_same_writer { current.record } else { 0 };
+        let last_allowed = watermark.map_or(u64::MAX, |mark| mark.record.max(last_applied));
         let RecordRun { rows: journaled, last_record: record } =
-            self.records_after(&head.manifest, from, last)?;
+            self.records_after(&head.manifest, start_after, last_allowed)?;
         let loses_records = is_same_writer && record < current.record;
         if loses_records && !poll.is_final {
             return Ok(Some("journal records are missing"));
@@ -391,8 +400,8 @@ impl Follower {
         })
     }
 
-    /// Returns whether a tree at `manifest` and `record` is short of the watermark, or without one, of
-    /// a record in the spool.
+    /// Returns whether a tree at `manifest` and `record` is short of the watermark, or without one,
+    /// of a record in the spool.
     fn is_behind(&self, manifest: &Manifest, record: u64, watermark: Option<&Watermark>) -> bool {
         let checkpoint = manifest.sequence;
         match watermark {
@@ -425,12 +434,12 @@ impl Follower {
 
         let mut sources = Vec::new();
         let mut failure = None;
-        let mut has_current = false;
+        let mut has_unremoved_backend = false;
         for ((id, backend), result) in poll.backends.iter().zip(in_parallel(poll.backends, read)) {
             match result {
                 Ok(()) => {
                     sources.push(source(backend));
-                    has_current |= cursors[id].lock().tombstone.is_none();
+                    has_unremoved_backend |= cursors[id].lock().tombstone.is_none();
                 }
                 Err(error) => {
                     (poll.failed)(id, &error);
@@ -447,7 +456,7 @@ impl Follower {
         if sources.is_empty() {
             return Err(BackendError::new(ErrorKind::Unavailable, "no backend is reachable").into());
         }
-        if !has_current {
+        if !has_unremoved_backend {
             return Err(BackendError::new(ErrorKind::Unavailable, Tombstone::ONLY_REMOVED).into());
         }
 
@@ -455,7 +464,8 @@ impl Follower {
         Ok(sources)
     }
 
-    /// Returns the applicable records that follow `position` without a gap, up to the record `last`.
+    /// Returns the applicable records that follow `position` without a gap, up to the record
+    /// `last`.
     fn records_after(
         &self,
         manifest: &Manifest,
@@ -478,8 +488,8 @@ impl Follower {
         Ok(RecordRun { rows, last_record: position })
     }
 
-    /// Returns how many of the deltas of `new` the tree has, if the others lead to `new` without its base.
-    /// A new base is then downloaded in the background.
+    /// Returns how many of the deltas of `new` the tree has, if the others lead to `new` without
+    /// its base. A new base is then downloaded in the background.
     fn reusable_deltas(
         &self,
         tail: &mut Tail,
@@ -535,7 +545,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Applies an update durably. The tree is then at `record`, and at the head `newer` if there is one.
+    /// Applies an update durably. The tree is then at `record`, and at the head `newer` if there is
+    /// one.
     fn apply(
         &self,
         tail: &mut Tail,
@@ -644,8 +655,9 @@ impl Tail {
         best.filter(|best| current.is_none_or(|current| current.cid != best.cid))
     }
 
-    /// Returns whether a new session has claimed a backend since the followed writer's changes were first
-    /// read. What that writer adds afterwards was never acknowledged, and its successor may lack it.
+    /// Returns whether a new session has claimed a backend since the followed writer's changes were
+    /// first read. What that writer adds afterwards was never acknowledged, and its successor may
+    /// lack it.
     fn is_writer_replaced(&mut self) -> bool {
         let owners = &mut self.owners;
         let is_overdue = owners.replaced_at.is_some_and(|time| time.elapsed() >= TAKEOVER_HOLD);
@@ -677,10 +689,12 @@ fn choose_head(current: Option<&Head>, mut heads: Vec<Head>) -> Option<Head> {
     ranked(heads).into_iter().next()
 }
 
-/// Returns how many of `new`'s deltas the tree has, or `None` if the others do not lead to `new`.
+/// Returns how many deltas of the checkpoint `new` the tree already has. Returns `None` if applying
+/// the remaining deltas to the tree would not produce `new`.
 fn known_deltas(current: &FollowProgress, new: &Manifest) -> Option<usize> {
     let old = &current.head.as_ref()?.manifest;
     let last = Version { writer: old.writer.stream().to_string(), sequence: current.record };
+    // Deltas cannot undo journal records, so `new` must include those that the tree has applied.
     let has_records = old.writer == new.writer || current.record == 0 || last.is_in(&new.versions);
     let shared = old.deltas.iter().zip(&new.deltas).take_while(|(old, new)| old == new).count();
     // Within one session, the deltas that are gone were merged into later ones.

@@ -1,5 +1,7 @@
 //! Keeps the files of the followed checkpoint in the volume's `checkpoints` folder. A follower that
 //! becomes the writer then adds a delta to them, and need not write a base first.
+//!
+//! A checkpoint is a *base* with all metadata, later *deltas*, and a *manifest* that lists them.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -14,9 +16,11 @@ use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::runtime::Worker;
 
+/// Returns whether the file at `path` can be read and has the CID that the manifest lists.
 fn is_intact(path: &Path, file: &FileEntry) -> bool {
-    let hash = |mut data| import_file(&Profile::UNIXFS_V1_2025, &mut data, &mut |_, _| Ok(())).ok();
-    File::open(path).ok().and_then(hash).is_some_and(|link| link.cid.to_string() == file.cid)
+    let Ok(mut data) = File::open(path) else { return false };
+    let hashed = import_file(&Profile::UNIXFS_V1_2025, &mut data, &mut |_, _| Ok(()));
+    hashed.is_ok_and(|link| link.cid.to_string() == file.cid)
 }
 
 /// Returns the path of a checkpoint file, after downloading it if necessary.
@@ -45,6 +49,7 @@ pub(super) fn fetch(
 /// Deletes everything in `dir` but the files of `manifest`.
 pub(super) fn prune(dir: &Path, manifest: &Manifest) -> std::io::Result<()> {
     let names: Vec<String> = manifest.files().map(Manifest::local_name).collect();
+    // A file in a subfolder keeps that whole folder.
     let kept: HashSet<&str> = names.iter().filter_map(|name| name.split('/').next()).collect();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -58,7 +63,8 @@ pub(super) fn prune(dir: &Path, manifest: &Manifest) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Deletes the manifests in `dir`, which would describe the tree as a writer's.
+/// Deletes the manifests in `dir`. Only a writer has them, so they would make the follower's copy
+/// of the metadata look like a writer's.
 pub(super) fn remove_manifests(dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -88,13 +94,13 @@ impl Prefetch {
 
         let dir = dir.to_owned();
         let files = manifest.base.files.clone();
-        let owned: Vec<_> = sources
+        let owned_sources: Vec<_> = sources
             .iter()
             .map(|source| (Arc::clone(source.backend), source.bridge.clone()))
             .collect();
         let download = move || {
             let sources: Vec<_> =
-                owned.iter().map(|(backend, bridge)| Source { backend, bridge }).collect();
+                owned_sources.iter().map(|(backend, bridge)| Source { backend, bridge }).collect();
             if let Err(error) =
                 files.iter().try_for_each(|file| fetch(&dir, file, &sources).map(drop))
             {

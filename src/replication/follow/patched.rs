@@ -1,7 +1,11 @@
 //! The data of a file whose newest bytes are in the journal: a base content with patches on top.
 //!
-//! A writer that recovers such a file commits it again. A follower must not change rows, so it reads
-//! the patches in place.
+//! A *patch* is one edit of a file in a journal record. A *chain* is the sequence of patches since
+//! the file's last committed content, which is its *base*. The chain is *sealed* once the writer
+//! has committed the result.
+//!
+//! A writer that recovers such a file commits it again. A follower must not change the metadata, so
+//! it reads the patches in place, from its local *spool* of records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -51,6 +55,8 @@ impl PatchedFile {
         for patch in patches.into_iter().flatten() {
             let edit = patch.edit();
             let mut offset = patch.offset;
+            // An edit first truncates the file, and then writes its ranges, whose data is stored
+            // back to back.
             let keep = edit.keep.min(edit.size);
             file.kept = file.kept.min(keep);
             file.clear(keep, u64::MAX);
@@ -65,21 +71,22 @@ impl PatchedFile {
         file
     }
 
-    /// Removes `start..end` from the extents.
+    /// Removes `start..end` from the extents. The parts of an extent that lie outside that range
+    /// stay.
     fn clear(&mut self, start: u64, end: u64) {
-        while let Some((from, extent)) =
+        while let Some((extent_start, extent)) =
             self.extents.range(..end).next_back().filter(|(_, extent)| extent.end > start)
         {
-            let from = *from;
+            let extent_start = *extent_start;
             let extent = extent.clone();
-            self.extents.remove(&from);
+            self.extents.remove(&extent_start);
             if extent.end > end {
-                let offset = extent.offset + (end - from);
+                let offset = extent.offset + (end - extent_start);
                 self.extents.insert(end, Extent { offset, ..extent.clone() });
             }
 
-            if from < start {
-                self.extents.insert(from, Extent { end: start, ..extent });
+            if extent_start < start {
+                self.extents.insert(extent_start, Extent { end: start, ..extent });
             }
         }
     }
@@ -93,13 +100,16 @@ impl PatchedFile {
     pub fn changed_leaves(&self, leaf_size: u64, all: bool) -> StagedLeaves {
         let size = self.chain.size;
         let patched = self.extents.iter().map(|(start, extent)| *start..extent.end);
-        // An empty range selects a leaf only if it lies inside it, as a partial leaf's end does.
+        // A leaf also changes if the truncation point or the end of the file lies inside it. The
+        // empty range at such a position selects that leaf, and none if the position is on a leaf
+        // boundary.
         let ends = [if all { 0 } else { self.kept }..self.kept, size..size];
         let data: BTreeSet<u64> = patched
             .chain(ends)
             .flat_map(|bytes| bytes.start / leaf_size..bytes.end.div_ceil(leaf_size))
             .collect();
 
+        // The whole leaves after the truncation point that no patch touches are holes.
         let mut zeros = Vec::new();
         let mut start = self.kept.div_ceil(leaf_size);
         for end in data.range(start..).copied().chain([size / leaf_size]) {
@@ -118,18 +128,18 @@ impl PatchedFile {
             if extent.end <= offset {
                 break;
             }
-            let from = offset.max(*start);
-            let to = end.min(extent.end);
-            let part = &mut buf[(from - offset) as usize..(to - offset) as usize];
-            extent.record.read_at(extent.offset + (from - start), part)?;
+            let overlap_start = offset.max(*start);
+            let overlap_end = end.min(extent.end);
+            let part = &mut buf[(overlap_start - offset) as usize..(overlap_end - offset) as usize];
+            extent.record.read_at(extent.offset + (overlap_start - start), part)?;
         }
 
         Ok(())
     }
 }
 
-/// Returns the size of a sealed chain's base, if the file must still be read from the chain. The patches
-/// stand in for the sealed content until a backend has it.
+/// Returns the size of a sealed chain's base, if the file must still be read from the chain. The
+/// patches stand in for the sealed content until a backend has it.
 fn sealed_base_size(
     namespace: &Namespace,
     chain: &Chain,
@@ -147,8 +157,8 @@ fn sealed_base_size(
     if is_uploading && chain.ends_at(inode.size, inode.mtime) { Ok(base_size) } else { Ok(None) }
 }
 
-/// Returns the `previous` entry for the same chain, unless its missing patches have arrived. Reusing an
-/// incomplete entry keeps the time since which they have been missing.
+/// Returns the `previous` entry for the same chain, unless its missing patches have arrived.
+/// Reusing an incomplete entry keeps the time since which they have been missing.
 fn reuse_or_build(
     previous: Option<&Arc<PatchedFile>>,
     build: impl FnOnce() -> PatchedFile,

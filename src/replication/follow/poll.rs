@@ -1,5 +1,8 @@
 //! Reads the new manifests and journal records of one backend for a follower.
 //!
+//! A follower is a node that shows the changes of the volume's writer. A *manifest* describes a
+//! checkpoint, and the journal records after it are stored in *segments*.
+//!
 //! A [`BackendCursor`] remembers what has been read. While nothing is new, a poll costs only two
 //! concurrent listings.
 
@@ -26,17 +29,26 @@ const LIST_DEADLINE: Duration = Duration::from_secs(10);
 #[derive(Default, Clone, Copy)]
 struct SegmentProgress {
     last_record: u64,
+    /// Whether the segment can gain no more records, so that it is not downloaded again.
     is_final: bool,
+}
+
+/// A segment that may have records that have not been read.
+struct UnfinishedSegment {
+    segment: Segment,
+    /// Whether a later segment or a fence follows it, so that the writer appends no more to it.
+    has_successor: bool,
 }
 
 /// A follower's position on one backend, as of its last poll.
 #[derive(Default)]
 pub(super) struct BackendCursor {
     segments: HashMap<String, SegmentProgress>,
-    /// The highest manifest name.
-    named: Option<Cid>,
+    /// The CID of `head`. The manifest is read again when the newest name points to another.
+    manifest_cid: Option<Cid>,
     /// The newest intact manifest.
     pub head: Option<Head>,
+    /// Present if the backend has been removed from the volume.
     pub tombstone: Option<Tombstone>,
     /// The session that owned the backend after the last changes were read.
     pub owner: Option<String>,
@@ -71,18 +83,18 @@ impl BackendCursor {
         self.read_segments(source, parse_listing(segments, volume), spool)?;
         self.tombstone = Tombstone::read(source, &volume, &names)?;
 
-        let named = manifest_names(&volume, &names)
+        let manifest_cid = manifest_names(&volume, &names)
             .into_iter()
             .rfind(|(sequence, _)| *sequence <= last_checkpoint)
             .map(|(_, id)| id);
-        if named != self.named {
+        if manifest_cid != self.manifest_cid {
             self.owner_is_stale = true;
-            self.head = match named.map(|id| Head::read(source, &id)) {
+            self.head = match manifest_cid.map(|id| Head::read(source, &id)) {
                 Some(Ok(head)) => Some(head),
                 // This falls back on older names if the newest is damaged.
                 _ => Heads::read(source, &volume)?.newest,
             };
-            self.named = self.head.as_ref().map(|head| head.cid);
+            self.manifest_cid = self.head.as_ref().map(|head| head.cid);
         }
 
         if self.owner_is_stale {
@@ -93,6 +105,27 @@ impl BackendCursor {
         Ok(())
     }
 
+    /// Forgets the segments that are no longer `listed`, and returns those that may have new
+    /// records.
+    fn unfinished_segments(&mut self, listed: &[Segment]) -> Vec<UnfinishedSegment> {
+        let mut previous = std::mem::take(&mut self.segments);
+        let mut unfinished = Vec::new();
+        for (position, segment) in
+            listed.iter().enumerate().filter(|(_, segment)| !segment.is_fence())
+        {
+            let name = segment.id.name();
+            let progress = previous.remove(&name).unwrap_or_default();
+            self.segments.insert(name, progress);
+            if !progress.is_final {
+                let next = listed.get(position + 1);
+                let has_successor = next.is_some_and(|next| next.id.stream == segment.id.stream);
+                unfinished.push(UnfinishedSegment { segment: *segment, has_successor });
+            }
+        }
+        unfinished
+    }
+
+    /// Downloads the new records of the `listed` segments into `spool`.
     fn read_segments(
         &mut self,
         source: &Source<'_>,
@@ -100,27 +133,14 @@ impl BackendCursor {
         spool: &Mutex<RecordSpool>,
     ) -> Result<(), ReplicationError> {
         let Some(store) = source.backend.journal() else { return Ok(()) };
-        let mut known = std::mem::take(&mut self.segments);
-        let mut wanted = Vec::new();
-        let mut has_successor = Vec::new();
-        for (position, segment) in
-            listed.iter().enumerate().filter(|(_, segment)| !segment.is_fence())
-        {
-            let name = segment.id.name();
-            let progress = known.remove(&name).unwrap_or_default();
-            self.segments.insert(name, progress);
-            if !progress.is_final {
-                let next = listed.get(position + 1);
-                has_successor.push(next.is_some_and(|next| next.id.stream == segment.id.stream));
-                wanted.push(*segment);
-            }
-        }
+        let unfinished = self.unfinished_segments(&listed);
+        let wanted: Vec<Segment> = unfinished.iter().map(|entry| entry.segment).collect();
+        let mut has_successor = unfinished.iter().map(|entry| entry.has_successor);
 
-        let mut rest = wanted.as_slice();
-        let mut has_successor = has_successor.into_iter();
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(batch_len(rest));
-            rest = later;
+        let mut remaining = wanted.as_slice();
+        while !remaining.is_empty() {
+            let (batch, later) = remaining.split_at(batch_len(remaining));
+            remaining = later;
             let downloads =
                 source.call(try_join_all(batch.iter().map(|segment| segment.read(store))))?;
 

@@ -1,7 +1,11 @@
 //! Compares a former writer's tree with the backends, and saves what only it has as a conflict.
 //!
-//! The upload needs no ownership: it adds blocks and one conflict name, and deletes nothing. The grace
-//! period protects the blocks until the owner sees the name, which then stops its garbage collection.
+//! The *tree* is the local metadata, and a *pin* is a file's content with the record of its
+//! replicas.
+//!
+//! The upload needs no ownership of the backends: it adds blocks and one conflict name, and deletes
+//! nothing. The grace period of garbage collection protects the blocks until the owner sees that
+//! name, which then stops its collection.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +21,9 @@ use crate::replication::recovery::survey::Survey;
 use crate::replication::replicator::Replicator;
 use crate::types::{Block, Cid};
 
+/// The size from which the collected blocks of a content are uploaded.
 const BATCH_BYTES: usize = 4 << 20;
+/// Number of roots per presence query.
 const PRESENCE_BATCH: usize = 1000;
 
 /// Returns the pins whose recorded replicas a successor may not have reached.
@@ -86,8 +92,9 @@ pub(crate) fn relation_to_backends(
     }
 }
 
-/// Uploads a new checkpoint of the tree, and the data that no backend has, as a conflict. Returns its
-/// id. The backends of `survey` must be open for writing.
+/// Uploads a new checkpoint of the tree, and the data that no backend has, as a conflict. Returns
+/// its id. The backends of `survey` must be open for writing. `is_leftover` marks a conflict that
+/// holds only changes that were never acknowledged.
 pub(crate) fn preserve(
     checkpointer: &Checkpointer,
     replicator: &Replicator,
@@ -142,8 +149,8 @@ pub(crate) fn preserve(
 
 /// Uploads a content's blocks. Children are durable before their parent is sent.
 fn upload_content(replicator: &Replicator, source: &Source<'_>, root: &Cid) -> Result<()> {
-    let wrap = |error: ReplicationError| ContentError::Io(std::io::Error::other(error));
-    let send = |batch: &mut Vec<Block>| {
+    let to_walk_error = |error: ReplicationError| ContentError::Io(std::io::Error::other(error));
+    let upload_batch = |batch: &mut Vec<Block>| {
         let blocks = std::mem::take(batch);
         if blocks.is_empty() { Ok(()) } else { source.call(source.backend.put_many(&blocks)) }
     };
@@ -152,15 +159,15 @@ fn upload_content(replicator: &Replicator, source: &Source<'_>, root: &Cid) -> R
     walk_post_order(
         root,
         &mut |id| Ok(inline_block(id).is_none()),
-        &mut |id| replicator.fetch(id).map_err(wrap),
+        &mut |id| replicator.fetch(id).map_err(to_walk_error),
         &mut |id, data| {
             let bytes: usize = batch.iter().map(|block| block.data.len()).sum();
             if id.codec() != crate::types::cid::RAW || bytes >= BATCH_BYTES {
-                send(&mut batch).map_err(wrap)?;
+                upload_batch(&mut batch).map_err(to_walk_error)?;
             }
             batch.push(Block { cid: *id, data: data.clone() });
             Ok(())
         },
     )?;
-    send(&mut batch)
+    upload_batch(&mut batch)
 }

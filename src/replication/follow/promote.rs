@@ -1,5 +1,8 @@
-//! Turns a follower's tree into a writer's, as a recovery would have loaded it. Only the pins that have
-//! no recorded replica are checked against the backends, so a takeover needs few requests.
+//! Turns a follower's metadata (its *tree*) into a writer's, as a recovery would have loaded it.
+//!
+//! The tree may name file contents that the previous writer never uploaded. Those files are rolled
+//! back to an earlier content. Only the contents without a recorded replica are checked against the
+//! backends, so a takeover needs few requests.
 
 use std::fs;
 use std::io::Write;
@@ -30,12 +33,36 @@ const INO_GAP_STEPS: u64 = 64;
 /// The number of content records that one transaction updates.
 const PAGE: usize = 1000;
 
+/// The history that a promoted tree continues.
+struct Lineage {
+    history: LocalHistory,
+    /// The newest manifest or journal record that the tree contains.
+    tip: Version,
+}
+
+impl Lineage {
+    /// Describes a tree at `manifest` that has its writer's records up to `last_record`, if not 0.
+    fn of(manifest: &Manifest, last_record: u64) -> Self {
+        let mut history = LocalHistory::of(manifest);
+        let mut tip = Version::of(manifest);
+        if last_record > 0 {
+            let stream = manifest.writer.stream().to_string();
+            history.merge(&[(stream.clone(), last_record)].into());
+            if last_record > manifest.sequence {
+                tip = Version { writer: stream, sequence: last_record };
+            }
+        }
+        Self { history, tip }
+    }
+}
+
 impl Follower {
     /// Ends following, after a final update. Returns the files that were rolled back because their
     /// latest content reached no backend. `is_complete` says that every backend was surveyed.
     ///
-    /// If the previous writer waited for an in-sync set, `absent_voters` names the minority that was
-    /// not surveyed. Content that only they have was never acknowledged, and is rolled back too.
+    /// If the previous writer waited for an in-sync set, `absent_voters` names the minority that
+    /// was not surveyed. Content that only they have was never acknowledged, and is rolled back
+    /// too.
     ///
     /// A crash before the last step leaves a follower's tree that the next update replaces.
     pub fn promote(
@@ -65,16 +92,7 @@ impl Follower {
         let epoch = survey.highest_epoch();
         namespace.updater.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
 
-        let mut history = LocalHistory::of(manifest);
-        let mut tip = Version::of(manifest);
-        if progress.record > 0 {
-            let stream = manifest.writer.stream().to_string();
-            history.merge(&[(stream.clone(), progress.record)].into());
-            if progress.record > manifest.sequence {
-                tip = Version { writer: stream, sequence: progress.record };
-            }
-        }
-
+        let Lineage { mut history, tip } = Lineage::of(manifest, progress.record);
         let rolled_back = self.roll_back_unsent(survey, &history, is_complete, absent_voters)?;
         self.adopt_events(manifest, survey)?;
 
@@ -152,7 +170,8 @@ impl Follower {
     }
 }
 
-/// Deletes the replica records of the pins that no backend but the `absent` ones is known to have.
+/// Deletes the replica records of the contents that no backend but the `absent` ones is known to
+/// have.
 fn forget_minority_copies(namespace: &Namespace, absent: &[BackendId]) -> Result<()> {
     if absent.is_empty() {
         return Ok(());

@@ -1,7 +1,8 @@
 //! A follower's local copy of journal records, one per file, with an index of their patches.
 //!
-//! A record stays here while its rows may still be needed, or a file is still read from its
-//! patches.
+//! A record holds changed metadata rows and *patches*, each of which is one edit of a file's data.
+//! The patches since a file's last commit form a *chain*. A record stays here while its rows may
+//! still be needed, or a file is still read from its patches.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
@@ -45,6 +46,7 @@ impl Spooled {
 /// One patch of a record, and the offset of its data in the record's file.
 pub(super) struct SpooledPatch {
     pub record: Arc<Spooled>,
+    /// The patch's position in the record's header.
     position: usize,
     pub offset: u64,
 }
@@ -117,6 +119,7 @@ impl RecordSpool {
         let header = &record.header;
         let len = record.encoded.len() as u64;
         let spooled = Arc::new(Spooled { path, header: header.clone(), len });
+        // The record ends with the data of its patches, in order.
         let mut offset = len - record.data.len() as u64;
         for (position, patch) in header.patches.iter().enumerate() {
             let indexed = SpooledPatch { record: Arc::clone(&spooled), position, offset };
@@ -151,7 +154,8 @@ impl RecordSpool {
         obsolete: impl Fn(&Header) -> bool,
         live: &HashSet<u64>,
     ) -> std::io::Result<()> {
-        // `records` has one reference to a record, and `chains` one for each patch. Any other is a reader's.
+        // `records` has one reference to a record, and `chains` one for each patch. Any further
+        // reference belongs to a reader.
         let is_unused = |_: &_, record: &mut Arc<Spooled>| {
             let patches = &record.header.patches;
             obsolete(&record.header)

@@ -1,9 +1,12 @@
 //! Runs garbage collection passes over the backends of a volume.
 //!
 //! [`BackendCollector`] runs the steps that the parent module lists, for one backend at a time. A
-//! [`Pass`] holds their context, and makes the checks that refuse or end a pass. A block is deleted
-//! only after an earlier listing has condemned it and its grace period has expired, unless it belongs
-//! to a released replica.
+//! [`Pass`] holds their context, and makes the checks that refuse or end a pass.
+//!
+//! A listing *condemns* the blocks that nothing references, and a later pass deletes them once
+//! their grace period has expired. A *pin* is a file's content with the record of its replicas. A
+//! replica that is no longer wanted is *released*, and its blocks are deleted without a grace
+//! period.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -26,7 +29,7 @@ use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::volume_of;
 use crate::replication::history_data::whole::is_recorded;
-use crate::replication::machine::Content;
+use crate::replication::machine::{Content, Member};
 use crate::replication::replicator::Replicator;
 use crate::replication::send::deadline::{LevelDeadline, Patience};
 use crate::replication::send::executor;
@@ -206,7 +209,7 @@ impl BackendCollector {
             setting,
         };
 
-        // A backend that was just added has to be reconciled first.
+        // The history on a backend that was just added must first be compared with the local one.
         self.checkpointer.serve_backends();
         pass.check_preconditions(mode)?;
         fetch_missing_roots(shared)?;
@@ -353,10 +356,7 @@ impl Pass<'_> {
     /// Fails if the backend may not or cannot be collected in this `mode`.
     fn check_preconditions(&self, mode: CollectMode) -> Result<()> {
         let capabilities = self.backend.capabilities();
-        let is_disabled = {
-            let backend_table = self.shared.registry.backend_table().read();
-            backend_table.get(self.id).is_some_and(|member| !member.settings.collect)
-        };
+        let is_disabled = self.is_member_with(|member| !member.settings.collect);
         if is_disabled && self.setting == CollectSetting::Obey {
             return Err(self.refusal("its URL sets `collect=0`"));
         }
@@ -364,18 +364,22 @@ impl Pass<'_> {
             return Err(self.refusal("it cannot list or delete blocks"));
         }
 
-        let is_set_read_only = {
-            let backend_table = self.shared.registry.backend_table().read();
-            backend_table.get(self.id).is_some_and(|member| member.record.read_only)
-        };
-        if matches!(mode, CollectMode::Delete(_)) && (capabilities.read_only || is_set_read_only) {
-            return Err(self.refusal("it is read-only"));
+        let is_set_read_only = self.is_member_with(|member| member.record.read_only);
+        match mode {
+            CollectMode::Look(_) => self.refuse_other_volumes(),
+            CollectMode::Delete(_) if capabilities.read_only || is_set_read_only => {
+                Err(self.refusal("it is read-only"))
+            }
+            CollectMode::Delete(_) => {
+                self.checkpointer.await_reconciled(UPLOAD_DEADLINE);
+                self.check_ownership()
+            }
         }
-        if matches!(mode, CollectMode::Delete(_)) {
-            self.checkpointer.await_reconciled(UPLOAD_DEADLINE);
-            return self.check_ownership();
-        }
-        self.refuse_other_volumes()
+    }
+
+    /// Returns whether the backend's entry in the backend table satisfies `predicate`.
+    fn is_member_with(&self, predicate: impl FnOnce(&Member) -> bool) -> bool {
+        self.shared.registry.backend_table().read().get(self.id).is_some_and(predicate)
     }
 
     /// Fails if another volume uses the backend, because its live blocks are unknown.
@@ -425,8 +429,8 @@ impl Pass<'_> {
     }
 
     /// Writes a checkpoint and waits for it to reach the backend, so that the newest checkpoint
-    /// there references no unmarked block. A full backend may take it only after the pass, and until
-    /// then its checkpoint may name deleted files whose blocks are gone.
+    /// there references no unmarked block. A full backend may take it only after the pass, and
+    /// until then its checkpoint may name deleted files whose blocks are gone.
     fn write_checkpoint(&self) -> Result<()> {
         let sequence = self.checkpointer.write_local()?;
         self.await_checkpoint(sequence)
@@ -462,8 +466,9 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Ends the whole points that the backend need not keep: all of them if it holds only a share of
-    /// the files now, or else those before the newest one that is recorded there.
+    /// Ends the whole points that the backend need not keep. A *whole point* is a restore point of
+    /// which it has all data. All of them end if it now holds only a share of the files. Otherwise,
+    /// those end that precede the newest one that a checkpoint has recorded there.
     fn end_old_whole_points(&self) -> Result<()> {
         let namespace = &self.shared.namespace;
         let points = namespace.points.list();
@@ -514,8 +519,8 @@ impl Pass<'_> {
         Ok(is_excluded)
     }
 
-    /// Lists all blocks, and returns the unreferenced ones. `condemned_since` has the times at which
-    /// earlier passes found them.
+    /// Lists all blocks, and returns the unreferenced ones. `condemned_since` has the times at
+    /// which earlier passes found them.
     fn list_garbage(
         &self,
         mark: &mut Mark,

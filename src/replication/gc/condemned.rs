@@ -24,6 +24,8 @@ use crate::types::cid::sha256;
 use crate::types::{BackendId, Cid};
 
 const FORMAT: u32 = 1;
+/// The last line, which shows that the file is not truncated.
+const END_LINE: &str = "end";
 /// Maximum condemned blocks per backend, at 80 bytes of memory each. Any others wait for the next
 /// pass.
 pub(super) const MAX_CONDEMNED: usize = 400_000;
@@ -72,7 +74,7 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
     let mut blocks = Vec::new();
     for line in lines {
         let line = line?;
-        if line == "end" {
+        if line == END_LINE {
             let is_complete = blocks.len() as u64 == header.blocks;
             return if is_complete { Ok(blocks) } else { Err(invalid("blocks are missing")) };
         }
@@ -129,7 +131,7 @@ pub fn store(dir: &Path, id: &BackendId, blocks: &[Condemned], now_s: i64) -> st
         for Condemned { cid, bytes, since_s } in blocks {
             writeln!(out, "{cid} {bytes} {since_s}")?;
         }
-        writeln!(out, "end")?;
+        writeln!(out, "{END_LINE}")?;
         out.flush()
     })
 }

@@ -1,5 +1,9 @@
 //! Decides which blocks of a backend are live, and marks them.
 //!
+//! A *pin* is a file's content with the record of its replicas. Besides the blocks of referenced
+//! pins, the live blocks include those of work in progress, of retained earlier versions, and of
+//! the metadata that the backend's *names* point to.
+//!
 //! A missed block would be deleted, so every approximation here keeps too much.
 //! `src/docs/design/garbage-collection.md` lists what is live, and why.
 
@@ -25,6 +29,9 @@ use crate::types::{Cid, cid};
 const MAX_RELEASED: usize = 4096;
 /// More lost files than this stop a pass, wherever they are.
 const MAX_LOST: usize = 100_000;
+/// The filter of spared blocks is sized for this fraction of all blocks. An undersized filter only
+/// spares more blocks than necessary.
+const SPARED_DIVISOR: u64 = 8;
 
 impl Pass<'_> {
     /// Runs the mark phase.
@@ -33,29 +40,12 @@ impl Pass<'_> {
         let stats = namespace.stats();
         let blocks = stats.blocks_estimate();
         let mut mark = Mark::new(blocks);
-        // An undersized filter only spares more blocks than necessary.
-        let mut spared = Mark::new(blocks / 8);
+        let mut spared = Mark::new(blocks / SPARED_DIVISOR);
 
         self.mark_names(&mut mark)?;
 
-        // Uploads in progress, and the content beneath each staged file.
-        let in_progress: HashSet<Cid> =
-            self.shared.machine.queues().lock().all_in_hand().into_iter().collect();
         let mut lost = HashSet::new();
-        for root in &in_progress {
-            self.mark_unless_lost(&mut mark, root, namespace.content(root)?.as_ref(), &mut lost)?;
-        }
-
-        let unqueued = self.shared.unqueued_uploads.lock().clone();
-        for root in &unqueued {
-            self.keep_readable(&mut mark, root)?;
-        }
-
-        for (_, staged) in namespace.staged()? {
-            if let Some(base) = staged.base {
-                self.mark_content(&mut mark, &base)?;
-            }
-        }
+        let in_progress = self.mark_work_in_progress(&mut mark, &mut lost)?;
 
         let mut released = Vec::new();
         self.try_each_content(|root, record| {
@@ -75,13 +65,41 @@ impl Pass<'_> {
             return Err(self.refusal(reason));
         }
 
-        // A content can lose its last reference during the scan above, and become needed in the same
-        // transaction. Reading this list afterwards finds it in at least one of the two.
+        // A content can lose its last reference during the scan above, and become needed in the
+        // same transaction. Reading this list afterwards finds it in at least one of the two.
         self.mark_retained_versions(&mut mark)?;
         Ok(Marked { live: mark, spared, released })
     }
 
-    /// Marks the needed contents that the backend keeps, or on whose blocks a local version depends.
+    /// Marks the contents that are being uploaded, and those on which uncommitted writes are based.
+    /// Returns the roots that the replication queues are working on.
+    fn mark_work_in_progress(
+        &self,
+        mark: &mut Mark,
+        lost: &mut HashSet<Cid>,
+    ) -> Result<HashSet<Cid>> {
+        let namespace = &self.shared.namespace;
+        let in_progress: HashSet<Cid> =
+            self.shared.machine.queues().lock().all_in_hand().into_iter().collect();
+        for root in &in_progress {
+            self.mark_unless_lost(mark, root, namespace.content(root)?.as_ref(), lost)?;
+        }
+
+        let unqueued = self.shared.unqueued_uploads.lock().clone();
+        for root in &unqueued {
+            self.keep_readable(mark, root)?;
+        }
+
+        for (_, staged) in namespace.staged()? {
+            if let Some(base) = staged.base {
+                self.mark_content(mark, &base)?;
+            }
+        }
+        Ok(in_progress)
+    }
+
+    /// Marks the needed contents that the backend keeps, or on whose blocks a local version
+    /// depends.
     fn mark_retained_versions(&self, mark: &mut Mark) -> Result<()> {
         let namespace = &self.shared.namespace;
         let retention = Retention::new(namespace, self.shared.registry.locations());
@@ -127,8 +145,8 @@ impl Pass<'_> {
         mark.complete_dag(root, &mut |id| self.shared.fetcher.block(id).map(Some))
     }
 
-    /// Marks a content. If it has no good copy and an unreadable node, marks what can be reached, and
-    /// adds it to `lost`.
+    /// Marks a content. If it has no good copy and an unreadable node, marks what can be reached,
+    /// and adds it to `lost`.
     fn mark_unless_lost(
         &self,
         mark: &mut Mark,
@@ -224,6 +242,7 @@ impl Pass<'_> {
         let unresolved = |referrer: &str, error: &dyn std::fmt::Display| {
             self.refusal(format!("cannot resolve the blocks that {referrer} references: {error}"))
         };
+        // The root of each metadata file, with the name that refers to it.
         let mut files: HashMap<Cid, String> = HashMap::new();
         let (claims, names) =
             source.names_of_both(&claim_prefix(&self.volume), &manifest_prefix(&self.volume))?;
@@ -261,7 +280,9 @@ impl Pass<'_> {
 
         if self.shared.registry.peers().is_some() || !self.checkpointer.diverged_heads().is_empty()
         {
-            // Leftovers, and what a former leader has uploaded since the backend was reconciled.
+            // Keep the checkpoints that are preserved as conflicts. They hold a former leader's
+            // unacknowledged changes, which it may have uploaded since this session last examined
+            // the backend.
             for (_, head) in Heads::read(&source, &self.volume)?.conflicts {
                 mark.block(&head.cid);
                 for root in &head.manifest.roots()? {

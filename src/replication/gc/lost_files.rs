@@ -1,8 +1,8 @@
 //! Decides whether a file with a lost DAG node stops a garbage collection pass.
 //!
 //! Without the node, a pass cannot tell which blocks belong to the file, and would delete all that
-//! remains of it. Such a file therefore stops the pass until the user restores or deletes it. A
-//! version that only restore points have does not.
+//! remains of it. Such a file therefore stops the pass until the user restores or deletes it. An
+//! earlier version of a file, which only restore points have, does not stop the pass.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -11,7 +11,7 @@ use crate::metadata::{MetadataError, Namespace};
 use crate::types::{Cid, Ino, printable_path};
 
 /// Maximum number of files that the message names.
-const PATHS_MAX: usize = 5;
+const MAX_PATHS: usize = 5;
 
 /// Returns the message with which a pass is refused, or `None` if no file or snapshot has one of
 /// the `lost` contents.
@@ -26,7 +26,7 @@ pub(super) fn refusal_reason(
     let mut paths = Vec::new();
     for top in [Ino::ROOT, Ino::SNAPSHOTS] {
         namespace.each_name(top, &mut |parent, name, entry| {
-            if paths.len() == PATHS_MAX {
+            if paths.len() == MAX_PATHS {
                 return Ok(ControlFlow::Break(()));
             }
             if namespace.inode(entry.ino)?.content.is_some_and(|root| lost.contains(&root)) {

@@ -19,7 +19,7 @@ use crate::types::{BackendId, Timestamp};
 
 /// The age of a volume from which its first scrub round begins at once. The packs of such a volume
 /// may come from an earlier release, which stored no copies of their headers.
-const ESTABLISHED: Duration = Duration::from_hours(1);
+const IMMEDIATE_SCRUB_AGE: Duration = Duration::from_hours(1);
 
 /// One pass over the packs of a backend. It is stored, so that short mounts complete it too.
 #[derive(Serialize, Deserialize)]
@@ -49,11 +49,12 @@ impl BackendCollector {
         Some(WritableBackend { backend, calls: self.shared.calls.until(down) })
     }
 
-    /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any of
-    /// that is due. Makes no request otherwise. The volume was `created` at that time.
+    /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any
+    /// of that is due. Makes no request otherwise. The volume was `created` at that time.
     pub(crate) fn maintain(&self, id: &BackendId, created: Timestamp) -> Result<()> {
         let Some(WritableBackend { backend, calls }) = self.writable(id) else { return Ok(()) };
-        // Neither job may hold up the other by failing.
+        // An error of the scrub is returned only at the end, so that it does not prevent the
+        // maintenance.
         let scrubbed = self.continue_scrub(id, created);
 
         if backend.needs_maintenance() {
@@ -71,7 +72,8 @@ impl BackendCollector {
         let note = Note::PackScrub(id);
         let now = self.shared.clock.now();
         let Some(mut round) = notes.read::<ScrubRound>(&note)? else {
-            let next = (apart(created, now) >= ESTABLISHED).then(String::new);
+            // The empty name sorts before every pack, so that the round starts with the first one.
+            let next = (apart(created, now) >= IMMEDIATE_SCRUB_AGE).then(String::new);
             return Ok(notes.write(&note, &ScrubRound { started: now, next })?);
         };
 

@@ -15,13 +15,19 @@ const MARK_BYTES: u64 = 64 << 20;
 /// the set is cleared and nodes may be walked again.
 const MAX_VISITED: usize = 512 * 1024;
 
+/// The filter is sized for this many blocks more than the caller expects.
+const SPARE_BLOCKS: u64 = 4096;
+
+/// A prefix of a node's digest. See [`key`].
+type NodeKey = [u8; 16];
+
 /// The set of live blocks found so far.
 pub struct Mark {
     marks: MarkSet,
-    /// Exact sets of visited nodes, unlike `marks`. `whole` is for walks that load every node, and
-    /// `partial` for those that skip absent nodes.
-    whole: HashSet<[u8; 16]>,
-    partial: HashSet<[u8; 16]>,
+    /// The nodes visited by walks that load every node. Unlike `marks`, this set is exact.
+    fully_walked: HashSet<NodeKey>,
+    /// The same for walks that skip absent nodes, and so may leave descendants unmarked.
+    partly_walked: HashSet<NodeKey>,
 }
 
 impl Mark {
@@ -29,9 +35,9 @@ impl Mark {
     #[must_use]
     pub fn new(blocks: u64) -> Self {
         Self {
-            marks: MarkSet::new(blocks.saturating_add(4096), MARK_BYTES),
-            whole: HashSet::new(),
-            partial: HashSet::new(),
+            marks: MarkSet::new(blocks.saturating_add(SPARE_BLOCKS), MARK_BYTES),
+            fully_walked: HashSet::new(),
+            partly_walked: HashSet::new(),
         }
     }
 
@@ -56,7 +62,7 @@ impl Mark {
             // An inline node is not remembered, because its digest is no hash.
             let block = match inline_block(&id) {
                 Some(block) => Some(block),
-                None if self.remember(&id, partial) => load(&id)?,
+                None if self.record_visit(&id, partial) => load(&id)?,
                 None => None,
             };
             if let Some(block) = block {
@@ -102,7 +108,7 @@ impl Mark {
     /// Returns true if all descendants of a node are known to be marked.
     #[must_use]
     pub fn is_walked(&self, id: &Cid) -> bool {
-        self.whole.contains(&key(id))
+        self.fully_walked.contains(&key(id))
     }
 
     /// Returns whether the filter is saturated, so that some garbage is retained.
@@ -118,11 +124,11 @@ impl Mark {
     }
 
     /// Records a visit to a node. Returns false if its children are already marked.
-    fn remember(&mut self, id: &Cid, partial: bool) -> bool {
+    fn record_visit(&mut self, id: &Cid, partial: bool) -> bool {
         if self.is_walked(id) {
             return false;
         }
-        let visited = if partial { &mut self.partial } else { &mut self.whole };
+        let visited = if partial { &mut self.partly_walked } else { &mut self.fully_walked };
         if visited.len() >= MAX_VISITED {
             visited.clear();
         }
@@ -131,7 +137,7 @@ impl Mark {
 }
 
 /// Returns the first 128 bits of the digest, which is enough to make collisions impractical.
-fn key(id: &Cid) -> [u8; 16] {
+fn key(id: &Cid) -> NodeKey {
     let mut key = [0; 16];
     for (to, from) in key.iter_mut().zip(id.hash().digest()) {
         *to = *from;

@@ -1,5 +1,8 @@
 //! Mark-and-sweep garbage collection on backends.
 //!
+//! A *pin* is a file's content with the record of its replicas. A replica is *released* when it is
+//! no longer wanted on its backend. A block is *condemned* when a pass first finds it unmarked.
+//!
 //! A pass over one backend has these steps:
 //!
 //! 1. Start tracking the blocks that are uploaded or queried ([`Tracker`]), and wait for metadata

@@ -1,7 +1,7 @@
 //! Reads the DAG nodes that a garbage collection pass follows to find the blocks of each file.
 //!
-//! The mark reads nodes one after another. The roots that the local store lacks are therefore
-//! downloaded beforehand, many at a time.
+//! The mark phase reads nodes one after another, which is slow if each must be downloaded. The root
+//! nodes that the local store lacks are therefore downloaded beforehand, many at a time.
 
 use parking_lot::Mutex;
 
@@ -13,6 +13,7 @@ use crate::replication::shared::Shared;
 use crate::runtime::on_threads;
 use crate::types::{Cid, cid};
 
+/// Number of content records that are read at a time.
 const PAGE: usize = 1000;
 /// Concurrent downloads.
 pub(super) const CONCURRENCY: usize = 16;
@@ -55,13 +56,15 @@ pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationErro
 
         let mut missing = Vec::new();
         for (root, record) in &page {
-            let may_lack = root.codec() == cid::DAG_PB && record.refs > 0 && !record.is_here();
-            if may_lack && !shared.fetcher.is_here(root)? {
+            // Only a DAG-PB root has links to follow.
+            let may_be_missing =
+                root.codec() == cid::DAG_PB && record.refs > 0 && !record.is_here();
+            if may_be_missing && !shared.fetcher.is_here(root)? {
                 missing.push(*root);
             }
         }
 
-        if !missing.is_empty() && !fetch(shared, missing) {
+        if !missing.is_empty() && !fetch_concurrently(shared, missing) {
             return Ok(());
         }
         if shared.is_stopped() {
@@ -72,14 +75,14 @@ pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationErro
 
 /// Downloads `roots` concurrently. Stops and returns false once one cannot be fetched or stored,
 /// which leaves the rest to the mark.
-fn fetch(shared: &Shared, roots: Vec<Cid>) -> bool {
+fn fetch_concurrently(shared: &Shared, roots: Vec<Cid>) -> bool {
     let threads = roots.len().min(CONCURRENCY);
     // A failure sets this to `None`, which stops all threads.
     let queue = Mutex::new(Some(roots));
-    let next = || queue.lock().as_mut().and_then(Vec::pop);
+    let next_root = || queue.lock().as_mut().and_then(Vec::pop);
     let fetcher = &shared.fetcher;
     on_threads(threads, || {
-        while let Some(root) = next() {
+        while let Some(root) = next_root() {
             let is_kept = fetcher.block(&root).and_then(|_| fetcher.is_here(&root));
             if !matches!(is_kept, Ok(true)) {
                 *queue.lock() = None;

@@ -1,4 +1,8 @@
 //! Drives the compaction that brings an encrypted backend up to date with the keyring.
+//!
+//! Compaction rewrites the backend's packs of blocks, and encrypts them with the current key as it
+//! does so. It runs in short steps, before each of which the session checks that it still owns the
+//! backend.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +13,13 @@ use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
 use crate::types::BackendId;
 
+/// The time limit for the checkpoint that makes a journal obsolete.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(30);
 
 impl BackendCollector {
     fn reachable(&self, id: &BackendId) -> Result<Arc<dyn Backend>> {
-        let down = || BackendError::new(ErrorKind::Unavailable, "it is unreachable");
-        Ok(self.shared.registry.get(id).ok_or_else(down)?)
+        let unreachable = || BackendError::new(ErrorKind::Unavailable, "it is unreachable");
+        Ok(self.shared.registry.get(id).ok_or_else(unreachable)?)
     }
 
     /// Stores the current keyring on a backend, and re-encrypts for a few seconds. Returns whether

@@ -1,8 +1,11 @@
 //! The sweep phase of a GC pass, which deletes released replicas and condemned blocks.
 //!
-//! Blocks are deleted in batches, parents before children, so that an interrupted sweep never leaves
-//! a node whose children are gone. Before each batch, the sweep checks again that the session owns
-//! the backend and that no pin needs the blocks.
+//! A *pin* is a file's content with the record of its replicas. A replica is *released* when it is
+//! no longer wanted on the backend. A block is *condemned* when a listing finds it unreferenced.
+//!
+//! Blocks are deleted in batches, parents before children, so that an interrupted sweep never
+//! leaves a node whose children are gone. Before each batch, the sweep checks again that the
+//! session owns the backend and that no pin needs the blocks.
 
 use std::collections::{HashMap, HashSet};
 
@@ -104,16 +107,16 @@ impl Sweep<'_> {
         let kept = self.delete(blocks, owners, report)?;
         let partly_kept: HashSet<&Cid> =
             kept.iter().filter_map(|block| owners.get(&block.cid)).flatten().collect();
-        let stays = |root: &&Cid| partly_kept.contains(root) || pass.tracker.is_touched(root);
-        let gone: Vec<Cid> = group.iter().filter(|root| !stays(root)).copied().collect();
+        let is_retained = |root: &&Cid| partly_kept.contains(root) || pass.tracker.is_touched(root);
+        let gone: Vec<Cid> = group.iter().filter(|root| !is_retained(root)).copied().collect();
         pass.shared.machine.deleted(&gone, pass.id)?;
         report.released_copies += gone.len() as u64;
         report.waiting_copies += (group.len() - gone.len()) as u64;
         Ok(())
     }
 
-    /// Returns a pin's blocks, nodes first. For a very large file, the leaves are capped at the
-    /// limit of one pass; the rest become orphans that a listing finds.
+    /// Returns a pin's blocks, nodes first. `tsize` is their total size. For a very large file, the
+    /// leaves are capped at the limit of one pass; the rest become orphans that a listing finds.
     fn blocks_of(&self, root: &Cid, tsize: u64) -> Result<Vec<Condemned>> {
         let mut nodes = Vec::new();
         let mut leaves = Vec::new();
@@ -187,17 +190,17 @@ impl Sweep<'_> {
             let links = in_parallel(batch, |node| reader.links(&node.cid));
             for (node, links) in batch.iter().zip(links) {
                 let distinct: HashSet<Cid> = links?.into_iter().collect();
-                let below: Vec<Cid> =
+                let condemned_children: Vec<Cid> =
                     distinct.into_iter().filter(|id| condemned.contains(id)).collect();
-                for child in &below {
+                for child in &condemned_children {
                     *parent_counts.entry(*child).or_default() += 1;
                 }
-                children.insert(node.cid, below);
+                children.insert(node.cid, condemned_children);
             }
         }
 
-        // A node joins the generation after that of its last parent. A hash-linked graph has no cycles,
-        // so every node gets there.
+        // A node joins the generation after that of its last parent. A hash-linked graph has no
+        // cycles, so every node gets there.
         let mut unsorted: HashMap<Cid, Condemned> =
             nodes.into_iter().map(|node| (node.cid, node)).collect();
         let mut generation: Vec<Cid> =
@@ -308,8 +311,8 @@ impl Sweep<'_> {
         Ok(due)
     }
 
-    /// Returns whether a block of a released replica is live, or belongs to an unreferenced pin that
-    /// may be written again.
+    /// Returns whether a block of a released replica is live, or belongs to an unreferenced pin
+    /// that may be written again.
     fn is_shared(&self, id: &Cid) -> bool {
         self.mark.contains(id) || self.spared.contains(id)
     }

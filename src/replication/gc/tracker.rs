@@ -4,8 +4,8 @@
 //! as present. The tracker therefore never deletes a block that was queried or uploaded since the
 //! pass began, and holds back such calls while a batch is being deleted.
 //!
-//! A deletion that was not confirmed may still take effect later. For a while, queries and uploads
-//! of those blocks fail.
+//! A deletion request that got no response is *unconfirmed*, and may still take effect later. For a
+//! while, queries and uploads of those blocks fail, so that no upload relies on one of them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -97,6 +97,7 @@ impl Tracker {
         if state.touched.is_some() {
             return None;
         }
+        // Requesting the most entries yields the largest filter that the memory limit allows.
         state.touched = Some(MarkSet::new(u64::MAX, TOUCHED_BYTES));
         Some(Watch { tracker: self })
     }
@@ -121,26 +122,26 @@ impl Tracker {
         cids: &[Cid],
     ) -> Result<Vec<Cid>, BackendError> {
         let _exclusive = self.gate.write().await;
-        let due: Vec<Cid> = {
+        let untouched: Vec<Cid> = {
             let state = self.state.lock();
             // Without a watch, accesses are unknown, so nothing is deleted.
             let touched = |cid: &Cid| state.touched.as_ref().is_none_or(|set| set.contains(cid));
             cids.iter().filter(|cid| !touched(cid)).copied().collect()
         };
-        if due.is_empty() {
-            return Ok(due);
+        if untouched.is_empty() {
+            return Ok(untouched);
         }
 
         // Record this before the call, which may take effect even if this future is dropped.
         let until = Instant::now() + UNCONFIRMED_DELETE_WINDOW;
-        self.record_unconfirmed_deletes(&due, until);
-        backend.delete_many(&due).await?;
+        self.record_unconfirmed_deletes(&untouched, until);
+        backend.delete_many(&untouched).await?;
 
         let mut state = self.state.lock();
-        for cid in &due {
+        for cid in &untouched {
             state.unconfirmed_deletes.remove(cid);
         }
-        Ok(due)
+        Ok(untouched)
     }
 
     fn record_unconfirmed_deletes(&self, cids: &[Cid], until: Instant) {
@@ -157,8 +158,8 @@ impl Tracker {
         }
     }
 
-    /// Protects `cids` for the rest of the pass. Waits while a batch is being deleted, and fails if an
-    /// unconfirmed deletion may still remove one of them.
+    /// Protects `cids` for the rest of the pass. Waits while a batch is being deleted, and fails if
+    /// an unconfirmed deletion may still remove one of them.
     async fn touch(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let _shared = self.gate.read().await;
         let state = self.state.lock();

@@ -1,5 +1,8 @@
 //! Keeps the other side of each unresolved conflict in the volume folder.
 //!
+//! A conflict arises when two copies of a volume have both changed. The other side is represented
+//! by its *head*: the manifest of its newest checkpoint.
+//!
 //! `conflicts/<id>/` holds the diverged head's checkpoint files and, written last, its
 //! `manifest.json`. From there the head is copied to every backend under a `conflict-<id>` name.
 
@@ -119,6 +122,7 @@ impl Conflicts {
 
     /// Records a diverged head, in place of its ancestors. Returns false if it was known.
     pub fn add(&self, head: &Head, sources: &[Source<'_>]) -> Result<bool, ReplicationError> {
+        // Only the suffix of the name matters, which marks a leftover.
         self.add_named("", head, sources)
     }
 
@@ -140,16 +144,17 @@ impl Conflicts {
     ) -> Result<bool, ReplicationError> {
         let _changing = self.changing.lock();
         // A head that continues a real conflict is one too, whatever its name says.
-        let continues_conflict = |old: &Conflict| {
-            !old.is_leftover && Version::of(&old.head.manifest).is_in(&head.manifest.versions)
+        let continues_conflict = |existing: &Conflict| {
+            !existing.is_leftover
+                && Version::of(&existing.head.manifest).is_in(&head.manifest.versions)
         };
         let is_leftover = name.rsplit_once('-').is_some_and(|(_, end)| end == LEFTOVER)
             && !self.unresolved.lock().iter().any(continues_conflict);
 
         // A leftover does not stand in for a real conflict, because it expires.
-        let covers_head = |old: &Conflict| {
-            old.head.cid == head.cid
-                || ((is_leftover || !old.is_leftover) && old.contains(&head.manifest))
+        let covers_head = |existing: &Conflict| {
+            existing.head.cid == head.cid
+                || ((is_leftover || !existing.is_leftover) && existing.contains(&head.manifest))
         };
         if self.unresolved.lock().iter().any(covers_head) {
             return Ok(false);
@@ -177,8 +182,8 @@ impl Conflicts {
         replace_file(&conflict.dir.join(MANIFEST), &head.bytes, 0o600)?;
         self.unresolved.lock().push(conflict.clone());
         if conflict.is_complete() {
-            self.remove_where(|old| {
-                old.id != conflict.id && conflict.contains(&old.head.manifest)
+            self.remove_where(|existing| {
+                existing.id != conflict.id && conflict.contains(&existing.head.manifest)
             })?;
         }
         Ok(true)

@@ -85,7 +85,8 @@ impl Head {
         Ok(Self { journal: Some(journal), ..head })
     }
 
-    /// Returns whether damage in the journal explains a missing patch, also before the checkpoint.
+    /// Returns whether the journal has lost a record to damage, before or after this checkpoint.
+    /// That would explain why an edit of a file is missing.
     pub fn has_damaged_journal(&self) -> Result<bool> {
         let Some(journal) = &self.journal else { return Ok(false) };
         journal.copy.has_inner_damage()
@@ -134,6 +135,7 @@ impl Head {
         dispensable: Option<Table>,
     ) -> Result<()> {
         fs::create_dir_all(dir)?;
+        // If journal records were applied to this head, its last delta exists only in memory.
         let (copy, delta) = match &self.journal {
             Some(journal) => (Arc::clone(&journal.copy), journal.delta.as_ref()),
             None => (self.read_journal(sources)?, None),

@@ -1,5 +1,8 @@
 //! Compares a volume's history with the heads on its backends.
 //!
+//! A *manifest* describes one checkpoint, and a *head* is the newest manifest of a history. A
+//! *session* is one mount of the volume, and the *tree* is its local metadata.
+//!
 //! Every session writes its manifests under a new writer id, and each manifest carries a version
 //! vector of the sessions that it descends from. Histories are compared by these vectors. Sequence
 //! numbers only order the manifests of one history: an old copy of a volume folder reaches any
@@ -139,23 +142,35 @@ impl LocalHistory {
             return Ok(history);
         }
 
+        history.extend_from_checkpoints(namespace, checkpoints, writer, known)?;
+        Ok(history)
+    }
+
+    /// Derives and stores the history up to the checkpoint `known`, which a release without stored
+    /// histories has written.
+    fn extend_from_checkpoints(
+        &mut self,
+        namespace: &Namespace,
+        checkpoints: &Path,
+        writer: WriterId,
+        known: u64,
+    ) -> Result<(), ReplicationError> {
         let newest = newest_local(checkpoints)?.map(|(manifest, _)| manifest);
         let version = match &newest {
             Some(manifest) => Version::of(manifest),
             None => Version { writer: writer.to_string(), sequence: known },
         };
         if let Some(manifest) = &newest {
-            history.merge(&manifest.versions);
+            self.merge(&manifest.versions);
             for id in manifest.backends.keys().filter_map(|id| id.parse().ok()) {
                 let note = BackendNote { head: Some(version.clone()), ..BackendNote::default() };
                 note.store(namespace, &id)?;
             }
         }
 
-        history.merge(&[(version.writer.clone(), known)].into());
-        history.last_change = Some(version);
-        history.store(namespace)?;
-        Ok(history)
+        self.merge(&[(version.writer.clone(), known)].into());
+        self.last_change = Some(version);
+        Ok(self.store(namespace)?)
     }
 
     pub fn store(&self, namespace: &Namespace) -> Result<(), MetadataError> {
@@ -208,6 +223,7 @@ impl LocalHistory {
         namespace: &Namespace,
     ) -> Result<Relation, MetadataError> {
         let relation = self.relation(head, self.is_dirty(namespace)?);
+        // If this note exists, it names a record or checkpoint that has every file change so far.
         let covered = namespace.notes.read::<Version>(&Note::Covered)?;
         if relation != Relation::Diverged || covered.is_none_or(|last| !last.is_in(&head.versions))
         {

@@ -1,8 +1,9 @@
 //! The names under which a backend lists the manifests of a volume.
 //!
-//! Each manifest has the name `manifest-<sequence>`. The journal before the newest one is trimmed, so
-//! losing that name would lose changes. It therefore has a *second name*, which ends with a checksum of
-//! its value: a flipped bit can leave a valid CID, and the checksum shows which of two is right.
+//! Each manifest has the name `manifest-<sequence>`. The journal before the newest one is trimmed,
+//! so losing that name would lose changes. It therefore has a *second name*, which ends with a
+//! checksum of its value: a flipped bit can leave a valid CID, and the checksum shows which of two
+//! is right.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +11,11 @@ use crate::types::{Cid, VolumeId, cid, hex};
 
 /// The bound on a valid sequence, because local checkpoint files have 12 digits for it.
 const SEQUENCE_LIMIT: u64 = 1_000_000_000_000;
+/// The width to which the sequence in a name is padded with zeros.
 const DIGITS: usize = 20;
-const SECOND: &str = "-second-";
-const CHECK_BYTES: usize = 4;
+/// Separates the sequence from the checksum in a second name.
+const SECOND_NAME_MARK: &str = "-second-";
+const CHECKSUM_BYTES: usize = 4;
 
 /// Returns the prefix that all manifest names of a volume share.
 pub(crate) fn manifest_prefix(volume: &VolumeId) -> String {
@@ -25,20 +28,20 @@ pub(crate) fn manifest_name(volume: &VolumeId, sequence: u64) -> String {
 
 /// Returns the second name of a manifest, which ends with a checksum of its CID.
 pub(crate) fn second_name(volume: &VolumeId, sequence: u64, manifest: &Cid) -> String {
-    let check = hex(&cid::sha256(&manifest.to_bytes())[..CHECK_BYTES]);
-    format!("{}{SECOND}{check}", manifest_name(volume, sequence))
+    let checksum = hex(&cid::sha256(&manifest.to_bytes())[..CHECKSUM_BYTES]);
+    format!("{}{SECOND_NAME_MARK}{checksum}", manifest_name(volume, sequence))
 }
 
 /// Returns the sequence in a name, and the text after it.
 fn parse<'n>(prefix: &str, name: &'n str) -> Option<(u64, &'n str)> {
-    let (digits, rest) = name.strip_prefix(prefix)?.split_at_checked(DIGITS)?;
-    Some((digits.parse().ok().filter(|sequence| *sequence < SEQUENCE_LIMIT)?, rest))
+    let (digits, suffix) = name.strip_prefix(prefix)?.split_at_checked(DIGITS)?;
+    Some((digits.parse().ok().filter(|sequence| *sequence < SEQUENCE_LIMIT)?, suffix))
 }
 
 pub(crate) fn is_second_name(volume: &VolumeId, name: &str) -> bool {
-    let check =
-        parse(&manifest_prefix(volume), name).and_then(|(_, rest)| rest.strip_prefix(SECOND));
-    check.is_some_and(|check| check.len() == 2 * CHECK_BYTES)
+    let checksum = parse(&manifest_prefix(volume), name)
+        .and_then(|(_, suffix)| suffix.strip_prefix(SECOND_NAME_MARK));
+    checksum.is_some_and(|checksum| checksum.len() == 2 * CHECKSUM_BYTES)
 }
 
 /// Returns the sequence and CID of each of a volume's manifests, oldest first. Ignores foreign
@@ -48,15 +51,16 @@ pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<
     let mut manifests = BTreeMap::new();
     let mut newest_second = None;
     for (name, id) in names {
-        let Some((sequence, rest)) = parse(&prefix, name) else { continue };
-        if rest.is_empty() {
+        let Some((sequence, suffix)) = parse(&prefix, name) else { continue };
+        if suffix.is_empty() {
             manifests.insert(sequence, *id);
         } else if *name == second_name(volume, sequence, id) {
             newest_second = newest_second.max(Some((sequence, *id)));
         }
     }
 
-    // An earlier release leaves a second name behind, and may have collected its manifest.
+    // A second name counts only for the newest manifest. An earlier release of Cairn does not
+    // delete second names, so an older one may point to a manifest that has been garbage collected.
     let highest = manifests.last_key_value().map_or(0, |(sequence, _)| *sequence);
     if let Some((sequence, id)) = newest_second
         && sequence >= highest
@@ -77,8 +81,8 @@ pub(crate) fn older_names<'n>(
 
     let prefix = manifest_prefix(volume);
     let is_old = |name: &&str| {
-        parse(&prefix, name).is_some_and(|(sequence, rest)| {
-            sequence <= *newest_old && (rest.is_empty() || rest.starts_with(SECOND))
+        parse(&prefix, name).is_some_and(|(sequence, suffix)| {
+            sequence <= *newest_old && (suffix.is_empty() || suffix.starts_with(SECOND_NAME_MARK))
         })
     };
     names.iter().map(|(name, _)| name.as_str()).filter(is_old).collect()

@@ -1,7 +1,8 @@
 //! The mark that a writer leaves on a backend when it removes it from the volume.
 //!
-//! Its name, `manifest-<sequence>-removed`, is listed with the manifests, so looking for it costs no
-//! request. A later manifest cancels it: the backend was added again, or the removal was interrupted.
+//! Its name, `manifest-<sequence>-removed`, is listed with the manifests, so looking for it costs
+//! no request. A later manifest cancels it: the backend was added again, or the removal was
+//! interrupted.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ const SUFFIX: &str = "-removed";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BackendList {
-    /// The writer's checkpoint from which on the list holds.
+    /// The sequence of the writer's first checkpoint for which this list is valid.
     pub sequence: u64,
     /// The writer's URLs by id, without credentials.
     pub backends: BTreeMap<String, String>,
@@ -51,14 +52,15 @@ impl Tombstone {
     ) -> Result<Option<Self>> {
         let prefix = manifest_prefix(volume);
         let parse = |(name, id): &(String, Cid)| {
-            Some((name.strip_prefix(&prefix)?.strip_suffix(SUFFIX)?.parse::<u64>().ok()?, *id))
+            let digits = name.strip_prefix(&prefix)?.strip_suffix(SUFFIX)?;
+            Some((digits.parse::<u64>().ok()?, *id))
         };
         let Some((sequence, id)) = names.iter().filter_map(parse).max() else { return Ok(None) };
         if manifest_names(volume, names).last().is_some_and(|(newest, _)| *newest >= sequence) {
             return Ok(None);
         }
 
-        // The name alone says that the backend is out of date.
+        // A damaged block still yields a tombstone, because the name alone shows the removal.
         let mut stored = match source.block(&id) {
             Err(error) if is_damage(&error) => Self::default(),
             bytes => serde_json::from_slice(&bytes?).unwrap_or_default(),

@@ -1,11 +1,12 @@
 //! Notices a backend whose replication backlog does not shrink.
 //!
-//! A backend that lacks too many contents is given no restore point to complete (see `whole`). That
-//! is normal after a burst of writes, but needs an alarm if it lasts.
+//! Each backend works towards having all data of some restore point (see the `whole` module). While
+//! it lacks too many file contents, it is given no such goal. That is normal after a burst of
+//! writes, but needs an alarm if it lasts.
 
 /// The length of one period of observation, in seconds. It is long enough to work off a burst of
 /// new files.
-const PATIENCE_S: u64 = 24 * 3600;
+const PERIOD_S: u64 = 24 * 3600;
 
 /// The length of the backlog at the start of a period, by the clock of the restore points.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +27,7 @@ impl BacklogTrend {
     pub fn observe(&mut self, now_s: u64, contents: u64) -> Option<bool> {
         let sample = Sample { at_s: now_s, contents };
         let start = *self.start.get_or_insert(sample);
-        if now_s.saturating_sub(start.at_s) < PATIENCE_S {
+        if now_s.saturating_sub(start.at_s) < PERIOD_S {
             return None;
         }
 

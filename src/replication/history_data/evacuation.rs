@@ -2,6 +2,8 @@
 //!
 //! The replication queue moves only the present contents of files. Before a backend is removed, the
 //! earlier versions that only it holds must be moved too, or they would be lost with it.
+//!
+//! A *listed* restore point is one that users can see. Only the versions in those are moved.
 
 use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;
@@ -52,13 +54,13 @@ impl<'e> Evacuation<'e> {
     /// Counts the versions that would have no replica without `locations`.
     pub fn only_at(&self, locations: &[BackendId]) -> Result<VersionTally, MetadataError> {
         let configured = self.shared.registry.locations();
-        let remains = |id: &BackendId| {
+        let is_remaining = |id: &BackendId| {
             !locations.contains(id) && configured.get(id).is_some_and(Candidate::holds_copies)
         };
 
         let mut tally = VersionTally::default();
         self.each_version_at(locations, &mut |_, record| {
-            if !record.good_copies().any(|copy| remains(&copy.backend)) {
+            if !record.good_copies().any(|copy| is_remaining(&copy.backend)) {
                 tally.versions += 1;
                 tally.bytes = tally.bytes.saturating_add(record.size);
             }
@@ -76,6 +78,7 @@ impl<'e> Evacuation<'e> {
         Ok(self.only_at(std::slice::from_ref(from))?)
     }
 
+    /// Chooses destinations for the next batch of readable versions that only `from` holds.
     fn plan(
         &self,
         from: &BackendId,
@@ -94,14 +97,14 @@ impl<'e> Evacuation<'e> {
 
             let backend = sole_destination(self.shared, &locations, root, record, successor);
             let local = if record.is_here() { None } else { locations.local_replica() };
-            if let Some(number) = backend.or(local) {
-                round.add(&locations.all[number].id, root);
+            if let Some(index) = backend.or(local) {
+                round.add(&locations.all[index].id, root);
             }
         })?;
         Ok(round)
     }
 
-    /// Returns the number of contents that were copied.
+    /// Copies contents to a backend or the local store, and returns how many were copied.
     fn copy(&self, destination: &BackendId, roots: &[Cid]) -> Result<usize> {
         if !destination.is_local() {
             return upload(self.shared, destination, roots);

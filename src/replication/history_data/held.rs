@@ -1,5 +1,7 @@
 //! Replicates the earlier versions of files in held restore points, as their policies require.
 //!
+//! A *hold* protects a restore point from expiry.
+//!
 //! The replication queue covers only referenced contents, and a hold does not always take
 //! references. The automatic hold after a mass change takes none, because that would download
 //! everything that was deleted and count it in the status. A user's hold takes none to a version
@@ -21,7 +23,7 @@ use crate::runtime::Worker;
 use crate::types::{BackendId, Cid};
 
 /// The longest time between two passes while a point is held.
-const INTERVAL: Duration = Duration::from_hours(1);
+const MAX_PASS_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The inputs of a pass. A change calls for another pass.
 #[derive(Default, PartialEq, Eq)]
@@ -49,7 +51,8 @@ impl HeldCopies {
         }
     }
 
-    /// Starts a pass if one is due. The present files go first, but for no longer than [`INTERVAL`].
+    /// Starts a pass if the held points or the backends have changed and the replication queue is
+    /// empty. Otherwise, one starts after [`MAX_PASS_INTERVAL`].
     pub fn step(&mut self) -> std::io::Result<()> {
         let shared = &self.shared;
         let points = shared.namespace.points.list();
@@ -69,8 +72,8 @@ impl HeldCopies {
             held_points: held,
             backends: backends.map(|location| location.id.clone()).collect(),
         };
-        let is_new = inputs != self.last_inputs && shared.namespace.stats().queued == 0;
-        if !is_new && self.last_start.elapsed() < INTERVAL {
+        let has_new_inputs = inputs != self.last_inputs && shared.namespace.stats().queued == 0;
+        if !has_new_inputs && self.last_start.elapsed() < MAX_PASS_INTERVAL {
             return Ok(());
         }
 
@@ -90,6 +93,7 @@ fn run_pass(shared: &Shared) -> Result<()> {
     copy_in_rounds(|| plan(shared), |destination, roots| upload(shared, destination, roots))
 }
 
+/// Chooses the next copies to make of the held versions that no file refers to.
 fn plan(shared: &Shared) -> Result<Round, MetadataError> {
     let locations = shared.registry.locations();
     let is_readable = |id: &BackendId| locations.get(id).is_some_and(|location| location.readable);
@@ -117,7 +121,7 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
     Ok(round)
 }
 
-/// Returns the backends that would get a copy if a file referred to the content.
+/// Returns the indexes of the backends that would get a copy if a file referred to the content.
 fn destinations(
     shared: &Shared,
     locations: &Locations,

@@ -13,7 +13,11 @@ use crate::types::{BackendId, Cid};
 
 /// Contents per transaction.
 const BATCH: usize = 1024;
-/// Memory limit of a set of needed contents. Beyond that, some others stay too.
+/// A set of needed contents is a filter with false positives, each of which keeps a content that
+/// could go. It is sized for this many times the number of contents, to make them rare.
+const NEEDED_SET_FACTOR: u64 = 4;
+const NEEDED_SET_MIN_ENTRIES: u64 = 1 << 18;
+/// The memory limit of that set.
 const NEEDED_SET_BYTES: u64 = 8 << 20;
 
 /// The rules of retention, for one state of the locations.
@@ -34,9 +38,9 @@ impl<'r> Retention<'r> {
     /// Returns whether a content is not yet wherever its policy puts it.
     pub fn is_waiting(&self, root: &Cid) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(false) };
-        // Nothing is queued for an unplugged disk.
-        let mut complete =
-            self.locations.complete.iter().map(|number| &self.locations.all[*number]);
+        // Nothing is queued for an unplugged disk, so the backends that get every file are checked
+        // too.
+        let mut complete = self.locations.complete.iter().map(|index| &self.locations.all[*index]);
         Ok(!record.is_elsewhere()
             || matches!(record.pin, PinState::BelowMin | PinState::BelowTarget)
             || complete.any(|location| !location.readable && !has_copy_at(&record, &location.id))
@@ -70,13 +74,16 @@ impl<'r> Retention<'r> {
         Ok(false)
     }
 
-    /// Removes a backend's replica records of its fallbacks, and of the versions in listed points that
-    /// another backend has too, so that its garbage collection frees them.
+    /// Removes a backend's replica records of its fallbacks, and of the versions in listed points
+    /// that another backend has too, so that its garbage collection frees them.
     pub fn abandon_earlier_versions(&self, id: &BackendId) -> Result<(), MetadataError> {
         let needed = &self.namespace.needed;
         let pins = self.namespace.stats().pins;
 
-        let indispensable = MarkSet::new(pins.saturating_mul(4).max(1 << 18), NEEDED_SET_BYTES);
+        // A content may be visited several times, with different needs, so a first scan finds those
+        // that any of their needs keeps here.
+        let entries = pins.saturating_mul(NEEDED_SET_FACTOR).max(NEEDED_SET_MIN_ENTRIES);
+        let indispensable = MarkSet::new(entries, NEEDED_SET_BYTES);
         needed.each(&mut |root, needs| {
             if self.is_indispensable_on(id, root, needs)? {
                 indispensable.insert(root);
@@ -130,7 +137,7 @@ impl<'r> Retention<'r> {
         Ok(())
     }
 
-    /// Returns whether the row of a content must stay, because some backend keeps its blocks.
+    /// Returns whether the record of a content must stay, because some backend keeps its blocks.
     pub fn is_row_kept(&self, needs: &[Need<'_>]) -> Result<bool, MetadataError> {
         for need in needs {
             let is_kept = match need {
@@ -157,6 +164,7 @@ impl<'r> Retention<'r> {
         })
     }
 
+    /// Returns whether a backend has no replica that counts, or that will count once it is back.
     fn lacks(&self, id: &BackendId, record: &ContentRecord) -> bool {
         !self.locations.has_trusted_copy(record, id)
     }

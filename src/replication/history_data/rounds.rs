@@ -11,8 +11,8 @@ use crate::replication::machine::{DomainSet, Locations, Wanted, choose};
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
-/// Copies that one round makes. Planning a round reads all versions.
-const COPIES: usize = 8192;
+/// The limit is high, because planning each round reads all versions.
+const MAX_COPIES_PER_ROUND: usize = 8192;
 
 /// The next contents to copy, by destination.
 #[derive(Default)]
@@ -23,7 +23,7 @@ pub(super) struct Round {
 
 impl Round {
     pub fn is_full(&self) -> bool {
-        self.copies >= COPIES
+        self.copies >= MAX_COPIES_PER_ROUND
     }
 
     pub fn add(&mut self, destination: &BackendId, root: &Cid) {

@@ -1,4 +1,6 @@
-//! Uploads the versions of listed points that only the local store has, when that runs out of space.
+//! Frees local space by uploading the earlier file versions that only the local store has.
+//!
+//! Such a version is a *sole copy* if a *listed* restore point, one that users can see, needs it.
 //!
 //! A version that was superseded before its upload has left the replication queue. Uploading every
 //! such version would multiply the traffic of a busy file, so it stays local while there is space.
@@ -97,6 +99,8 @@ fn is_sole_copy(
         && shared.namespace.deltas.version_delta(root)?.is_none())
 }
 
+/// Returns the index in `locations` of the backend that would take a content, if this session may
+/// upload at all.
 fn destination(
     shared: &Shared,
     locations: &Locations,

@@ -1,4 +1,7 @@
 //! Uploads contents that no file refers to, and that the replication queue therefore leaves alone.
+//!
+//! These are earlier versions of files, which restore points still need. The uploads use the same
+//! executor as queued ones, but run on the caller's thread.
 
 use crate::metadata::CopyState;
 use crate::replication::error::{ReplicationError, Result};
@@ -45,7 +48,7 @@ pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<u
         if shared.is_stopped() {
             return Err(ReplicationError::ShuttingDown);
         }
-        let Some((_, down)) = shared.registry.get_with_cancel(id) else { break };
+        let Some((_, backend_down)) = shared.registry.get_with_cancel(id) else { break };
         shared.registry.activity().note();
 
         let _in_flight = InFlight::new(shared, batch);
@@ -53,7 +56,7 @@ pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<u
         if tasks.is_empty() {
             continue;
         }
-        let outcomes = executor::send(shared, id, down, &tasks, UploadClass::Regular);
+        let outcomes = executor::send(shared, id, backend_down, &tasks, UploadClass::Regular);
         shared.record(id, &outcomes)?;
 
         for (root, outcome) in &outcomes {
@@ -85,7 +88,7 @@ fn tasks_for(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<Vec<Task>
             continue;
         }
 
-        // A plain upload would trust the blocks of a damaged or suspect replica.
+        // Unlike a repair, a plain upload would trust the blocks of a damaged or suspect replica.
         let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
         let is_suspect = copies.any(|copy| copy.state != CopyState::Released);
         let job = if is_suspect { Job::Repair } else { Job::Send };

@@ -5,7 +5,8 @@
 //!
 //! 1. The newest point becomes the backend's *goal*.
 //! 2. The replication queue uploads the contents that were referenced at that time.
-//! 3. Those that were superseded first are uploaded here, unless a newer goal makes that unnecessary.
+//! 3. Those that were *superseded* first, because their files changed again, have left that queue.
+//!    They are uploaded here, unless a newer goal makes that unnecessary.
 //! 4. The point gets the backend's mark. The next checkpoint records that on the backend, and only
 //!    then does the previous whole point end.
 
@@ -38,7 +39,7 @@ const MAX_AWAITED: u64 = 16_384;
 /// Superseded contents per upload.
 const MAX_UPLOADED: usize = 4096;
 /// The longest time for which newer goals are tried, before superseded contents are uploaded.
-const MAX_PATIENCE: Duration = Duration::from_mins(10);
+const MAX_UPLOAD_DELAY: Duration = Duration::from_mins(10);
 /// The longest pause between two scans of the versions or of the queue for one backend.
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(30);
 /// Data that is kept only for a goal may take this part of the local disk, or of a cache.
@@ -331,12 +332,13 @@ impl WholePoints {
     fn mark(&self, location: &Candidate, number: u64) -> Result<()> {
         let namespace = self.namespace();
         let points = namespace.points.list();
-        let started = namespace.noted_checkpoint()?;
+        let last_started_checkpoint = namespace.noted_checkpoint()?;
         let marks = points.whole_on(&location.id);
 
         let recorded = marks.iter().rposition(|(_, mark)| is_recorded(&self.checkpointer, mark));
         let later = &marks[recorded.map_or(0, |position| position + 1)..];
-        let in_flight = later.first().filter(|(_, mark)| started > mark.after_checkpoint);
+        let in_flight =
+            later.first().filter(|(_, mark)| last_started_checkpoint > mark.after_checkpoint);
         let kept = recorded.map(|position| &marks[position]).into_iter().chain(in_flight);
         let kept: Vec<u64> = kept.map(|(point, _)| point.number).collect();
 
@@ -394,7 +396,8 @@ struct Step<'s> {
 }
 
 impl Step<'_> {
-    /// Returns whether the goal has been reached.
+    /// Advances the backend as far as is possible now. `newest` is the next candidate for its whole
+    /// point. Returns whether a point has been marked as whole.
     fn run(&mut self, newest: &RestorePoint, is_ready: bool) -> Result<bool> {
         if self.is_uploading() {
             return Ok(false);
@@ -411,7 +414,7 @@ impl Step<'_> {
         }
 
         let is_current = self.whole.namespace().points.is_current(goal.number)?;
-        if !is_current && !self.may_scan() {
+        if !is_current && !self.try_begin_scan() {
             self.whole.shared.registry.activity().note();
             self.set_goal(goal.number)?;
             return Ok(false);
@@ -424,12 +427,13 @@ impl Step<'_> {
         }
 
         // A newer point may need no upload at all, so those are tried for some time.
-        let patience = MAX_PATIENCE.min(self.interval * 2);
+        let upload_delay = MAX_UPLOAD_DELAY.min(self.interval * 2);
         let behind_s = self.points.clock.seconds().saturating_sub(self.progress.behind_since_s);
-        let is_possible = !missing.is_lost
+        // After a failed upload, one step moves on to the newest point instead of retrying.
+        let can_upload = !missing.is_lost
             && !std::mem::take(&mut self.progress.has_upload_failed)
             && self.location.takes(missing.bytes);
-        if behind_s >= patience.as_secs() && is_possible {
+        if behind_s >= upload_delay.as_secs() && can_upload {
             self.set_goal(goal.number)?;
             self.start_upload(missing.roots.into_iter().collect())?;
         } else {
@@ -468,7 +472,7 @@ impl Step<'_> {
     }
 
     /// Returns whether the pause since the last scan has passed, and begins the next one if so.
-    fn may_scan(&mut self) -> bool {
+    fn try_begin_scan(&mut self) -> bool {
         let now_s = self.points.clock.seconds();
         if now_s < self.progress.next_scan_s {
             return false;
@@ -514,8 +518,8 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Keeps the goal within its budget while the backend receives the queued contents or is offline,
-    /// and reports a backend that has no space for them.
+    /// Keeps the goal within its budget while the backend receives the queued contents or is
+    /// offline, and reports a backend that has no space for them.
     fn wait(&mut self, goal: &RestorePoint, is_ready: bool) -> Result<()> {
         let id = &self.location.id;
         if is_ready && self.progress.awaited.is_some() {
@@ -523,7 +527,7 @@ impl Step<'_> {
         }
         let lacks_space = is_ready && self.lacks_space()?;
         let is_scan_needed = goal.is_unlisted || lacks_space || self.progress.awaited.is_none();
-        if !is_scan_needed || !self.may_scan() {
+        if !is_scan_needed || !self.try_begin_scan() {
             return Ok(());
         }
 
@@ -561,8 +565,8 @@ impl Step<'_> {
         }
     }
 
-    /// Returns an alarm's text if the whole point is what keeps the present files off the backend. If
-    /// they would not fit without it either, nothing may suggest abandoning it.
+    /// Returns an alarm's text if the whole point is what keeps the present files off the backend.
+    /// If they would not fit without it either, nothing may suggest abandoning it.
     fn obstruction_message(&self) -> Result<Option<String>> {
         let superseded = self.whole.superseded_bytes(&self.location.id)?;
         let free = self.location.free_bytes().unwrap_or(0);
@@ -583,6 +587,7 @@ impl Step<'_> {
         let namespace = self.whole.namespace();
         let id = &self.location.id;
         let Some(roots) = namespace.whole.lacking_contents(id, MAX_AWAITED)? else {
+            // There are too many to list, so compare the backend with the one that holds the most.
             let stored = namespace.stats().backends;
             let largest = stored.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
             return Ok(largest - stored.get(id).map_or(0, |(_, bytes)| *bytes));

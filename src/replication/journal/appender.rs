@@ -1,8 +1,14 @@
 //! The thread that writes a session's records to one backend.
 //!
-//! Where segments are created exclusively, the write is also the fencing check: a new owner fences
-//! the stream before it reads it. That needs a segment for the new owner to find, so the first write
-//! of a run is followed by a check of the claim. On other stores, every write is.
+//! Records are stored in *segments*, which are numbered files or objects on the backend. A *run* is
+//! an unbroken sequence of records that the backend has received. A failed write ends the run, and
+//! the next run begins in a new segment.
+//!
+//! A write must fail once another session has taken over the backend. The new owner stores its
+//! *claim* of ownership, and then *fences* the old journal by taking the name of its next segment.
+//! On a store that refuses to overwrite a segment, creating one therefore doubles as the ownership
+//! check. A new owner only fences a journal of which it finds a segment, so the claim is still
+//! checked after the first segment of a run. On other stores, it is checked after each new segment.
 
 use std::sync::Arc;
 
@@ -19,15 +25,15 @@ use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, failpoint};
 use crate::types::BackendId;
 
-/// Segments that take appends are filled with zeros, so that a flush changes no filesystem metadata.
-/// Their size doubles within these bounds.
+/// Segments that take appends are filled with zeros, so that a flush changes no filesystem
+/// metadata. Their size doubles within these bounds.
 const PREALLOCATE_MIN: u64 = 64 << 10;
 const PREALLOCATE_MAX: u64 = 2 << 20;
 
 /// The last segment of the current run.
 struct OpenSegment {
-    /// Identifies the run, by the record after which it begins.
-    run: u64,
+    /// The sequence of the record just before the run, which identifies the run.
+    run_after: u64,
     segment: Segment,
     /// The number of bytes that records occupy. The rest is preallocated.
     used: u64,
@@ -52,7 +58,7 @@ impl Appender {
         let mut open = None::<OpenSegment>;
         while let Some(batch) = streams.next_batch(&self.id, &self.stop) {
             // A new run never continues a segment of an earlier one.
-            let continued = open.take().filter(|open| open.run == batch.run.after);
+            let continued = open.take().filter(|open| open.run_after == batch.run.after);
             match self.write(&batch, continued) {
                 Ok(segment) => {
                     failpoint::reach("journal.record.stored");
@@ -79,14 +85,15 @@ impl Appender {
         }
     }
 
-    /// Stores a batch in the `open` segment if it fits, or else in a new one. Returns the segment that
-    /// holds it.
+    /// Stores a batch in the `open` segment if it fits, or else in a new one. Returns the segment
+    /// that holds it.
     fn write(
         &self,
         batch: &Batch,
         open: Option<OpenSegment>,
     ) -> Result<OpenSegment, ReplicationError> {
         debug_assert!(!batch.records.is_empty(), "a batch has no records");
+        // With this batch, the run has the records from `after + 1` to `stored`.
         debug_assert!(batch.run.stored > batch.run.after, "a batch ends before its run begins");
 
         let calls = self.shared.calls.until(batch.target.down.clone());
@@ -155,13 +162,14 @@ impl BatchWrite<'_> {
         let store = self.store;
         let used = data.len() as u64;
         if store.mode() == JournalMode::Append {
-            let len = previous.map_or(0, |previous| previous.segment.len * 2);
-            data.resize(len.clamp(PREALLOCATE_MIN, PREALLOCATE_MAX).max(used) as usize, 0);
+            data.resize(preallocated_len(previous, used) as usize, 0);
         }
 
-        // A segment's number never exceeds its last record's, so a new run cannot reuse one.
-        let first = checkpointer.segment_id(self.batch.run.stored);
-        let id = previous.map_or(first, |previous| previous.segment.id.plus(1));
+        // A run's first segment is numbered after the last record of its first batch. Each later
+        // segment adds one to the number and at least one record, so no number exceeds that of the
+        // last record. A new run therefore cannot reuse a number.
+        let first_id = checkpointer.segment_id(self.batch.run.stored);
+        let id = previous.map_or(first_id, |previous| previous.segment.id.plus(1));
         let segment = Segment { id, len: data.len() as u64 };
         let data = Bytes::from(data);
         checkpointer.streams().writing(self.batch, segment);
@@ -175,16 +183,22 @@ impl BatchWrite<'_> {
             checkpointer.streams().write_times.record(backend_id, used, duration, start);
         }
 
-        // The first segment of a run is created twice, to find out whether the store refuses that.
         let is_exclusive = store.mode() == JournalMode::Exclusive
             && match previous {
                 Some(previous) => previous.is_exclusive,
-                None => !self.calls.wait(store.create_segment(&id.name(), data))?,
+                None => self.probe_exclusivity(id, data)?,
             };
         if previous.is_none() || !is_exclusive {
             self.verify_claim()?;
         }
-        Ok(OpenSegment { run: self.batch.run.after, segment, used, is_exclusive })
+        Ok(OpenSegment { run_after: self.batch.run.after, segment, used, is_exclusive })
+    }
+
+    /// Creates the existing segment `id` a second time with the same `data`, and returns whether
+    /// the store refuses that.
+    fn probe_exclusivity(&self, id: SegmentId, data: Bytes) -> Result<bool, ReplicationError> {
+        let is_created = self.calls.wait(self.store.create_segment(&id.name(), data))?;
+        Ok(!is_created)
     }
 
     /// Fails unless this session still owns the backend.
@@ -202,6 +216,13 @@ impl BatchWrite<'_> {
         let text = format!("{location} already has the journal segment {}", id.name());
         Err(BackendError::new(ErrorKind::Invalid, text).into())
     }
+}
+
+/// Returns the length of a new segment that takes appends: twice that of the `previous` one within
+/// the bounds, and enough for the `used` bytes of its first write.
+fn preallocated_len(previous: Option<&OpenSegment>, used: u64) -> u64 {
+    let doubled = previous.map_or(0, |previous| previous.segment.len * 2);
+    doubled.clamp(PREALLOCATE_MIN, PREALLOCATE_MAX).max(used)
 }
 
 /// Creates a segment, and returns whether it now holds `data`. It may exist already because the

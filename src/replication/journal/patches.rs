@@ -1,7 +1,8 @@
 //! The file data of a downloaded journal, kept beside its checkpoint until it is replayed.
 //!
-//! A chain is replayed only with all of its patches. If some are missing, its file awaits them. Once
-//! the journal of every backend has been read, the chain is shortened to the patches that exist.
+//! A chain is replayed only with all of its patches. If some are missing, its file awaits them.
+//! Once the journal of every backend has been read, the chain is shortened to the patches that
+//! exist.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;

@@ -1,7 +1,11 @@
 //! Downloads the journal, and turns the records after a checkpoint into one more delta.
 //!
-//! The result is an ordinary manifest whose writer is the stream, so recovery, fast-forwards and
-//! conflicts treat it like any other head.
+//! A *stream* is the journal of one writer session. Each record names its predecessor, and its
+//! *anchor*: the oldest checkpoint to which it can be applied. A segment of the journal is *torn*
+//! if its end cannot be decoded.
+//!
+//! The result is an ordinary checkpoint manifest whose writer is the stream, so recovery,
+//! fast-forwards and conflicts treat it like any other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -14,8 +18,9 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::patches::PATCH_FILE;
-use super::record::{Header, Record};
+use super::record::{Decoded, Header, Record};
 use super::segments::{self, Segment};
+use crate::backends::JournalStore;
 use crate::metadata::checkpoint::{DeltaWriter, Manifest, decode_rows};
 use crate::metadata::{Change, Namespace};
 use crate::replication::checkpoint::local_manifests::entry;
@@ -87,35 +92,46 @@ impl JournalCopy {
         let mut listed = segments::list(source, volume)?;
         listed.retain(|segment| !segment.is_fence());
 
-        let mut rest = listed.as_slice();
+        let mut remaining = listed.as_slice();
         let mut last_sequences = BTreeMap::new();
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(batch_len(rest));
-            rest = later;
+        while !remaining.is_empty() {
+            let (batch, later) = remaining.split_at(batch_len(remaining));
+            remaining = later;
             let downloads =
                 source.call(try_join_all(batch.iter().map(|segment| segment.read(store))))?;
 
             for (segment, decoded) in batch.iter().zip(downloads) {
-                let stream = segment.id.stream;
                 let decoded = decoded?;
-                let last = last_sequences.entry(stream).or_insert(0);
-                for record in decoded.records.iter().filter(|record| record.header.stream == stream)
-                {
-                    *last = record.header.sequence;
-                    self.insert(record)?;
-                }
-
-                for record in decoded.records_after_damage(store.cipher()) {
-                    self.after_damage
-                        .insert(RecordKey::from(&record), Changed::from_record(&record));
-                }
-
-                if decoded.is_torn {
-                    self.torn_after.entry(stream).or_default().insert(*last);
-                }
+                let stream = segment.id.stream;
+                let last_sequence = last_sequences.entry(stream).or_insert(0);
+                self.add_segment(store, stream, &decoded, last_sequence)?;
             }
         }
 
+        Ok(())
+    }
+
+    /// Adds the records of one segment, and notes its damage. `last_sequence` tracks the stream's
+    /// last intact record on this backend.
+    fn add_segment(
+        &mut self,
+        store: &dyn JournalStore,
+        stream: WriterId,
+        decoded: &Decoded,
+        last_sequence: &mut u64,
+    ) -> Result<()> {
+        for record in decoded.records.iter().filter(|record| record.header.stream == stream) {
+            *last_sequence = record.header.sequence;
+            self.insert(record)?;
+        }
+
+        for record in decoded.records_after_damage(store.cipher()) {
+            self.after_damage.insert(RecordKey::from(&record), Changed::from_record(&record));
+        }
+
+        if decoded.is_torn {
+            self.torn_after.entry(stream).or_default().insert(*last_sequence);
+        }
         Ok(())
     }
 
@@ -345,17 +361,17 @@ impl Changed {
             }
 
             let mut parts = vec![name.as_bytes()];
-            let mut top = *parent;
+            let mut ancestor = *parent;
             // Renames can make these names form a cycle.
-            while let Some(directory) = self.names.get(&top)
+            while let Some(directory) = self.names.get(&ancestor)
                 && parts.len() <= self.names.len()
             {
                 parts.push(directory.name.as_bytes());
-                top = directory.parent;
+                ancestor = directory.parent;
             }
 
-            let is_known = namespace.tree.linked_inode(top)?.is_some();
-            let start = if is_known { namespace.path_of(top)? } else { None };
+            let is_known = namespace.tree.linked_inode(ancestor)?.is_some();
+            let start = if is_known { namespace.path_of(ancestor)? } else { None };
             let start = start.unwrap_or_else(|| b"...".to_vec());
             parts.push(start.strip_suffix(b"/").unwrap_or(&start));
             parts.reverse();

@@ -20,7 +20,7 @@ const CHECKSUM_LEN: usize = 32;
 const CHECKED_FROM: usize = MAGIC.len() + CHECKSUM_LEN;
 /// The length of the prefix: the magic, the checksum, the format, and the lengths of the three
 /// parts.
-pub(super) const PREFIX_LEN: usize = CHECKED_FROM + 16;
+pub(super) const PREFIX_LEN: usize = CHECKED_FROM + 4 * size_of::<u32>();
 
 /// A change to a file: truncate it to `keep`, extend it to `size`, then write the `ranges`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,8 @@ impl Edit {
     }
 }
 
-/// An edit and its position in a [`crate::metadata::Chain`].
+/// An edit and its position in a [`crate::metadata::Chain`], which is the sequence of edits to one
+/// file since its last commit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Patch {
     pub chain: u64,
@@ -193,8 +194,8 @@ impl Decoded {
     ) -> Result<Self, MetadataError> {
         let mut records = Vec::new();
         loop {
-            if let Some((plain, len)) = cipher.decrypt(&segment) {
-                records.append(&mut Self::of(plain.into())?.records);
+            if let Some((plaintext, len)) = cipher.decrypt(&segment) {
+                records.append(&mut Self::of(plaintext.into())?.records);
                 segment.advance(len);
             } else if cipher.accepts_plaintext()
                 && let Some(record) = Record::decode(&segment)?
@@ -213,13 +214,14 @@ impl Decoded {
         Self { records, is_torn, rest }
     }
 
-    /// Searches the bytes after the damage for records, which show that it is not a torn tail.
+    /// Searches the bytes after the damage for intact records. A crash during a write damages only
+    /// the end of a segment, so finding one shows that the damage has another cause.
     pub fn records_after_damage(&self, cipher: Option<&dyn RecordCipher>) -> Vec<Record> {
         let mut found = Vec::new();
         let mut rest = self.rest.clone();
         while self.is_torn && !rest.is_empty() {
-            if let Some((plain, len)) = cipher.and_then(|cipher| cipher.decrypt(&rest)) {
-                found.extend(Self::of(plain.into()).unwrap_or_default().records);
+            if let Some((plaintext, len)) = cipher.and_then(|cipher| cipher.decrypt(&rest)) {
+                found.extend(Self::of(plaintext.into()).unwrap_or_default().records);
                 rest.advance(len);
             } else if let Ok(Some(record)) = Record::decode(&rest) {
                 rest.advance(record.encoded.len());

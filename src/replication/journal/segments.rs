@@ -1,8 +1,9 @@
 //! Names, lists, reads and fences the segments of a volume's journal on one backend.
 //!
-//! A writer creates the segments of its stream with consecutive numbers. A new owner takes the next
-//! number with a *fence*, so the writer's next request fails. Fences are never deleted, because a
-//! suspended writer can resume at any time.
+//! A *stream* is the journal of one writer session, and a *segment* is a file or object with some
+//! of its records. A writer creates its segments with consecutive numbers. A new owner ends the
+//! stream by storing a *fence* under the next number, so the writer's next request fails. Fences
+//! are never deleted, because a suspended writer can resume at any time.
 
 use bytes::Bytes;
 
@@ -18,8 +19,10 @@ use crate::types::{VolumeId, WriterId};
 const FENCE: &[u8] = b"fenced\n";
 /// Longer objects are not read. A writer's segments stay below a third of this.
 pub(super) const MAX_SEGMENT_BYTES: u64 = 128 << 20;
-/// Fences written at once. A busy writer takes the next numbers while the listing is in transit.
+/// Each round of fencing covers this many more numbers than the one before, because a busy writer
+/// takes the next numbers while the listing is in transit.
 const FENCE_SPAN: u64 = 8;
+/// Rounds after which fencing a writer that keeps ahead is abandoned.
 const FENCE_ROUNDS: u64 = 16;
 /// Reads after which damage is attributed to the segment and not to the network.
 const READ_ATTEMPTS: usize = 3;
@@ -67,7 +70,12 @@ impl Segment {
         self.len == FENCE.len() as u64
     }
 
-    /// Downloads the records. A segment that was deleted meanwhile has none.
+    /// Downloads the records. A segment that was deleted meanwhile has none. A *torn* segment,
+    /// whose end cannot be decoded, is read several times, and the read with the most records is
+    /// returned.
+    ///
+    /// The outer error is a failed request. The inner one means that the download cannot be
+    /// decoded.
     pub async fn read(
         &self,
         store: &dyn JournalStore,
@@ -77,7 +85,7 @@ impl Segment {
             return Ok(Ok(best));
         }
 
-        let mut first_rest = None;
+        let mut first_undecoded_tail = None;
         for _ in 0..READ_ATTEMPTS {
             let Some(data) = store.read_segment(&self.id.name(), self.len).await? else {
                 return Ok(Ok(Decoded::default()));
@@ -92,7 +100,7 @@ impl Segment {
             };
 
             // Bytes that change between reads are being written, and are not damage.
-            if *first_rest.get_or_insert_with(|| torn.rest.clone()) != torn.rest {
+            if *first_undecoded_tail.get_or_insert_with(|| torn.rest.clone()) != torn.rest {
                 torn.rest.clear();
             }
             best = std::cmp::max_by_key(best, torn, |decoded| decoded.records.len());

@@ -1,8 +1,12 @@
 //! The state of this session's stream on each backend: its queue, and the segments stored there.
 //!
+//! A *stream* is the journal of one writer session, and a *segment* is a file or object that holds
+//! some of its records. Each backend has a queue of records, which an *appender* thread writes.
+//!
 //! Records are not retried. A backend that misses one ends its *run* of consecutive records, and
-//! starts another later. The new run counts once a checkpoint has bridged the gap, and only for the
-//! chains that began within it.
+//! starts another later. The new run counts once a checkpoint has bridged the gap. Even then it
+//! lacks the start of any earlier *chain* (the edits to a file since its last commit), so it counts
+//! only for the chains that began within it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -95,15 +99,16 @@ impl ActiveRun {
         self.queue.iter().map(Bytes::len).sum()
     }
 
-    /// Returns how much longer the queue waits, if no caller needs a record after `needed`.
+    /// Returns how much longer the queue waits, or `None` if it is due. It is due early if it is
+    /// large, or if the record `needed` by a caller has not been stored yet.
     fn remaining_pause(&self, needed: u64, now: Instant) -> Option<Duration> {
         let remaining = self.pace.checked_sub(now.duration_since(self.last_write?))?;
         let may_wait = self.queued_bytes() < MAX_PACED_BYTES && needed <= self.run.stored;
         may_wait.then_some(remaining)
     }
 
-    /// Returns whether the run can continue at `target`. A backend that was down or reopened may not
-    /// be the storage that has the earlier records.
+    /// Returns whether the run can continue at `target`. A backend that was down or reopened may
+    /// not be the storage that has the earlier records.
     fn continues_at(&self, target: &Target) -> bool {
         !self.down.is_cancelled() && self.backend.ptr_eq(&Arc::downgrade(&target.backend))
     }
@@ -131,7 +136,7 @@ struct Stream {
     has_appender: bool,
     /// This session's segments that have not been trimmed, oldest first.
     written: Vec<WrittenSegment>,
-    /// The total weight of `written`.
+    /// The total size of `written`, with each segment counted as at least [`MIN_SEGMENT_WEIGHT`].
     bytes: u64,
     /// The segments of other sessions.
     foreign: Vec<SegmentId>,
@@ -281,6 +286,7 @@ impl Streams {
             stream.has_appender = true;
         }
 
+        // Start a new run if the backend was reopened, has missed a record, or is too far behind.
         self.end_if(stream, |active| {
             !active.continues_at(target)
                 || active.queued.stored != header.previous
@@ -393,19 +399,22 @@ impl Streams {
         let run =
             self.by_backend.lock().get(id).and_then(|stream| Some(stream.active.as_ref()?.run));
         let listed = list()?;
-        let (ours, others): (Vec<&Segment>, _) =
+        let (own_segments, foreign_segments): (Vec<&Segment>, _) =
             listed.iter().partition(|segment| segment.id.stream == own);
-        let found: HashSet<_> =
-            ours.iter().map(|segment| (segment.id.number, segment.len)).collect();
+        let listed_own: HashSet<_> =
+            own_segments.iter().map(|segment| (segment.id.number, segment.len)).collect();
 
         let mut streams = self.by_backend.lock();
         let stream = streams.entry(id.clone()).or_default();
-        stream.foreign =
-            others.iter().filter(|segment| !segment.is_fence()).map(|segment| segment.id).collect();
+        stream.foreign = foreign_segments
+            .iter()
+            .filter(|segment| !segment.is_fence())
+            .map(|segment| segment.id)
+            .collect();
 
         let is_lost = stream.written.iter().any(|WrittenSegment { segment, last_record }| {
             run.is_some_and(|run| (run.after + 1..=run.stored).contains(last_record))
-                && !found.contains(&(segment.id.number, segment.len))
+                && !listed_own.contains(&(segment.id.number, segment.len))
         });
         if self.end_if(stream, |_| is_lost) {
             tracing::error!(

@@ -12,10 +12,11 @@ use crate::types::BackendId;
 
 /// Smaller writes say nothing about a link, and cost less than the requests for a pack.
 const SMALL_BYTES: u64 = 32 << 10;
-/// A transfer is slow if it takes this much longer than two of the shortest writes.
+/// A write's *transfer time* is its duration minus the latency of a request. It is slow if it
+/// exceeds the latency of one more request by this much.
 const TOLERANCE: Duration = Duration::from_millis(20);
 /// A link is slow once consecutive slow transfers have taken this long.
-const EVIDENCE: Duration = Duration::from_secs(2);
+const MIN_SLOW_TIME: Duration = Duration::from_secs(2);
 /// A measurement expires after this time. The next large journal write provides a new one.
 const VALIDITY: Duration = Duration::from_mins(30);
 
@@ -30,6 +31,7 @@ struct Link {
 }
 
 impl Link {
+    /// Estimates the transfer time of `bytes` from the throughput of the latest slow writes.
     fn transfer_time(&self, bytes: u64) -> Duration {
         let micros =
             self.slow_time.as_micros() * u128::from(bytes) / u128::from(self.slow_bytes.max(1));
@@ -58,6 +60,7 @@ impl WriteTimes {
             return;
         }
 
+        // The sums cover only an unbroken series of recent slow writes.
         if !link.is_slow(transfer_time) || now.duration_since(link.measured_at) > VALIDITY {
             link.slow_bytes = 0;
             link.slow_time = Duration::ZERO;
@@ -74,7 +77,7 @@ impl WriteTimes {
     pub fn is_slow_for(&self, id: &BackendId, bytes: u64, now: Instant) -> bool {
         self.0.lock().get(id).is_some_and(|link| {
             bytes > SMALL_BYTES
-                && link.slow_time >= EVIDENCE
+                && link.slow_time >= MIN_SLOW_TIME
                 && now.duration_since(link.measured_at) <= VALIDITY
                 && link.is_slow(link.transfer_time(bytes))
         })

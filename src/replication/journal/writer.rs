@@ -1,7 +1,12 @@
 //! Captures records, and waits until enough backends have them.
 //!
-//! One caller at a time builds a record for all that have arrived (group commit). A record leaves the
-//! machine only after the local metadata is durable, so a backend is never ahead of its owner.
+//! A *record* holds the metadata rows that have changed since the previous one, and *patches* of
+//! file data. The patches to one file since its last commit form a *chain*. A record can be applied
+//! only on top of a checkpoint that is at least its *anchor*. Records and checkpoints share one
+//! sequence of numbers. A backend's *run* is the unbroken series of records that it has received.
+//!
+//! One caller at a time builds a record for all that have arrived (group commit). A record leaves
+//! the machine only after the local metadata is durable, so a backend is never ahead of its owner.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,8 +40,9 @@ use crate::types::{BackendId, Cid, Ino, WriterId};
 const MAX_BYTES: u64 = 256 << 20;
 const MAX_CHAINS: usize = 8192;
 const MAX_PENDING_BYTES: usize = 8 << 20;
+/// The batching delay of a backend that does not set `gather=`.
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
-/// A backend that goes down does not wake the waiters.
+/// Waiters also poll at this interval, because a backend that goes down does not wake them.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A point in the stream that a caller waits for.
@@ -52,13 +58,16 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// Returns whether a backend with this run has received, or will receive, what the ticket needs.
+    /// Returns whether a backend with this run has received, or will receive, what the ticket
+    /// needs.
     fn is_within(&self, run: &Run) -> bool {
         run.after < self.record && self.patches_after.is_none_or(|after| run.after <= after)
     }
 
     /// Returns whether a backend with this run and this newest checkpoint could restore the ticket.
     fn is_stored(&self, run: Option<Run>, checkpoint: u64) -> bool {
+        // A run helps only if the checkpoint covers everything before it. A later checkpoint
+        // replaces the record, but has no file data of its patches.
         let in_run =
             |run: Run| self.is_within(&run) && run.stored >= self.record && checkpoint > run.after;
         let in_checkpoint = self.patches_after.is_none() && checkpoint > self.record;
@@ -222,8 +231,8 @@ impl Journal {
         self.requirements(targets, &[], quorum).into_iter().all(Requirement::is_met)
     }
 
-    /// Returns the metadata quorum of a cluster, in which the reachable workers count too. They only
-    /// add to the copies on the backends, where the fencing check is.
+    /// Returns the metadata quorum of a cluster, in which the reachable workers count too. They
+    /// only add to the copies on the backends, where the fencing check is.
     fn worker_quorum(
         &self,
         stored: &[Target],
@@ -353,7 +362,8 @@ impl Journal {
             return Ok(Some(progress));
         }
 
-        // A dead member stays in the set until another store is filled, which waits for the chains.
+        // Unreachable members are not waited for. One stays in the set until another store has
+        // caught up, and that store in turn waits for the journaled files to be committed.
         let is_pending = |id: &BackendId| {
             shared.registry.get(id).is_some() && !has_good_copy(&record, id, &locations)
         };
@@ -407,12 +417,12 @@ impl Journal {
     /// Makes all changes so far durable locally, and queues a record of them for the backends. The
     /// ticket also covers `chain`.
     pub fn flush(&self, chain: Option<&Chain>) -> Result<Ticket> {
-        let begun = self.pending.lock().captures;
+        let captures_begun = self.pending.lock().captures;
         let mut built = self.built.lock();
         let targets = self.ready_targets();
         let streams = self.checkpointer.streams();
         // A capture that began after this call already has the caller's changes.
-        if built.capture <= begun {
+        if built.capture <= captures_begun {
             match self.build(&targets) {
                 Ok(next) => {
                     debug_assert!(next.capture > built.capture, "captures were built out of order");
@@ -428,8 +438,8 @@ impl Journal {
         let ticket = Ticket { patches_after: chain.map(|chain| chain.after), ..built.ticket };
         drop(built);
 
-        // A record counts only on top of a checkpoint that is at least its anchor, and that covers the
-        // gap before its run. Write one if there is none yet.
+        // A record counts only on top of a checkpoint that is at least its anchor, and that covers
+        // the gap before its run. Write one if there is none yet.
         let gaps =
             targets.iter().filter_map(|target| streams.run_at(target)).map(|run| run.after + 1);
         let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
@@ -439,8 +449,8 @@ impl Journal {
         Ok(ticket)
     }
 
-    /// Captures the changes since the last record, makes them durable locally, and queues their record
-    /// for `targets`. The caller holds the `built` lock.
+    /// Captures the changes since the last record, makes them durable locally, and queues their
+    /// record for `targets`. The caller holds the `built` lock.
     fn build(&self, targets: &[Target]) -> Result<LastCapture> {
         debug_assert!(self.built.is_locked(), "a record is built outside the group commit");
 
@@ -522,7 +532,7 @@ impl Journal {
             let set_changed = voting.changed();
             self.shared.registry.refuse_if_fenced()?;
 
-            let Some(Holders { stored, mut expected }) = self.holders_of(ticket) else {
+            let Some(Holders { stored, expected }) = self.holders_of(ticket) else {
                 return Ok(Receipt::Refused);
             };
 
@@ -533,14 +543,8 @@ impl Journal {
 
             requirements.extend(self.worker_quorum(&stored, ticket, quorum));
 
-            // Paced backends write early only in a cluster, or if the quorum needs them.
-            if expected.iter().any(|target| !target.pace.is_zero()) {
-                expected.retain(|target| target.pace.is_zero());
-                let without_paced = self.requirements(&stored, &expected, quorum);
-                if workers.is_some() || !without_paced.into_iter().all(Requirement::is_attainable) {
-                    streams.hurry(ticket.record);
-                }
-            }
+            let is_cluster = workers.is_some();
+            self.hurry_paced_if_needed(ticket, quorum, &stored, expected, is_cluster);
 
             let waited = self.shared.clock.instant().duration_since(start);
             let is_late = waited >= self.shared.options.level_deadline;
@@ -575,6 +579,27 @@ impl Journal {
         self.acknowledged.fetch_max(ticket.record, Ordering::AcqRel);
         failpoint::reach("journal.record.acknowledged");
         Ok(receipt)
+    }
+
+    /// Makes the paced backends, which delay their writes, store a ticket now. That happens only in
+    /// a cluster, or if the quorum cannot be reached without them.
+    fn hurry_paced_if_needed(
+        &self,
+        ticket: Ticket,
+        quorum: &Quorum,
+        stored: &[Target],
+        mut expected: Vec<Target>,
+        is_cluster: bool,
+    ) {
+        if expected.iter().all(|target| target.pace.is_zero()) {
+            return;
+        }
+
+        expected.retain(|target| target.pace.is_zero());
+        let without_paced = self.requirements(stored, &expected, quorum);
+        if is_cluster || !without_paced.into_iter().all(Requirement::is_attainable) {
+            self.checkpointer.streams().hurry(ticket.record);
+        }
     }
 
     /// Returns the backends that have a ticket or will receive it. Returns `None` if a voter that

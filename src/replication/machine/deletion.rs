@@ -1,4 +1,8 @@
 //! Updates content records when garbage collection deletes their blocks from a backend.
+//!
+//! A content is a file's data, identified by the CID of its *root* block. Its replica on a backend
+//! is first marked as *released*, so that nothing relies on it any more. Its blocks are deleted
+//! next, and the replica's entry in the record is removed last.
 
 use super::state::Machine;
 use crate::metadata::{CopyRecord, CopyState, MetadataError};
@@ -28,6 +32,7 @@ impl Machine {
             return Ok(DeletionCheck::Wanted);
         }
 
+        // A write may refer to the content again at any time, so the transaction repeats the check.
         let mut check = DeletionCheck::Gone;
         let is_held =
             |copy: &&mut CopyRecord| copy.backend == *id && copy.state != CopyState::Released;

@@ -1,5 +1,8 @@
 //! Runs migration jobs, which move replicas between backends.
 //!
+//! A job replaces a backend, migrates contents from one backend to another, or rebalances a tier.
+//! The last two scan the contents, and work on a bounded *window* of them at a time.
+//!
 //! Each step admits contents to a bounded window, drops the finished ones and detects when nothing
 //! is left. The planner schedules the uploads, verifications and releases.
 
@@ -17,7 +20,7 @@ use super::state::Machine;
 use super::time::since;
 use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord, PinState};
 use crate::replication::loss::Tally;
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::types::{BackendId, Cid, Ino, Timestamp};
 
 /// Contents per metadata page.
 const CONTENTS_PER_PAGE: usize = 1024;
@@ -167,13 +170,7 @@ impl Machine {
         self.namespace.set_move(number, None)?;
         let Some(ended) = migrations.remove(&number) else { return Ok(()) };
         self.set_pairs(&migrations);
-        {
-            let mut kept = self.ended.lock();
-            kept.insert(number, (ended.record.clone(), ended.last_report.clone()));
-            while kept.len() > MAX_FINISHED {
-                kept.pop_first();
-            }
-        }
+        self.keep_final_report(number, &ended);
 
         if ended.record.kind == MoveKind::Replace {
             return Ok(());
@@ -187,6 +184,15 @@ impl Machine {
         });
         drop(migrations);
         self.reconcile_all(&dropped)
+    }
+
+    /// Keeps the report of a job that has ended, and drops the oldest ones beyond the limit.
+    fn keep_final_report(&self, number: u32, job: &MigrationJob) {
+        let mut reports = self.ended.lock();
+        reports.insert(number, (job.record.clone(), job.last_report.clone()));
+        while reports.len() > MAX_FINISHED {
+            reports.pop_first();
+        }
     }
 
     /// Reports what a job would move, without changing anything.
@@ -242,28 +248,8 @@ impl Machine {
         pages: usize,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<bool, MetadataError> {
-        if let Some(top) = record.below {
-            let mut failure = None;
-            let is_complete = self.namespace.each_file(top, &mut |_, root| {
-                let continues = match self.namespace.content(root) {
-                    Ok(Some(content)) => visit(root, &content),
-                    Ok(None) => true,
-                    Err(error) => {
-                        failure = Some(error);
-                        false
-                    }
-                };
-
-                if continues && !self.is_stopped() {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            })?;
-            return match failure {
-                Some(error) => Err(error),
-                None => Ok(is_complete),
-            };
+        if let Some(directory) = record.below {
+            return self.visit_contents_below(directory, visit);
         }
 
         for _ in 0..pages {
@@ -286,6 +272,37 @@ impl Machine {
         }
 
         Ok(false)
+    }
+
+    /// Visits the contents of the files in a directory tree until `visit` returns false. Returns
+    /// whether all have been visited.
+    fn visit_contents_below(
+        &self,
+        directory: Ino,
+        visit: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
+    ) -> Result<bool, MetadataError> {
+        let mut failure = None;
+        let is_complete = self.namespace.each_file(directory, &mut |_, root| {
+            let continues = match self.namespace.content(root) {
+                Ok(Some(content)) => visit(root, &content),
+                Ok(None) => true,
+                Err(error) => {
+                    failure = Some(error);
+                    false
+                }
+            };
+
+            if continues && !self.is_stopped() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })?;
+
+        match failure {
+            Some(error) => Err(error),
+            None => Ok(is_complete),
+        }
     }
 
     /// Returns the content's move if it should proceed now, and updates the job's scan report.
@@ -358,8 +375,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Scans for contents to move until the window is full or the step's pages are read. Returns the
-    /// contents that were added to `moves`.
+    /// Scans for contents to move until the window is full or the step's pages are read. Returns
+    /// the contents that were added to `moves`.
     fn continue_scan(
         &self,
         job: &mut MigrationJob,
@@ -424,6 +441,8 @@ impl Machine {
                     job.record.contents += 1;
                     job.record.bytes = job.record.bytes.saturating_add(record.size);
                 }
+                // The content was deleted or cannot move now. A later scan admits it again if it
+                // can.
                 _ => {}
             }
 

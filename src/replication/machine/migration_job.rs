@@ -1,4 +1,7 @@
 //! Progress and reports of migration jobs, which move replicas between backends.
+//!
+//! A job repeatedly *scans* the volume's file contents, and admits those that should move to a
+//! bounded *window*, from which the planner works. It is finished when a whole scan finds none.
 
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@
 //! numbers from a seed.
 //!
 //! Locking: other locks may be taken while holding `stepping`, `migrations`, `recording` or
-//! `saving`. Three of the rest nest, in the order `requested`, `queues`, `watched`. `options` may be read
-//! while `sweep` or `verifications` is held. No lock is taken while holding `ended`,
+//! `saving`. Three of the rest nest, in the order `requested`, `queues`, `watched`. `options` may
+//! be read while `sweep` or `verifications` is held. No lock is taken while holding `ended`,
 //! `backend_table`, `random` or `samples`, apart from the table's own cache.
 
 pub(super) mod backend;

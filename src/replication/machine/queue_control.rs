@@ -1,7 +1,9 @@
 //! User operations on the replication queue: pause, resume, retry, cancel and verify.
 //!
-//! A retry or a cancellation changes the content's durable row first, and the in-memory window
-//! afterwards. A caller that requests a verification can *watch* the content to get its outcomes.
+//! Each file content that needs replication has a durable queue *row* in the metadata, and some of
+//! them also have tasks in the in-memory queues. A retry or a cancellation changes the row first,
+//! and the tasks afterwards. A caller that requests a verification can *watch* the content to get
+//! its outcomes.
 
 use super::planning::job::{Job, Plan};
 use super::planning::outcome::Outcome;
@@ -138,8 +140,8 @@ impl Machine {
         is_queued
     }
 
-    /// Queues a full verification of the replica on `id`, without watching its outcome. Returns false
-    /// in the same cases as [`Machine::ask_for_proofs`].
+    /// Queues a full verification of the replica on `id`, without watching its outcome. Returns
+    /// false in the same cases as [`Machine::ask_for_proofs`].
     pub(crate) fn assign_verification(
         &self,
         id: &BackendId,
@@ -172,7 +174,7 @@ impl Machine {
             let Some(latest) = watched.get_mut(root) else { continue };
             match latest.iter_mut().find(|(backend, _)| backend == id) {
                 Some((_, Outcome::Bad(_))) => {}
-                Some((_, before)) => before.clone_from(outcome),
+                Some((_, earlier_outcome)) => earlier_outcome.clone_from(outcome),
                 None => latest.push((id.clone(), outcome.clone())),
             }
         }

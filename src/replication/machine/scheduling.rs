@@ -1,7 +1,9 @@
 //! Connects the planner to the content records and the durable queue.
 //!
-//! Submitted roots and scanned queue rows are planned into tasks. Job outcomes are written back to
-//! the records, with a retry backoff per backend. A periodic sweep replans all contents.
+//! Each file content has a *record*, which lists its replicas, and a queue *row* while it needs
+//! work. Newly submitted roots, and the rows that a *scan* finds due, are planned into tasks. Job
+//! outcomes are written back to the records, with a retry backoff per backend. A periodic *sweep*
+//! replans all contents, including those without a row.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -34,7 +36,7 @@ pub(crate) struct Attempt<'t> {
     id: &'t BackendId,
     error: Option<String>,
     /// Whether to back off before retrying at this location.
-    pause: bool,
+    backs_off: bool,
     /// Whether the replica was verified successfully.
     verified: bool,
 }
@@ -58,16 +60,20 @@ impl<'t> Attempt<'t> {
         // Recheck a replica that is still bad with increasing backoff.
         let still_bad = matches!(outcome, Outcome::Bad(_))
             && matches!(before, Some(CopyState::Corrupt | CopyState::Lost));
-        let pause = refused || still_bad || matches!(outcome, Outcome::Failed(_));
-        Self { id, error, pause, verified: matches!(outcome, Outcome::Verified(_)) }
+        let backs_off = refused || still_bad || matches!(outcome, Outcome::Failed(_));
+        Self { id, error, backs_off, verified: matches!(outcome, Outcome::Verified(_)) }
     }
 }
 
-/// Returns whether a replica counts, and was verified in full less than `max_age` ago.
-fn is_recently_verified(copy: &CopyRecord, max_age: Duration, moment: &Moment<'_>) -> bool {
+/// Returns whether a replica counts, and was verified in full less than `max_verification_age` ago.
+fn is_recently_verified(
+    copy: &CopyRecord,
+    max_verification_age: Duration,
+    moment: &Moment<'_>,
+) -> bool {
     matches!(moment.places.standing(copy), Some((_, Standing::Good)))
         && copy.is_proven()
-        && apart(copy.at, moment.now) < max_age
+        && apart(copy.at, moment.now) < max_verification_age
 }
 
 /// Returns whether the row's cancellation is in effect. Setting the clock back also ends it.
@@ -152,7 +158,8 @@ impl Machine {
         self.reconcile_all(&without_jobs)
     }
 
-    /// Plans a content and enqueues its tasks. Returns false if the plan has no jobs.
+    /// Plans a content and enqueues its tasks. Returns false if the plan has no jobs, so that the
+    /// caller updates its row. A deleted or cancelled content is not planned, and yields true.
     ///
     /// Backends in retry backoff are skipped. A content requested through `ask_for` ignores the
     /// backoff and has its aged replicas audited.
@@ -265,8 +272,8 @@ impl Machine {
     }
 
     /// Returns the contents that the current records allow to be evicted. `confirmed` maps each
-    /// content to the backends that just confirmed its replicas. Of those in `downloaded`, the cache has
-    /// only blocks that came from backends.
+    /// content to the backends that just confirmed its replicas. Of those in `downloaded`, the
+    /// cache has only blocks that came from backends.
     pub(crate) fn may_evict(
         &self,
         confirmed: &HashMap<Cid, Vec<BackendId>>,
@@ -311,7 +318,8 @@ impl Machine {
         }
     }
 
-    /// Queues the jobs, except those on a paused backend and the writes that this session may not do.
+    /// Queues the jobs, except those on a paused backend and the writes that this session may not
+    /// do.
     fn assign(
         &self,
         root: &Cid,
@@ -347,7 +355,7 @@ impl Machine {
             after = Some(last.clone());
 
             let mut without_jobs = Vec::new();
-            let before = scanned;
+            let before_page = scanned;
             for (_, root) in &page {
                 if self.is_stopped() {
                     return Ok(scanned);
@@ -383,7 +391,10 @@ impl Machine {
             }
 
             self.reconcile_all(&without_jobs)?;
-            if !whole && scanned.examined > before.examined && scanned.enqueued == before.enqueued {
+            // A partial scan ends at the first page that has rows to examine but yields no task.
+            let is_fruitless =
+                scanned.examined > before_page.examined && scanned.enqueued == before_page.enqueued;
+            if !whole && is_fruitless {
                 scanned.incomplete = true;
                 scanned.stopped_early = true;
             }
@@ -500,8 +511,8 @@ impl Machine {
     /// Records the outcomes of jobs at one location in a single transaction.
     ///
     /// Decisions use the current records, so results from several locations and new commits may
-    /// arrive in any order. `on_change` receives each replica's previous state and the updated record,
-    /// and may be called again after a transaction conflict.
+    /// arrive in any order. `on_change` receives each replica's previous state and the updated
+    /// record, and may be called again after a transaction conflict.
     ///
     /// # Errors
     /// Fails on a metadata error. Nothing is recorded in that case, and the work is retried.
@@ -524,10 +535,10 @@ impl Machine {
         self.save_backends()?;
         let moment = self.moment(&locations);
         let holds_copies = locations.get(id).is_some_and(Candidate::holds_copies);
-        let mut first_due: Option<Timestamp> = None;
+        let mut earliest_retry: Option<Timestamp> = None;
         let mut due: HashMap<Cid, bool> = HashMap::new();
         let mut superseded_audits: HashSet<Cid> = HashSet::new();
-        let max_age = self.options().dedup_proof.min(self.options().scrub_period);
+        let max_verification_age = self.options().dedup_proof.min(self.options().scrub_period);
         {
             let _recording = self.recording.lock();
             self.namespace.update_contents(&roots, &mut |root, record, row| {
@@ -538,7 +549,9 @@ impl Machine {
 
                 // A recent full verification is stronger evidence than an audit.
                 let is_superseded = **outcome == Outcome::Audited
-                    && copy.is_some_and(|copy| is_recently_verified(copy, max_age, &moment));
+                    && copy.is_some_and(|copy| {
+                        is_recently_verified(copy, max_verification_age, &moment)
+                    });
                 if is_superseded {
                     superseded_audits.insert(*root);
                 } else {
@@ -559,7 +572,7 @@ impl Machine {
                 let delayed_until =
                     row.as_ref().map(|row| row.not_before).filter(|time| *time > moment.now);
                 if let Some(until) = delayed_until {
-                    first_due = Some(first_due.map_or(until, |first| first.min(until)));
+                    earliest_retry = Some(earliest_retry.map_or(until, |first| first.min(until)));
                 }
                 due.insert(*root, row.is_some() && delayed_until.is_none());
             })?;
@@ -576,7 +589,7 @@ impl Machine {
         self.queue_follow_up_verifications(id, outcomes, &superseded_audits, &locations);
 
         let mut queues = self.queues.lock();
-        if let Some(due) = first_due {
+        if let Some(due) = earliest_retry {
             queues.due_at(due);
         }
         Ok(())
@@ -632,8 +645,9 @@ impl Machine {
         self.apply_verdict(verdict, root, record, row, moment, None);
     }
 
-    /// Writes a verdict and the latest attempt into a content's record and queue row. A failure starts
-    /// a backoff for that backend; the whole row is delayed only if no other backend has work.
+    /// Writes a verdict and the latest attempt into a content's record and queue row. A failure
+    /// starts a backoff for that backend; the whole row is delayed only if no other backend has
+    /// work.
     fn apply_verdict(
         &self,
         verdict: Verdict,
@@ -661,6 +675,7 @@ impl Machine {
         let now = moment.now;
         let row = row.get_or_insert_with(|| QueueRecord::new(now));
         let verified = u8::try_from(moment.places.verified(record, &policy));
+        // The count saturates below the value that stands for an unknown count.
         row.verified = verified.unwrap_or(u8::MAX).min(QueueRecord::NOT_COUNTED - 1);
         self.queues.lock().reorder(root, Risk::of(record, Some(row)));
         if is_cancelled(row, now) {
@@ -700,7 +715,7 @@ impl Machine {
         jobs: &[(BackendId, Job)],
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let Attempt { id, error, pause, verified } = attempt;
+        let Attempt { id, error, backs_off, verified } = attempt;
         // The verification did not count, because the clock was set back.
         let must_verify_again =
             verified && jobs.iter().any(|(backend, job)| backend == id && *job == Job::Verify);
@@ -714,7 +729,7 @@ impl Machine {
             row.last_error = latest.map(|tries| tries.error.clone()).unwrap_or_default();
         }
 
-        if !pause && !must_verify_again {
+        if !backs_off && !must_verify_again {
             return None;
         }
 

@@ -1,5 +1,9 @@
 //! The replication state machine: its state, its options and one scheduler tick.
 //!
+//! The [`Machine`] decides which replicas of each *content* (a file's data) to upload, verify or
+//! release. A *scan* reads the durable queue for work that is due, and a *sweep* replans all
+//! contents.
+//!
 //! The executor drives the [`Machine`]. It calls [`Machine::turn`] to plan the work that is due,
 //! takes tasks with [`Machine::take`], and reports their outcomes with [`Machine::record`]. The
 //! sibling modules add the operations on the queue, on verification and on migrations.
@@ -293,6 +297,7 @@ impl Machine {
             self.queues.lock().request_regular_scan();
         }
 
+        // Planning is marked as finished even if it fails.
         let planned = self.plan_due();
         self.queues.lock().planned();
         planned?;
@@ -331,6 +336,7 @@ impl Machine {
         let (first, longest) = self.options().backoff;
         let doublings = attempts.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS);
         let bound = first.saturating_mul(1 << doublings).min(longest);
+        // The jitter picks a delay between half of the bound and all of it.
         bound.mul_f64(0.5 + self.random.lock().f64() / 2.0)
     }
 }

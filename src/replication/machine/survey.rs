@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 
 use super::planning::job::Plan;
-use super::planning::locations::Standing;
+use super::planning::locations::{Locations, Standing};
 use super::planning::planner::{Moment, Verdict};
 use super::state::Machine;
 use crate::backends::Scrub;
-use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState, VerifyMethod};
+use crate::metadata::{
+    ContentRecord, CopyRecord, CopyState, MetadataError, PinState, VerifyMethod,
+};
 use crate::types::{BackendId, Cid};
 
 /// Contents per metadata page.
@@ -61,6 +63,22 @@ pub struct VerificationCounts {
     pub bad: u64,
 }
 
+impl VerificationCounts {
+    fn add(&mut self, copy: &CopyRecord, locations: &Locations) {
+        let Some((index, standing)) = locations.standing(copy) else { return };
+        // An audit is all that a backend with `scrub=audit` is due for.
+        let is_audit_enough = locations.all[index].settings.scrub == Scrub::Audit;
+        let is_checked = copy.state == CopyState::Verified
+            || (is_audit_enough && copy.method == VerifyMethod::Audit);
+        match standing {
+            Standing::Good if is_checked => self.good += 1,
+            Standing::Good | Standing::Stale | Standing::Uncounted => self.waiting += 1,
+            Standing::Bad => self.bad += 1,
+            Standing::Released => {}
+        }
+    }
+}
+
 impl SurveyCounts {
     /// Returns the number of contents that are expected to stay below their minimum.
     #[must_use]
@@ -72,7 +90,7 @@ impl SurveyCounts {
         self.looked += 1;
         self.below_min += u64::from(verdict.pin == PinState::BelowMin);
         self.below_target += u64::from(verdict.pin == PinState::BelowTarget);
-        let short = matches!(verdict.pin, PinState::BelowMin | PinState::BelowTarget);
+        let is_below_target = matches!(verdict.pin, PinState::BelowMin | PinState::BelowTarget);
         let reason = match &verdict.plan {
             Plan::Act(_) => {
                 self.due += 1;
@@ -84,7 +102,7 @@ impl SurveyCounts {
                 "no good copy is known: attach a backend that held one, or rewrite the file"
             }
             Plan::Stuck(reason) => reason,
-            Plan::Satisfied if short => {
+            Plan::Satisfied if is_below_target => {
                 "every eligible location has a copy: add a backend (`cairn backend add URL`), or set a lower target"
             }
             Plan::Satisfied => return,
@@ -110,7 +128,8 @@ impl Machine {
         self.find_unhealthy(roots, &self.moment(&self.locations()), counts).map(drop)
     }
 
-    /// Like [`Machine::survey`]. Returns the contents that need work, or whose stored state is outdated.
+    /// Like [`Machine::survey`]. Returns the contents that need work, or whose stored state is
+    /// outdated.
     fn find_unhealthy(
         &self,
         roots: &[Cid],
@@ -170,23 +189,8 @@ impl Machine {
             let Some((last, _)) = page.last() else { return Ok(counts) };
             after = Some(*last);
             for (_, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-                let Some(copy) = record.copies.iter().find(|copy| copy.backend == *id) else {
-                    continue;
-                };
-                match locations.standing(copy) {
-                    // An audit is all that a backend with `scrub=audit` is due for.
-                    Some((number, Standing::Good))
-                        if copy.state == CopyState::Verified
-                            || (copy.method == VerifyMethod::Audit
-                                && locations.all[number].settings.scrub == Scrub::Audit) =>
-                    {
-                        counts.good += 1;
-                    }
-                    Some((_, Standing::Good | Standing::Stale | Standing::Uncounted)) => {
-                        counts.waiting += 1;
-                    }
-                    Some((_, Standing::Bad)) => counts.bad += 1,
-                    Some((_, Standing::Released)) | None => {}
+                if let Some(copy) = record.copies.iter().find(|copy| copy.backend == *id) {
+                    counts.add(copy, &locations);
                 }
             }
         }

@@ -68,6 +68,8 @@ impl Machine {
     pub(super) fn search_verifications(&self) -> Result<bool, MetadataError> {
         let after = {
             let verifications = &mut *self.verifications.lock();
+            // A search starts when a queue that overflowed has drained, and pauses while it is half
+            // full.
             if !verifications.searching && verifications.due.is_empty() {
                 verifications.searching = std::mem::take(&mut verifications.overflowed);
             }
@@ -137,9 +139,9 @@ impl Machine {
         for id in self.take_due_samples(&locations, now) {
             let limit = self.options().sample_contents.div_ceil(2);
             for codec in [cid::RAW, cid::DAG_PB] {
-                let mut from = [0; 32];
-                self.random.lock().fill(&mut from);
-                self.sample_from(&id, &cid::v1(codec, &from), limit, &locations)?;
+                let mut random_digest = [0; 32];
+                self.random.lock().fill(&mut random_digest);
+                self.sample_from(&id, &cid::v1(codec, &random_digest), limit, &locations)?;
             }
         }
 
@@ -181,9 +183,9 @@ impl Machine {
             let mut verifications = self.verifications.lock();
             for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
                 let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
-                let good = copies
+                let has_good_copy = copies
                     .any(|copy| matches!(locations.standing(copy), Some((_, Standing::Good))));
-                if good && found < limit && root.codec() == from.codec() {
+                if has_good_copy && found < limit && root.codec() == from.codec() {
                     verifications.add(id, root);
                     found += 1;
                 }

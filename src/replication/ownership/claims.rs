@@ -1,8 +1,10 @@
 //! The names by which sessions claim ownership of a backend.
 //!
-//! `volumes/<volume>/life-<epoch>-<session>` is a claim, and the highest one owns the backend.
-//! `volumes/<volume>/life-ping-<session>` is a liveness request to the owner. They share a prefix,
-//! so that one listing returns both.
+//! A *session* is one mount of the volume. It stores a *claim* on each backend, under the name
+//! `volumes/<volume>/life-<epoch>-<session>`. The claim with the highest epoch owns the backend.
+//!
+//! A *ping*, `volumes/<volume>/life-ping-<session>`, requests the owner to show that it is alive.
+//! Claims and pings share a prefix, so that one listing returns both.
 
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;

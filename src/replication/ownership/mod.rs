@@ -1,5 +1,9 @@
 //! Enforces a single writer per volume through ownership claims and fencing.
 //!
+//! A *session* is one mount of the volume. Its *claim* is a name on a backend, which has an epoch
+//! and points to an *owner record* that describes the session. A session is *fenced* once another
+//! has a higher claim. The *heads* are the newest checkpoint manifests on a backend.
+//!
 //! A session owns a backend while it has the highest claim there. It acquires a backend by writing
 //! a higher claim and listing the claims again, so if two sessions race, at least one sees the
 //! other. The owner checks its claim after it publishes a manifest and before it deletes anything.
@@ -322,7 +326,8 @@ impl Ownership {
         self.publish(id, source, epoch, ClaimStatus::Released)
     }
 
-    /// Withdraws the release of a claim that is still held, as on an ejected disk that has returned.
+    /// Withdraws the release of a claim that is still held, as on an ejected disk that has
+    /// returned.
     pub fn resume(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
         let released =
             self.held.lock().get(id).filter(|held| held.is_released).map(|held| held.epoch);
@@ -346,33 +351,43 @@ impl Ownership {
         let lock = Arc::clone(self.publishing.lock().entry(id.clone()).or_default());
         let _publishing = lock.lock();
         let settings = self.settings();
-        let mut value = no_record(&self.session);
-        if let Some(description) = &self.description {
-            let record = OwnerRecord {
-                host: description.host.clone(),
-                pid: std::process::id(),
-                folder: description.folder.clone(),
-                updated: Timestamp::from_system(SystemTime::now()),
-                poll_ms: self.poll.as_millis() as u64,
-                released,
-                settings: settings.clone(),
-            };
-
-            let block =
-                Block::raw(serde_json::to_vec(&record).map_err(std::io::Error::other)?.into());
-            match source.call(source.backend.put(&block)) {
-                Ok(()) => value = block.cid,
-                // A full backend must stay claimable, or it could never be collected.
-                Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Full => {}
-                Err(error) => return Err(error),
-            }
-        }
+        let value = self.write_record(source, &settings, status)?;
 
         let name = claim_name(&self.volume, epoch, &self.session);
         source.call(source.backend.put_name(&name, &value))?;
         let claim = HeldClaim { epoch, record: value, settings, is_released: released };
         self.held.lock().insert(id.clone(), claim);
         Ok(())
+    }
+
+    /// Stores this session's owner record, and returns the value for its claim. That is a
+    /// placeholder if the session publishes no record, or if the backend is full.
+    fn write_record(
+        &self,
+        source: &Source<'_>,
+        settings: &serde_json::Value,
+        status: ClaimStatus,
+    ) -> Result<Cid> {
+        let Some(description) = &self.description else { return Ok(no_record(&self.session)) };
+        let record = OwnerRecord {
+            host: description.host.clone(),
+            pid: std::process::id(),
+            folder: description.folder.clone(),
+            updated: Timestamp::from_system(SystemTime::now()),
+            poll_ms: self.poll.as_millis() as u64,
+            released: status == ClaimStatus::Released,
+            settings: settings.clone(),
+        };
+
+        let block = Block::raw(serde_json::to_vec(&record).map_err(std::io::Error::other)?.into());
+        match source.call(source.backend.put(&block)) {
+            Ok(()) => Ok(block.cid),
+            // A full backend must stay claimable, or it could never be collected.
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Full => {
+                Ok(no_record(&self.session))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the record of the session that made `claim`, if it is known to be running and this
@@ -406,7 +421,8 @@ impl Ownership {
             return Ok(running.then_some(record));
         }
 
-        // This session holds the lock of the folder that the other one ran in.
+        // This session holds the lock of its folder, so an earlier session from that folder has
+        // ended.
         let same_folder =
             description.is_some_and(|description| description.folder == record.folder);
         if same_folder && own_sessions.contains(&claim.session) {

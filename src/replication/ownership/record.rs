@@ -1,7 +1,9 @@
 //! The owner record that a claim points to, and the local liveness check of its session.
 //!
-//! The record tells a would-be owner who has the volume and how long to wait for a response to a
-//! ping. If both run on one host, a socket shows at once whether the owner is alive.
+//! A session takes ownership of a backend by storing a *claim* there. The record tells a would-be
+//! owner who has the volume, and how long the owner may take to answer a *ping*, which is a
+//! liveness request left on the backend. If both run on one host, a socket shows at once whether
+//! the owner is alive.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -26,6 +28,7 @@ pub(crate) struct Host {
     pub name: String,
     /// A hash of the machine id; empty if the machine has none.
     machine: String,
+    /// The kernel's boot id, which changes with each reboot.
     boot: String,
     /// The network namespace. Abstract sockets are visible only within one.
     network: String,
@@ -62,6 +65,7 @@ impl Host {
         if self.boot == other.boot {
             return (self.network == other.network).then(|| Beacon::is_bound(session));
         }
+        // If the same machine has rebooted since, the session has certainly ended.
         let rebooted =
             !self.machine.is_empty() && self.machine == other.machine && self.name == other.name;
         rebooted.then_some(false)
@@ -121,6 +125,8 @@ impl Beacon {
         UnixDatagram::bind_addr(&Self::address(session)?).map(Self)
     }
 
+    /// Returns whether the session's socket exists, and still does after a process that was just
+    /// killed has had time to exit.
     fn is_bound(session: &str) -> bool {
         let connect = || UnixDatagram::unbound()?.connect_addr(&Self::address(session)?);
         let pause = Shutdown::default();

@@ -1,4 +1,7 @@
 //! Assigns policies to contents as the files that reference them change.
+//!
+//! Identical files share one content, so a content can have several policies. Its record stores
+//! them as numbers, which the [`PolicyBook`] resolves and merges.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -46,11 +49,11 @@ impl Replicator {
         let roots = batch.keys().copied().collect::<Vec<Cid>>();
         let locations = shared.registry.locations();
         let moment = shared.machine.moment(&locations);
-        let mut shared_roots = Vec::new();
+        let mut multiply_referenced = Vec::new();
         shared.namespace.update_contents(&roots, &mut |root, record, row| {
             let Some(Assignment { numbers, whole }) = batch.get(root) else { return };
             if record.refs > 1 {
-                shared_roots.push(*root);
+                multiply_referenced.push(*root);
             }
 
             if *whole || record.refs <= 1 {
@@ -64,6 +67,6 @@ impl Replicator {
 
         shared.submit(&roots);
         shared.waiters.notify(&roots);
-        Ok(shared_roots)
+        Ok(multiply_referenced)
     }
 }

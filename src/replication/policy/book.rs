@@ -19,6 +19,8 @@ use super::text::MAX_TEXT_BYTES;
 use super::{InvalidPolicy, Policy, TierClock};
 use crate::types::printable;
 
+/// The number of the empty expression, which stands for the volume's default policy.
+const DEFAULT_NUMBER: u32 = 0;
 /// Maximum number of expressions, all of which are held in memory.
 const MAX_EXPRESSIONS: usize = 16_384;
 /// Maximum total size of all expressions, in bytes.
@@ -31,7 +33,7 @@ const MAX_MERGED: usize = 4096;
 /// Maximum policy numbers per content. Beyond it, only the strictest are kept.
 pub(crate) const MAX_NUMBERS: usize = 16;
 /// Maximum number of rules with a problem that are logged, once each.
-const MAX_LOGGED_NAMES: usize = 256;
+const MAX_LOGGED_RULES: usize = 256;
 /// Maximum named policies per volume.
 const MAX_DEFINITIONS: usize = 1024;
 /// Maximum length of a policy name, in bytes.
@@ -85,6 +87,7 @@ struct NumberedPolicy {
 /// The state of a [`PolicyBook`], behind its lock.
 #[derive(Default)]
 struct Inner {
+    /// The volume's default policy.
     base: Arc<Policy>,
     definitions: BTreeMap<String, Definition>,
     entries: BTreeMap<u32, Entry>,
@@ -106,7 +109,7 @@ fn counts_access(policy: &Policy) -> bool {
 pub struct PolicyBook {
     inner: RwLock<Inner>,
     /// Serializes the allocation of numbers.
-    adding: Mutex<()>,
+    allocation: Mutex<()>,
     /// The rules whose problem has been logged.
     logged: Mutex<BTreeSet<String>>,
 }
@@ -118,8 +121,8 @@ pub struct PolicyBook {
 pub fn check_name(name: &str) -> Result<(), InvalidPolicy> {
     let allowed =
         |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.');
-    let starts = name.bytes().next().is_some_and(|b| b.is_ascii_lowercase());
-    if starts && name.len() <= MAX_NAME_BYTES && name.bytes().all(allowed) {
+    let starts_with_letter = name.bytes().next().is_some_and(|b| b.is_ascii_lowercase());
+    if starts_with_letter && name.len() <= MAX_NAME_BYTES && name.bytes().all(allowed) {
         return Ok(());
     }
 
@@ -173,23 +176,29 @@ pub fn expression(mount: &str, rules: &[String]) -> String {
     sequence.extend(rules.filter(|rule| !rule.is_empty()));
     sequence.dedup();
 
+    shorten(&mut sequence);
+    sequence.join(";")
+}
+
+/// Drops and merges rules until their expression fits [`MAX_EXPRESSION_BYTES`], or only one is
+/// left.
+fn shorten(sequence: &mut Vec<String>) {
     let length = |sequence: &[String]| sequence.iter().map(|rule| rule.len() + 1).sum::<usize>();
-    if length(&sequence) > MAX_EXPRESSION_BYTES
-        && let Some(reset) = sequence.iter().rposition(|rule| definition_name(rule).is_some())
+    if length(sequence) > MAX_EXPRESSION_BYTES
+        && let Some(last_named) = sequence.iter().rposition(|rule| definition_name(rule).is_some())
     {
         // A named policy overrides all earlier rules, except the mount's.
-        let first = usize::from(sequence[0].starts_with('@')).min(reset);
-        sequence.drain(first..reset);
+        let first = usize::from(sequence[0].starts_with('@')).min(last_named);
+        sequence.drain(first..last_named);
     }
 
-    while length(&sequence) > MAX_EXPRESSION_BYTES && sequence.len() > 1 {
+    while length(sequence) > MAX_EXPRESSION_BYTES && sequence.len() > 1 {
         // Merge the last two rules; the later one wins for keys that both set.
         let last = sequence.pop().unwrap_or_default();
         if let Some(rule) = sequence.last_mut() {
             *rule = join_rules(rule, &last);
         }
     }
-    sequence.join(";")
 }
 
 /// Merges two rules into one. Where both set a key, `second` wins.
@@ -222,7 +231,8 @@ impl Inner {
         }
     }
 
-    /// Applies the definition `name` to `base`. If that fails, the inherited policy stays in effect.
+    /// Applies the definition `name` to `base`. If that fails, the inherited policy stays in
+    /// effect.
     fn apply_definition(&self, base: &Policy, inherited: &Policy, name: &str) -> AppliedRule {
         let problem = match self.definitions.get(name) {
             None => format!("policy `{name}` is not defined; the inherited policy applies"),
@@ -246,7 +256,7 @@ impl Inner {
 
     fn policy_numbered(&self, number: u32) -> Option<Arc<Policy>> {
         match number {
-            0 => Some(Arc::clone(&self.base)),
+            DEFAULT_NUMBER => Some(Arc::clone(&self.base)),
             _ => self.entries.get(&number).map(|entry| Arc::clone(&entry.policy)),
         }
     }
@@ -450,7 +460,7 @@ impl PolicyBook {
     #[must_use]
     pub fn expression_of(&self, number: u32) -> Option<String> {
         match number {
-            0 => Some(String::new()),
+            DEFAULT_NUMBER => Some(String::new()),
             _ => self.inner.read().entries.get(&number).map(|entry| entry.expression.clone()),
         }
     }
@@ -467,7 +477,7 @@ impl PolicyBook {
         keep: impl FnOnce(u32, &str) -> Result<(), E>,
     ) -> Result<u32, E> {
         if expression.is_empty() {
-            return Ok(0);
+            return Ok(DEFAULT_NUMBER);
         }
 
         let existing = || self.inner.read().numbers.get(expression).copied();
@@ -475,7 +485,7 @@ impl PolicyBook {
             return Ok(number);
         }
 
-        let _adding = self.adding.lock();
+        let _allocation = self.allocation.lock();
         if let Some(number) = existing() {
             return Ok(number);
         }
@@ -532,7 +542,7 @@ impl PolicyBook {
 
     fn log_once(&self, rule: &str, problem: &str) {
         let mut logged = self.logged.lock();
-        if logged.len() < MAX_LOGGED_NAMES && logged.insert(rule.to_owned()) {
+        if logged.len() < MAX_LOGGED_RULES && logged.insert(rule.to_owned()) {
             tracing::warn!(rule, problem, "cannot apply a policy in full; ignoring part of it");
         }
     }

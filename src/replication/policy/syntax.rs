@@ -1,8 +1,8 @@
 //! Splits a policy as people type it into `key=value` pairs.
 //!
-//! Keys ignore case. Commas, semicolons and whitespace separate pairs, and also the items of a list.
-//! The *canonical* form, which is the stored one, has only commas between pairs and slashes between
-//! items.
+//! Keys ignore case. Commas, semicolons and whitespace separate pairs, and also the items of a
+//! list. The *canonical* form, which is the stored one, has only commas between pairs and slashes
+//! between items.
 
 use crate::types::error::{Result, usage};
 use crate::types::input::word::keyword;
@@ -31,19 +31,13 @@ pub fn split_rule(rule: &str) -> (Option<&str>, &str) {
 pub(super) fn pairs(text: &str) -> Result<Vec<Pair>> {
     let mut pairs: Vec<Pair> = Vec::new();
     for segment in unquoted(text).split(SEPARATORS) {
+        // Each pair extends from its key to the next key, or to the end of the segment.
         let mut bounds = key_offsets(segment);
         bounds.push(segment.len());
-        let loose = segment[..bounds[0]].trim();
-        match pairs.last_mut() {
-            _ if loose.is_empty() => {}
-            Some(list) if LIST_KEYS.contains(&list.key.as_str()) && !list.value.is_empty() => {
-                list.value.extend(["/", &canonical_value(&list.key, loose)]);
-            }
-            _ => {
-                return Err(usage(format!(
-                    "`{loose}` is not key=value, as in min=2,target=3,max=5,level=QUORUM"
-                )));
-            }
+
+        let before_first_key = segment[..bounds[0]].trim();
+        if !before_first_key.is_empty() {
+            continue_list(pairs.last_mut(), before_first_key)?;
         }
 
         for range in bounds.windows(2) {
@@ -56,12 +50,27 @@ pub(super) fn pairs(text: &str) -> Result<Vec<Pair>> {
     Ok(pairs)
 }
 
+/// Appends `items`, which follow a separator and have no key, to the list in the `previous` pair,
+/// as in `prefer=a,b`. Fails if that pair is not a list with at least one item.
+fn continue_list(previous: Option<&mut Pair>, items: &str) -> Result<()> {
+    match previous {
+        Some(list) if LIST_KEYS.contains(&list.key.as_str()) && !list.value.is_empty() => {
+            list.value.extend(["/", &canonical_value(&list.key, items)]);
+            Ok(())
+        }
+        _ => Err(usage(format!(
+            "`{items}` is not key=value, as in min=2,target=3,max=5,level=QUORUM"
+        ))),
+    }
+}
+
 /// Returns where each key starts. The options of a tier (`ssd:1:until=30d`) are not keys.
 fn key_offsets(segment: &str) -> Vec<usize> {
     let is_word = |c: char| !c.is_whitespace() && !matches!(c, ':' | '/' | '=');
     let offsets = segment.match_indices('=').filter_map(|(equals, _)| {
         let through_key = segment[..equals].trim_end();
         let before = through_key.trim_end_matches(is_word);
+        // A key is a non-empty word that follows whitespace or nothing, but not a tier's colon.
         let is_key = before.len() < through_key.len()
             && before.chars().next_back().is_none_or(char::is_whitespace)
             && !before.trim_end().ends_with(':');
@@ -76,6 +85,7 @@ fn unquoted(text: &str) -> &str {
     inside('"').or_else(|| inside('\'')).map_or(text, str::trim)
 }
 
+/// Removes the spaces around the punctuation of a list, and separates its items with slashes.
 fn canonical_value(key: &str, value: &str) -> String {
     if !LIST_KEYS.contains(&key) {
         return value.to_owned();
@@ -115,11 +125,12 @@ pub(super) fn refuse_duplicates(text: &str) -> Result<()> {
 pub(crate) fn canonical_rule(rule: &str) -> String {
     let (name, rest) = split_rule(unquoted(rule));
     let Ok(pairs) = pairs(rest) else { return rule.to_owned() };
-    let last = pairs.iter().enumerate().filter_map(|(index, Pair { key, value })| {
+    let effective_pairs = pairs.iter().enumerate().filter_map(|(index, Pair { key, value })| {
         let is_last = pairs[index + 1..].iter().all(|later| later.key != *key);
         is_last.then(|| format!("{key}={value}"))
     });
-    let parts: Vec<String> = name.map(str::to_ascii_lowercase).into_iter().chain(last).collect();
+    let parts: Vec<String> =
+        name.map(str::to_ascii_lowercase).into_iter().chain(effective_pairs).collect();
     // Spaces after commas are part of the stored form too, so such text is kept as it was typed.
     let is_unchanged = rule.split(',').map(str::trim).eq(parts.iter().map(String::as_str));
     if is_unchanged { rule.to_owned() } else { parts.join(",") }

@@ -44,7 +44,8 @@ const LEVELS: &[(&str, Level)] = &[
     ("PROGRESSIVE", Level::Progressive),
 ];
 const WAITS: &[(&str, WaitOn)] = &[("close", WaitOn::Close), ("fsync", WaitOn::Fsync)];
-const DEGRADED: &[(&str, OnDegraded)] = &[("queue", OnDegraded::Queue), ("fail", OnDegraded::Fail)];
+const DEGRADED_ACTIONS: &[(&str, OnDegraded)] =
+    &[("queue", OnDegraded::Queue), ("fail", OnDegraded::Fail)];
 const DOMAINS: &[(&str, Domain)] = &[
     ("device", Domain::Device),
     ("host", Domain::Host),
@@ -279,7 +280,7 @@ impl Policy {
             "max" => self.max = parse_count(key, value)?,
             "level" => self.level = parse_keyword(key, value, LEVELS)?,
             "wait_on" => self.wait_on = parse_keyword(key, value, WAITS)?,
-            "on_degraded" => self.on_degraded = parse_keyword(key, value, DEGRADED)?,
+            "on_degraded" => self.on_degraded = parse_keyword(key, value, DEGRADED_ACTIONS)?,
             "distinct" => self.distinct = parse_keyword(key, value, DOMAINS)?,
             "strategy" => self.strategy = parse_keyword(key, value, STRATEGIES)?,
             "weights" => self.weights = parse_weights(value)?,
@@ -308,11 +309,12 @@ impl Policy {
         }
 
         let is_given = NAMES.map(|name| given.iter().any(|pair| pair.key == name));
-        let mut fixed = counts;
-        for anchor in (0..3).filter(|index| is_given[*index]) {
+        // Move each inherited count just far enough that it is in order with every given one.
+        let mut suggested = counts;
+        for given_index in (0..3).filter(|index| is_given[*index]) {
             for other in (0..3).filter(|index| !is_given[*index]) {
-                let bound = if other < anchor { u8::min } else { u8::max };
-                fixed[other] = bound(fixed[other], counts[anchor]);
+                let bound = if other < given_index { u8::min } else { u8::max };
+                suggested[other] = bound(suggested[other], counts[given_index]);
             }
         }
 
@@ -321,10 +323,11 @@ impl Policy {
             format!("{}={}{origin}", NAMES[index], counts[index])
         });
 
-        let remedy = if fixed.is_sorted() {
-            let needed = (0..3).filter(|index| is_given[*index] || fixed[*index] != counts[*index]);
+        let remedy = if suggested.is_sorted() {
+            let needed =
+                (0..3).filter(|index| is_given[*index] || suggested[*index] != counts[*index]);
             let parts: Vec<String> =
-                needed.map(|index| format!("{}={}", NAMES[index], fixed[index])).collect();
+                needed.map(|index| format!("{}={}", NAMES[index], suggested[index])).collect();
             format!("; write {}", parts.join(","))
         } else {
             String::new()
@@ -352,8 +355,8 @@ impl Policy {
         self.inconsistent_tiers()
     }
 
-    /// Like [`Self::inconsistency`], for the tier rules. At every age, they must require between `min`
-    /// and `max` copies.
+    /// Like [`Self::inconsistency`], for the tier rules. At every age, they must require between
+    /// `min` and `max` copies.
     fn inconsistent_tiers(&self) -> Option<String> {
         for rule in &self.tiers {
             if rule.until.is_some_and(|until| until <= rule.after) {
@@ -409,7 +412,7 @@ impl Policy {
             ("max", self.max.to_string()),
             ("level", self.level.as_str().to_owned()),
             ("wait_on", keyword_of(self.wait_on, WAITS).to_owned()),
-            ("on_degraded", keyword_of(self.on_degraded, DEGRADED).to_owned()),
+            ("on_degraded", keyword_of(self.on_degraded, DEGRADED_ACTIONS).to_owned()),
             ("distinct", keyword_of(self.distinct, DOMAINS).to_owned()),
             ("strategy", keyword_of(self.strategy, STRATEGIES).to_owned()),
             ("weights", join_list(&self.weights, |(id, weight)| format!("{id}:{weight}"))),

@@ -1,5 +1,8 @@
 //! Checks the replica records of a newly loaded tree against the backends.
 //!
+//! The *tree* is the volume's metadata, and a *pin* is a file's content with the record of its
+//! replicas. The *surveyed* backends are those that responded when the recovery began.
+//!
 //! A checkpoint records where the replicas were when it was written. Since then, a backend may have
 //! been restored from a backup, garbage collected or become unreachable.
 
@@ -108,6 +111,7 @@ impl Findings {
         let state = match (query, response) {
             (Query::Recorded, Presence::Absent) => CopyState::Lost,
             (Query::Unrecorded, Presence::Present(_)) => CopyState::Claimed,
+            // The response agrees with the record, or is inconclusive.
             _ => return,
         };
         let copy =
@@ -126,8 +130,8 @@ pub(crate) fn check_copies(
     check_pins(namespace, survey, now, &|_| true)
 }
 
-/// Like [`check_copies`], but trusts the recorded replicas, and checks only the pins that have none on a
-/// backend.
+/// Like [`check_copies`], but trusts the recorded replicas, and checks only the pins that have none
+/// on a backend.
 pub(crate) fn find_unrecorded_copies(
     namespace: &Namespace,
     survey: &Survey,
@@ -213,8 +217,8 @@ fn presence<'s>(
     vec![Presence::Unknown; roots.len()]
 }
 
-/// Finds the files whose recorded replicas are all outside `reachable`, and adds those that are
-/// `awaiting` patches.
+/// Finds the files whose recorded replicas are all outside `reachable`. Adds the files in
+/// `awaiting`, whose latest edits are in a journal that has not been read.
 pub(crate) fn unreadable(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
@@ -223,11 +227,11 @@ pub(crate) fn unreadable(
 ) -> Result<Unreadable> {
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
-    let lacking = namespace
+    let unreachable_files = namespace
         .holdings
         .coverage()
         .files(|holders| !holders.copies.iter().any(|copy| is_reachable(&copy.id)));
-    if lacking == 0 && awaiting.is_empty() {
+    if unreachable_files == 0 && awaiting.is_empty() {
         return Ok(report);
     }
 

@@ -20,6 +20,7 @@ use crate::types::{BackendId, Cid, Timestamp, cid};
 const PAGE: usize = 1000;
 /// Number of files that are checked concurrently.
 const CONCURRENCY: usize = 16;
+/// Timeout of one backend call.
 const CALL_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The check reads the nodes of a file, but none of its leaves.
@@ -94,14 +95,14 @@ impl BlockCheck<'_> {
             after = Some(*last);
             page.retain(needs_check);
 
-            for (number, batch) in page.chunks(CONCURRENCY).enumerate() {
-                if number > 0 && start.elapsed() >= time {
+            for (batch_index, batch) in page.chunks(CONCURRENCY).enumerate() {
+                if batch_index > 0 && start.elapsed() >= time {
                     return Ok(changed);
                 }
 
                 let found = in_parallel(batch, |(root, record)| self.bad_copies(root, record));
-                for ((root, _), bad) in batch.iter().zip(found) {
-                    if self.record_bad_copies(root, &bad?)? {
+                for ((root, _), damaged) in batch.iter().zip(found) {
+                    if self.record_bad_copies(root, &damaged?)? {
                         changed.push(*root);
                     }
                 }
@@ -111,6 +112,8 @@ impl BlockCheck<'_> {
                 }
             }
 
+            // A call checks at least one full batch, so that it makes progress however short `time`
+            // is.
             if page.len() >= CONCURRENCY && start.elapsed() >= time {
                 return Ok(changed);
             }
@@ -130,7 +133,7 @@ impl BlockCheck<'_> {
             down: None,
         };
 
-        let mut bad = Vec::new();
+        let mut damaged = Vec::new();
         for (id, backend) in self.backends {
             if record.good_copies().all(|copy| copy.backend != *id) {
                 continue;
@@ -142,21 +145,21 @@ impl BlockCheck<'_> {
                 Found::Wrong => CopyState::Corrupt,
                 Found::Missing => CopyState::Lost,
             };
-            bad.push(BadCopy { backend: id.clone(), state });
+            damaged.push(BadCopy { backend: id.clone(), state });
         }
 
-        Ok(bad)
+        Ok(damaged)
     }
 
-    /// Marks the `bad` copies of a content in its record. Returns whether there were any.
-    fn record_bad_copies(&self, root: &Cid, bad: &[BadCopy]) -> Result<bool, MetadataError> {
-        if bad.is_empty() {
+    /// Marks the `damaged` copies of a content in its record. Returns whether there were any.
+    fn record_bad_copies(&self, root: &Cid, damaged: &[BadCopy]) -> Result<bool, MetadataError> {
+        if damaged.is_empty() {
             return Ok(false);
         }
 
         self.namespace.update_contents(&[*root], &mut |_, record, _| {
             for copy in &mut record.copies {
-                if let Some(found) = bad.iter().find(|found| found.backend == copy.backend) {
+                if let Some(found) = damaged.iter().find(|found| found.backend == copy.backend) {
                     copy.state = found.state;
                     copy.at = self.now;
                 }

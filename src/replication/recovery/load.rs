@@ -1,5 +1,8 @@
 //! Finds the newest complete checkpoint on the backends and loads it. Writes to no backend.
 //!
+//! A *head* is a checkpoint's manifest, and the *tree* is the metadata that it describes. A *patch*
+//! is an edit of a file's data that is stored in the journal.
+//!
 //! Heads are tried newest first, each with the journal records that follow it. A head whose
 //! manifest cannot be read, or whose files are damaged, is skipped and reported. A transient error
 //! while downloading its files ends the recovery, because that checkpoint may be intact.
@@ -25,6 +28,7 @@ use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_name, volumes_on};
 use crate::replication::journal::patches::SavedPatches;
+use crate::replication::journal::reader::Changed;
 use crate::replication::policy::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
 use crate::types::{BackendId, Cid, Ino, VolumeId, cid};
@@ -204,6 +208,21 @@ impl Loaded {
         Ok((self.recovered, rolled_back.has_undone_acknowledged || has_lost_patches))
     }
 
+    /// Records why the replay of the journal ended early, and which files have `lost` changes.
+    fn note_journal_damage(
+        &mut self,
+        damage: Option<String>,
+        lost: Option<Changed>,
+        namespace: &Namespace,
+    ) -> Result<()> {
+        self.recovered.skipped.extend(damage);
+        if let Some(lost) = lost {
+            self.lost_creations = lost.created_paths(namespace)?;
+            self.lost_changes = Some(lost.inodes(namespace));
+        }
+        Ok(())
+    }
+
     /// Returns whether every backend of the checkpoint is in the survey. One whose id is unknown is
     /// surveyed as `local`.
     fn is_covered_by(&self, survey: &Survey) -> bool {
@@ -273,12 +292,12 @@ pub(crate) fn load_newest(
     location: &str,
 ) -> Result<Loaded> {
     let journal = survey.read_journal();
-    let mut unread = Vec::new();
+    let mut unread_journals = Vec::new();
     for JournalFailure { id, error } in journal.failures {
         if survey.backends.first().is_some_and(|first| first.id == id) {
             return Err(error);
         }
-        unread.push(format!("the journal of backend \"{id}\": {error}"));
+        unread_journals.push(format!("the journal of backend \"{id}\": {error}"));
     }
 
     let ListedHeads { heads, mut failures, mut newest_damaged } = ListedHeads::read(survey);
@@ -288,18 +307,14 @@ pub(crate) fn load_newest(
         match tip.download_essentials(&survey.sources_of(&head), checkpoints) {
             Ok(()) => {
                 failpoint::reach("recover.fetched");
-                let own = false;
-                let mut loaded = load_head(&tip, namespace, checkpoints, own)?;
+                let is_own_checkpoint = false;
+                let mut loaded = load_head(&tip, namespace, checkpoints, is_own_checkpoint)?;
                 loaded.recovered.skipped =
                     describe_failures(&survey.volume, &failures, head.manifest.sequence);
                 loaded.has_lost_checkpoint = newest_damaged > tip.manifest.sequence;
-                loaded.recovered.skipped.extend(unread);
+                loaded.recovered.skipped.extend(unread_journals);
                 if let Some(journal) = tip.journal {
-                    loaded.recovered.skipped.extend(journal.damage);
-                    if let Some(lost) = journal.lost {
-                        loaded.lost_creations = lost.created_paths(namespace)?;
-                        loaded.lost_changes = Some(lost.inodes(namespace));
-                    }
+                    loaded.note_journal_damage(journal.damage, journal.lost, namespace)?;
                 }
                 return Ok(loaded);
             }
@@ -342,13 +357,13 @@ fn backend_specs(manifest: &Manifest) -> Vec<BackendSpec> {
         .collect()
 }
 
-/// Loads a head, whose files are in `checkpoints`, into an empty tree. `own` means that this volume
-/// directory wrote the head, so its records of local replicas are kept.
+/// Loads a head, whose files are in `checkpoints`, into an empty tree. `is_own_checkpoint` means
+/// that this volume directory wrote the head, so its records of local replicas are kept.
 pub(crate) fn load_head(
     head: &Head,
     namespace: &Namespace,
     checkpoints: &Path,
-    own: bool,
+    is_own_checkpoint: bool,
 ) -> Result<Loaded> {
     let manifest = Manifest::clone(&head.manifest);
     let path = checkpoints.join(format!("manifest-{:012}.json", manifest.sequence));
@@ -357,11 +372,12 @@ pub(crate) fn load_head(
     // Creating the empty tree marked its root as changed.
     let only_marked = true;
     namespace.clear_marks(&namespace.snapshot_rows(only_marked, &mut |_| Ok(()))?)?;
-    if !own {
+    if !is_own_checkpoint {
         fs::write(checkpoints.join(INHERITED), "")?;
     }
 
-    let LoadedRows { count, ruled } = load_rows(&manifest, namespace, checkpoints, own)?;
+    let LoadedRows { count, ruled } =
+        load_rows(&manifest, namespace, checkpoints, is_own_checkpoint)?;
     failpoint::reach("recover.loaded");
     LocalHistory::of(&manifest).store(namespace)?;
     namespace.note_checkpoint(manifest.sequence)?;
@@ -408,12 +424,12 @@ struct LoadedRows {
 }
 
 /// Loads the tree and the content records of a checkpoint in parallel. The records of local
-/// replicas are dropped, unless the checkpoint is this volume directory's `own`.
+/// replicas are dropped, unless this volume directory wrote the checkpoint.
 fn load_rows(
     manifest: &Manifest,
     namespace: &Namespace,
     checkpoints: &Path,
-    own: bool,
+    is_own_checkpoint: bool,
 ) -> Result<LoadedRows> {
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let deltas: Vec<_> =
@@ -430,7 +446,7 @@ fn load_rows(
         let rows = load_tables(&base, &deltas, &[Table::Contents])?;
         namespace.load_in_bulk(&mut rows.map(|mut row| {
             if let Ok(Change::Content(_, Some(record))) = &mut row {
-                record.copies.retain(|copy| own || !copy.backend.is_local());
+                record.copies.retain(|copy| is_own_checkpoint || !copy.backend.is_local());
             }
             row
         }))

@@ -1,6 +1,7 @@
-//! Remembers that a tree was loaded while some backends could not be queried for its contents.
+//! Defers the rollback of a recovery that could not query every backend.
 //!
-//! Such a backend may hold the newest version of a file, even one that no record mentions. The
+//! A *rollback* returns each file whose newest content is on no backend to an earlier content. An
+//! unreachable backend may hold that newest content, even if no replica of it is recorded. The
 //! rollback therefore waits until each backend has responded or has been removed.
 
 use std::collections::{BTreeSet, HashSet};
@@ -19,7 +20,8 @@ const PAGE: usize = 10_000;
 /// A deferred rollback. It is stored in the metadata, so that it survives a restart.
 #[derive(Debug)]
 pub(crate) struct PendingRollback {
-    /// The number of notes over which `unrecorded` is stored.
+    /// The number of notes, which are keyed values in the metadata, over which `unrecorded` is
+    /// stored.
     pages: usize,
     /// The contents for which the loaded tree recorded no replica.
     unrecorded: BTreeSet<String>,
@@ -62,19 +64,19 @@ impl PendingRollback {
         self.unrecorded.contains(&root.to_string())
     }
 
-    /// Returns the contents that none of the surveyed backends has, or `None` if one of them failed.
-    /// The caller must exclude those that only the local store has.
+    /// Returns the contents that none of the surveyed backends has, or `None` if one of them
+    /// failed. The caller must exclude those that only the local store has.
     pub fn find_lost(
         namespace: &Namespace,
         survey: &Survey,
         now: Timestamp,
     ) -> Result<Option<HashSet<Cid>>, ReplicationError> {
         let found = find_unrecorded_copies(namespace, survey, now)?;
-        let unplaced = contents_without_replica(namespace)?;
+        let without_replica = contents_without_replica(namespace)?;
         if !found.is_conclusive {
             return Ok(None);
         }
-        Ok(Some(&found.unsent & &unplaced))
+        Ok(Some(&found.unsent & &without_replica))
     }
 }
 

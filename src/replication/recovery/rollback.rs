@@ -1,8 +1,12 @@
 //! Rolls back files whose latest content was never uploaded from the lost disk.
 //!
 //! When writes do not wait for replicas, a checkpoint can reach a backend before the data that it
-//! references. Such a file is rolled back to the newest earlier content that a backend has, or to the
-//! state that its patches in the journal give.
+//! references. Such a file is rolled back to the newest earlier content that a backend has, or to
+//! the state that its patches in the journal give.
+//!
+//! A *patch* is one edit of a file. A *chain* is the sequence of patches on top of a committed
+//! content, its *base*. The chain is *sealed* once its result has been committed as the file's new
+//! content.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -54,8 +58,8 @@ impl Unsent {
 /// such file gets the base content of its chain, so that the chain's patches are replayed. Returns
 /// the files that will still lack their latest changes.
 ///
-/// `has_whole_journal` says that the journal of every backend was read. Otherwise a chain that lacks patches
-/// is left as it is, because they may still be found.
+/// `has_whole_journal` says that the journal of every backend was read. Otherwise a chain that
+/// lacks patches is left as it is, because they may still be found.
 pub(crate) fn rewind_to_chains(
     namespace: &Namespace,
     patches: &SavedPatches,
@@ -108,7 +112,8 @@ pub(crate) fn unseal(
     inode: &InodeRecord,
     sealed: &Chain,
 ) -> Result<Option<Chain>, MetadataError> {
-    // The chain comes first. One that is sealed over a replicated content would be released.
+    // Update the chain before the file. Otherwise it would look sealed over a content that is
+    // already replicated, and would be dropped.
     let chain = Chain { version: Some(inode.version + 1), mtime: inode.mtime, ..sealed.clone() };
     chains.put(ino, &chain)?;
 
@@ -141,7 +146,8 @@ pub(crate) fn may_be_acknowledged(
         return Ok(true);
     }
 
-    // A rename or a new link moves the change time on.
+    // Estimate when the content was written. The change time alone may be too late, because a
+    // rename or a new link advances it.
     let created_s = record.map(|record| record.created_s).filter(|created_s| *created_s > 0);
     let written_s = created_s.unwrap_or(i64::MAX).min(inode.ctime.seconds);
     namespace.facts.has_unreplicated_acknowledgement(written_s)
@@ -271,7 +277,8 @@ pub(crate) fn remove_unsent(
     Ok(removed)
 }
 
-/// Gives a file the newest of its earlier contents that a backend has. Returns whether that succeeded.
+/// Gives a file the newest of its earlier contents that a backend has. Returns whether that
+/// succeeded.
 pub(crate) fn restore_fallback(
     catalog: &Catalog,
     fallbacks: &Fallbacks,
@@ -342,7 +349,8 @@ fn restore_content(
 }
 
 impl NamedFiles {
-    /// Returns the subject and the detail of an event for each path, and of one for the other files.
+    /// Returns the subject and the detail of an event for each path, and of one for the other
+    /// files.
     pub(crate) fn events(&self, detail: &'static str) -> impl Iterator<Item = (&str, String)> {
         let unlisted = self.count - self.paths.len() as u64;
         let others = (unlisted > 0).then(|| ("volume", format!("{unlisted} more: {detail}")));

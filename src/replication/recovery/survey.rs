@@ -1,6 +1,9 @@
 //! Reads a volume's claims and heads from all its backends before a session starts, without copying
 //! any data. The caller uses the result to refuse, fast-forward or proceed.
 //!
+//! A *claim* names the session (one mount of the volume) that owns a backend, and a *head* is the
+//! manifest of the newest checkpoint there. To *fence* a session is to stop its further writes.
+//!
 //! The backends are read in parallel, and one that fails or stays silent is left out of the
 //! [`Survey`]. Its heads are provisional while another session owns the backends, so a takeover
 //! fences that session first, and then surveys them again.
@@ -342,11 +345,11 @@ impl Survey {
             ownership.live_owner(&source, owned.claim, own_sessions, &Shutdown::default(), on_wait)
         });
 
-        let mut dead = Vec::new();
+        let mut abandoned = Vec::new();
         for (BackendClaim { surveyed, claim }, owner) in claims.into_iter().zip(owners) {
             match owner {
                 Ok(Some(owner)) => return Ok(Takeover::Refused(Box::new(owner))),
-                Ok(None) => dead.push(BackendClaim { surveyed, claim }),
+                Ok(None) => abandoned.push(BackendClaim { surveyed, claim }),
                 // The backend's publisher checks again before it claims.
                 Err(error) => {
                     tracing::warn!(%error, backend = %surveyed.id, "cannot check the owner");
@@ -354,17 +357,19 @@ impl Survey {
             }
         }
 
-        for owned in &dead {
+        for owned in &abandoned {
             ownership.supersede(owned.claim);
         }
 
-        dead.retain(|owned| self.is_open(*owned) && !own_sessions.contains(&owned.claim.session));
-        if dead.is_empty() {
+        abandoned
+            .retain(|owned| self.is_open(*owned) && !own_sessions.contains(&owned.claim.session));
+        if abandoned.is_empty() {
             return Ok(Takeover::Unowned);
         }
 
-        let results = in_parallel(&dead, |owned| self.claim_and_fence(ownership, owned.surveyed));
-        for (BackendClaim { surveyed, .. }, result) in dead.iter().zip(results) {
+        let results =
+            in_parallel(&abandoned, |owned| self.claim_and_fence(ownership, owned.surveyed));
+        for (BackendClaim { surveyed, .. }, result) in abandoned.iter().zip(results) {
             match result {
                 Err(error @ ReplicationError::Fenced { .. }) => return Err(error),
                 Err(error) => {
@@ -405,9 +410,9 @@ impl Survey {
 
     /// Returns the survey of some of the backends.
     pub fn only(&self, ids: &[BackendId]) -> Self {
-        let mut part = self.clone();
-        part.backends.retain(|surveyed| ids.contains(&surveyed.id));
-        part
+        let mut subset = self.clone();
+        subset.backends.retain(|surveyed| ids.contains(&surveyed.id));
+        subset
     }
 
     /// Returns the surveyed backends.
@@ -454,6 +459,7 @@ pub(crate) fn ranked(mut heads: Vec<Head>) -> Vec<Head> {
     heads.dedup_by_key(|head| head.cid);
     let mut ordered = Vec::with_capacity(heads.len());
     while !heads.is_empty() {
+        // A tip is a head from which no remaining head descends. Take the latest one.
         let is_tip = |head: &Head| {
             let version = Version::of(&head.manifest);
             !heads.iter().any(|other| {

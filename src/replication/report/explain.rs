@@ -1,7 +1,7 @@
 //! Explains placement: why each location does or does not hold a replica.
 //!
-//! The explanation comes from the planner itself. A [`Forecast`] plans the content repeatedly, as if
-//! every job succeeded, and records the jobs and the reason why each location was skipped.
+//! The explanation comes from the planner itself. A [`Forecast`] plans the content repeatedly, as
+//! if every job succeeded, and records the jobs and the reason why each location was skipped.
 
 use std::collections::BTreeSet;
 
@@ -119,7 +119,7 @@ impl Replicator {
 
         let copies = record.map_or(&[][..], |record| &record.copies);
 
-        let distinct = record.map(|_| locations.held(copies, policy.distinct).len());
+        let distinct_copies = record.map(|_| locations.held(copies, policy.distinct).len());
         let root = content.map(|(root, _)| *root).unwrap_or_default();
         let target = usize::from(policy.target);
         let moment = shared.machine.moment(&locations);
@@ -136,15 +136,18 @@ impl Replicator {
             .all
             .iter()
             .enumerate()
-            .map(|(number, location)| {
-                explain_location(number, location, copies, &predicted, policy.distinct, effective)
+            .map(|(index, location)| {
+                explain_location(index, location, copies, &predicted, policy.distinct, effective)
             })
             .collect();
 
         let cost = self.cost_of(&predicted, &locations);
-        let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
-        let unknown: BTreeSet<BackendId> =
-            named.filter(|id| !id.is_local() && !shared.registry.contains(id)).cloned().collect();
+        let named_backends =
+            policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
+        let unknown: BTreeSet<BackendId> = named_backends
+            .filter(|id| !id.is_local() && !shared.registry.contains(id))
+            .cloned()
+            .collect();
         let is_queued = shared.machine.queues().lock().is_busy(&root);
         Ok(Explanation {
             places: explained,
@@ -156,9 +159,10 @@ impl Replicator {
                 locations.is_local_cache(),
             ),
             status: record.map(|record| ReplicationStatus::of(record, row.as_ref(), is_queued)),
-            copies: distinct.map(|have| (have, target)),
+            copies: distinct_copies.map(|have| (have, target)),
             cost,
-            missing: distinct.map_or_else(String::new, |have| missing(have, target, row.as_ref())),
+            missing: distinct_copies
+                .map_or_else(String::new, |have| missing(have, target, row.as_ref())),
         })
     }
 
@@ -172,11 +176,11 @@ impl Replicator {
             let price = &location.settings.price;
             let Micros(storage) = price.of_month(predicted.record.stored_bytes());
             per_month = per_month.saturating_add(storage);
-            let sent = predicted
+            let is_uploaded = predicted
                 .steps
                 .iter()
                 .any(|step| step.place == location.id && step.job == Job::Send);
-            let blocks = if sent { predicted.record.blocks } else { 0 };
+            let blocks = if is_uploaded { predicted.record.blocks } else { 0 };
             let egress_bytes = 0;
             let Micros(requests) = price.of_use(egress_bytes, blocks);
             once = once.saturating_add(requests);
@@ -194,10 +198,10 @@ impl Replicator {
     }
 }
 
-/// Explains the location with this `number`. `copies` are the content's current replicas, and
+/// Explains the location with this `index`. `copies` are the content's current replicas, and
 /// `distinct` is the kind of failure domain to name.
 fn explain_location(
-    number: usize,
+    index: usize,
     location: &Candidate,
     copies: &[CopyRecord],
     predicted: &Forecast,
@@ -220,14 +224,14 @@ fn explain_location(
         preferred: effective.prefer.contains(&location.id),
         excluded: effective.exclude.contains(&location.id),
         chosen: gets_copy && !location.cache,
-        why_not: why_not(predicted, number, location, gets_copy),
+        why_not: why_not(predicted, index, location, gets_copy),
         steps,
         copy: copies.iter().find(|copy| copy.backend == location.id).cloned(),
     }
 }
 
-/// Returns why the location with this `number` will hold no replica. The text is empty if it will.
-fn why_not(predicted: &Forecast, number: usize, location: &Candidate, gets_copy: bool) -> String {
+/// Returns why the location with this `index` will hold no replica. The text is empty if it will.
+fn why_not(predicted: &Forecast, index: usize, location: &Candidate, gets_copy: bool) -> String {
     if location.cache {
         return "a cache does not count as a copy".to_owned();
     }
@@ -237,7 +241,7 @@ fn why_not(predicted: &Forecast, number: usize, location: &Candidate, gets_copy:
 
     let last_step = predicted.steps.iter().rfind(|step| step.place == location.id);
     let is_released = last_step.is_some_and(|step| step.job == Job::Release);
-    match predicted.passed_over.iter().find(|(skipped, _)| *skipped == number) {
+    match predicted.passed_over.iter().find(|(skipped, _)| *skipped == index) {
         Some((_, reason)) if is_released => format!("its copy will be released: {reason}"),
         None if is_released => "its copy will be released".to_owned(),
         Some((_, reason)) => (*reason).to_owned(),
@@ -275,14 +279,14 @@ fn hypothetical_record(policy: &Policy, locations: &Locations, now: Timestamp) -
 
 /// Describes the replicas that a content lacks, and why. The text is empty if it lacks none.
 pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> String {
-    let lacks = copy_count(have.min(target), target);
+    let count_text = copy_count(have.min(target), target);
     match row {
         None if have >= target => String::new(),
-        None => format!("{lacks}; every eligible location has one: add a backend"),
+        None => format!("{count_text}; every eligible location has one: add a backend"),
         // The queue stores only the text of a reason. The planner's already starts with the count.
-        Some(row) if row.last_error.starts_with(&lacks) => row.last_error.clone(),
-        Some(row) if !row.last_error.is_empty() => format!("{lacks}: {}", row.last_error),
-        Some(_) => format!("{lacks}; the next is queued"),
+        Some(row) if row.last_error.starts_with(&count_text) => row.last_error.clone(),
+        Some(row) if !row.last_error.is_empty() => format!("{count_text}: {}", row.last_error),
+        Some(_) => format!("{count_text}; the next is queued"),
     }
 }
 
@@ -303,12 +307,12 @@ fn explain_wait(
         _ => format!("{want} distinct {copies}{in_tier}, including the local one"),
     };
 
-    let short = if progress.reachable < *want {
+    let shortfall = if progress.reachable < *want {
         format!("; only {} can be reached now", progress.reachable)
     } else {
         String::new()
     };
-    let text = format!("{level}: {wait}{short}");
+    let text = format!("{level}: {wait}{shortfall}");
     ExplainedWait { copies: *want, have: has_content.then_some(*have), text }
 }
 

@@ -1,4 +1,8 @@
 //! Sorts pin listings by size or age.
+//!
+//! A *pin* is a file's content with the record of its replicas. A sorted listing normally scans the
+//! index for its sort order. If the query's filter matches few pins, it is cheaper to find them
+//! through another index and sort them in memory.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -36,10 +40,10 @@ impl FromStr for PinSort {
 impl PinSort {
     /// Returns the index range that yields `query` in this order.
     pub(crate) fn order(self, query: &PinQuery) -> PinOrder {
-        let least = query.min_size.unwrap_or(0);
+        let min_size = query.min_size.unwrap_or(0);
         let since = query.since_s.unwrap_or(i64::MIN);
         match self {
-            Self::Size => PinOrder::BySize(least..=query.max_size.unwrap_or(u64::MAX)),
+            Self::Size => PinOrder::BySize(min_size..=query.max_size.unwrap_or(u64::MAX)),
             Self::Age => PinOrder::ByAge(since..=query.until_s.unwrap_or(i64::MAX)),
         }
     }
@@ -81,19 +85,35 @@ impl Replicator {
             }
         }
 
-        let mut list = ShownPins { examined: page.examined, ..ShownPins::default() };
-        let mut rows = sorted.into_iter();
+        let list = ShownPins { examined: page.examined, ..ShownPins::default() };
+        self.fill_page(list, sorted, query, limit).map(Some)
+    }
+
+    /// Adds the first `limit` of the `sorted` pins that match `query` to `list`. Its cursor is set
+    /// to the sort key of the last pin examined, unless no pin is left.
+    fn fill_page(
+        &self,
+        mut list: ShownPins,
+        sorted: BTreeMap<Vec<u8>, PinRow>,
+        query: &PinQuery,
+        limit: usize,
+    ) -> Result<ShownPins, ReplicationError> {
+        let mut remaining = sorted.into_iter();
+        // The full filter applies only to a pin as it is shown, so a batch may not fill the page.
         while list.pins.len() < limit {
-            let part: Vec<_> = rows.by_ref().take(limit - list.pins.len()).collect();
-            let Some((last, _)) = part.last() else { break };
-            list.next = Some(last.clone());
-            let part: Vec<_> = part.into_iter().map(|(_, pin)| (pin.root, pin.record)).collect();
-            list.pins.extend(self.show_pins(&part)?.into_iter().filter(|pin| query.matches(pin)));
+            let batch: Vec<_> = remaining.by_ref().take(limit - list.pins.len()).collect();
+            let Some((last_key, _)) = batch.last() else { break };
+            list.next = Some(last_key.clone());
+
+            let records: Vec<_> =
+                batch.into_iter().map(|(_, pin)| (pin.root, pin.record)).collect();
+            list.pins
+                .extend(self.show_pins(&records)?.into_iter().filter(|pin| query.matches(pin)));
         }
 
-        if rows.len() == 0 {
+        if remaining.len() == 0 {
             list.next = None;
         }
-        Ok(Some(list))
+        Ok(list)
     }
 }

@@ -1,5 +1,7 @@
 //! Lists pins, with the status of each replica and the reason for it.
 //!
+//! A *pin* is a file's content with the record of its replicas.
+//!
 //! Statuses such as `queued` and `blocked` are not stored, but derived by planning the pin. A query
 //! therefore filters in three steps of rising cost: an index range, a check of each record, and a
 //! check of the planned result. A page examines and plans a bounded number of pins.
@@ -30,6 +32,8 @@ const MAX_EXAMINED_ROWS: usize = 8192;
 const MAX_PLANNED_PINS: usize = 1024;
 /// Maximum pins per page.
 const MAX_PAGE_LEN: usize = 1000;
+/// The position of the backend's id in a key of the index of damaged replicas.
+const KEY_BACKEND_OFFSET: usize = 2;
 
 /// Status of an existing or planned replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -280,7 +284,7 @@ pub(crate) fn copy_statuses(
     work: &[Work],
     moment: &Moment<'_>,
 ) -> Vec<ShownCopy> {
-    let (jobs, stuck) = match &verdict.plan {
+    let (jobs, stuck_reason) = match &verdict.plan {
         Plan::Act(jobs) => (jobs.as_slice(), ""),
         Plan::Stuck(reason) => (&[][..], reason.as_str()),
         Plan::Satisfied => (&[][..], ""),
@@ -300,7 +304,7 @@ pub(crate) fn copy_statuses(
             && let Some((_, standing)) = moment.places.standing(copy)
             && standing != Standing::Released
         {
-            let status = recorded_status(copy, standing, job, location.draining, stuck);
+            let status = recorded_status(copy, standing, job, location.draining, stuck_reason);
             shown.push(ShownCopy::recorded(copy, status));
         } else if job.is_some_and(|job| job != Job::Release) {
             let status = planned_status(task, location, row, moment.now);
@@ -310,8 +314,11 @@ pub(crate) fn copy_statuses(
 
     // No backend is available for the remaining replicas.
     let missing = if jobs.is_empty() { target.saturating_sub(verdict.copies) } else { 0 };
-    let reason =
-        if stuck.is_empty() { "every eligible location has one: add a backend" } else { stuck };
+    let reason = if stuck_reason.is_empty() {
+        "every eligible location has one: add a backend"
+    } else {
+        stuck_reason
+    };
     for _ in 0..missing {
         shown.push(ShownCopy::unrecorded(None, CopyStatus::Blocked.because(reason)));
     }
@@ -355,13 +362,14 @@ fn planned_status(
     }
 }
 
-/// Returns the status of a replica that has a record.
+/// Returns the status of a replica that has a record. `job` is the work that is pending on it, and
+/// `stuck_reason` says why the pin's plan cannot proceed, or is empty.
 pub(super) fn recorded_status(
     copy: &CopyRecord,
     standing: Standing,
     job: Option<Job>,
     draining: bool,
-    stuck: &str,
+    stuck_reason: &str,
 ) -> ExplainedStatus {
     let pending = match job {
         Some(Job::Verify) => "verification pending",
@@ -383,7 +391,7 @@ pub(super) fn recorded_status(
         (_, CopyState::Corrupt) => CopyStatus::Corrupt.because(pending),
         (_, CopyState::Lost) => CopyStatus::Lost.because(pending),
         (_, CopyState::Claimed | CopyState::Verified | CopyState::Released) if draining => {
-            let reason = if pending.is_empty() { stuck } else { pending };
+            let reason = if pending.is_empty() { stuck_reason } else { pending };
             CopyStatus::Draining.because(reason)
         }
         (_, CopyState::Verified) => CopyStatus::Verified.because(pending),
@@ -637,8 +645,10 @@ impl Replicator {
 /// backends is listed once.
 fn is_first_entry(pin: &PinRow, order: &PinOrder) -> bool {
     let PinOrder::Damaged(state, None) = order else { return true };
-    let bad = pin.record.copies.iter().filter(|copy| copy.state == *state);
-    let first = bad.map(|copy| copy.backend.as_str()).min().unwrap_or_default();
-    pin.key.get(2..2 + first.len()).is_some_and(|id| id == first.as_bytes())
-        && pin.key.get(2 + first.len()) == Some(&0)
+    let damaged = pin.record.copies.iter().filter(|copy| copy.state == *state);
+    let first_backend = damaged.map(|copy| copy.backend.as_str()).min().unwrap_or_default();
+    // In the key, the backend's id is followed by a zero byte.
+    let id_end = KEY_BACKEND_OFFSET + first_backend.len();
+    pin.key.get(KEY_BACKEND_OFFSET..id_end).is_some_and(|id| id == first_backend.as_bytes())
+        && pin.key.get(id_end) == Some(&0)
 }

@@ -1,4 +1,7 @@
 //! Lists the replication queue and forwards the user's queue commands to the scheduler.
+//!
+//! The queue has one row for each *pin* (a file's content) that needs work. A listing combines each
+//! row with the tasks that are queued or running for it in memory.
 
 use serde::Serialize;
 
@@ -48,7 +51,7 @@ pub struct ShownQueue {
     pub next: Option<Vec<u8>>,
 }
 
-fn shown(work: &Work) -> ShownWork {
+fn show_work(work: &Work) -> ShownWork {
     let eta_s = work.eta.and_then(whole_seconds);
     ShownWork { backend: work.place.clone(), job: work.job.as_str(), in_hand: work.in_hand, eta_s }
 }
@@ -106,7 +109,7 @@ impl Replicator {
         let work = shared.machine.queues().lock().work(&roots);
         for pin in self.show_pins(&pins)? {
             let mut tasks: Vec<ShownWork> =
-                work.get(&pin.cid).into_iter().flatten().map(shown).collect();
+                work.get(&pin.cid).into_iter().flatten().map(show_work).collect();
             tasks.sort_by(|a, b| a.backend.cmp(&b.backend));
             let eta_s = pin.queue.as_ref().and_then(|row| row.eta_s);
             list.items.push(ShownItem { pin, work: tasks, eta_s });

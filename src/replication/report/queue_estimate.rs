@@ -1,8 +1,8 @@
 //! Estimates when a queued content will be replicated, and describes its pending work.
 //!
 //! Each job gets its own estimate, from its backend's backlog and throughput and from any retry
-//! delay. The content is finished with its slowest job, so its time is unknown if that of any job is,
-//! or if it waits for an unavailable backend. Nothing here performs I/O.
+//! delay. The content is finished with its slowest job, so its time is unknown if that of any job
+//! is, or if it waits for an unavailable backend. Nothing here performs I/O.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -141,8 +141,8 @@ impl EstimateInput<'_> {
 
         let pause = time_until(now, self.row.not_before);
         let eta = self.time_after_backlog(id).map(|transfer| transfer + pause);
-        let measured = if eta.is_none() { ", no throughput measured yet" } else { "" };
-        let text = format!("{} at {id} is waiting to be queued{measured}", job_noun(job));
+        let caveat = if eta.is_none() { ", no throughput measured yet" } else { "" };
+        let text = format!("{} at {id} is waiting to be queued{caveat}", job_noun(job));
         JobEstimate { eta, text }
     }
 
@@ -151,8 +151,8 @@ impl EstimateInput<'_> {
         let locations = self.moment.places;
         let policy = self.content.policy;
         let planned = jobs.iter().filter(|(_, job)| *job != Job::Release).count();
-        let enough = self.verdict.copies + planned >= usize::from(policy.target);
-        if enough && !matches!(self.verdict.plan, Plan::Stuck(_)) {
+        let reaches_target = self.verdict.copies + planned >= usize::from(policy.target);
+        if reaches_target && !matches!(self.verdict.plan, Plan::Stuck(_)) {
             return Vec::new();
         }
 
@@ -186,35 +186,42 @@ impl EstimateInput<'_> {
             Plan::Satisfied | Plan::Stuck(_) => &[],
         };
 
-        let mut pieces: Vec<JobEstimate> = self.work.iter().map(Self::estimate_task).collect();
+        let mut estimates: Vec<JobEstimate> = self.work.iter().map(Self::estimate_task).collect();
         for (id, job) in jobs {
             if self.work.iter().all(|work| work.place != *id) {
-                pieces.push(self.estimate_planned(id, *job));
+                estimates.push(self.estimate_planned(id, *job));
             }
         }
 
         let awaited = self.awaited(jobs);
         if !awaited.is_empty() {
-            let named: Vec<String> = awaited
+            let descriptions: Vec<String> = awaited
                 .iter()
                 .map(|AwaitedBackend { id, reason }| format!("{id} ({reason})"))
                 .collect();
-            let backends = if named.len() == 1 { "backend" } else { "one of the backends" };
-            pieces.push(JobEstimate::unknown(format!("waits for {backends} {}", named.join(", "))));
+            let backends = if descriptions.len() == 1 { "backend" } else { "one of the backends" };
+            estimates.push(JobEstimate::unknown(format!(
+                "waits for {backends} {}",
+                descriptions.join(", ")
+            )));
         } else if let Plan::Stuck(reason) = &self.verdict.plan {
-            pieces.push(JobEstimate::unknown(reason.clone()));
+            estimates.push(JobEstimate::unknown(reason.clone()));
         }
 
-        if pieces.is_empty() {
+        if estimates.is_empty() {
             // The next scan will remove the row.
             let eta = Some(time_until(self.moment.now, self.row.not_before));
             let waits = "no work remains".to_owned();
             return QueueEstimate { eta, waits, ..QueueEstimate::default() };
         }
 
-        let is_known = pieces.iter().all(|piece| piece.eta.is_some());
-        let eta = if is_known { pieces.iter().filter_map(|piece| piece.eta).max() } else { None };
-        let texts: Vec<String> = pieces.into_iter().map(|piece| piece.text).collect();
+        let is_known = estimates.iter().all(|estimate| estimate.eta.is_some());
+        let eta = if is_known {
+            estimates.iter().filter_map(|estimate| estimate.eta).max()
+        } else {
+            None
+        };
+        let texts: Vec<String> = estimates.into_iter().map(|estimate| estimate.text).collect();
         QueueEstimate {
             eta,
             waits_for: awaited.into_iter().map(|backend| backend.id).collect(),

@@ -27,19 +27,20 @@ named_enum! {
 }
 
 impl ReplicationStatus {
-    /// Derives the status from a content's record and queue row. `is_queued` is whether it has queued
-    /// or running tasks.
+    /// Derives the status from a content's record and queue row. `is_queued` is whether it has
+    /// queued or running tasks.
     #[must_use]
     pub fn of(record: &ContentRecord, row: Option<&QueueRecord>, is_queued: bool) -> Self {
         if record.copies.iter().any(|copy| copy.state == CopyState::Corrupt) {
             return Self::Conflict;
         }
 
-        let tried = row.is_none_or(|row| row.attempts > 0 || !row.last_error.is_empty());
+        // A content without a queue row waits for no first attempt.
+        let was_attempted = row.is_none_or(|row| row.attempts > 0 || !row.last_error.is_empty());
         match record.pin {
             PinState::AtTarget | PinState::OverMax if row.is_none() => Self::Complete,
             _ if is_queued => Self::InProgress,
-            _ if !tried => Self::Pending,
+            _ if !was_attempted => Self::Pending,
             PinState::BelowMin => Self::Failed,
             // In the last two states the count is met, but the placement violates the policy.
             PinState::BelowTarget | PinState::AtTarget | PinState::OverMax => Self::Partial,

@@ -51,23 +51,23 @@ pub(crate) fn audit(
     audit_sample(backend, calls, root, SAMPLE_LEAVES, random)
 }
 
-/// Like [`audit`], with a sample of `leaves` leaves.
+/// Like [`audit`], but reads at most `sample_size` leaves.
 pub(crate) fn audit_sample(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
     root: &Cid,
-    leaves: usize,
+    sample_size: usize,
     random: &mut fastrand::Rng,
 ) -> Result<Inspection, ReplicationError> {
     // A file of one block needs no read if no sample is wanted and the block is reported present.
-    if leaves == 0
+    if sample_size == 0
         && root.codec() == cid::RAW
         && matches!(calls.wait(backend.presence(&[*root]))?[..], [Presence::Present(_)])
     {
         return Ok(Inspection { found: Found::Sound, bytes_read: 0 });
     }
 
-    let sample = Sample { leaves: Vec::new(), population: 0, size: leaves };
+    let sample = Sample { leaves: Vec::new(), population: 0, size: sample_size };
     let mut auditor = Auditor { backend, calls, random, sample, bytes_read: 0, failure: None };
     let walked = auditor.walk(root);
     if let Some(error) = auditor.failure {
@@ -75,7 +75,7 @@ pub(crate) fn audit_sample(
     }
 
     let found = match walked {
-        Ok(()) if auditor.sample.population <= leaves => Found::Good,
+        Ok(()) if auditor.sample.population <= sample_size => Found::Good,
         Ok(()) => Found::Sound,
         Err(ContentError::Mismatch(_)) => Found::Wrong,
         Err(ContentError::Missing(_)) => Found::Missing,

@@ -10,6 +10,9 @@ use crate::replication::error::ReplicationError;
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
+/// The assumed size of a sampled leaf.
+const LEAF_BYTES: u64 = 1 << 20;
+
 /// The thoroughness of a replica's verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
@@ -21,6 +24,7 @@ pub(super) enum Depth {
 
 /// A backend's egress budget for the scrub, in bytes.
 struct Budget {
+    /// The bytes that may be downloaded per month.
     monthly: u64,
     /// The bytes of all downloads in this month.
     spent: u64,
@@ -33,11 +37,15 @@ impl Budget {
     /// has the same chance in every scrub period.
     fn depth(&self, bytes: u64, random: &mut fastrand::Rng) -> Depth {
         let remaining = self.monthly.saturating_sub(self.spent);
+        // The chance is the share of the stored bytes that one month's budget can read.
         let is_selected = random.u64(..self.stored.max(1)) < self.monthly;
         if is_selected && bytes <= remaining {
             Depth::Full
         } else if is_selected || bytes > self.monthly {
-            Depth::Sample(SAMPLE_LEAVES.min((remaining >> 20) as usize))
+            // The replica is too large for a full read, so sample as many leaves as the budget
+            // covers.
+            let affordable_leaves = (remaining / LEAF_BYTES) as usize;
+            Depth::Sample(SAMPLE_LEAVES.min(affordable_leaves))
         } else {
             Depth::Sample(0)
         }

@@ -1,5 +1,5 @@
-//! Finds the blocks that the verification of an edited file need not read back: those that it shares
-//! with its previous content, if that was verified on the same backend.
+//! Finds the blocks that the verification of an edited file need not read back: those that it
+//! shares with its previous content, if that was verified on the same backend.
 
 use std::collections::HashSet;
 
@@ -16,11 +16,12 @@ const MAX_BLOCKS: usize = 1 << 17;
 
 /// Returns blocks of `copy` that are verified, each with all its descendants.
 pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) -> HashSet<Cid> {
-    let found = verified_ancestor(shared, root, copy).and_then(|ancestor| match ancestor {
-        Some(ancestor) => blocks_along_changes(shared, ancestor, *root),
-        None => Ok(HashSet::new()),
-    });
-    found.unwrap_or_else(|error| {
+    let blocks = match verified_ancestor(shared, root, copy) {
+        Ok(Some(ancestor)) => blocks_along_changes(shared, ancestor, *root),
+        Ok(None) => Ok(HashSet::new()),
+        Err(error) => Err(error),
+    };
+    blocks.unwrap_or_else(|error| {
         tracing::debug!(%error, cid = %root, "cannot compare a file with its previous content; reading all of it");
         HashSet::new()
     })
@@ -34,11 +35,14 @@ pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) ->
 /// digest stands in for a random number, so that the upload and the verification agree.
 pub(in crate::replication) fn is_scrub_due(shared: &Shared, root: &Cid, old: &CopyRecord) -> bool {
     let digest = root.hash().digest().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
-    let chance = f64::from(digest) / f64::from(u32::MAX);
+    let random_fraction = f64::from(digest) / f64::from(u32::MAX);
     let period = shared.machine.options().scrub_period;
-    chance <= apart(old.at, shared.clock.now()).div_duration_f64(period)
+    random_fraction <= apart(old.at, shared.clock.now()).div_duration_f64(period)
 }
 
+/// Returns the newest earlier content of the file that was verified on the backend of `copy`, if
+/// that verification may stand in for reading the shared blocks. Only a newly uploaded `copy`
+/// qualifies.
 fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<Option<Cid>> {
     let locations = shared.registry.locations();
     let counts = |copy: &CopyRecord| matches!(locations.standing(copy), Some((_, Standing::Good)));
@@ -66,7 +70,9 @@ fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<O
     Ok(None)
 }
 
-/// Returns blocks of `old`. It descends both DAGs level by level, but only where they differ.
+/// Returns the blocks of the content `old` that a walk of `new` could meet first. It descends both
+/// DAGs level by level, but only below the nodes in which they differ. A shared node stands for its
+/// whole subtree.
 fn blocks_along_changes(shared: &Shared, old: Cid, new: Cid) -> Result<HashSet<Cid>> {
     let changed_children = |level: &HashSet<Cid>, unchanged: &HashSet<Cid>| {
         let mut next = HashSet::new();
@@ -80,15 +86,15 @@ fn blocks_along_changes(shared: &Shared, old: Cid, new: Cid) -> Result<HashSet<C
         Ok::<_, ReplicationError>(next)
     };
 
-    let mut found = HashSet::new();
+    let mut old_blocks = HashSet::new();
     let mut old = HashSet::from([old]);
     let mut new = HashSet::from([new]);
-    while !old.is_empty() && found.len() < MAX_BLOCKS {
-        found.extend(old.iter().copied());
+    while !old.is_empty() && old_blocks.len() < MAX_BLOCKS {
+        old_blocks.extend(old.iter().copied());
         old = changed_children(&old, &new)?;
         if old.iter().any(|block| block.codec() == cid::DAG_PB) {
-            new = changed_children(&new, &found)?;
+            new = changed_children(&new, &old_blocks)?;
         }
     }
-    Ok(found)
+    Ok(old_blocks)
 }

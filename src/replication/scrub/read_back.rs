@@ -1,4 +1,7 @@
 //! Verifies a replica by downloading and hashing every block.
+//!
+//! Nodes are hashed at once, because the walk follows their links. Leaves are hashed in batches
+//! where that is faster, so a corrupt one may be noticed only some blocks later.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -62,14 +65,14 @@ impl<'a> UnhashedLeaves<'a> {
         }
 
         self.blocks.push(block);
-        if self.blocks.len() >= batch_len && !self.hash()? {
+        if self.blocks.len() >= batch_len && !self.hash_batch()? {
             return Ok(None);
         }
         Ok(Some(data))
     }
 
     /// Empties the batch, and returns whether all of it was intact.
-    fn hash(&mut self) -> Result<bool> {
+    fn hash_batch(&mut self) -> Result<bool> {
         let blocks = std::mem::take(&mut self.blocks);
         if blocks.len() < MIN_SHARED_BATCH {
             return Ok(blocks.iter().all(Block::is_intact));
@@ -116,8 +119,9 @@ pub(in crate::replication) fn read_back(
     if let Some(error) = failure.into_inner() {
         return Err(error);
     }
+    // The last batch of leaves is still unhashed, and corruption outranks a missing block.
     let found = match walked {
-        Ok(()) | Err(ContentError::Missing(_)) if !leaves.hash()? => Found::Wrong,
+        Ok(()) | Err(ContentError::Missing(_)) if !leaves.hash_batch()? => Found::Wrong,
         Ok(()) => Found::Good,
         Err(ContentError::Mismatch(_)) => Found::Wrong,
         Err(ContentError::Missing(_)) => Found::Missing,

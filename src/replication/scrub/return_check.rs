@@ -1,6 +1,7 @@
 //! Checks a backend that has returned after its grace period, without reading its data back.
 //!
-//! The checkpoint publisher compares its marker and its newest checkpoint. This check searches for every
+//! A backend may have been changed during a long outage. Its identity and its newest checkpoint are
+//! compared elsewhere, by the thread that publishes checkpoints. This check searches for every
 //! recorded block in a listing, and reads a sample. If it finds damage, every replica there is
 //! suspect until it has been verified.
 
@@ -22,14 +23,16 @@ use crate::types::{BackendId, Cid, cid};
 
 /// The number of blocks per listing page, and of contents per metadata page.
 const PAGE: usize = 1000;
-/// The filter of listed blocks is this many times larger than a GC's, because a false positive hides
-/// a missing block.
+/// The filter of listed blocks is this many times larger than a GC's, because a false positive
+/// hides a missing block.
 const FILTER_FACTOR: u64 = 4;
 const FILTER_BYTES: u64 = 64 << 20;
 const FILTER_MIN_BLOCKS: u64 = 1 << 18;
-/// The sample ends after this share of the bytes, but not before `SAMPLE_MIN_BYTES`.
+/// Reading the sample ends after the total bytes divided by this, but not before
+/// `SAMPLE_MIN_BYTES`.
 const SAMPLE_DIVISOR: u64 = 2000;
 const SAMPLE_MIN_BYTES: u64 = 1 << 20;
+/// Maximum number of blocks in the sample.
 const SAMPLE_BLOCKS: usize = 256;
 
 /// Runs the checks that are pending on reachable backends. One that fails stays pending.
@@ -193,6 +196,7 @@ impl ReturnCheck<'_> {
                 continue;
             }
 
+            // A parent records the length of a raw leaf. Any other block must be loaded.
             let len = if let Some(len) = len {
                 len
             } else {
@@ -247,6 +251,8 @@ impl ReturnCheck<'_> {
                 {
                     return Err(error.into());
                 }
+                // The block is corrupt or missing, which matters only if its replica is still
+                // recorded.
                 Ok(_) | Err(ReplicationError::Backend(_)) if self.is_recorded(root)? => {
                     return Ok(true);
                 }

@@ -1,4 +1,6 @@
 //! Summarizes scrub results once an hour, because one event per replica would flood the event log.
+//!
+//! The *scrub* is the periodic verification of replicas.
 //! A pending summary is dropped at unmount, so that the unmount event stays last.
 
 use std::collections::BTreeMap;
@@ -28,6 +30,7 @@ impl ScrubSummary {
         Self { reported_at: now, tallies: BTreeMap::new() }
     }
 
+    /// Counts the results of a batch of checks on one backend, which have read `bytes` in total.
     pub fn add(&mut self, id: &BackendId, outcomes: &[(Cid, Outcome)], bytes: u64) {
         let tally = self.tallies.entry(id.clone()).or_default();
         for (_, outcome) in outcomes {

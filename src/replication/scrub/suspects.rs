@@ -50,6 +50,7 @@ impl SuspectReplicas {
         }
     }
 
+    /// Keeps a finding until [`Self::report`] has passed it to the cluster's leader.
     pub fn add_for_leader(&self, damage: Damage) {
         let mut state = self.0.lock();
         if state.unreported.len() < MAX_SUSPECTS {
@@ -57,7 +58,8 @@ impl SuspectReplicas {
         }
     }
 
-    /// Passes up to `limit` findings to `report`, if there are any, and forgets them if it succeeds.
+    /// Passes up to `limit` findings to `report`, if there are any, and forgets them if it
+    /// succeeds.
     pub fn report<E>(
         &self,
         limit: usize,
@@ -71,26 +73,24 @@ impl SuspectReplicas {
         Ok(())
     }
 
-    /// Passes the next batch of suspects to `settle`, and removes those for which it returns true.
-    pub fn settle(&self, mut settle: impl FnMut(&Cid, &BackendId) -> bool) {
-        let batch: Vec<Suspect> = {
-            let mut state = self.0.lock();
-            let after = state.last.take().map_or(Bound::Unbounded, Bound::Excluded);
-            let batch: Vec<Suspect> = state
-                .suspects
-                .range((after, Bound::Unbounded))
-                .take(MAX_PER_TICK)
-                .cloned()
-                .collect();
-            // After a short batch, the next one starts from the beginning.
-            if batch.len() == MAX_PER_TICK {
-                state.last = batch.last().cloned();
-            }
-            batch
-        };
+    /// Returns the suspects after the cursor, and advances the cursor.
+    fn next_batch(&self) -> Vec<Suspect> {
+        let mut state = self.0.lock();
+        let after = state.last.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let batch: Vec<Suspect> =
+            state.suspects.range((after, Bound::Unbounded)).take(MAX_PER_TICK).cloned().collect();
+        // After a short batch, the next one starts from the beginning.
+        if batch.len() == MAX_PER_TICK {
+            state.last = batch.last().cloned();
+        }
+        batch
+    }
 
-        for (root, id) in batch {
-            if settle(&root, &id) {
+    /// Passes each suspect of the next batch to `handle`, without holding the lock. Forgets those
+    /// for which it returns true.
+    pub fn settle(&self, mut handle: impl FnMut(&Cid, &BackendId) -> bool) {
+        for (root, id) in self.next_batch() {
+            if handle(&root, &id) {
                 self.0.lock().suspects.remove(&(root, id));
             }
         }

@@ -4,9 +4,9 @@
 //! `verified`, or else requests a repair. It also rereads replicas whose last verification is older
 //! than the scrub period. The machine selects the replicas.
 //!
-//! The thread works for half of the time, or a twentieth while the backend queues are busy. A large
-//! file overruns its time slice, so its rest is taken in advance; otherwise new uploads would wait
-//! behind one verification.
+//! The thread works for half of the time, or a twentieth while the backend queues are busy. It
+//! rests after each time slice. A large file overruns its slice, so the thread rests before reading
+//! one instead. Otherwise new uploads would wait behind a single verification.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -51,7 +51,7 @@ pub(crate) fn start(shared: &Arc<Shared>) -> Result<()> {
 /// Paces the verification of large files.
 struct LargeReadPacing {
     /// When a large file was last verified.
-    since: Instant,
+    last_large_read: Instant,
     /// Whether a large file was deferred in this slice.
     deferred: bool,
 }
@@ -59,15 +59,17 @@ struct LargeReadPacing {
 impl LargeReadPacing {
     /// Returns whether the thread has rested enough to read `bytes` while the queues are busy.
     fn has_rested_for(&self, bytes: u64, now: Instant) -> bool {
-        let rest =
+        // The expected read time, multiplied by the ratio of rest to work.
+        let rest_ms =
             bytes.saturating_mul(1000 * u64::from(BUSY_REST_FACTOR)) / LARGE_BYTES_PER_SECOND;
-        bytes <= LARGE_BYTES || now.duration_since(self.since) >= Duration::from_millis(rest)
+        bytes <= LARGE_BYTES
+            || now.duration_since(self.last_large_read) >= Duration::from_millis(rest_ms)
     }
 }
 
 fn run(shared: &Shared) {
     let mut summary = ScrubSummary::new(Instant::now());
-    let mut pacing = LargeReadPacing { since: Instant::now(), deferred: false };
+    let mut pacing = LargeReadPacing { last_large_read: Instant::now(), deferred: false };
     let mut rest = PAUSE;
     let mut last_slice_bytes = 0;
     while pause(shared, rest, last_slice_bytes) {
@@ -99,8 +101,8 @@ fn run(shared: &Shared) {
     }
 }
 
-/// Sleeps for at least `min_duration`, and long enough that `bytes` stays within the scrub rate limit,
-/// which may change meanwhile. Returns false on shutdown.
+/// Sleeps for at least `min_duration`, and long enough that `bytes` stays within the scrub rate
+/// limit, which may change meanwhile. Returns false on shutdown.
 fn pause(shared: &Shared, min_duration: Duration, bytes: u64) -> bool {
     let start = Instant::now();
     loop {
@@ -166,7 +168,8 @@ struct Slice<'s> {
 }
 
 impl Slice<'_> {
-    /// Verifies `replicas`, which are all at the location `id`, until the slice ends or a call fails.
+    /// Verifies `replicas`, which are all at the location `id`, until the slice ends or a call
+    /// fails.
     fn verify_at(&mut self, id: &BackendId, replicas: &[(BackendId, Cid)]) -> Result<Verification> {
         let shared = self.shared;
         let mut combined = Verification::default();
@@ -196,7 +199,7 @@ impl Slice<'_> {
                 verification
             };
             if verification.bytes_read > LARGE_BYTES {
-                self.pacing.since = Instant::now();
+                self.pacing.last_large_read = Instant::now();
             }
 
             self.totals.replicas += 1;
@@ -233,13 +236,17 @@ fn verify_remote(
     backend: &Arc<dyn Backend>,
     root: &Cid,
 ) -> Result<Option<Verification>> {
-    let Some(before) = current_copy(shared, id, root)? else {
+    let Some(copy_before) = current_copy(shared, id, root)? else {
         return Ok(Some(Verification::default()));
     };
     let verification = match depth(shared, id, root)? {
-        Depth::Full => {
-            read_back(shared, backend, &shared.calls, root, &verified_blocks(shared, root, &before))
-        }
+        Depth::Full => read_back(
+            shared,
+            backend,
+            &shared.calls,
+            root,
+            &verified_blocks(shared, root, &copy_before),
+        ),
         Depth::Sample(leaves) => {
             audit_sample(backend, &shared.calls, root, leaves, &mut fastrand::Rng::new())
         }
@@ -248,7 +255,7 @@ fn verify_remote(
     match verification {
         Ok(Inspection { found, bytes_read }) => {
             let mut outcomes = Vec::new();
-            if current_copy(shared, id, root)?.as_ref() == Some(&before) {
+            if current_copy(shared, id, root)?.as_ref() == Some(&copy_before) {
                 outcomes.push((*root, outcome_of(id, root, found)));
             }
             Ok(Some(Verification { outcomes, bytes_read }))
@@ -277,8 +284,8 @@ pub(crate) fn verify_local_copy(shared: &Shared, roots: &[Cid]) -> Result<Verifi
                 outcomes.push((*root, Outcome::Verified(VerifyMethod::ReadBack)));
             }
             Ok(LocalReplica::Absent) => {
-                // Unless the record still counts and the root is absent, the replica was just
-                // removed or is being written.
+                // The replica may just have been removed, or be in the middle of a write. It is
+                // lost only if its record still counts and the root is still absent.
                 let copy = current_copy(shared, &BackendId::local(), root)?;
                 let counts = |copy: CopyRecord| {
                     matches!(copy.state, CopyState::Claimed | CopyState::Verified)
@@ -343,7 +350,7 @@ mod tests {
     #[test]
     fn scrub_pause_scales_with_content_size() {
         let start = Instant::now();
-        let pacing = LargeReadPacing { since: start, deferred: false };
+        let pacing = LargeReadPacing { last_large_read: start, deferred: false };
         let after = |seconds| start + Duration::from_secs(seconds);
         assert!(pacing.has_rested_for(LARGE_BYTES, start), "small content is not delayed");
         let gibibyte = 1 << 30;

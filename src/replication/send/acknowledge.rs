@@ -1,8 +1,10 @@
 //! Waits until a pin has the replicas that its policy's consistency level requires.
 //!
+//! A *pin* is a file's content with the record of its replicas.
+//!
 //! The waiter uploads nothing itself. It moves the pin ahead of the backlog, and checks the pin's
-//! record after each change and at a fixed interval. Once no further replica can arrive in time, the
-//! policy decides whether the write is degraded or fails.
+//! record after each change and at a fixed interval. Once no further replica can arrive in time,
+//! the policy decides whether the write is degraded or fails.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_ATTEMPTS: u32 = 3;
 /// After this time, a wait also ends the long batching delays.
 const PROMPT_PATIENCE: Duration = Duration::from_secs(5);
-/// The time by which a wait outlasts its uploads while the voters lack the space.
+/// While a cluster's voting stores lack the space for a content, a wait ends this long after its
+/// last upload.
 const SPACE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A guard that moves a content ahead of the backlog for as long as a caller waits for it.
@@ -72,7 +75,7 @@ pub(crate) async fn wait(
     let mut polls = 1u32;
     let mut blocked = None;
     let start = Instant::now();
-    let mut has_hurried_all = false;
+    let mut has_hurried_delayed_backends = false;
     loop {
         shared.registry.refuse_if_fenced()?;
         let record = shared.namespace.content(&root)?;
@@ -89,7 +92,7 @@ pub(crate) async fn wait(
         let has_aged_copy = record.copies.len() < recorded_copies;
 
         let is_late = lateness.is_late(&shared, &root, &record)?;
-        let needs_all = {
+        let needs_delayed_backends = {
             let locations = shared.registry.locations();
             let progress = measure(&record, &policy, &locations);
             let level = Requirement::from(&progress);
@@ -104,12 +107,14 @@ pub(crate) async fn wait(
         };
 
         blocked.get_or_insert_with(|| BlockedCaller::new(&shared, root));
-        let is_widened = needs_all && !has_hurried_all;
-        has_hurried_all |= needs_all;
+        let is_widened = needs_delayed_backends && !has_hurried_delayed_backends;
+        has_hurried_delayed_backends |= needs_delayed_backends;
+        // The upload is requested at the first poll. An audit is requested again at doubling
+        // intervals.
         let is_retry_due = polls == 1 || (has_aged_copy && polls.is_power_of_two());
         if is_widened || is_retry_due {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
-            shared.machine.queues().lock().hurry_where_needed(&root, needs_all);
+            shared.machine.queues().lock().hurry_where_needed(&root, needs_delayed_backends);
             shared.ask_for(&[root]);
             shared.wake_workers();
         }
@@ -121,7 +126,8 @@ pub(crate) async fn wait(
 /// Returns the result of a wait that has made this `progress`, or `None` if it should continue.
 ///
 /// # Errors
-/// Fails if the level cannot be met and the policy fails degraded writes, or if the session is fenced.
+/// Fails if the level cannot be met and the policy fails degraded writes, or if the session is
+/// fenced.
 fn conclude(
     shared: &Shared,
     policy: &Policy,

@@ -2,8 +2,8 @@
 //!
 //! A node is uploaded after its children, so a present node was complete at that time. Blocks below
 //! it may since have been lost or corrupted, and that damage would spread to every new file that
-//! shares the node. An upload therefore checks below a present node once per `dedup_proof_s` and
-//! per backend handle.
+//! shares the node. An upload therefore checks below a present node again once its cache entry has
+//! expired (the `dedup_proof_s` setting), or the backend has been reopened.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -22,6 +22,7 @@ const MAX_NODES: usize = 16_384;
 #[derive(Default)]
 struct NodeCache {
     handle: Option<Weak<dyn Backend>>,
+    /// When each node's subtree was found complete.
     nodes: HashMap<Cid, Instant>,
 }
 
@@ -52,7 +53,7 @@ impl BackendNodes<'_> {
     /// Returns whether the node's subtree was recently found complete.
     pub fn is_complete(&self, node: &Cid) -> bool {
         let caches = self.complete.caches.lock();
-        let Some(cache) = caches.get(self.id).filter(|cache| cache.is_of(self.backend)) else {
+        let Some(cache) = caches.get(self.id).filter(|cache| cache.belongs_to(self.backend)) else {
             return false;
         };
         cache.nodes.get(node).is_some_and(|checked_at| checked_at.elapsed() <= self.age)
@@ -66,7 +67,7 @@ impl BackendNodes<'_> {
 
         let mut caches = self.complete.caches.lock();
         let cache = caches.entry(self.id.clone()).or_default();
-        if !cache.is_of(self.backend) {
+        if !cache.belongs_to(self.backend) {
             *cache =
                 NodeCache { handle: Some(Arc::downgrade(self.backend)), ..NodeCache::default() };
         }
@@ -81,7 +82,7 @@ impl BackendNodes<'_> {
 }
 
 impl NodeCache {
-    fn is_of(&self, backend: &Arc<dyn Backend>) -> bool {
+    fn belongs_to(&self, backend: &Arc<dyn Backend>) -> bool {
         let handle = self.handle.as_ref();
         handle.is_some_and(|handle| Weak::ptr_eq(handle, &Arc::downgrade(backend)))
     }

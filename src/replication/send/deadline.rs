@@ -1,7 +1,8 @@
 //! The deadline of a wait for uploads.
 //!
-//! A blocked system call ends after a fixed time, unless an in-sync set must have its write. Other
-//! callers may wait for as long as their data is still being uploaded, however large it is.
+//! A blocked system call stops waiting after a fixed time. Other callers may wait for as long as
+//! their data is still being uploaded, however large it is. So does a system call in a cluster with
+//! an *in-sync set*: the stores that must all have a write before it is acknowledged.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

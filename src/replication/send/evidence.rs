@@ -19,6 +19,7 @@ use crate::types::{BackendId, Cid, cid};
 const GENERATION_BLOCKS: usize = 1 << 17;
 /// Limit on the skipped blocks of one file that are tracked.
 const MAX_SKIPPED: usize = 1 << 18;
+/// The record of edits starts over at this size.
 const MAX_EDITS: usize = 4096;
 /// Number of earlier contents that are searched for a verified one.
 const MAX_ANCESTORS: usize = 64;
@@ -26,6 +27,7 @@ const MAX_ANCESTORS: usize = 64;
 /// The hashed keys of the recently uploaded blocks, in two generations.
 #[derive(Default)]
 struct Uploads {
+    /// When the current generation began.
     began: Option<Instant>,
     current: HashSet<u64>,
     previous: HashSet<u64>,
@@ -66,7 +68,8 @@ impl Evidence {
         self.hasher.hash_one((id, block))
     }
 
-    /// Locks the uploads, after dropping those that are older than twice `age`.
+    /// Locks the uploads. Begins a new generation if the current one is full or older than `age`.
+    /// The current one is then kept as the previous one, unless it is older than twice `age`.
     fn uploads(&self, age: Duration) -> parking_lot::MutexGuard<'_, Uploads> {
         let mut uploads = self.uploads.lock();
         let elapsed = uploads.began.map_or(Duration::MAX, |began| began.elapsed());
@@ -110,8 +113,8 @@ impl Evidence {
 
     /// Returns the earlier contents of a file, newest first.
     pub fn ancestors(&self, root: &Cid) -> impl Iterator<Item = Cid> {
-        let older = |content: &Cid| self.edits.lock().get(content).copied();
-        std::iter::successors(older(root), older).take(MAX_ANCESTORS)
+        let predecessor = |content: &Cid| self.edits.lock().get(content).copied();
+        std::iter::successors(predecessor(root), predecessor).take(MAX_ANCESTORS)
     }
 
     /// Returns whether every skipped block is part of `ancestor`. `load` supplies its nodes.

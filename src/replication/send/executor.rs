@@ -1,5 +1,7 @@
 //! The workers that execute the tasks of the per-backend queues.
 //!
+//! A task uploads, repairs, verifies or releases one replica of a *pin*, which is a file's content.
+//!
 //! Each backend has a few worker threads for its own queue, so a slow backend delays only its own
 //! replicas. The local store has workers too, which download files that exist only on backends. A
 //! worker records a batch in one transaction. A crash before that repeats the batch, which then
@@ -40,6 +42,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Replaces [`POLL_INTERVAL`] while the volume is idle. The scheduler wakes a worker that has a
 /// task.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Maximum batches that one worker has in flight.
+const MAX_PUTS_PER_WORKER: usize = 4;
 
 /// For each backend, which worker slots have a running thread.
 pub(super) type WorkerSlots = Mutex<HashMap<BackendId, HashSet<usize>>>;
@@ -115,20 +120,9 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
         let tasks = next_tasks(shared, slot, &notifier);
         let Some(first) = tasks.first() else { continue };
         let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
-        let taken = TaskGuard { shared, id, roots: roots.clone() };
+        let task_guard = TaskGuard { shared, id, roots: roots.clone() };
         let start = Instant::now();
-        let outcomes = match first.job {
-            Job::Release => release(shared, id, &tasks),
-            Job::Verify | Job::Audit if id.is_local() => verify_local(shared, &tasks),
-            Job::Send | Job::Repair if id.is_local() => fetch_local(shared, &tasks),
-            job => match shared.registry.get_with_cancel(id) {
-                Some((backend, down)) if matches!(job, Job::Verify | Job::Audit) => {
-                    verify(shared, id, &backend, down, &tasks)
-                }
-                Some((_, down)) => send(shared, id, down, &tasks, class),
-                None => Vec::new(),
-            },
-        };
+        let outcomes = run_tasks(shared, id, first.job, &tasks, class);
 
         if !is_express && !matches!(first.job, Job::Release | Job::Audit) {
             let bytes = succeeded_bytes(&tasks, &outcomes);
@@ -147,12 +141,36 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
             shared.request_regular_scan();
         }
         failpoint::reach("replication.send.recorded");
-        drop(taken);
+        drop(task_guard);
         resubmit_failed(shared, &outcomes);
         if !id.is_local() && shared.registry.get(id).is_none() {
             // The backend is down, so replan these pins for other backends immediately.
             shared.submit(&roots);
         }
+    }
+}
+
+/// Runs a batch of tasks at the location `id`. `job` is that of the first task. Returns no outcomes
+/// if a backend that the job needs is down.
+fn run_tasks(
+    shared: &Arc<Shared>,
+    id: &BackendId,
+    job: Job,
+    tasks: &[Task],
+    class: UploadClass,
+) -> Vec<(Cid, Outcome)> {
+    match job {
+        Job::Release => release(shared, id, tasks),
+        Job::Verify | Job::Audit if id.is_local() => verify_local(shared, tasks),
+        Job::Send | Job::Repair if id.is_local() => fetch_local(shared, tasks),
+        Job::Verify | Job::Audit => match shared.registry.get_with_cancel(id) {
+            Some((backend, down)) => verify(shared, id, &backend, down, tasks),
+            None => Vec::new(),
+        },
+        Job::Send | Job::Repair => match shared.registry.get_with_cancel(id) {
+            Some((_, down)) => send(shared, id, down, tasks, class),
+            None => Vec::new(),
+        },
     }
 }
 
@@ -399,7 +417,8 @@ fn are_skipped_verified(
     Ok(false)
 }
 
-/// Uploads or repairs the contents of `tasks` on a backend. A task that was interrupted has no outcome.
+/// Uploads or repairs the contents of `tasks` on a backend. A task that was interrupted has no
+/// outcome.
 pub(in crate::replication) fn send(
     shared: &Shared,
     id: &BackendId,
@@ -471,10 +490,10 @@ fn send_batch(
     gate: Option<SpaceGate>,
     tasks: &[Task],
 ) -> Vec<Result<Skipped, Failure>> {
-    // Lazily read leaves need no budget.
-    let large =
+    // A backend that reads leaves only as it uploads them needs no extra memory for a large file.
+    let is_large_upload =
         tasks.iter().any(|task| task.bytes > BATCH_BYTES as u64) && backend.leaves_from().is_none();
-    let memory = shared.worker_memory(large);
+    let memory = shared.worker_memory(is_large_upload);
     let BatchLimits { in_flight, batch_bytes } = BatchLimits::new(backend.as_ref(), memory.bytes);
     let age = shared.machine.options().dedup_proof;
     let nodes = BackendNodes {
@@ -528,8 +547,8 @@ fn send_batch(
     }
 }
 
-/// Uploads all tasks through one sender, and returns the result of each. Fails as a whole if a backend
-/// call fails, because that also fails everything else in flight.
+/// Uploads all tasks through one sender, and returns the result of each. Fails as a whole if a
+/// backend call fails, because that also fails everything else in flight.
 fn send_together(
     sender: &mut Sender<'_>,
     tasks: &[Task],
@@ -562,7 +581,7 @@ struct BatchLimits {
 impl BatchLimits {
     fn new(backend: &dyn Backend, memory_bytes: usize) -> Self {
         let capabilities = backend.capabilities();
-        let max_puts = capabilities.parallel_puts.clamp(1, 4);
+        let max_puts = capabilities.parallel_puts.clamp(1, MAX_PUTS_PER_WORKER);
         let in_flight = (memory_bytes / BATCH_BYTES).saturating_sub(1).clamp(1, max_puts);
 
         // A backend that keeps a record per batch prefers larger batches, if memory allows.

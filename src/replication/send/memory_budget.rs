@@ -14,7 +14,7 @@ const MAX_LOANS: usize = 2;
 pub(crate) struct MemoryBudget {
     bytes: usize,
     /// Number of loans available.
-    free: AtomicUsize,
+    free_loans: AtomicUsize,
 }
 
 /// A worker's share of the budget. Its loans are returned on drop.
@@ -22,31 +22,34 @@ pub(crate) struct MemoryBudget {
 pub(crate) struct Share<'r> {
     /// Bytes that the worker may buffer.
     pub bytes: usize,
-    lent: usize,
-    free: &'r AtomicUsize,
+    loans: usize,
+    free_loans: &'r AtomicUsize,
 }
 
 impl Drop for Share<'_> {
     fn drop(&mut self) {
-        let free = self.free.fetch_add(self.lent, Ordering::AcqRel);
-        debug_assert!(free + self.lent <= MAX_LOANS, "more loans were returned than taken");
+        let free_loans = self.free_loans.fetch_add(self.loans, Ordering::AcqRel);
+        debug_assert!(free_loans + self.loans <= MAX_LOANS, "more loans were returned than taken");
     }
 }
 
 impl MemoryBudget {
     pub fn new(bytes: usize) -> Self {
-        Self { bytes, free: AtomicUsize::new(MAX_LOANS) }
+        Self { bytes, free_loans: AtomicUsize::new(MAX_LOANS) }
     }
 
-    /// Returns the share of one worker, given `backends` backends with `workers` each. For a `large`
-    /// file it includes a loan, if one is available.
+    /// Returns the share of one worker, given `backends` backends with `workers` each. For a
+    /// `large` file it includes a loan, if one is available.
     pub fn share(&self, backends: usize, workers: usize, large: bool) -> Share<'_> {
-        let own = self.bytes / 2 / (backends * workers).max(1);
-        let wanted = if large { MAX_LOANS.div_ceil(backends.max(1)) } else { 0 };
-        let take = |free: usize| Some(free - free.min(wanted));
-        let free = self.free.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
-        let lent = free.map_or(0, |free| free.min(wanted));
-        Share { bytes: own + self.bytes / 2 / MAX_LOANS * lent, lent, free: &self.free }
+        let base_bytes = self.bytes / 2 / (backends * workers).max(1);
+        let wanted_loans = if large { MAX_LOANS.div_ceil(backends.max(1)) } else { 0 };
+        // Take as many of the wanted loans as are free. The update returns how many were free
+        // before.
+        let take = |free_loans: usize| Some(free_loans - free_loans.min(wanted_loans));
+        let free_loans = self.free_loans.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
+        let loans = free_loans.map_or(0, |free_loans| free_loans.min(wanted_loans));
+        let bytes_per_loan = self.bytes / 2 / MAX_LOANS;
+        Share { bytes: base_bytes + bytes_per_loan * loans, loans, free_loans: &self.free_loans }
     }
 }
 
@@ -69,7 +72,7 @@ mod tests {
         let again = budget.share(3, 4, true);
         assert_eq!(again.bytes, 14 << 20);
         drop((again, shares));
-        assert_eq!(budget.free.load(Ordering::Acquire), MAX_LOANS);
+        assert_eq!(budget.free_loans.load(Ordering::Acquire), MAX_LOANS);
 
         let shares = [budget.share(1, 4, true), budget.share(1, 4, true)];
         assert_eq!(

@@ -1,4 +1,5 @@
-//! Finds out which blocks of a DAG a backend already has, a batch ahead of the walk that uploads it.
+//! Finds out which blocks of a DAG a backend already has, a batch ahead of the walk that uploads
+//! it.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -15,8 +16,9 @@ const PRESENCE_BATCH: usize = 128;
 pub(super) struct PresenceQueries<'q> {
     backend: &'q dyn Backend,
     calls: &'q BackendCalls,
-    /// A missing leaf of at least this length is read only as it is uploaded.
-    lazy_from: u64,
+    /// A missing leaf of at least this length is *lazy*: it is read from disk only as it is
+    /// uploaded.
+    min_lazy_bytes: u64,
     /// The children still to query, in the order of the walk.
     upcoming: VecDeque<Child>,
     /// Whether the backend has each block that was queried and has not been visited yet.
@@ -30,7 +32,7 @@ impl<'q> PresenceQueries<'q> {
         Self {
             backend,
             calls,
-            lazy_from: backend.leaves_from().unwrap_or(u64::MAX),
+            min_lazy_bytes: backend.leaves_from().unwrap_or(u64::MAX),
             upcoming: VecDeque::new(),
             results: HashMap::new(),
             lazy_leaves: HashMap::new(),
@@ -60,6 +62,7 @@ impl<'q> PresenceQueries<'q> {
         Ok(self.results.remove(id).unwrap_or(false))
     }
 
+    /// Queries the backend for a batch of blocks, and stores the results.
     fn query(&mut self, batch: &[Child]) -> Result<()> {
         // Deduplicate: a sparse file's node may link to the same zero leaf a thousand times.
         let mut distinct = HashSet::new();
@@ -71,7 +74,7 @@ impl<'q> PresenceQueries<'q> {
             self.results.insert(child.cid, is_present);
 
             if let Some(len) = child.len
-                && len >= self.lazy_from
+                && len >= self.min_lazy_bytes
                 && presence == Presence::Absent
             {
                 self.lazy_leaves.insert(child.cid, len);
@@ -85,9 +88,10 @@ impl<'q> PresenceQueries<'q> {
         let request = |cids: &[Cid]| self.calls.wait(self.backend.presence_for_upload(cids));
         let cids: Vec<Cid> = batch.iter().map(|child| child.cid).collect();
         let are_all_lazy =
-            batch.iter().all(|child| child.len.is_some_and(|len| len >= self.lazy_from));
+            batch.iter().all(|child| child.len.is_some_and(|len| len >= self.min_lazy_bytes));
 
-        // Leaves are uploaded in order, so if both ends of a run are missing, assume that all of it is.
+        // Leaves are uploaded in order, so if both ends of the batch are missing, assume that all
+        // of it is.
         if let [first, _, .., last] = cids.as_slice()
             && are_all_lazy
             && request(&[*first, *last])? == [Presence::Absent; 2]

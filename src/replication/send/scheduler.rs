@@ -15,6 +15,9 @@ use crate::types::BackendId;
 /// Interval at which the scheduler rechecks backoffs and backend states.
 const TICK: Duration = Duration::from_millis(50);
 
+/// The pause after a tick that has failed.
+const ERROR_PAUSE: Duration = Duration::from_secs(1);
+
 /// Starts the scheduler.
 pub(crate) fn start(shared: &Arc<Shared>) -> Result<(), ReplicationError> {
     let shared = Arc::clone(shared);
@@ -44,7 +47,7 @@ fn schedule(shared: &Arc<Shared>) {
             Err(error) => {
                 tracing::error!(%error, "cannot process the replication queue; retrying");
                 shared.request_regular_scan();
-                shared.calls.pause(Duration::from_secs(1));
+                shared.calls.pause(ERROR_PAUSE);
                 false
             }
         };
@@ -59,6 +62,7 @@ fn schedule(shared: &Arc<Shared>) {
 /// Queues the verification of replicas in which a read found a fault.
 fn verify_suspects(shared: &Shared) {
     let mut locations = None;
+    // The callback returns true once a suspect needs no further attention.
     shared.fetcher.suspects.settle(|root, id| {
         let locations = locations.get_or_insert_with(|| shared.registry.locations());
         match locations.get(id) {
@@ -95,20 +99,7 @@ fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
     for (id, settings) in queues {
         let workers = settings.parallel.unwrap_or(default_workers);
         shared.machine.queues().lock().limit(&id, &settings, shared.clock.now());
-        let missing: Vec<usize> = {
-            let mut slots = slots.lock();
-            let running = slots.entry(id.clone()).or_default();
-            let express = (!id.is_local()).then_some(EXPRESS_WORKER);
-            let mut missing = Vec::new();
-            for number in (0..workers).chain(express) {
-                if running.insert(number) {
-                    missing.push(number);
-                }
-            }
-            missing
-        };
-
-        for number in missing {
+        for number in claim_free_slots(slots, &id, workers) {
             let slot = Slot { id: id.clone(), number, slots: Arc::clone(slots) };
             let shared = Arc::clone(shared);
             if let Err(error) = Worker::new("cairn-send").run(move || work(&shared, &slot)) {
@@ -117,4 +108,20 @@ fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
             }
         }
     }
+}
+
+/// Marks a backend's free worker slots as running, and returns their numbers. Besides its `workers`
+/// regular slots, a remote backend has one for very small uploads.
+fn claim_free_slots(slots: &WorkerSlots, id: &BackendId, workers: usize) -> Vec<usize> {
+    let mut slots = slots.lock();
+    let running = slots.entry(id.clone()).or_default();
+    let express = (!id.is_local()).then_some(EXPRESS_WORKER);
+
+    let mut claimed = Vec::new();
+    for number in (0..workers).chain(express) {
+        if running.insert(number) {
+            claimed.push(number);
+        }
+    }
+    claimed
 }

@@ -31,6 +31,11 @@ use crate::types::{Block, Cid, cid};
 /// one being filled.
 pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
+/// Maximum blocks per batch for a backend that stores each block separately, and for one that packs
+/// them.
+const SINGLE_BLOCKS_PER_BATCH: usize = 16;
+const PACKED_BLOCKS_PER_BATCH: usize = 1024;
+
 /// Limit on the blocks remembered as uploaded. A forgotten block may be uploaded again.
 const MAX_REMEMBERED_BLOCKS: usize = 65_536;
 
@@ -51,7 +56,7 @@ pub(crate) struct Sender<'s> {
     lazy_leaves: Vec<(Cid, u64)>,
     source: Arc<LocalLeaves>,
     /// The blocks already added to `batch` or `lazy_leaves`.
-    pushed: HashSet<Cid>,
+    added: HashSet<Cid>,
     /// The total size of `batch`.
     bytes: usize,
     /// The count and the size at which a batch is full.
@@ -67,7 +72,7 @@ pub(crate) struct Sender<'s> {
     waiting: VecDeque<PendingNode>,
     waiting_bytes: usize,
     /// Whether `batch` contains a node taken from `waiting`.
-    released: bool,
+    batch_has_node: bool,
     /// Nodes whose subtree is not known to be stored yet, in upload order.
     walked: VecDeque<WalkedNode>,
 }
@@ -122,8 +127,8 @@ impl<'s> Sender<'s> {
         // A backend with one object per block syncs each, so concurrency helps more than batch
         // size. A backend with packs or batches stores each put as a unit.
         let batch_blocks = match backend.capabilities().layout {
-            Layout::Blocks => 16,
-            Layout::Packs | Layout::Batches => 1024,
+            Layout::Blocks => SINGLE_BLOCKS_PER_BATCH,
+            Layout::Packs | Layout::Batches => PACKED_BLOCKS_PER_BATCH,
         };
 
         Self {
@@ -137,7 +142,7 @@ impl<'s> Sender<'s> {
                 fetcher: Arc::clone(fetcher),
                 failure: Mutex::default(),
             }),
-            pushed: HashSet::new(),
+            added: HashSet::new(),
             bytes: 0,
             batch_blocks,
             batch_bytes,
@@ -147,7 +152,7 @@ impl<'s> Sender<'s> {
             max_in_flight: max_in_flight.max(1),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
-            released: false,
+            batch_has_node: false,
             walked: VecDeque::new(),
         }
     }
@@ -173,7 +178,7 @@ impl<'s> Sender<'s> {
         let fetcher = self.fetcher;
         let nodes = self.nodes;
         // The nodes that the backend has, and below which the walk checks anyway.
-        let held_nodes: RefCell<HashSet<Cid>> = RefCell::default();
+        let present_nodes: RefCell<HashSet<Cid>> = RefCell::default();
         let failure = RefCell::new(None);
         let fail = |error: ReplicationError| {
             *failure.borrow_mut() = Some(error);
@@ -185,9 +190,9 @@ impl<'s> Sender<'s> {
         let walked = walk_post_order(
             root,
             &mut |id| {
-                let held = queries.borrow_mut().is_present(id).map_err(fail)?;
-                let descends = held && id.codec() != cid::RAW && !nodes.is_complete(id);
-                if !held {
+                let is_present = queries.borrow_mut().is_present(id).map_err(fail)?;
+                let descends = is_present && id.codec() != cid::RAW && !nodes.is_complete(id);
+                if !is_present {
                     nodes.evidence.note_upload(nodes.id, id, nodes.age);
                 } else if descends || id.codec() == cid::RAW {
                     nodes.evidence.note_skip(nodes.id, id, nodes.age, &mut skipped);
@@ -197,9 +202,9 @@ impl<'s> Sender<'s> {
                 }
 
                 if descends {
-                    held_nodes.borrow_mut().insert(*id);
+                    present_nodes.borrow_mut().insert(*id);
                 }
-                Ok(descends || !held)
+                Ok(descends || !is_present)
             },
             &mut |id| {
                 if queries.borrow().lazy_leaves.contains_key(id) {
@@ -218,7 +223,7 @@ impl<'s> Sender<'s> {
                     return sender.push_lazy(*id, len).map_err(fail);
                 }
 
-                if held_nodes.borrow_mut().remove(id) {
+                if present_nodes.borrow_mut().remove(id) {
                     return sender.queue_node(id, None).map_err(fail);
                 }
 
@@ -235,7 +240,7 @@ impl<'s> Sender<'s> {
 
     /// Queues a node behind its descendants. `data` is `None` if the backend already has the node.
     fn queue_node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<()> {
-        if data.is_some() && !self.pushed.insert(*id) {
+        if data.is_some() && !self.added.insert(*id) {
             return Ok(());
         }
 
@@ -264,7 +269,7 @@ impl<'s> Sender<'s> {
             if let Some(data) = next.data {
                 debug_assert!(self.waiting_bytes >= data.len(), "a waiting node was not counted");
                 self.waiting_bytes -= data.len();
-                self.released = true;
+                self.batch_has_node = true;
                 self.add_to_batch(Block { cid: next.cid, data })?;
             }
         }
@@ -275,26 +280,26 @@ impl<'s> Sender<'s> {
 
     /// Records complete subtrees as soon as they are durable, so that a retry resumes from there.
     fn record_complete_subtrees(&mut self) {
-        let open = self.in_flight_batches.first().copied().unwrap_or(self.number);
-        let complete = self.walked.partition_point(|node| node.last_batch < open);
+        let first_unstored_batch = self.in_flight_batches.first().copied().unwrap_or(self.number);
+        let complete = self.walked.partition_point(|node| node.last_batch < first_unstored_batch);
         let nodes: Vec<Cid> = self.walked.drain(..complete).map(|node| node.cid).collect();
         self.nodes.note(&nodes);
     }
 
     /// Records a leaf. Returns false if it is remembered as already added.
-    fn is_new(&mut self, id: &Cid) -> bool {
-        if self.pushed.len() >= MAX_REMEMBERED_BLOCKS {
-            self.pushed.clear();
+    fn remember_leaf(&mut self, id: &Cid) -> bool {
+        if self.added.len() >= MAX_REMEMBERED_BLOCKS {
+            self.added.clear();
         }
-        self.pushed.insert(*id)
+        self.added.insert(*id)
     }
 
     fn push(&mut self, block: Block) -> Result<()> {
-        if self.is_new(&block.cid) { self.add_to_batch(block) } else { Ok(()) }
+        if self.remember_leaf(&block.cid) { self.add_to_batch(block) } else { Ok(()) }
     }
 
     fn push_lazy(&mut self, id: Cid, len: u64) -> Result<()> {
-        if !self.is_new(&id) {
+        if !self.remember_leaf(&id) {
             return Ok(());
         }
 
@@ -358,7 +363,7 @@ impl<'s> Sender<'s> {
         let put = self.put();
         let number = self.number;
         self.number += 1;
-        if std::mem::take(&mut self.released) {
+        if std::mem::take(&mut self.batch_has_node) {
             // Waiting nodes may link to a node in this batch.
             for node in &mut self.waiting {
                 node.last_batch = node.last_batch.max(number);
@@ -405,7 +410,7 @@ impl<'s> Sender<'s> {
         }
 
         debug_assert_eq!(self.waiting_bytes, 0, "a node was left waiting for its children");
-        self.released = false;
+        self.batch_has_node = false;
         if !self.is_empty() {
             let put = self.put();
             self.calls.wait(put)?;

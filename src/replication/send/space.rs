@@ -1,9 +1,11 @@
 //! Keeps file data from filling a majority of a cluster's voting stores.
 //!
-//! A store that is full takes no metadata either, so without a majority that has free space not even
-//! a deletion could be recorded. Each store therefore has a reserve. Writes are refused once it is
-//! reached, and the data that was accepted before may use half of it. A minority of the stores may
-//! still fill up, and then leaves the in-sync set.
+//! The *voters* are the stores that take part in a failover, and each of them holds every file.
+//!
+//! A store that is full takes no metadata either, so without a majority that has free space not
+//! even a deletion could be recorded. Each store therefore has a reserve. Writes are refused once
+//! it is reached, and the data that was accepted before may use half of it. A minority of the
+//! stores may still fill up, and then leaves the in-sync set.
 //!
 //! A store's free space is its last report, less the uploads that the report may not include.
 
@@ -28,7 +30,8 @@ use crate::types::BackendId;
 /// The interval at which the leader queries each voter's free space.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bounds on a store's reserve. The reserve never exceeds a quarter of the store.
+/// A store's reserve is 5% of its capacity within these bounds, but never more than a quarter of
+/// it.
 const MIN_RESERVE_BYTES: u64 = 16 << 20;
 const MAX_RESERVE_BYTES: u64 = 1 << 30;
 
@@ -150,8 +153,8 @@ impl VoterSpace {
         !self.admits(bytes) && self.voters().is_some_and(|voters| !voters.is_majority(fits))
     }
 
-    /// Turns a level that was not reached into the error of a full backend, if the backends lack the
-    /// space for `bytes`. That also applies without voters.
+    /// Turns a level that was not reached into the error of a full backend, if the backends lack
+    /// the space for `bytes`. That also applies without voters.
     pub fn explain(
         &self,
         error: ReplicationError,
@@ -160,17 +163,18 @@ impl VoterSpace {
     ) -> ReplicationError {
         let ReplicationError::BelowLevel { want, .. } = &error else { return error };
 
-        let is_cause = if self.registry.voting.is_enforced() {
+        let is_out_of_space = if self.registry.voting.is_enforced() {
             !self.admits(bytes.max(1))
         } else {
             let locations = self.registry.locations();
             let no_domains = DomainSet::default();
-            let with_full_ones = locations.count_domains(&no_domains, policy, |location| {
+            let domains_including_full = locations.count_domains(&no_domains, policy, |location| {
                 !location.paused && (location.available || location.state == BackendState::Full)
             });
-            locations.reachable(&no_domains, bytes, policy) < *want && with_full_ones >= *want
+            locations.reachable(&no_domains, bytes, policy) < *want
+                && domains_including_full >= *want
         };
-        if !is_cause {
+        if !is_out_of_space {
             return error;
         }
         BackendError::new(ErrorKind::Full, format!("the backends are full: {error}")).into()
@@ -232,8 +236,8 @@ impl VoterSpace {
         self.room();
     }
 
-    /// Returns the middleware for uploads of file data to `id`, if that is in the in-sync set. A store
-    /// that is catching up gets only what the others have had space for.
+    /// Returns the middleware for uploads of file data to `id`, if that is in the in-sync set. A
+    /// store that is catching up gets only what the others have had space for.
     pub(super) fn gate(self: &Arc<Self>, id: &BackendId) -> Option<SpaceGate> {
         let is_member = self.registry.voting.in_sync().values().any(|member| member == id);
         is_member.then(|| SpaceGate {
@@ -261,8 +265,9 @@ impl SpaceGate {
     /// Returns whether this store has used up half of its reserve, and no majority has more space.
     fn is_closed_now(&self) -> bool {
         self.space.voters().is_some_and(|voters| {
-            let is_short = |voter: &Voter| voter.id == self.id && !voter.has_space_for_uploads();
-            voters.reachable.iter().any(is_short)
+            let is_this_store_low =
+                |voter: &Voter| voter.id == self.id && !voter.has_space_for_uploads();
+            voters.reachable.iter().any(is_this_store_low)
                 && !voters.is_majority(Voter::has_space_for_uploads)
         })
     }

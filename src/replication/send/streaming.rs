@@ -1,21 +1,27 @@
 //! Streaming upload: uploads leaves while their file is still being written. See
 //! `src/docs/design/writes.md`.
 //!
+//! Leaves are the blocks that hold a file's data. The writer passes them here in *runs*, which are
+//! batches of leaves of one file. Each run is uploaded by one background task per backend.
+//!
 //! This is best effort. Nothing is recorded, and failures do not count against the backend. An
 //! uploaded leaf is garbage until the file's regular upload finds it, and that upload also sends
 //! any leaf that is missing.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::backends::{BackendError, Layout, Leaves, Presence};
+use super::evidence::Evidence;
+use crate::backends::{Backend, BackendError, Layout, Leaves, Presence};
 use crate::replication::backend::registry::Registry;
 use crate::replication::machine::certain;
 use crate::replication::policy::Policy;
 use crate::replication::shared::Shared;
+use crate::runtime::Cancel;
 use crate::types::{BackendId, Cid};
 
 /// Concurrent runs per backend: one is looked up, one is written and one is synced.
@@ -32,6 +38,13 @@ pub(crate) struct StreamingUploads {
     permits: Mutex<HashMap<BackendId, BackendPermits>>,
 }
 
+impl StreamingUploads {
+    fn permits_for(&self, id: &BackendId) -> BackendPermits {
+        self.permits.lock().entry(id.clone()).or_default().clone()
+    }
+}
+
+/// Limits how many runs are queued for one backend, and how many of them are being uploaded.
 #[derive(Clone)]
 struct BackendPermits {
     queued: Arc<Semaphore>,
@@ -47,87 +60,117 @@ impl Default for BackendPermits {
     }
 }
 
-/// Starts uploading a run of leaves of a file that is still being written. This implements
+/// Starts uploading a run of leaves of a file that has `file_bytes` so far. This implements
 /// [`crate::replication::Replicator::send_early`].
+///
+/// Returns whether the uploads that were started, together with the local replica, reach the
+/// policy's target. No other backend will then need these leaves.
 pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
+    // The file has no CID yet, so its placement must be one that does not depend on the CID.
     let locations = shared.registry.locations();
-    let Some(chosen) = certain(policy, file_bytes.saturating_mul(HEADROOM), &locations) else {
-        return false;
-    };
+    let required_space = file_bytes.saturating_mul(HEADROOM);
+    let Some(destinations) = certain(policy, required_space, &locations) else { return false };
+
     // Without garbage collection, leaves that never become part of a file would stay forever.
-    let mut begun = 0;
-    for location in chosen.iter().filter(|location| location.settings.collect) {
-        if begin(shared, &location.id, run).is_some() {
-            begun += 1;
+    let mut started_uploads = 0;
+    for location in destinations.iter().filter(|location| location.settings.collect) {
+        if let Some(upload) = RunUpload::reserve(shared, &location.id, run) {
+            shared.calls.bridge.spawn(upload.complete());
+            started_uploads += 1;
         }
     }
 
-    begun + usize::from(locations.local_replica().is_some()) >= usize::from(policy.target)
+    let local_copies = usize::from(locations.local_replica().is_some());
+    started_uploads + local_copies >= usize::from(policy.target)
 }
 
-/// Starts the upload of a run to one backend. Returns `None` if that cannot take it now.
-fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
-    let backend = shared.registry.paced(id)?;
-    let (_, down) = shared.registry.get_with_cancel(id)?;
-    let min_leaf_bytes = backend.leaves_from()?;
-
+/// Returns whether the leaves of `run` may be uploaded to `backend` before their file is complete.
+fn is_eligible(backend: &dyn Backend, run: &Leaves) -> bool {
+    let Some(min_leaf_bytes) = backend.leaves_from() else { return false };
     // On such a backend a put creates a pin, which announces data that may never become a file.
     let creates_pins = backend.capabilities().layout == Layout::Batches;
-    if creates_pins || run.rows().iter().any(|(_, len)| *len < min_leaf_bytes) {
-        return None;
+    !creates_pins && run.rows().iter().all(|(_, len)| *len >= min_leaf_bytes)
+}
+
+/// The upload of one run to one backend.
+struct RunUpload {
+    backend_id: BackendId,
+    /// Held weakly, so that the writer cancels an upload that has not started by dropping the run.
+    run: Weak<Leaves>,
+    registry: Arc<Registry>,
+    /// Remembers the blocks that this session has uploaded.
+    evidence: Arc<Evidence>,
+    /// The age up to which `evidence` vouches for an upload.
+    max_evidence_age: Duration,
+    _queue_slot: OwnedSemaphorePermit,
+    in_flight: Arc<Semaphore>,
+    replicator_stopped: Cancel,
+    backend_down: Cancel,
+}
+
+impl RunUpload {
+    /// Takes a slot in the backend's queue. Returns `None` if the backend is down or not eligible,
+    /// or if its queue is full.
+    fn reserve(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<Self> {
+        let rate_limited_backend = shared.registry.paced(id)?;
+        let (_, backend_down) = shared.registry.get_with_cancel(id)?;
+        if !is_eligible(rate_limited_backend.as_ref(), run) {
+            return None;
+        }
+
+        let BackendPermits { queued, in_flight } = shared.streaming_uploads.permits_for(id);
+        let queue_slot = queued.try_acquire_owned().ok()?;
+        Some(Self {
+            backend_id: id.clone(),
+            run: Arc::downgrade(run),
+            registry: Arc::clone(&shared.registry),
+            evidence: Arc::clone(&shared.evidence),
+            max_evidence_age: shared.machine.options().dedup_proof,
+            _queue_slot: queue_slot,
+            in_flight,
+            replicator_stopped: shared.calls.stop.clone(),
+            backend_down,
+        })
     }
 
-    let BackendPermits { queued, in_flight } =
-        shared.streaming_uploads.permits.lock().entry(id.clone()).or_default().clone();
-    let queued = queued.try_acquire_owned().ok()?;
-    let run = Arc::downgrade(run);
-    let stop = shared.calls.stop.clone();
-    let id = id.clone();
-    let registry = Arc::clone(&shared.registry);
-    let evidence = Arc::clone(&shared.evidence);
-    let age = shared.machine.options().dedup_proof;
-    shared.calls.bridge.spawn(async move {
+    /// Waits for its turn and uploads the run, unless the replicator stops or the backend goes
+    /// down first.
+    async fn complete(self) {
         let upload = async {
-            let _held = (queued, in_flight.acquire().await);
-            put(&registry, &id, &run, |leaf| evidence.note_upload(&id, leaf, age)).await
+            let _permit = self.in_flight.acquire().await;
+            self.put_missing_leaves().await
         };
         tokio::select! {
-            () = stop.cancelled() => {}
-            () = down.cancelled() => {}
-            ended = upload => {
-                if let Err(error) = ended {
+            () = self.replicator_stopped.cancelled() => {}
+            () = self.backend_down.cancelled() => {}
+            result = upload => {
+                if let Err(error) = result {
                     tracing::debug!(
                         %error,
-                        backend = %id,
+                        backend = %self.backend_id,
                         "streaming upload failed; the leaves will be uploaded after the commit"
                     );
                 }
             }
         }
-    });
-
-    Some(())
-}
-
-/// Uploads the missing leaves of a run, unless the file has been committed or the backend no longer
-/// accepts data.
-async fn put(
-    registry: &Registry,
-    id: &BackendId,
-    run: &Weak<Leaves>,
-    before_upload: impl Fn(&Cid),
-) -> Result<(), BackendError> {
-    let Some(run) = run.upgrade() else { return Ok(()) };
-    let Some(backend) = registry.paced(id) else { return Ok(()) };
-    if !registry.locations().get(id).is_some_and(|location| location.takes(run.bytes())) {
-        return Ok(());
     }
 
-    let cids: Vec<Cid> = run.rows().iter().map(|(id, _)| *id).collect();
-    let found = backend.presence_for_upload(&cids).await?;
-    let absent = run.only(found.iter().map(|presence| *presence == Presence::Absent));
-    for (leaf, _) in absent.rows() {
-        before_upload(leaf);
+    /// Uploads the leaves that the backend lacks, unless the file has been committed or the backend
+    /// no longer accepts data.
+    async fn put_missing_leaves(&self) -> Result<(), BackendError> {
+        let id = &self.backend_id;
+        let Some(run) = self.run.upgrade() else { return Ok(()) };
+        let Some(backend) = self.registry.paced(id) else { return Ok(()) };
+        if !self.registry.locations().get(id).is_some_and(|location| location.takes(run.bytes())) {
+            return Ok(());
+        }
+
+        let cids: Vec<Cid> = run.rows().iter().map(|(cid, _)| *cid).collect();
+        let presences = backend.presence_for_upload(&cids).await?;
+        let absent = run.only(presences.iter().map(|presence| *presence == Presence::Absent));
+        for (leaf, _) in absent.rows() {
+            self.evidence.note_upload(id, leaf, self.max_evidence_age);
+        }
+        if absent.rows().is_empty() { Ok(()) } else { backend.put_leaves(&absent).await }
     }
-    if absent.rows().is_empty() { Ok(()) } else { backend.put_leaves(&absent).await }
 }

@@ -1,4 +1,8 @@
 //! Limits and measures the rate at which file data is uploaded to a backend.
+//!
+//! Each put first waits for the backend's rate limit. *Express* puts and writes of names are
+//! urgent, so they are admitted separately and not measured. The rate is measured over all
+//! concurrent puts together, because each of them gets only a part of the link.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,7 +64,7 @@ impl Throttle {
     }
 
     /// Registers a put in the measurement window.
-    fn begin(&self) -> PutGuard<'_> {
+    fn begin_put(&self) -> PutGuard<'_> {
         let mut window = self.window.lock();
         if window.in_flight == 0 {
             *window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
@@ -73,6 +77,7 @@ impl Throttle {
 /// A put in flight. Updates the measured rate on drop.
 struct PutGuard<'p> {
     throttle: &'p Throttle,
+    /// The bytes that the put has stored. It stays zero if the put fails.
     stored: u64,
 }
 
@@ -122,7 +127,7 @@ impl Around for Throttle {
             None => None,
         };
 
-        let mut put = self.begin();
+        let mut put = self.begin_put();
         let result = attempt().await;
         if result.is_ok() {
             put.stored = bytes;

@@ -1,4 +1,7 @@
 //! The upload limit of one backend. A change also reaches the uploads that are under way.
+//!
+//! A *timetable* sets the limit by the time of day. Urgent uploads have a rate of their own, so
+//! that they never queue behind bulk data, but their bytes count against the bulk rate too.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -51,6 +54,7 @@ impl UploadLimit {
         }
     }
 
+    /// Waits until `rate` admits `bytes`. Starts over whenever the limit changes.
     async fn wait(&self, rate: &VariableRate, bytes: u64) {
         loop {
             let limit = self.current_limit();

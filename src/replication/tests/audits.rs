@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::harness::{World, blocks, bytes, eventually, policy, spec};
 use crate::backends::{Backend, BackendSpec, ErrorKind, MemoryBackend, Operation};
-use crate::metadata::{BackendRecord, CopyState, VerifyMethod};
+use crate::metadata::{BackendRecord, CopyRecord, CopyState, VerifyMethod};
 use crate::replication::WriteResult;
 use crate::replication::scrub::audit::audit;
 use crate::replication::scrub::read_back::Found;
@@ -35,11 +35,10 @@ fn world_with(urls: &[(&str, &str)]) -> (World, Vec<Arc<MemoryBackend>>, Arc<Man
     (world, backends, clock)
 }
 
-/// Returns the state of a replica, and how and when it was last checked, in seconds.
-fn copy_at(world: &World, root: &Cid, backend: &str) -> (CopyState, VerifyMethod, i64) {
-    let record = world.record(root);
-    let copy = record.copies.iter().find(|copy| copy.backend.as_str() == backend).unwrap();
-    (copy.state, copy.method, copy.at.seconds)
+/// Returns the record of the replica on `backend`.
+fn copy_at(world: &World, root: &Cid, backend: &str) -> CopyRecord {
+    let copies = world.record(root).copies;
+    copies.into_iter().find(|copy| copy.backend.as_str() == backend).unwrap()
 }
 
 fn first_leaf(world: &World, root: &Cid) -> Cid {
@@ -76,11 +75,13 @@ fn rewritten_content_is_audited_before_copies_count() {
     let reached = world.replicator().wait(&root, &rules).unwrap();
     assert_eq!(reached, WriteResult::TargetAchieved);
     assert!(backends[1].contains(&lost), "the lost block is restored");
-    assert_eq!(copy_at(&world, &root, "a").2, clock.now().seconds);
+    assert_eq!(copy_at(&world, &root, "a").at.seconds, clock.now().seconds);
 
     // An audit is not a full verification, so one follows at the lowest priority.
     eventually("both replicas are verified", || {
-        ["a", "b"].iter().all(|backend| copy_at(&world, &root, backend).1 == VerifyMethod::ReadBack)
+        ["a", "b"]
+            .iter()
+            .all(|backend| copy_at(&world, &root, backend).method == VerifyMethod::ReadBack)
     });
 }
 
@@ -90,10 +91,11 @@ fn metered_audit_samples_leaves_and_finds_loss() {
     world.start();
     let root = world.commit(&bytes(2, 8000), &policy(""));
     eventually("the replica is audited", || {
-        world.state_at(&root, "a").is_some() && copy_at(&world, &root, "a").1 == VerifyMethod::Audit
+        world.state_at(&root, "a").is_some()
+            && copy_at(&world, &root, "a").method == VerifyMethod::Audit
     });
     assert_eq!(
-        copy_at(&world, &root, "a").0,
+        copy_at(&world, &root, "a").state,
         CopyState::Claimed,
         "an audit is not a full verification"
     );
@@ -113,7 +115,7 @@ fn metered_audit_samples_leaves_and_finds_loss() {
     // For a small content, the audit reads every block.
     let small = world.commit(&bytes(3, 100), &policy(""));
     world.until_verified(&small, "a");
-    assert_eq!(copy_at(&world, &small, "a").1, VerifyMethod::ReadBack);
+    assert_eq!(copy_at(&world, &small, "a").method, VerifyMethod::ReadBack);
 }
 
 /// Waits for the end of a sample that has begun. The verifier works in order, so that is when it
@@ -144,7 +146,7 @@ fn random_sample_is_reverified_daily() {
 
     let start = clock.now().seconds;
     let checked_count = |world: &World| {
-        let is_checked = |root: &&Cid| copy_at(world, root, "a").2 > start;
+        let is_checked = |root: &&Cid| copy_at(world, root, "a").at.seconds > start;
         roots.iter().filter(is_checked).count()
     };
 
@@ -158,7 +160,7 @@ fn random_sample_is_reverified_daily() {
         clock.advance(DAY);
         let day = clock.now().seconds;
         let checked_today = |world: &World| {
-            let checked = roots.iter().filter(|root| copy_at(world, root, "a").2 >= day);
+            let checked = roots.iter().filter(|root| copy_at(world, root, "a").at.seconds >= day);
             checked.copied().collect::<BTreeSet<Cid>>()
         };
         eventually("a sample is verified each day", || checked_today(&world).len() >= 2);

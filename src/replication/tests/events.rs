@@ -263,9 +263,8 @@ fn sealed_events_are_uploaded_and_recovered() {
     files.synchronize(&log);
 
     let event_file_count = |backend: &Arc<MemoryBackend>| {
-        let event_file_count =
-            world.bridge.block_on(backend.names(&format!("volumes/{volume}/events-")));
-        event_file_count.unwrap().len()
+        let names = world.bridge.block_on(backend.names(&format!("volumes/{volume}/events-")));
+        names.unwrap().len()
     };
     assert_eq!(backends.each_ref().map(event_file_count), [2, 2], "the offline backend catches up");
 

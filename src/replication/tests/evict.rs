@@ -403,6 +403,13 @@ fn cache_never_evicts_unverified_content() {
     }
 }
 
+/// The replica counts that a content's policy requires.
+#[derive(Debug, Default)]
+struct CopyLimits {
+    min: usize,
+    target: usize,
+}
+
 fn check_random_cache(seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let names = ["a", "b", "c", "d"];
@@ -411,8 +418,7 @@ fn check_random_cache(seed: u64) {
     world.registry.backend_table().write().set_paused(None, true);
 
     let mut leaves: Vec<Vec<u8>> = Vec::new();
-    // The minimum and the target of each content.
-    let mut limits_of: BTreeMap<Cid, (usize, usize)> = BTreeMap::new();
+    let mut limits_of: BTreeMap<Cid, CopyLimits> = BTreeMap::new();
     for n in 0..24u64 {
         // Some leaves are shared with other files.
         let mut data = Vec::new();
@@ -431,8 +437,9 @@ fn check_random_cache(seed: u64) {
         let policy = policy(&format!("min={min},target={target},max=5"));
         let root = world.commit(&data, &policy);
         // A duplicate content gets the stricter of both policies.
-        let limits = limits_of.entry(root).or_insert((0, 0));
-        *limits = (limits.0.max(min), limits.1.max(target));
+        let limits = limits_of.entry(root).or_default();
+        limits.min = limits.min.max(min);
+        limits.target = limits.target.max(target);
     }
 
     let blocks_of: HashMap<Cid, Vec<Cid>> =
@@ -484,7 +491,7 @@ fn check_random_cache(seed: u64) {
     let no_backends = HashSet::new();
     let is_evictable: HashMap<Cid, bool> = limits_of
         .iter()
-        .map(|(root, (min, target))| {
+        .map(|(root, CopyLimits { min, target })| {
             let record = world.record(root);
             let lacking = lacking.get(root).unwrap_or(&no_backends);
             (*root, may_delete(&record.copies, *min, *target, &unreachable, lacking, now))

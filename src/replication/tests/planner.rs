@@ -31,7 +31,9 @@ fn record(n: u64, one_in: u64) -> ContentRecord {
 
     let mut copies = vec![copy(BackendId::local()), copy(id(n))];
     if !lacks_copy {
-        copies.push(copy(id(n + 1 + n / BACKENDS % (BACKENDS - 1))));
+        // The offset is never a multiple of `BACKENDS`, so the two backends differ.
+        let offset = 1 + n / BACKENDS % (BACKENDS - 1);
+        copies.push(copy(id(n + offset)));
     }
 
     ContentRecord {

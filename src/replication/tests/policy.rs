@@ -1,6 +1,6 @@
 //! Tests of policy parsing, formatting and validation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -30,79 +30,116 @@ fn tier() -> impl Generator<Value = TierRule> {
     )
 }
 
-/// Generates valid policies that exercise every field.
-fn policies() -> impl Generator<Value = Policy> {
-    let level = prop_oneof![
+fn levels() -> impl Generator<Value = Level> {
+    prop_oneof![
         Just(Level::LocalDurability),
         Just(Level::Single),
         Just(Level::Quorum),
         Just(Level::All),
         Just(Level::Tiered),
         Just(Level::Progressive),
-    ];
+    ]
+}
 
-    let wait_on = prop_oneof![Just(WaitOn::Close), Just(WaitOn::Fsync)];
-    let on_degraded = prop_oneof![Just(OnDegraded::Queue), Just(OnDegraded::Fail)];
-    let counts = prop::array::uniform3(1u8..=100);
-    let distinct = prop_oneof![
+fn domains() -> impl Generator<Value = Domain> {
+    prop_oneof![
         Just(Domain::Device),
         Just(Domain::Host),
         Just(Domain::Site),
         Just(Domain::Provider)
-    ];
+    ]
+}
 
-    let strategy = prop_oneof![
+fn strategies() -> impl Generator<Value = Strategy> {
+    prop_oneof![
         Just(Strategy::Balanced),
         Just(Strategy::Performance),
         Just(Strategy::Cost),
         Just(Strategy::Priority),
         Just(Strategy::Size),
         Just(Strategy::Custom),
-    ];
+    ]
+}
 
-    let weights = prop::collection::btree_map(
-        "[a-z]{1,3}".prop_map(|id| id.parse::<BackendId>().unwrap()),
-        0u32..1000,
-        0..4,
-    );
-    let lists = (weights, ids(), ids(), prop::collection::vec(tier(), 0..4));
-    ((counts, level, wait_on, on_degraded), distinct, strategy, lists).prop_map(
-        |((mut counts, level, wait_on, on_degraded), distinct, strategy, lists)| {
-            counts.sort_unstable();
-            let [mut min, target, mut max] = counts;
-            let (mut weights, prefer, mut exclude, mut tiers) = lists;
-            if strategy != Strategy::Custom {
-                weights.clear();
-            }
+fn weights() -> impl Generator<Value = BTreeMap<BackendId, u32>> {
+    let id = "[a-z]{1,3}".prop_map(|id| id.parse::<BackendId>().unwrap());
+    prop::collection::btree_map(id, 0u32..1000, 0..4)
+}
 
-            exclude.retain(|id| !prefer.contains(id));
-            if level == Level::Tiered || !tiers.is_empty() {
-                // Require one replica at every age. All tiers together need at most 10.
-                let after = Duration::ZERO;
-                let until = None;
-                let always =
-                    TierRule { tier: "disk".into(), copies: 1, after, until, by: TierClock::Age };
-                tiers.insert(0, always);
-                min = 1;
-                max = max.max(10);
-            }
+/// Generates `[min, target, max]`, in ascending order.
+fn copy_counts() -> impl Generator<Value = [u8; 3]> {
+    prop::array::uniform3(1u8..=100).prop_map(|mut counts| {
+        counts.sort_unstable();
+        counts
+    })
+}
 
-            Policy {
-                min,
-                target,
-                max,
-                level,
-                wait_on,
-                on_degraded,
-                distinct,
-                strategy,
-                weights,
-                prefer,
-                exclude,
-                tiers,
-            }
-        },
-    )
+prop_compose! {
+    /// Generates policies whose fields are each valid, but may contradict one another.
+    fn unchecked_policies()(
+        counts in copy_counts(),
+        level in levels(),
+        wait_on in prop_oneof![Just(WaitOn::Close), Just(WaitOn::Fsync)],
+        on_degraded in prop_oneof![Just(OnDegraded::Queue), Just(OnDegraded::Fail)],
+        distinct in domains(),
+        strategy in strategies(),
+        weights in weights(),
+        prefer in ids(),
+        exclude in ids(),
+        tiers in prop::collection::vec(tier(), 0..4),
+    ) -> Policy {
+        let [min, target, max] = counts;
+        Policy {
+            min,
+            target,
+            max,
+            level,
+            wait_on,
+            on_degraded,
+            distinct,
+            strategy,
+            weights,
+            prefer,
+            exclude,
+            tiers,
+        }
+    }
+}
+
+/// Resolves the contradictions between the fields of a generated policy.
+fn make_consistent(mut policy: Policy) -> Policy {
+    /// Three generated tiers of three copies each, and the one that is added here.
+    const MAX_TIER_COPIES: u8 = 10;
+
+    if policy.strategy != Strategy::Custom {
+        policy.weights.clear();
+    }
+    policy.exclude.retain(|id| !policy.prefer.contains(id));
+
+    if policy.level == Level::Tiered || !policy.tiers.is_empty() {
+        let at_every_age = TierRule {
+            tier: "disk".into(),
+            copies: 1,
+            after: Duration::ZERO,
+            until: None,
+            by: TierClock::Age,
+        };
+        policy.tiers.insert(0, at_every_age);
+        policy.min = 1;
+        policy.max = policy.max.max(MAX_TIER_COPIES);
+    }
+    policy
+}
+
+/// Generates valid policies that exercise every field.
+fn policies() -> impl Generator<Value = Policy> {
+    unchecked_policies().prop_map(make_consistent)
+}
+
+/// Returns the value of `key` in the text form of a policy.
+fn value_of(policy: &Policy, key: &str) -> String {
+    let (_, value) = policy.parts().into_iter().find(|(name, _)| *name == key).unwrap();
+    value
 }
 
 proptest! {
@@ -115,7 +152,7 @@ proptest! {
 
     #[test]
     fn override_changes_only_named_keys(policy in policies(), other in policies()) {
-        let distinct = other.parts()[6].1.clone();
+        let distinct = value_of(&other, "distinct");
         let changed = policy.overridden_by(&format!("distinct={distinct},wait_on=fsync")).unwrap();
         let expected =
             Policy { distinct: other.distinct, wait_on: WaitOn::Fsync, ..policy.clone() };
@@ -208,10 +245,8 @@ fn all_keys_parse_and_empty_lists_clear() {
     let clearing =
         "level=QUORUM,distinct=device,strategy=balanced,weights=,prefer=,exclude=,tiers=";
     assert_eq!(policy.overridden_by(clearing).unwrap(), Policy::default());
-    assert_eq!(
-        "tiers=a:2:after=0s:until=1d2h3m4s/b:2".parse::<Policy>().unwrap().parts()[11].1,
-        "a:2:until=1d2h3m4s/b:2"
-    );
+    let tiered: Policy = "tiers=a:2:after=0s:until=1d2h3m4s/b:2".parse().unwrap();
+    assert_eq!(value_of(&tiered, "tiers"), "a:2:until=1d2h3m4s/b:2");
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! The requests that a candidate for leadership sends to the storage nodes.
 //!
-//! Each store keeps a *vote*: the latest leader's term that it has seen, and the newest in-sync
-//! set. A candidate reads the votes to learn whether a majority is reachable, fences the stores
-//! against earlier leaders, and then begins its own term on them.
+//! Each store keeps a *vote*: the latest leader's *term* (its period of leadership) that it has
+//! seen, and the newest *in-sync set*, which lists the stores that have every acknowledged write. A
+//! candidate reads the votes to learn whether a majority is reachable, *fences* the stores so that
+//! they refuse earlier leaders, and then begins its own term on them.
 
 use std::time::Duration;
 
@@ -57,8 +58,8 @@ impl Ballot {
         request: impl Fn(&'s dyn Backend) -> Option<Request<'s>>,
     ) -> Self {
         let call = |surveyed: &'s Surveyed| {
-            let sent = request(surveyed.backend.as_ref())?;
-            Some(async move { (surveyed, with_deadline(sent).await) })
+            let pending_vote = request(surveyed.backend.as_ref())?;
+            Some(async move { (surveyed, with_deadline(pending_vote).await) })
         };
 
         let responses = survey.bridge.block_on(join_all(survey.backends.iter().filter_map(call)));
@@ -109,6 +110,7 @@ impl Ballot {
     /// Begins `term` on the fenced stores, so that later leaders recognise what it leaves behind.
     /// Without a majority, as in a forced promotion, the volume has no voters from now on.
     pub fn begin(self, survey: &Survey, voting: &Voting, term: Term) -> Self {
+        // An obstacle to the election means that the responding voters are not enough.
         let is_forced = self.election().is_some_and(|election| election.obstacle().is_some());
         let inherited = if is_forced { Some(InSyncSet::default()) } else { self.newest };
         let set = voting.begin_leading(term, inherited.as_ref());

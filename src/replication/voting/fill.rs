@@ -1,7 +1,11 @@
 //! Brings a store up to date, so that it can join the in-sync set while writes continue.
 //!
-//! The planner makes the copies. A first pass waits for the bulk of them and holds up no write. Then
-//! acknowledgements begin to wait for the store, and a second pass covers what was written meanwhile.
+//! The *in-sync set* is the stores of a cluster that have every acknowledged write. The job that
+//! brings a store up to date is called a *fill*.
+//!
+//! The planner makes the copies. A first pass waits for the bulk of them and holds up no write.
+//! Then acknowledgements begin to wait for the store, and a second pass covers what was written
+//! meanwhile.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -54,7 +58,8 @@ impl Fill {
         self.replicator.rescan_all();
         self.await_contents()?;
 
-        // From here on, every new write waits for the store. The second pass covers the earlier ones.
+        // From here on, every new write waits for the store. The second pass covers the earlier
+        // ones.
         shared
             .registry
             .voting
@@ -79,8 +84,8 @@ impl Fill {
         Err(ReplicationError::WentDown)
     }
 
-    /// Deletes the records of the replicas that the store lacks. It may have been wiped while no set
-    /// had its id, or restored from an image, which keeps its id.
+    /// Deletes the records of the replicas that the store lacks. It may have been wiped while no
+    /// set had its id, or restored from an image, which keeps its id.
     fn forget_absent_replicas(&self) -> Result<()> {
         let shared = &self.replicator.shared;
         let (backend, down) =
@@ -120,11 +125,12 @@ impl Fill {
         })
     }
 
-    /// Waits until the files whose earlier patches the store may lack have been committed and copied.
+    /// Waits until every chain that exists now has ended. A *chain* is a file's edits that are in
+    /// the journal but not in a committed content. The store may have missed the start of these.
     fn await_chains(&self) -> Result<()> {
         let chains = &self.replicator.shared.namespace.chains;
         let mut earlier: HashSet<u64> = chains.all().values().map(|chain| chain.id).collect();
-        // No store has their patches.
+        // Do not wait for chains that were never replayed, because no store has their edits.
         for chain in chains.unreplayed_chains()?.values() {
             earlier.remove(&chain.id);
         }
@@ -154,6 +160,20 @@ impl Fill {
         Ok(!is_excluded)
     }
 
+    /// Keeps the contents of `page` that the store lacks, and reloads their records for the next
+    /// poll.
+    fn retain_lacking(&self, page: &mut Vec<(Cid, ContentRecord)>) -> Result<()> {
+        let namespace = &self.replicator.shared.namespace;
+        for (root, record) in std::mem::take(page) {
+            if self.lacks(&root, &record)?
+                && let Some(current) = namespace.content(&root)?
+            {
+                page.push((root, current));
+            }
+        }
+        Ok(())
+    }
+
     /// Queues the contents that the store lacks, one page at a time, and waits for their copies.
     fn await_contents(&self) -> Result<()> {
         let shared = &self.replicator.shared;
@@ -165,14 +185,7 @@ impl Fill {
 
             let mut is_requested = false;
             self.wait_until(|| {
-                for (root, record) in std::mem::take(&mut page) {
-                    if self.lacks(&root, &record)?
-                        && let Some(current) = shared.namespace.content(&root)?
-                    {
-                        page.push((root, current));
-                    }
-                }
-
+                self.retain_lacking(&mut page)?;
                 if !is_requested {
                     is_requested = true;
                     shared.submit(&page.iter().map(|(root, _)| *root).collect::<Vec<_>>());

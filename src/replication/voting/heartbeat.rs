@@ -1,7 +1,9 @@
-//! The thread that reads one storage node's vote at short intervals, and reopens it after an outage.
+//! The thread that reads one storage node's vote at short intervals, and reopens it after an
+//! outage.
 //!
-//! The responses show which stores are alive, spread the newest in-sync set, and tell a leader that
-//! it has been replaced.
+//! A *vote* holds the latest leader that the store has seen, and the newest *in-sync set*: the
+//! stores that have every acknowledged write. The responses show which stores are alive, spread the
+//! newest in-sync set, and tell a leader that it has been replaced.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -71,16 +73,16 @@ impl Heartbeat {
         });
     }
 
-    /// Reads the store's vote, and fences this session if it is for a later leader. Returns false if the
-    /// store is down or has no vote.
+    /// Reads the store's vote, and fences this session if it is for a later leader. Returns false
+    /// if the store is down or has no vote.
     fn beat(&self, replicator: &Replicator) -> bool {
         let registry = replicator.registry();
         let voting = &registry.voting;
         let Some((backend, down)) = registry.get_with_cancel(&self.id) else { return false };
         let Some(voter) = voter_of(backend.as_ref()) else { return false };
         let request = voter.read_vote(self.volume);
-        let sent = self.clock.instant();
-        voting.liveness.sent(&self.id, sent);
+        let sent_at = self.clock.instant();
+        voting.liveness.sent(&self.id, sent_at);
 
         let vote = match replicator.shared.calls.until(down).wait(with_deadline(request)) {
             Ok(vote) => vote,
@@ -88,7 +90,9 @@ impl Heartbeat {
                 if error.kind != ErrorKind::Timeout {
                     registry.failed(&self.id, &error);
                 } else if voting.has_voters() && !voting.filling().contains_key(&self.id) {
-                    // Otherwise uploads may be saturating a slow link, and they have their own timeout.
+                    // A timeout counts only for a voting store that is not catching up. On any
+                    // other, uploads may be saturating a slow link, and they have their own
+                    // timeout.
                     registry.failed(&self.id, &silence());
                 }
                 return true;
@@ -96,7 +100,7 @@ impl Heartbeat {
             Err(_) => return false,
         };
 
-        voting.liveness.answered(&self.id, sent);
+        voting.liveness.answered(&self.id, sent_at);
         voting.note_reported_set(vote.in_sync.as_ref());
         if voting.roster().is_some_and(|roster| !vote.admits(&roster.term)) {
             let reason = format!(

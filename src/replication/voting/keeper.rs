@@ -1,5 +1,8 @@
 //! The thread that watches a cluster's storage nodes and, on the leader, maintains the in-sync set.
 //!
+//! The *voters* are the stores that take part in a failover, and the *in-sync set* names those that
+//! have every acknowledged write. A *fill* is the job that brings a store up to date.
+//!
 //! At each tick, the leader finds out which stores are usable, runs a fill for each usable store
 //! that is not in sync, and commits the set that the rules then propose.
 
@@ -29,7 +32,8 @@ use crate::types::BackendId;
 const TICK: Duration = Duration::from_millis(50);
 /// The tick of a follower, and of a volume without storage nodes.
 const SLOW_TICK: Duration = Duration::from_millis(250);
-/// The time for which a store stays out of the set after it has held up a write, or its fill has failed.
+/// The time for which a store stays out of the set after it has held up a write, or its fill has
+/// failed.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
 /// The thread that brings one store up to date. Dropping this cancels it.
@@ -106,7 +110,8 @@ impl Keeper {
         }
     }
 
-    /// Watches the storage nodes. On the leader, also runs the fills and commits the next in-sync set.
+    /// Watches the storage nodes. On the leader, also runs the fills and commits the next in-sync
+    /// set.
     fn step(&mut self) -> Result<()> {
         let registry = Arc::clone(&self.registry);
         let voting = &registry.voting;
@@ -185,16 +190,17 @@ impl Keeper {
     /// Returns the reachable stores that should vote: those that are meant to hold every file.
     fn candidates(&self, nodes: &[BackendSpec], roster: &Roster) -> Stores {
         let voters = &roster.set.voters;
-        let is_first = voters.is_empty();
-        if is_first && nodes.len() < MIN_VOTERS {
+        let is_first_set = voters.is_empty();
+        if is_first_set && nodes.len() < MIN_VOTERS {
             return Stores::new();
         }
 
-        let mut policies = if is_first { self.replicator.policies().all() } else { Vec::new() };
+        let mut policies = if is_first_set { self.replicator.policies().all() } else { Vec::new() };
         policies.push(Arc::new(self.checkpointer.policy()));
-        let competing_backends = if is_first { self.registry.specs().len() } else { nodes.len() };
+        let competing_backends =
+            if is_first_set { self.registry.specs().len() } else { nodes.len() };
 
-        let mut found = Stores::new();
+        let mut candidates = Stores::new();
         for spec in nodes {
             let is_complete =
                 spec.options().complete == Some(true) || voters.values().any(|id| *id == spec.id);
@@ -209,10 +215,10 @@ impl Keeper {
                 && writable_voter(backend.as_ref()).is_some()
                 && let Some(store) = backend.id()
             {
-                found.insert(store, spec.id.clone());
+                candidates.insert(store, spec.id.clone());
             }
         }
-        if is_first && found.len() < MIN_VOTERS { Stores::new() } else { found }
+        if is_first_set && candidates.len() < MIN_VOTERS { Stores::new() } else { candidates }
     }
 
     /// Finds the usable stores, and notes whether enough members accept writes.
@@ -220,11 +226,11 @@ impl Keeper {
         let voting = &self.registry.voting;
         let locations = self.registry.locations();
         let markers = self.registry.markers();
-        let accepts = |(store, id): &(&Uuid, &BackendId)| {
+        let accepts_writes = |(store, id): &(&Uuid, &BackendId)| {
             markers.get(id) == Some(store)
                 && locations.get(id).is_some_and(|location| location.takes(0))
         };
-        let members = roster.in_sync.iter().filter(accepts).count();
+        let members = roster.in_sync.iter().filter(accepts_writes).count();
         *voting.obstacle.lock() = (members < roster.set.majority()).then(|| {
             format!(
                 "only {members} of the {} voting stores can take writes and have all earlier ones, \
@@ -241,11 +247,13 @@ impl Keeper {
         };
 
         // A fill saturates a slow link, which must not end it.
-        let is_loading = |(store, _): &(&Uuid, &BackendId)| {
+        let is_bulk_filling = |(store, _): &(&Uuid, &BackendId)| {
             self.fills.contains_key(store) && roster.awaited().all(|(other, _)| other != *store)
         };
-        let usable =
-            stores.iter().filter(accepts).filter(|store| is_prompt(store) || is_loading(store));
+        let usable = stores
+            .iter()
+            .filter(accepts_writes)
+            .filter(|store| is_prompt(store) || is_bulk_filling(store));
         StoreObservations {
             usable: usable.map(|(store, _)| *store).collect(),
             ..StoreObservations::default()
@@ -285,11 +293,11 @@ impl Keeper {
     /// Starts the thread that brings `store`, at the backend `id`, up to date.
     fn start_fill(&mut self, store: Uuid, id: &BackendId, roster: &Roster) -> Result<()> {
         let is_voter = roster.set.voters.contains_key(&store);
-        let replaces = !is_voter && roster.set.voters.values().any(|other| other == id);
+        let replaces_wiped_store = !is_voter && roster.set.voters.values().any(|other| other == id);
 
         // The records of a wiped store are dropped only by the first fill of its replacement.
         let mut has_stale_records = false;
-        if replaces {
+        if replaces_wiped_store {
             has_stale_records = self.replacements.insert(id.clone(), store) != Some(store);
         }
 

@@ -17,14 +17,15 @@ use crate::types::BackendId;
 
 /// A store is silent once another has answered a heartbeat that was sent this much later. A pause
 /// of this process or a queue on its own link therefore singles out no store.
-const OVERTAKEN: Duration = Duration::from_secs(1);
+const MAX_LAG: Duration = Duration::from_secs(1);
 /// A store is also silent once a heartbeat has been unanswered for this long.
-const UNANSWERED: Duration = Duration::from_secs(5);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct Heartbeats {
-    /// When the first unanswered heartbeat was sent to each store that has had one.
+    /// For each store, when its oldest unanswered heartbeat was sent, or `None` if all are
+    /// answered.
     pending: BTreeMap<BackendId, Option<Instant>>,
     /// When the newest heartbeat that any store has answered was sent.
     answered: Option<Instant>,
@@ -66,8 +67,8 @@ impl Liveness {
     pub fn is_silent(&self, id: &BackendId) -> bool {
         let heartbeats = self.heartbeats.lock();
         let Some(&Some(sent_at)) = heartbeats.pending.get(id) else { return false };
-        let is_overtaken = heartbeats.answered >= Some(sent_at + OVERTAKEN);
-        is_overtaken || self.clock.instant() >= sent_at + UNANSWERED
+        let is_overtaken = heartbeats.answered >= Some(sent_at + MAX_LAG);
+        is_overtaken || self.clock.instant() >= sent_at + HEARTBEAT_TIMEOUT
     }
 
     /// Wraps each of `backends`, so that its calls fail while it is silent and another of them is
@@ -100,6 +101,7 @@ impl Around for Impatient {
     ) -> Result<T, BackendError> {
         let is_silent = |id: &BackendId| self.liveness.is_silent(id);
         let mut call = std::pin::pin!(attempt());
+        // If the whole group is silent, there is no better store to turn to, so the call continues.
         while !is_silent(&self.id) || self.group.iter().all(is_silent) {
             if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut call).await {
                 return result;
@@ -123,16 +125,16 @@ mod tests {
         let clock = Arc::new(PausedClock::new());
         let liveness = Liveness::new(clock.clone());
         liveness.sent(&id("a"), clock.instant());
-        clock.advance(UNANSWERED / 2);
+        clock.advance(HEARTBEAT_TIMEOUT / 2);
         let second = clock.instant();
         liveness.sent(&id("a"), second);
         assert!(!liveness.is_silent(&id("a")));
 
-        clock.advance(UNANSWERED / 2);
+        clock.advance(HEARTBEAT_TIMEOUT / 2);
         assert!(liveness.is_silent(&id("a")));
 
         liveness.answered(&id("a"), second);
-        clock.advance(UNANSWERED);
+        clock.advance(HEARTBEAT_TIMEOUT);
         assert!(!liveness.is_silent(&id("a")));
     }
 
@@ -144,7 +146,7 @@ mod tests {
         liveness.sent(&id("a"), start);
         liveness.sent(&id("b"), start);
 
-        clock.advance(OVERTAKEN);
+        clock.advance(MAX_LAG);
         liveness.answered(&id("b"), start);
         assert!(!liveness.is_silent(&id("a")), "a late response alone singles out no store");
 

@@ -14,6 +14,8 @@ use crate::types::{BackendId, VolumeId, WriterId};
 
 const MACHINES: usize = 4;
 const STEPS: usize = 600;
+/// An election or a commit is interrupted after one in this many requests.
+const CRASH_ONE_IN: u8 = 16;
 
 /// A deliberate violation of the rules, which the model must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,7 +151,7 @@ impl Model {
         let roster = Roster::new(term, Some(&newest));
         for machine in fenced {
             self.stores[machine].advance(&term, Some(&roster.set));
-            if self.random.u8(..16) == 0 {
+            if self.random.u8(..CRASH_ONE_IN) == 0 {
                 return None;
             }
         }
@@ -205,7 +207,7 @@ impl Model {
             _ => false,
         };
 
-        if !has_succeeded || self.random.u8(..16) == 0 {
+        if !has_succeeded || self.random.u8(..CRASH_ONE_IN) == 0 {
             leader.requests.clear();
         } else if leader.requests.is_empty() {
             leader.roster.commit();
@@ -215,6 +217,9 @@ impl Model {
     /// Lets the leader take one random step, and records the writes that it may then acknowledge.
     fn act(&mut self, leader: &mut Leader, step: usize) {
         let store = &mut self.stores[self.random.usize(..MACHINES)];
+        // Out of twelve steps, one writes, one lets the store join, one proposes a set and three
+        // continue a commit. The others, and those whose condition fails, copy the leader's writes
+        // to the store.
         match self.random.u8(..12) {
             0 => {
                 leader.writes.insert(step);

@@ -1,5 +1,12 @@
 //! The rules that decide who may lead and how the in-sync set changes.
 //!
+//! A *store* is the disk of a cluster node. The *voters* are the stores that take part in a
+//! failover. The *in-sync set* lists the voters and, among them, the *members*: a majority or more
+//! that have every acknowledged write. A store can become a voter or a member once it is *filled*,
+//! which means that it has received all earlier writes.
+//!
+//! A store is identified by a UUID, which changes when it is wiped. Its backend id stays the same.
+//!
 //! An [`Election`] tells a candidate whether enough voters are reachable. A [`Roster`] turns the
 //! leader's observations into the next set. Neither performs I/O, so a model can test them.
 
@@ -12,8 +19,8 @@ use crate::types::BackendId;
 
 /// Voting begins with this many stores, because fewer could not outlive one of them.
 pub(crate) const MIN_VOTERS: usize = 3;
-/// The number of recent leaders whose journal streams a set lists. The unadopted records of an
-/// earlier leader count as a conflict.
+/// The number of recent leaders whose journal streams a set lists. If a leader is no longer listed,
+/// any of its journal records that no successor has applied count as a conflict.
 const MAX_STREAMS: usize = 128;
 
 /// The voters that a candidate has reached, which decide whether it can take over.
@@ -46,7 +53,8 @@ impl Election {
         absent.map(|(_, id)| id.clone()).collect()
     }
 
-    /// Returns why the present voters cannot elect a leader.
+    /// Returns why the present voters cannot elect a leader, or `None` if they can. They must be a
+    /// majority, and include a member.
     pub fn obstacle(&self) -> Option<String> {
         if self.present.len() >= self.set.majority() && !self.sources().is_empty() {
             return None;
@@ -108,12 +116,12 @@ impl Roster {
             is_committed: inherited.is_none(),
             is_established: inherited.is_none(),
         };
-        roster.note_stream();
+        roster.register_own_stream();
         roster
     }
 
     /// Adds this leader's journal stream to the set, or clears the streams if there are no voters.
-    fn note_stream(&mut self) {
+    fn register_own_stream(&mut self) {
         let streams = &mut self.set.streams;
         let own = self.term.session.stream();
         if self.set.voters.is_empty() {
@@ -134,7 +142,8 @@ impl Roster {
         self.is_established && self.awaited().all(|(store, id)| holds(store, id))
     }
 
-    /// Returns the largest set for `voters`, unless it would be no majority.
+    /// Returns a set of `voters` whose members are all those that are usable and have every write.
+    /// Returns `None` if those are not a majority.
     fn largest_set_for(&self, voters: Stores, observed: &StoreObservations) -> Option<InSyncSet> {
         let is_member = |store: &Uuid| {
             observed.usable.contains(store)
@@ -145,31 +154,56 @@ impl Roster {
         (set.members.len() >= set.majority()).then_some(set)
     }
 
-    /// Adds or removes one voter, so that the old and the new majorities intersect.
+    /// Returns the set with the next change of voters, if one is due and possible. Once voting has
+    /// begun, only one voter changes at a time, so that the old and the new majorities intersect.
     fn next_voter_change(&self, observed: &StoreObservations) -> Option<InSyncSet> {
-        let voters = &self.set.voters;
-        if voters.is_empty() {
-            return self
-                .largest_set_for(observed.filled.clone(), observed)
-                .filter(|set| set.members.len() >= MIN_VOTERS);
+        if self.set.voters.is_empty() {
+            return self.with_first_voters(observed);
         }
+        self.with_voter_removed(observed).or_else(|| self.with_voter_added(observed))
+    }
 
-        let mut new = observed.filled.iter().filter(|(store, _)| !voters.contains_key(store));
-        for (store, id) in voters {
-            let mut rest = voters.clone();
-            rest.remove(store);
-            // A wiped store stays a voter until its replacement is filled.
-            if (observed.leaving.contains(store) || new.clone().any(|(_, other)| other == id))
-                && let Some(set) = self.largest_set_for(rest, observed)
-            {
+    /// Makes all filled stores voters, if enough of them are usable for voting to begin.
+    fn with_first_voters(&self, observed: &StoreObservations) -> Option<InSyncSet> {
+        let set = self.largest_set_for(observed.filled.clone(), observed)?;
+        (set.members.len() >= MIN_VOTERS).then_some(set)
+    }
+
+    /// Removes the first voter that is leaving or has been replaced, and without which the members
+    /// are still a majority.
+    fn with_voter_removed(&self, observed: &StoreObservations) -> Option<InSyncSet> {
+        for (store, id) in &self.set.voters {
+            // A wiped store stays a voter until its replacement, under the same backend id, is
+            // filled.
+            let is_replaced = self.filled_non_voters(observed).any(|(_, other)| other == id);
+            if !is_replaced && !observed.leaving.contains(store) {
+                continue;
+            }
+
+            let mut remaining_voters = self.set.voters.clone();
+            remaining_voters.remove(store);
+            if let Some(set) = self.largest_set_for(remaining_voters, observed) {
                 return Some(set);
             }
         }
+        None
+    }
 
-        let (store, id) = new.find(|(_, id)| voters.values().all(|taken| taken != *id))?;
-        let mut more = voters.clone();
-        more.insert(*store, id.clone());
-        self.largest_set_for(more, observed)
+    /// Adds the first filled store whose backend id no voter has.
+    fn with_voter_added(&self, observed: &StoreObservations) -> Option<InSyncSet> {
+        let is_unused = |id: &BackendId| self.set.voters.values().all(|voter| voter != id);
+        let (store, id) = self.filled_non_voters(observed).find(|(_, id)| is_unused(id))?;
+
+        let mut voters = self.set.voters.clone();
+        voters.insert(*store, id.clone());
+        self.largest_set_for(voters, observed)
+    }
+
+    fn filled_non_voters<'s>(
+        &'s self,
+        observed: &'s StoreObservations,
+    ) -> impl Iterator<Item = (&'s Uuid, &'s BackendId)> {
+        observed.filled.iter().filter(|(store, _)| !self.set.voters.contains_key(store))
     }
 
     /// Returns the set to write to etcd and then to all of its members, if any.
@@ -187,7 +221,7 @@ impl Roster {
             "a proposal changes more than one voter"
         );
         self.set = InSyncSet { version: next.version + 1, ..next };
-        self.note_stream();
+        self.register_own_stream();
         self.in_sync.extend(members_of(&self.set));
         self.joining.retain(|store, _| !self.in_sync.contains_key(store));
         self.is_committed = false;

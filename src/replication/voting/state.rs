@@ -120,6 +120,7 @@ impl Voting {
 
     /// Returns whether this leader's acknowledgements wait for particular stores.
     pub fn is_enforced(&self) -> bool {
+        // They do if a write that no store holds could not be acknowledged.
         self.roster().is_some_and(|roster| !roster.may_acknowledge(|_, _| false))
     }
 

@@ -1,7 +1,8 @@
 //! The part of an acknowledgement that waits for the in-sync set.
 //!
-//! A failover may load from any member of the set, so a write must be on all of them before it is
-//! acknowledged. Unlike the policy's level, this requirement is not relaxed by `on_degraded`.
+//! The *in-sync set* is the stores of a cluster that have every acknowledged write. A failover may
+//! load from any member of the set, so a write must be on all of them before it is acknowledged.
+//! Unlike the policy's level, this requirement is not relaxed by `on_degraded`.
 
 use std::time::{Duration, Instant};
 
@@ -39,12 +40,18 @@ pub(crate) struct VoterWait<'w> {
     /// When a majority of the voters was first seen to have the write.
     on_majority: Option<Instant>,
     /// When too few stores began to be in sync, if that is still so.
-    blocked: Option<Instant>,
+    blocked_since: Option<Instant>,
 }
 
 impl<'w> VoterWait<'w> {
     pub fn new(registry: &'w Registry, policy: &'w Policy) -> Self {
-        Self { registry, policy, started: registry.voting.now(), on_majority: None, blocked: None }
+        Self {
+            registry,
+            policy,
+            started: registry.voting.now(),
+            on_majority: None,
+            blocked_since: None,
+        }
     }
 
     /// Fails if the policy excludes a member of the in-sync set, which could then never get the
@@ -82,20 +89,20 @@ impl<'w> VoterWait<'w> {
         let have = roster.in_sync.iter().filter(|(store, id)| holds(store, id)).count();
         let now = voting.now();
         if have >= roster.set.majority() {
+            // A majority has the write. Report the stores that take much longer, so that the leader
+            // drops them from the set and the write can succeed.
             let on_majority = *self.on_majority.get_or_insert(now);
             if now >= straggler_deadline(self.started, on_majority) {
-                let lacking: Vec<_> =
-                    roster.awaited().filter(|(store, id)| !holds(store, id)).collect();
-                voting
-                    .stragglers
-                    .lock()
-                    .extend(lacking.into_iter().map(|(store, _)| (*store, now)));
+                let lacking = roster.awaited().filter(|(store, id)| !holds(store, id));
+                let stragglers: Vec<_> = lacking.map(|(store, _)| (*store, now)).collect();
+                voting.stragglers.lock().extend(stragglers);
             }
         }
 
         let obstacle = voting.obstacle();
-        self.blocked = if obstacle.is_some() { self.blocked.or(Some(now)) } else { None };
-        if is_late || self.blocked.is_some_and(|since| now >= since + OBSTACLE_PATIENCE) {
+        self.blocked_since =
+            if obstacle.is_some() { self.blocked_since.or(Some(now)) } else { None };
+        if is_late || self.blocked_since.is_some_and(|since| now >= since + OBSTACLE_PATIENCE) {
             let reason =
                 obstacle.unwrap_or_else(|| "the in-sync stores have not all stored it".to_owned());
             return Err(ReplicationError::BelowLevel {

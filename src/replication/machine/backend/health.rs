@@ -4,8 +4,8 @@
 //! several in a row. A successful probe restores it. A flapping backend must pass more probes
 //! before it is used again. A backend that is unreachable for longer than the grace period is
 //! presumed lost (`given_up`): its replicas stop counting, and after it returns each one counts
-//! again only once it has been verified. A volume checks the backend as a whole instead
-//! (`scrub::return_check`), and falls back on that rule if it finds damage.
+//! again only once it has been verified. Where a verifier runs, it first checks the backend as a
+//! whole (`scrub::return_check`), and that rule applies only if it finds damage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -214,12 +214,13 @@ impl Health {
         // Smaller uploads are dominated by latency.
         if bytes >= MIB {
             let micros = took.as_micros().saturating_mul(MIB.into()) / u128::from(bytes);
-            let mib = Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX));
-            self.send_mib = moving_average(self.send_mib, mib);
+            let time_per_mib = Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX));
+            self.send_mib = moving_average(self.send_mib, time_per_mib);
         }
     }
 
     fn record_latency(&mut self, took: Duration) {
+        // The bucket is the base-2 logarithm of the milliseconds, rounded up.
         let bucket = took.as_millis().max(1).next_power_of_two().trailing_zeros() as usize;
         if let Some(count) = self.latencies.get_mut(bucket.min(BUCKETS - 1)) {
             *count += 1;
@@ -243,12 +244,12 @@ impl Health {
             return None;
         }
 
-        let before = self.state;
-        if before == BackendState::Down {
+        let previous_state = self.state;
+        if previous_state == BackendState::Down {
             return self.failed_while_down(error, now);
         }
 
-        let after = match error.kind {
+        let new_state = match error.kind {
             ErrorKind::NotFound
             | ErrorKind::Corrupt
             | ErrorKind::Invalid
@@ -258,9 +259,9 @@ impl Health {
             ErrorKind::Full => BackendState::Full,
             ErrorKind::Timeout | ErrorKind::Throttled | ErrorKind::Other => {
                 self.count_failure(error.kind, now);
-                match before {
+                match previous_state {
                     _ if self.failures >= FAILURES_TO_DOWN => BackendState::Down,
-                    BackendState::ReadOnly | BackendState::Full => before,
+                    BackendState::ReadOnly | BackendState::Full => previous_state,
                     _ => BackendState::Degraded,
                 }
             }
@@ -268,12 +269,12 @@ impl Health {
 
         self.successes = 0;
         self.note_error(error);
-        self.state = after;
-        if after == BackendState::Down {
+        self.state = new_state;
+        if new_state == BackendState::Down {
             self.begin_outage(now);
         }
 
-        (takes_writes(before) && !takes_writes(after)).then_some(HealthChange::Lost)
+        (takes_writes(previous_state) && !takes_writes(new_state)).then_some(HealthChange::Lost)
     }
 
     /// Records a failed request to a backend that is down. A refusal counts as a response.
@@ -347,8 +348,8 @@ impl Health {
 
     /// Records a successful probe or write. `state` is the state that the backend can now enter.
     pub fn reached(&mut self, state: BackendState, now: Timestamp) -> Option<HealthChange> {
-        let before = self.state;
-        if before == BackendState::Down {
+        let previous_state = self.state;
+        if previous_state == BackendState::Down {
             self.successes = self.successes.saturating_add(1);
             if self.successes < self.answers_to_return() {
                 return None;
@@ -365,7 +366,7 @@ impl Health {
         if state != BackendState::Full {
             self.last_error.clear();
         }
-        (takes_writes(state) && !takes_writes(before)).then_some(HealthChange::Back)
+        (takes_writes(state) && !takes_writes(previous_state)).then_some(HealthChange::Back)
     }
 
     /// Clears the failure and flap history at the user's request. All replicas must be verified
@@ -412,6 +413,7 @@ impl Health {
     /// Returns the number of successful probes needed to leave the `down` state.
     #[must_use]
     pub fn answers_to_return(&self) -> u32 {
+        // The number doubles with each flap. Limiting the shift prevents an overflow.
         (1 << self.flaps.min(8)).min(MOST_ANSWERS)
     }
 

@@ -11,9 +11,11 @@ use crate::replication::backend::status::{BackendState, BackendStatus};
 use crate::replication::machine::time::since;
 use crate::types::{BackendId, Timestamp};
 
-/// Free bytes that a full backend needs before it accepts writes again (at most 5% of its
-/// capacity), so that its state does not flap with each block.
+/// Free bytes that a full backend needs before it accepts writes again, so that its state does not
+/// flap with each block.
 const SPACE_AFTER_FULL: u64 = 64 << 20;
+/// A small backend needs only its capacity divided by this, which is 5%.
+const SPACE_AFTER_FULL_DIVISOR: u64 = 20;
 
 /// Properties that an open backend reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +44,7 @@ pub struct Member {
     /// Last reported space usage.
     pub usage: Usage,
     pub(super) facts: Facts,
+    /// Whether the backend has been opened.
     pub(super) open: bool,
     /// Whether the backend gets a copy of everything.
     pub(super) complete: bool,
@@ -98,9 +101,11 @@ impl Member {
     /// Returns the state that the backend enters when it responds.
     pub(super) fn state(&self) -> BackendState {
         let capacity = self.usage.capacity_bytes;
-        let enough = capacity.map_or(SPACE_AFTER_FULL, |total| SPACE_AFTER_FULL.min(total / 20));
+        let required_free_bytes = capacity.map_or(SPACE_AFTER_FULL, |total| {
+            SPACE_AFTER_FULL.min(total / SPACE_AFTER_FULL_DIVISOR)
+        });
         let is_still_full = self.health.state == BackendState::Full
-            && self.usage.available_bytes.is_some_and(|free| free < enough);
+            && self.usage.available_bytes.is_some_and(|free| free < required_free_bytes);
 
         if self.facts.read_only || self.record.read_only {
             BackendState::ReadOnly
@@ -111,7 +116,8 @@ impl Member {
         }
     }
 
-    /// Returns the bytes in use: last reported plus since added, or else our own count.
+    /// Estimates the bytes in use: the backend's last report plus the replicas added since. If the
+    /// backend reports no usage, this is the size of its replicas.
     #[must_use]
     pub fn used(&self) -> u64 {
         let added = self.held.saturating_sub(self.held_then);

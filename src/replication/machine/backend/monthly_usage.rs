@@ -5,10 +5,15 @@ use serde::{Deserialize, Serialize};
 use crate::backends::{Micros, Price};
 use crate::types::Timestamp;
 
-const DAY: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 /// Minimum elapsed time assumed by a forecast, in seconds. The first hours of a month hold too
 /// little data to extrapolate from.
-const MIN_ELAPSED: i64 = DAY;
+const MIN_ELAPSED: i64 = SECONDS_PER_DAY;
+
+/// The days from 1 March of the year 0 to 1970-01-01.
+const DAYS_TO_UNIX_EPOCH: i64 = 719_468;
+/// The mean length of a month is 30.4369 days.
+const DAYS_PER_10000_MONTHS: i64 = 304_369;
 
 /// Requests and bytes read in one month (UTC).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,17 +30,20 @@ pub struct MonthlyUsage {
 fn first_day(month: i64) -> i64 {
     // Start the year in March, so that the leap day is its last day.
     let year = (month - 2).div_euclid(12);
-    let of_year = (month - 2).rem_euclid(12);
-    let days = (153 * of_year + 2) / 5;
-    year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + days - 719_468
+    let months_since_march = (month - 2).rem_euclid(12);
+    // From March on, the lengths of the months repeat as 31, 30, 31, 30, 31: 153 days in five
+    // months.
+    let day_of_year = (153 * months_since_march + 2) / 5;
+    let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
+    year * 365 + leap_days + day_of_year - DAYS_TO_UNIX_EPOCH
 }
 
 /// Returns the month that contains `at`, counted from the year 0.
 #[must_use]
 pub fn month_of(at: Timestamp) -> i64 {
-    let day = at.seconds.div_euclid(DAY);
+    let day = at.seconds.div_euclid(SECONDS_PER_DAY);
     // Estimate from the mean month length, then correct against the calendar.
-    let mut month = 1970 * 12 + day.saturating_mul(10_000) / 304_369;
+    let mut month = 1970 * 12 + day.saturating_mul(10_000) / DAYS_PER_10000_MONTHS;
     while first_day(month + 1) <= day {
         month += 1;
     }
@@ -67,8 +75,8 @@ impl MonthlyUsage {
         if month_of(now) != self.month {
             return Micros(0);
         }
-        let start = first_day(self.month) * DAY;
-        let length = (first_day(self.month + 1) * DAY - start).max(1);
+        let start = first_day(self.month) * SECONDS_PER_DAY;
+        let length = (first_day(self.month + 1) * SECONDS_PER_DAY - start).max(1);
         let elapsed = (now.seconds - start).clamp(MIN_ELAPSED, length);
         let Micros(so_far) = self.cost(price);
         let total = u128::from(so_far) * u128::from(length.unsigned_abs())
@@ -94,7 +102,7 @@ mod tests {
                 let first = at(&format!("{year}-{month:02}-01T00:00:00Z"));
                 let number = year * 12 + month - 1;
                 assert_eq!(month_of(first), number, "{year}-{month}");
-                assert_eq!(first_day(number) * DAY, first.seconds);
+                assert_eq!(first_day(number) * SECONDS_PER_DAY, first.seconds);
                 let before = Timestamp { seconds: first.seconds - 1, nanoseconds: 0 };
                 assert_eq!(month_of(before), number - 1);
             }

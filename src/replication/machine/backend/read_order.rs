@@ -50,6 +50,9 @@ pub struct Source<'p> {
 /// Read time assumed for an unmeasured backend that already has a read in flight.
 const UNMEASURED_READ_TIME: Duration = Duration::from_millis(250);
 
+/// Egress is priced per gigabyte.
+const BYTES_PER_GB: u128 = 1_000_000_000;
+
 /// The sort key of a source, with the most important criterion first. Lower is better.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank<'r> {
@@ -66,7 +69,7 @@ struct Rank<'r> {
 
 impl Source<'_> {
     /// Returns the read time used for ranking, in microseconds.
-    fn time(&self) -> u64 {
+    fn ranking_time_us(&self) -> u64 {
         let expected = if self.busy == 0 {
             self.expected_now.unwrap_or_default()
         } else {
@@ -79,20 +82,20 @@ impl Source<'_> {
     /// Returns the cost of reading `bytes` bytes, in 10^-15 currency units.
     fn cost(&self, bytes: u64) -> u128 {
         let Price { request: Micros(per_request), gb_out: Micros(per_gb), .. } = self.price;
-        u128::from(per_request) * 1_000_000_000 + u128::from(per_gb) * u128::from(bytes)
+        u128::from(per_request) * BYTES_PER_GB + u128::from(per_gb) * u128::from(bytes)
     }
 
     /// Returns the sort key; lower is better.
     fn rank(&self, bytes: u64, by_cost: bool) -> Rank<'_> {
-        let time = u128::from(half_doublings(self.time()));
+        let time_step = u128::from(half_doublings(self.ranking_time_us()));
         let cost = self.cost(bytes);
         Rank {
             lacks_replica: self.holds == Holds::No,
             trust: self.trust,
-            primary: if by_cost { cost } else { time },
-            secondary: if by_cost { time } else { cost },
+            primary: if by_cost { cost } else { time_step },
+            secondary: if by_cost { time_step } else { cost },
             reads_in_flight: self.busy,
-            time_us: self.time(),
+            time_us: self.ranking_time_us(),
             id: self.id,
         }
     }
@@ -103,8 +106,10 @@ impl Source<'_> {
 fn half_doublings(micros: u64) -> u32 {
     let micros = micros.max(1000);
     let doublings = micros.ilog2();
-    // 1.5 approximates the square root of two well enough.
-    doublings * 2 + u32::from(micros >> (doublings - 1) & 1 == 1)
+    // The bit below the highest one is set from 1.5 times a power of two on, which approximates the
+    // square root of two well enough.
+    let is_upper_half = micros >> (doublings - 1) & 1 == 1;
+    doublings * 2 + u32::from(is_upper_half)
 }
 
 /// Sorts `sources`, best first, for a block of `bytes` bytes. Set `by_cost` if the policy's
@@ -254,7 +259,7 @@ mod tests {
                     if earlier.trust < later.trust {
                         continue;
                     }
-                    let worse = earlier.time() >= later.time() * 3 / 2 + 1500
+                    let worse = earlier.ranking_time_us() >= later.ranking_time_us() * 3 / 2 + 1500
                         && earlier.cost(bytes) >= later.cost(bytes);
                     prop_assert!(!worse, "{earlier:?} before {later:?}");
                 }

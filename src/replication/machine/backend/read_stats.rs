@@ -13,7 +13,10 @@ use crate::types::Timestamp;
 /// Blocks up to this size, in bytes, measure the fixed latency.
 const SMALL_BLOCK_BYTES: u64 = 64 << 10;
 const MIB: u64 = 1 << 20;
-/// Delay before a hedged read when the backend has no measurements.
+/// A response is an outlier once it is this many mean deviations late.
+const OUTLIER_DEVIATIONS: u64 = 4;
+/// A *hedged* read repeats a slow request on another backend. This is the delay before one when the
+/// backend has no measurements.
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(300);
 /// Minimum and maximum delay before a hedged read, which may cost an extra request.
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(20);
@@ -33,9 +36,9 @@ const PENALTY_HALF_LIFE: Duration = Duration::from_mins(10);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Speed {
     /// Fixed latency in microseconds; `None` until a small block has been read.
-    response_us: Option<u64>,
+    latency_us: Option<u64>,
     /// Transfer time per MiB, in microseconds.
-    mib_us: u64,
+    transfer_us_per_mib: u64,
     /// Mean deviation from the estimate, in microseconds.
     deviation_us: u64,
     /// Number of reads measured.
@@ -48,7 +51,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(MAX_MICROS).min(MAX_MICROS)
 }
 
-/// Moves `from` a quarter of the way towards `to`.
+/// Moves `from` a quarter of the way towards `to`. Dividing first avoids an overflow.
 fn moving_average(from: u64, to: u64) -> u64 {
     (from / 4).saturating_mul(3).saturating_add(from % 4).saturating_add(to / 4)
 }
@@ -64,14 +67,18 @@ impl Speed {
         };
 
         if bytes <= SMALL_BLOCK_BYTES {
-            self.response_us =
-                Some(self.response_us.map_or(took, |before| moving_average(before, took)));
+            self.latency_us =
+                Some(self.latency_us.map_or(took, |before| moving_average(before, took)));
         } else {
-            let transfer = took.saturating_sub(self.response_us.unwrap_or(0));
-            let mib = u128::from(transfer) * u128::from(MIB) / u128::from(bytes);
-            let mib = u64::try_from(mib).unwrap_or(MAX_MICROS);
-            self.mib_us =
-                if self.mib_us == 0 { mib } else { moving_average(self.mib_us, mib) }.max(1);
+            let transfer = took.saturating_sub(self.latency_us.unwrap_or(0));
+            let sample_us_per_mib = u128::from(transfer) * u128::from(MIB) / u128::from(bytes);
+            let sample_us_per_mib = u64::try_from(sample_us_per_mib).unwrap_or(MAX_MICROS);
+            self.transfer_us_per_mib = if self.transfer_us_per_mib == 0 {
+                sample_us_per_mib
+            } else {
+                moving_average(self.transfer_us_per_mib, sample_us_per_mib)
+            }
+            .max(1);
         }
 
         self.answers = self.answers.saturating_add(1);
@@ -96,9 +103,9 @@ impl Speed {
         if self.answers == 0 {
             return None;
         }
-        let transfer = u128::from(self.mib_us) * u128::from(bytes) / u128::from(MIB);
+        let transfer = u128::from(self.transfer_us_per_mib) * u128::from(bytes) / u128::from(MIB);
         let transfer = u64::try_from(transfer).unwrap_or(MAX_MICROS);
-        Some(self.response_us.unwrap_or(0).saturating_add(transfer))
+        Some(self.latency_us.unwrap_or(0).saturating_add(transfer))
     }
 
     /// Returns the expected time to read `bytes` bytes, or `None` if never measured.
@@ -117,7 +124,9 @@ impl Speed {
     /// Returns the unclamped delay beyond which a response is an outlier.
     fn outlier_delay(&self, bytes: u64) -> Option<Duration> {
         let expected = self.expected_us(bytes)?;
-        Some(Duration::from_micros(expected.saturating_add(self.deviation_us.saturating_mul(4))))
+        Some(Duration::from_micros(
+            expected.saturating_add(self.deviation_us.saturating_mul(OUTLIER_DEVIATIONS)),
+        ))
     }
 
     /// Returns how long to wait before sending a hedged read to the next backend.

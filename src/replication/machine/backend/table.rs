@@ -24,6 +24,8 @@ use crate::types::{BackendId, Timestamp};
 
 /// Minimum gain in free space, in bytes, that triggers a rescan of the queue.
 const SPACE_STEP: u64 = 1 << 20;
+/// The gain must also exceed the lowest free space divided by this, which is 5%.
+const SPACE_STEP_DIVISOR: u64 = 20;
 
 /// The access that this session has to its backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +41,7 @@ pub(crate) enum BackendAccess {
 #[derive(Debug, Clone)]
 pub struct BackendTable {
     /// The local store's device, host, site and provider.
-    local: [String; 4],
+    local_domains: [String; 4],
     grace: Duration,
     members: BTreeMap<BackendId, Member>,
     /// Incremented when more work may have become possible.
@@ -49,7 +51,7 @@ pub struct BackendTable {
     /// Backends whose records must be persisted.
     unsaved: BTreeSet<BackendId>,
     /// Latest verification time per backend from earlier sessions.
-    newest_proofs: BTreeMap<BackendId, Timestamp>,
+    newest_verifications: BTreeMap<BackendId, Timestamp>,
     /// Whether the user has paused all replication.
     paused: bool,
     /// Replicas being migrated.
@@ -74,8 +76,12 @@ fn total(costs: impl IntoIterator<Item = Micros>) -> Micros {
 
 /// Returns a backend's device, host, site and provider. Those that its settings do not name are the
 /// local store's.
-fn domain_names(device: &str, settings: &PlaceSettings, local: &[String; 4]) -> [String; 4] {
-    let [_, host, site, provider] = local;
+fn domain_names(
+    device: &str,
+    settings: &PlaceSettings,
+    local_domains: &[String; 4],
+) -> [String; 4] {
+    let [_, host, site, provider] = local_domains;
     [
         device.to_owned(),
         settings.host.as_ref().unwrap_or(host).clone(),
@@ -91,13 +97,13 @@ impl BackendTable {
     pub fn new(local_domain: String, grace: Duration) -> Self {
         let this_host = || "this-host".to_owned();
         Self {
-            local: [local_domain, this_host(), this_host(), this_host()],
+            local_domains: [local_domain, this_host(), this_host(), this_host()],
             grace,
             members: BTreeMap::new(),
             epoch: 0,
             losses: 0,
             unsaved: BTreeSet::new(),
-            newest_proofs: BTreeMap::new(),
+            newest_verifications: BTreeMap::new(),
             paused: false,
             moves: Arc::default(),
             ceiling: None,
@@ -189,7 +195,7 @@ impl BackendTable {
     /// Sets each backend's latest verification time from earlier sessions. When a backend added
     /// after this call is distrusted, the cutoff is later than that time.
     pub fn set_newest_proofs(&mut self, newest: BTreeMap<BackendId, Timestamp>) {
-        self.newest_proofs = newest;
+        self.newest_verifications = newest;
     }
 
     /// Adds a backend that is not open yet. `record` is its state from an earlier session.
@@ -211,7 +217,7 @@ impl BackendTable {
         let kind = kind_of(&url).to_owned();
         let mut health = Health::unknown(&record, now);
         health.return_check = self.return_check;
-        health.proven(self.newest_proofs.get(&id).copied().unwrap_or_default());
+        health.proven(self.newest_verifications.get(&id).copied().unwrap_or_default());
 
         let mut member = Member {
             url: String::new(),
@@ -306,7 +312,8 @@ impl BackendTable {
         self.reached(id, now)
     }
 
-    /// Records why a backend that is down could not be opened: its disk is absent, or it is failing.
+    /// Records why a backend that is down could not be opened: its disk is absent, or it is
+    /// failing.
     pub(crate) fn set_absent(&mut self, id: &BackendId, is_absent: bool, now: Timestamp) {
         let Some(member) = self.members.get_mut(id) else { return };
         let mut has_changed = member.is_absent != is_absent;
@@ -316,7 +323,8 @@ impl BackendTable {
             member.health.forget_flaps();
         }
 
-        // It was presumed lost under other settings, or left before its last check had ended.
+        // A disk within its allowed absence is not lost. It may be marked so from earlier settings,
+        // or because it left before its last check had ended.
         if member.health.given_up && member.unplugged_for(now).is_some() {
             member.health.given_up = false;
             member.health.require_return_check(now);
@@ -356,13 +364,14 @@ impl BackendTable {
             return false;
         };
         let state = member.state();
-        let before = member.health.state;
+        let previous_state = member.health.state;
         let old_view = member.health.planner_view();
         let absence = member.health.away_since.map(|start| since(start, now));
         let is_back = member.health.reached(state, now) == Some(HealthChange::Back);
-        let after = member.health.state;
+        let new_state = member.health.state;
         // A removable disk is not presumed lost by then, but is checked like any other backend.
-        if member.removable.is_some() && after != before && absence >= Some(self.grace) {
+        if member.removable.is_some() && new_state != previous_state && absence >= Some(self.grace)
+        {
             member.health.require_return_check(now);
         }
 
@@ -371,7 +380,7 @@ impl BackendTable {
         }
 
         // Returning as read-only is also a change: its replicas count again.
-        if is_back || (before == BackendState::Down && after != before) {
+        if is_back || (previous_state == BackendState::Down && new_state != previous_state) {
             self.epoch += 1;
         }
         self.update_record(id);
@@ -387,15 +396,15 @@ impl BackendTable {
     /// Records a failed request. Returns true if the backend stopped accepting writes.
     pub fn failed(&mut self, id: &BackendId, error: &BackendError, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(id) else { return false };
-        let before = member.health.state;
+        let previous_state = member.health.state;
         let old_view = member.health.planner_view();
         let change = member.health.failed(error, now);
-        let after = member.health.state;
+        let new_state = member.health.state;
         if old_view != member.health.planner_view() {
             self.invalidate();
         }
 
-        if before == BackendState::Down && after != before {
+        if previous_state == BackendState::Down && new_state != previous_state {
             self.epoch += 1;
         }
         self.update_record(id);
@@ -407,9 +416,9 @@ impl BackendTable {
     pub fn unread(&mut self, id: &BackendId, now: Timestamp) -> bool {
         let grace = self.grace;
         let Some(member) = self.members.get_mut(id) else { return false };
-        let before = member.health.state;
+        let previous_state = member.health.state;
         member.health.unread(grace, now);
-        let lost = member.health.state != before;
+        let lost = member.health.state != previous_state;
         if lost {
             self.invalidate();
         }
@@ -531,7 +540,9 @@ impl BackendTable {
         self.invalidate();
         let Some(member) = self.members.get_mut(id) else { return };
         let has_grown = match (member.least_free, usage.available_bytes) {
-            (Some(least), Some(free)) => free > least + (least / 20).max(SPACE_STEP),
+            (Some(least), Some(free)) => {
+                free > least + (least / SPACE_STEP_DIVISOR).max(SPACE_STEP)
+            }
             (Some(_), None) => true,
             (None, _) => false,
         };
@@ -635,15 +646,16 @@ impl BackendTable {
     /// Restores the usage that an earlier session recorded in the same month.
     pub fn resume_spent(&mut self, spent: &BTreeMap<BackendId, MonthlyUsage>, now: Timestamp) {
         for (id, member) in &mut self.members {
-            if let Some(before) = spent.get(id) {
-                member.spent = *before;
+            if let Some(saved) = spent.get(id) {
+                member.spent = *saved;
             }
             member.spent.turn(now);
         }
         self.invalidate();
     }
 
-    /// Copies a backend's health into its record, and marks the record for saving if it has changed.
+    /// Copies a backend's health into its record, and marks the record for saving if it has
+    /// changed.
     fn update_record(&mut self, id: &BackendId) {
         let Some(member) = self.members.get_mut(id) else { return };
         let health = &member.health;
@@ -680,7 +692,7 @@ impl BackendTable {
     fn local_candidate(&self) -> Candidate {
         Candidate {
             id: BackendId::local(),
-            domains: self.local.clone(),
+            domains: self.local_domains.clone(),
             durable: true,
             cache: self.cache,
             state: BackendState::Up,
@@ -704,7 +716,7 @@ impl BackendTable {
         let (latency, mebibyte) = member.health.pace();
         Candidate {
             id: id.clone(),
-            domains: domain_names(&member.facts.domain, &member.settings, &self.local),
+            domains: domain_names(&member.facts.domain, &member.settings, &self.local_domains),
             durable: member.facts.durable,
             cache: false,
             state,
@@ -742,11 +754,12 @@ impl BackendTable {
         locations
     }
 
-    /// Makes an absent disk a failure domain of its own, because the next disk gets its device number.
+    /// Makes an absent disk a failure domain of its own, because the next disk gets its device
+    /// number.
     fn without_stale_device(&self, mut location: Candidate) -> Candidate {
         let device = &mut location.domains[0];
         let is_absent = self.members.get(&location.id).is_some_and(|member| member.is_absent);
-        if is_absent && device.starts_with("device:") && *device != self.local[0] {
+        if is_absent && device.starts_with("device:") && *device != self.local_domains[0] {
             *device = format!("disk:{}", location.id);
         }
         location
@@ -762,7 +775,7 @@ impl BackendTable {
     #[must_use]
     pub fn domain_of(&self, id: &BackendId) -> Option<&str> {
         if id.is_local() {
-            return Some(&self.local[0]);
+            return Some(&self.local_domains[0]);
         }
         self.members.get(id).map(|member| member.facts.domain.as_str())
     }

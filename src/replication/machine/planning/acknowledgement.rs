@@ -1,5 +1,8 @@
 //! The rule that acknowledges a write. File data, journal records and checkpoints all use it.
 //! Performs no I/O.
+//!
+//! A write waits until enough *failure domains* hold it. A domain is storage that fails as a unit,
+//! so copies in the same domain count once. A write that succeeds with fewer is *degraded*.
 
 use super::level::LevelProgress;
 use super::locations::{DomainSet, Locations};
@@ -79,7 +82,9 @@ impl Waiter {
     pub fn decide(self, requirements: &[Requirement]) -> Decision {
         let mut unmet = requirements.iter().filter(|requirement| !requirement.is_met());
         let unattainable = unmet.clone().find(|requirement| !requirement.is_attainable());
-        let Some(first) = unattainable.or(unmet.clone().next()) else { return Decision::Succeed };
+        let Some(reported) = unattainable.or(unmet.clone().next()) else {
+            return Decision::Succeed;
+        };
         let is_worth_waiting = match self.on_degraded {
             OnDegraded::Fail => unattainable.is_none(),
             OnDegraded::Queue => unmet.any(|requirement| requirement.have < requirement.reachable),
@@ -89,7 +94,7 @@ impl Waiter {
         } else if self.accepts_degraded() {
             Decision::Degrade
         } else {
-            Decision::Fail(*first)
+            Decision::Fail(*reported)
         }
     }
 
@@ -105,12 +110,10 @@ pub(crate) fn domains_of<'b>(
     kind: Domain,
 ) -> DomainSet {
     let mut domains = DomainSet::default();
-    let numbers = backends.into_iter().filter_map(|id| locations.number(id));
-    for number in numbers
-        .filter(|number| locations.all[*number].holds_copies())
-        .chain(locations.local_replica())
-    {
-        domains.insert(locations.domain(number, kind));
+    let indexes = backends.into_iter().filter_map(|id| locations.number(id));
+    let holders = indexes.filter(|index| locations.all[*index].holds_copies());
+    for index in holders.chain(locations.local_replica()) {
+        domains.insert(locations.domain(index, kind));
     }
     domains
 }

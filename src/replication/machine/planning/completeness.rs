@@ -18,12 +18,13 @@ fn is_eligible(location: &Candidate, policy: &Policy) -> bool {
 }
 
 impl Locations {
-    /// Returns whether every content under `policy` is due to the backend, whatever its CID.
+    /// Returns whether `policy` places every content on the backend, whatever the content's CID.
     pub(crate) fn gets_every_file(&self, id: &BackendId, policy: &Policy) -> bool {
-        let Some(number) = self.number(id) else { return false };
+        let Some(index) = self.number(id) else { return false };
         // Nothing is deleted from a backend that is read-only, and it may be writable again soon.
-        let location = Candidate { state: BackendState::Up, ..self.all[number].clone() };
-        if self.complete.contains(&number) {
+        let location = Candidate { state: BackendState::Up, ..self.all[index].clone() };
+        // A backend that is configured as complete gets every file, regardless of the target.
+        if self.complete.contains(&index) {
             let is_leaving = location.draining && !self.voters.contains(id);
             return location.holds_copies() && !is_leaving && !policy.exclude.contains(id);
         }
@@ -31,13 +32,19 @@ impl Locations {
             return false;
         }
 
-        let own_domain = self.domain(number, policy.distinct);
+        self.has_no_rival(index, policy)
+    }
+
+    /// Returns whether the policy's target is so high that placement never has to choose between
+    /// the eligible location with this `index` and another.
+    fn has_no_rival(&self, index: usize, policy: &Policy) -> bool {
+        let own_domain = self.domain(index, policy.distinct);
         let mut domains = DomainSet::default();
         let mut eligible_count = 1;
         let mut shares_domain = false;
         domains.insert(own_domain);
         for (other, candidate) in self.all.iter().enumerate() {
-            if other != number && is_eligible(candidate, policy) {
+            if other != index && is_eligible(candidate, policy) {
                 let domain = self.domain(other, policy.distinct);
                 domains.insert(domain);
                 eligible_count += 1;
@@ -56,8 +63,9 @@ impl Locations {
 
     /// Returns whether a backend has a replica that counts, or will count once it is back.
     pub(crate) fn has_trusted_copy(&self, record: &ContentRecord, id: &BackendId) -> bool {
-        let since = self.get(id).map(|location| location.trusted_since);
-        let is_trusted = |copy: &CopyRecord| since.is_some_and(|since| copy.at >= since);
+        let trusted_since = self.get(id).map(|location| location.trusted_since);
+        let is_trusted =
+            |copy: &CopyRecord| trusted_since.is_some_and(|trusted_since| copy.at >= trusted_since);
         record.good_copies().any(|copy| copy.backend == *id && is_trusted(copy))
     }
 
@@ -68,7 +76,7 @@ impl Locations {
     ) -> impl Iterator<Item = &'p Candidate> {
         let standings = record.copies.iter().filter_map(|copy| self.standing(copy));
         let good = standings.filter(|(_, standing)| *standing == Standing::Good);
-        let holders = good.map(|(number, _)| &self.all[number]);
+        let holders = good.map(|(index, _)| &self.all[index]);
         holders.filter(|location| !location.id.is_local() && !location.draining)
     }
 }

@@ -1,4 +1,8 @@
 //! Measures a content's progress towards its policy's acknowledgement level. Performs no I/O.
+//!
+//! The *level* says how many replicas a write waits for. Replicas are counted by failure domain, so
+//! two on storage that fails together count once. The `TIERED` level counts only those in the
+//! policy's first tier.
 
 use super::locations::{DomainSet, Locations, Standing};
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
@@ -44,58 +48,83 @@ impl LevelProgress {
     #[must_use]
     pub fn of(record: Option<&ContentRecord>, policy: &Policy, locations: &Locations) -> Self {
         let local = locations.local_replica();
-        let domain = |number: usize| locations.domain(number, policy.distinct);
+
         let mut held = record
             .map(|record| locations.held(&record.copies, policy.distinct))
             .unwrap_or_default();
         if record.is_none()
             && let Some(local) = local
         {
-            held.insert(domain(local));
+            held.insert(locations.domain(local, policy.distinct));
         }
 
         let size = record.map_or(0, ContentRecord::stored_bytes);
         let target = usize::from(policy.target);
         let selected = locations.configured(&held, policy).min(target.max(held.len()));
         let want = policy.copies_to_wait_for(selected, local.is_some());
-        let tier = match policy.tiers.first() {
-            Some(rule) if policy.level == Level::Tiered => rule.tier.clone(),
-            _ => {
-                let reachable = locations.reachable(&held, size, policy);
-                return Self { have: held.len(), want, held: held.len(), reachable, tier: None };
-            }
-        };
-
-        // A local store without a tier belongs to the first tier.
-        let counts = |number: usize| {
-            let location = &locations.all[number];
-            let is_in_tier =
-                location.settings.tier.as_ref().map_or(location.id.is_local(), |own| *own == tier);
-            is_in_tier && location.holds_copies()
-        };
-
-        let mut domains = DomainSet::default();
-        for copy in record.into_iter().flat_map(|record| &record.copies) {
-            if let Some((number, Standing::Good)) = locations.standing(copy)
-                && counts(number)
-            {
-                domains.insert(domain(number));
-            }
-        }
-
-        if record.is_none()
-            && let Some(local) = local
-            && counts(local)
+        if policy.level == Level::Tiered
+            && let Some(rule) = policy.tiers.first()
         {
-            domains.insert(domain(local));
+            let tier = Tier { name: &rule.tier, policy, locations };
+            let mut domains = tier.domains_holding(record);
+            let have = domains.len();
+            tier.add_domains_with_space(size, &mut domains);
+            let tier = Some(rule.tier.clone());
+            return Self { have, want, held: held.len(), reachable: domains.len(), tier };
         }
 
-        let have = domains.len();
-        for (number, location) in locations.all.iter().enumerate() {
-            if counts(number) && (location.id.is_local() || location.takes(size)) {
-                domains.insert(domain(number));
+        let reachable = locations.reachable(&held, size, policy);
+        Self { have: held.len(), want, held: held.len(), reachable, tier: None }
+    }
+}
+
+/// The locations of the one tier whose replicas count towards a level.
+struct Tier<'t> {
+    name: &'t str,
+    policy: &'t Policy,
+    locations: &'t Locations,
+}
+
+impl Tier<'_> {
+    /// Returns whether a replica at the location with this `index` counts. A local store without a
+    /// tier belongs to this one.
+    fn includes(&self, index: usize) -> bool {
+        let location = &self.locations.all[index];
+        let is_in_tier = match &location.settings.tier {
+            Some(tier) => tier == self.name,
+            None => location.id.is_local(),
+        };
+        is_in_tier && location.holds_copies()
+    }
+
+    /// Returns the domains of the tier that have a good replica. Without a `record`, the content
+    /// exists only locally.
+    fn domains_holding(&self, record: Option<&ContentRecord>) -> DomainSet {
+        let mut domains = DomainSet::default();
+        let mut add_holder = |index: usize| {
+            if self.includes(index) {
+                domains.insert(self.locations.domain(index, self.policy.distinct));
+            }
+        };
+
+        if let Some(record) = record {
+            for copy in &record.copies {
+                if let Some((index, Standing::Good)) = self.locations.standing(copy) {
+                    add_holder(index);
+                }
+            }
+        } else if let Some(local) = self.locations.local_replica() {
+            add_holder(local);
+        }
+        domains
+    }
+
+    /// Adds the domains of the tier that can accept a replica of `size` bytes now.
+    fn add_domains_with_space(&self, size: u64, domains: &mut DomainSet) {
+        for (index, location) in self.locations.all.iter().enumerate() {
+            if self.includes(index) && (location.id.is_local() || location.takes(size)) {
+                domains.insert(self.locations.domain(index, self.policy.distinct));
             }
         }
-        Self { have, want, held: held.len(), reachable: domains.len(), tier: Some(tier) }
     }
 }

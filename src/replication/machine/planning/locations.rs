@@ -1,5 +1,6 @@
 //! A snapshot of a volume's locations (the backends and the local store) for the planner.
 //!
+//! A *failure domain* is storage that fails as a unit: a device, a host, a site or a provider.
 //! Replicas count once per failure domain, so most questions about a content come down to a set of
 //! domains. [`Locations`] numbers the locations and their domains, which makes such a set a
 //! [`DomainSet`] of bits. Nothing here performs I/O.
@@ -56,6 +57,9 @@ pub struct Candidate {
     /// Tier, prices and priority.
     pub settings: PlaceSettings,
 }
+
+/// The number of domains per word of a [`DomainSet`].
+const WORD_BITS: usize = 64;
 
 /// A bit set of failure domains of one kind. Planning creates several per content, so the first 64
 /// domains need no allocation.
@@ -140,8 +144,8 @@ impl Candidate {
 impl DomainSet {
     /// Adds a domain. Returns false if it was already present.
     pub fn insert(&mut self, number: usize) -> bool {
-        let word = number / 64;
-        let bit = 1u64 << (number % 64);
+        let word = number / WORD_BITS;
+        let bit = 1u64 << (number % WORD_BITS);
         if self.others.len() < word {
             self.others.resize(word, 0);
         }
@@ -159,11 +163,11 @@ impl DomainSet {
     /// Returns whether the set contains the domain.
     #[must_use]
     pub fn contains(&self, number: usize) -> bool {
-        let bits = match number / 64 {
+        let bits = match number / WORD_BITS {
             0 => self.first,
             word => self.others.get(word - 1).copied().unwrap_or(0),
         };
-        bits & (1 << (number % 64)) != 0
+        bits & (1 << (number % WORD_BITS)) != 0
     }
 
     /// Returns the number of domains.
@@ -180,8 +184,8 @@ impl DomainSet {
 }
 
 impl Locations {
-    /// Returns how many more bytes the backends can take under `policy`, or `None` if too few accept
-    /// writes. A backend that reports no limit counts as 1 PiB.
+    /// Returns how many more bytes the backends can take under `policy`, or `None` if too few
+    /// accept writes. A backend that reports no limit counts as 1 PiB.
     pub(crate) fn storable_bytes(&self, policy: &Policy) -> Option<u64> {
         const UNLIMITED: u64 = 1 << 50;
         let is_writable = |location: &&Candidate| {
@@ -197,11 +201,14 @@ impl Locations {
         let mut free: Vec<u64> = self.all.iter().filter(is_writable).map(free_at).collect();
         free.sort_unstable();
 
-        // No backend gets a byte twice, so this much reaches `min` copies wherever the others go.
+        // A backend stores a byte only once. The `min` backends with the most free space can
+        // therefore all take as much as the smallest of them has.
         let min = usize::from(policy.min).max(1);
         let with_min_copies = free[free.len().checked_sub(min)?];
 
-        // Each of the largest backends can hold only one copy, and the others share the rest.
+        // For all copies: the `largest` backends can hold only one copy each, so the others must
+        // have space for the remaining copies. That bounds the result for each value of `largest`,
+        // and so does the free space of each backend that gets every file.
         let copies = usize::from(policy.target).clamp(min, free.len());
         let shared_by_rest = |largest: usize| {
             free[..free.len() - largest].iter().sum::<u64>() / (copies - largest) as u64
@@ -215,6 +222,7 @@ impl Locations {
     /// Builds a snapshot of `all` and numbers its failure domains.
     #[must_use]
     pub fn new(all: Vec<Candidate>) -> Self {
+        // Each of the four kinds of domain numbers its names in order of their first appearance.
         let mut names: [HashMap<&str, usize>; 4] = Default::default();
         let mut numbers = Vec::with_capacity(all.len());
         for location in &all {
@@ -323,7 +331,8 @@ impl Locations {
         })
     }
 
-    /// Counts the failure domains of `held` and of the locations that the policy and `counts` allow.
+    /// Counts the failure domains of `held` and of the locations that the policy and `counts`
+    /// allow.
     pub(crate) fn count_domains(
         &self,
         held: &DomainSet,

@@ -1,6 +1,8 @@
 //! The bounded set of contents that are being migrated, with the source and destination of each.
 //!
-//! A migration job is stored as a `metadata::MoveRecord`; this set exists only in memory.
+//! A migration moves replicas from a *source* backend to its *successor*. Only a *window* of the
+//! contents is worked on at a time, which bounds memory. The job itself is stored as a
+//! `metadata::MoveRecord`; this set exists only in memory.
 
 use std::collections::HashMap;
 
@@ -56,11 +58,11 @@ impl Moves {
             return false;
         }
 
-        let known = self
+        let existing_route = self
             .routes
             .iter()
             .position(|(source, destination)| source == from && destination == to);
-        let route = known.unwrap_or_else(|| {
+        let route = existing_route.unwrap_or_else(|| {
             self.routes.push((from.clone(), to.clone()));
             self.routes.len() - 1
         });

@@ -35,8 +35,8 @@ pub(in crate::replication::machine) const TOO_FEW_VERIFIED: &str =
     "others do not have enough proven copies yet";
 const DESTINATION_DOWN: &str = "the place it goes to is down";
 
-/// Rephrases the reason of a [`Stage`] for display. It takes the reason as text, because a client gets
-/// it as a released JSON key.
+/// Rephrases the reason of a [`Stage`] for display. It takes the reason as text, because a client
+/// gets it as a released JSON key.
 pub(crate) fn plain_reason(reason: &str) -> String {
     let plain = match reason {
         BACKEND_REMOVED => "the backend was removed from the volume",
@@ -75,8 +75,8 @@ impl Content<'_> {
             return Stage::Stays(LOCAL_COPY);
         }
 
-        let standing = |number: usize| {
-            let id = &locations.all[number].id;
+        let standing = |index: usize| {
+            let id = &locations.all[index].id;
             let copy = self.record.copies.iter().find(|copy| copy.backend == *id)?;
             locations.standing(copy).map(|(_, standing)| standing)
         };
@@ -96,18 +96,7 @@ impl Content<'_> {
             return Stage::Stays(EXCLUDED_BY_POLICY);
         }
 
-        // The good replicas that remain, plus the new one.
-        let mut remaining: Vec<usize> = vec![to];
-        for copy in &self.record.copies {
-            if let Some((number, Standing::Good)) = locations.standing(copy)
-                && number != from
-                && number != to
-                && !self.is_unwanted(&locations.all[number], moment)
-            {
-                remaining.push(number);
-            }
-        }
-
+        let remaining = self.holders_after_move(from, to, moment);
         if let Err(reason) = self.check_policy(&remaining, source.settings.tier.as_deref(), moment)
         {
             return Stage::Stays(reason);
@@ -122,7 +111,25 @@ impl Content<'_> {
         }
     }
 
-    /// Checks that the replicas in `remaining` satisfy the policy.
+    /// Returns the indexes of the locations that have a good, wanted replica once that at `from`
+    /// has moved to `to`.
+    fn holders_after_move(&self, from: usize, to: usize, moment: &Moment<'_>) -> Vec<usize> {
+        let locations = moment.places;
+        let mut holders = vec![to];
+        for copy in &self.record.copies {
+            if let Some((index, Standing::Good)) = locations.standing(copy)
+                && index != from
+                && index != to
+                && !self.is_unwanted(&locations.all[index], moment)
+            {
+                holders.push(index);
+            }
+        }
+        holders
+    }
+
+    /// Checks that the replicas in `remaining` satisfy the policy's target, and its rules for the
+    /// `tier` that loses a replica. The error is the reason why the content stays.
     fn check_policy(
         &self,
         remaining: &[usize],
@@ -131,10 +138,10 @@ impl Content<'_> {
     ) -> Result<(), &'static str> {
         let locations = moment.places;
         let policy = self.policy;
-        let count_domains = |numbers: &mut dyn Iterator<Item = usize>| {
+        let count_domains = |indexes: &mut dyn Iterator<Item = usize>| {
             let mut domains = DomainSet::default();
-            for number in numbers {
-                domains.insert(locations.domain(number, policy.distinct));
+            for index in indexes {
+                domains.insert(locations.domain(index, policy.distinct));
             }
             domains.len()
         };
@@ -149,7 +156,7 @@ impl Content<'_> {
             let mut in_tier = remaining
                 .iter()
                 .copied()
-                .filter(|number| of_tier(&locations.all[*number], &rule.tier));
+                .filter(|index| of_tier(&locations.all[*index], &rule.tier));
             if count_domains(&mut in_tier) < usize::from(rule.copies) {
                 return Err(TIER_TOO_SMALL);
             }

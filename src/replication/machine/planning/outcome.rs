@@ -38,7 +38,7 @@ pub fn apply(
         Outcome::Failed(_) => return false,
         Outcome::Stored(state, method) => (*state, *method),
         Outcome::Verified(method) => (CopyState::Verified, *method),
-        Outcome::Audited => match audited(record, id, moment) {
+        Outcome::Audited => match state_after_audit(record, id, moment) {
             Some(state) => (state, VerifyMethod::Audit),
             None => return false,
         },
@@ -51,31 +51,39 @@ pub fn apply(
             (CopyState::Released, VerifyMethod::None)
         }
     };
-    let before = record.copies.iter().find(|copy| copy.backend == *id).map(|copy| copy.state);
+    let previous_state =
+        record.copies.iter().find(|copy| copy.backend == *id).map(|copy| copy.state);
 
     // A check result must not resurrect a replica that was dropped in the meantime.
     let is_check = matches!(outcome, Outcome::Verified(_) | Outcome::Bad(_));
-    if is_check && matches!(before, None | Some(CopyState::Released)) {
+    if is_check && matches!(previous_state, None | Some(CopyState::Released)) {
         return false;
     }
 
     // Keep verification times ordered even if the clock was set back.
-    let trusted = moment.places.get(id).map_or(moment.now, |location| location.trusted_since);
-    let at = moment.now.max(trusted);
+    let trusted_since = moment.places.get(id).map_or(moment.now, |location| location.trusted_since);
+    let at = moment.now.max(trusted_since);
     record.copies.retain(|copy| copy.backend != *id);
     record.copies.push(CopyRecord { backend: id.clone(), state, at, method });
     true
 }
 
-/// Returns a replica's state after a successful audit. A good replica keeps its state. A stale one
-/// counts again only on a backend that is scrubbed by audits alone.
-fn audited(record: &ContentRecord, id: &BackendId, moment: &Moment<'_>) -> Option<CopyState> {
+/// Returns a replica's state after a successful audit, or `None` if the audit changes nothing.
+///
+/// An audit checks that all blocks are present and reads a sample. A good replica keeps its state.
+/// A stale one, which must be verified before it counts again, is accepted only on a backend that
+/// is scrubbed by audits alone.
+fn state_after_audit(
+    record: &ContentRecord,
+    id: &BackendId,
+    moment: &Moment<'_>,
+) -> Option<CopyState> {
     let copy = record.copies.iter().find(|copy| copy.backend == *id)?;
-    let (number, standing) = moment.places.standing(copy)?;
-    let suffices = moment.places.all[number].settings.scrub == Scrub::Audit;
+    let (index, standing) = moment.places.standing(copy)?;
+    let audit_suffices = moment.places.all[index].settings.scrub == Scrub::Audit;
     match standing {
         Standing::Good => Some(copy.state),
-        Standing::Stale if suffices => Some(CopyState::Claimed),
+        Standing::Stale if audit_suffices => Some(CopyState::Claimed),
         Standing::Stale | Standing::Uncounted | Standing::Bad | Standing::Released => None,
     }
 }

@@ -99,6 +99,8 @@ pub struct Ranking<'r> {
 #[expect(clippy::cast_precision_loss, reason = "weights need no more than 52 bits")]
 fn rendezvous(root: StableHash, id: &BackendId, weight: u64) -> f64 {
     let hash = root.update(id.as_str().as_bytes()).finish();
+    // The top 52 bits give a uniform number strictly between 0 and 1. The score below makes a
+    // backend's chance of being highest proportional to its weight.
     let uniform = ((hash >> 12) as f64 + 0.5) / (1u64 << 52) as f64;
     weight as f64 / -uniform.ln()
 }
@@ -116,12 +118,13 @@ fn free_tenths(location: &Candidate) -> u64 {
 fn slowness(location: &Candidate, bytes: u64) -> u64 {
     let transfer = location.mebibyte.as_micros().saturating_mul(bytes.into()) >> 20;
     let took = location.latency.as_micros().saturating_add(transfer);
-    let quarters = u64::try_from(took / 250).unwrap_or(u64::MAX);
-    u64::from(u64::BITS - quarters.leading_zeros())
+    let quarter_millis = u64::try_from(took / 250).unwrap_or(u64::MAX);
+    u64::from(u64::BITS - quarter_millis.leading_zeros())
 }
 
-/// Estimates the monthly cost per GB, assuming that a tenth of the data is read back. The request
-/// count is that for contents of `bytes` bytes.
+/// Estimates the monthly cost per GB, assuming that a tenth of the data is read back. Uploading
+/// costs one request per content of `bytes` bytes (at least 1 KiB), which is spread over twelve
+/// months.
 fn cost(location: &Candidate, bytes: u64) -> u64 {
     let Price { gb_month: Micros(storage), gb_out: Micros(egress), request: Micros(per_request) } =
         location.settings.price;
@@ -181,15 +184,17 @@ impl<'r> Ranking<'r> {
 }
 
 /// The sort criteria that take precedence over the rank, the most important first. Lower is better.
+#[expect(clippy::struct_excessive_bools, reason = "each is a separate criterion")]
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Preference {
     has_no_damaged_copy: bool,
     is_no_successor: bool,
-    /// Zero unless costs exceed the ceiling. Above it, price outweighs the drawbacks.
+    /// Zero unless costs exceed the ceiling. Above it, price outweighs the fields below.
     price: u64,
-    /// Whether the backend is a migration source, is not preferred, is in none of the policy's
-    /// tiers, and has recent errors, in that order.
-    drawbacks: [bool; 4],
+    is_migration_source: bool,
+    is_not_preferred: bool,
+    is_outside_policy_tiers: bool,
+    has_recent_errors: bool,
 }
 
 /// A backend with the criteria by which it is sorted.
@@ -219,12 +224,10 @@ fn best_first(wanted: &Wanted<'_>, damaged: &[usize], locations: &Locations) -> 
             has_no_damaged_copy: !damaged.contains(&number),
             is_no_successor: wanted.successor != Some(number),
             price: if locations.thrifty { cost(backend, wanted.bytes) } else { 0 },
-            drawbacks: [
-                locations.moves.is_retiring(&backend.id),
-                !policy.prefer.contains(&backend.id),
-                !policy.tiers.is_empty() && !is_listed,
-                backend.state != BackendState::Up,
-            ],
+            is_migration_source: locations.moves.is_retiring(&backend.id),
+            is_not_preferred: !policy.prefer.contains(&backend.id),
+            is_outside_policy_tiers: !policy.tiers.is_empty() && !is_listed,
+            has_recent_errors: backend.state != BackendState::Up,
         };
         ranked.push(RankedBackend {
             number,

@@ -1,12 +1,16 @@
 //! The planner: compares a content's desired and actual replicas, and returns the jobs to run.
 //!
+//! A *content* is a file's data, identified by its root CID. Its policy wants replicas in a number
+//! of distinct *failure domains*. Locations are referred to by their `number`, which is their index
+//! in [`Locations::all`].
+//!
 //! Write-through, healing, draining, trimming and tiering all follow from this one comparison,
 //! which performs no I/O. No replica is released while an attainable one is missing, and a release
 //! requires enough *verified* replicas elsewhere.
 //!
-//! This file classifies a content's replicas and plans the missing ones, with `extra` for those that
-//! add no failure domain. `releases` decides which replicas may go, and `eviction` when a cache may
-//! drop its blocks.
+//! This file classifies a content's replicas and plans the missing ones, with `extra` for those
+//! that add no failure domain. `releases` decides which replicas may go, and `eviction` when a
+//! cache may drop its blocks.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -127,12 +131,12 @@ impl<'c> Content<'c> {
         }
 
         let locations = moment.places;
-        let untimely = self.is_outside_tier_age(location, moment.now)
+        let is_wrong_age = self.is_outside_tier_age(location, moment.now)
             && !locations
                 .number(&location.id)
                 .is_some_and(|number| locations.complete.contains(&number));
         let is_draining = location.draining && !locations.voters.contains(&location.id);
-        is_draining || untimely || self.policy.exclude.contains(&location.id)
+        is_draining || is_wrong_age || self.policy.exclude.contains(&location.id)
     }
 
     /// Returns whether `location` is in a tier that should hold no replica at this content's age.
@@ -288,7 +292,7 @@ struct PlanBuilder<'w> {
     /// The reason why the last placement skipped each location, by its index.
     passed_over: Vec<(usize, &'static str)>,
     /// Describes a tier that lacks replicas.
-    short_tier: Option<String>,
+    tier_shortfall: Option<String>,
     /// Whether some tier that lacks replicas can eventually get them.
     is_tier_attainable: bool,
     /// A backend with `complete=1` that lacks a copy and cannot take one now.
@@ -309,7 +313,7 @@ impl<'w> PlanBuilder<'w> {
             holding: classified.kept.iter().map(|kept| kept.number).collect(),
             jobs: Vec::new(),
             passed_over: Vec::new(),
-            short_tier: None,
+            tier_shortfall: None,
             is_tier_attainable: false,
             incomplete: None,
         }
@@ -405,9 +409,9 @@ impl<'w> PlanBuilder<'w> {
         }
 
         let wanted = Wanted {
-            root: self.content.root,
-            bytes: self.content.record.stored_bytes(),
-            policy: self.content.policy,
+            root: content.root,
+            bytes: content.record.stored_bytes(),
+            policy: content.policy,
             copies,
             tier,
             successor: self.successor(),
@@ -435,40 +439,44 @@ impl<'w> PlanBuilder<'w> {
                 continue;
             }
 
-            let have = self.domains_in_tier(rule);
-            let missing = usize::from(rule.copies).saturating_sub(have.len());
-            if missing == 0 {
-                continue;
-            }
-
-            let capacity = self.tier_capacity();
-            let choice = self.choose(self.covered.len() + missing.min(capacity), Some(&rule.tier));
-            let chosen = choice.selected.len();
-            self.add_chosen(choice);
-
-            let max = usize::from(policy.max);
-            let is_blocked_by_max = missing > capacity && self.classified.kept.len() <= max;
-            if is_blocked_by_max
-                || (chosen < missing.min(capacity) && self.tier_has_candidate(&rule.tier, &have))
-            {
-                let have = usize::from(rule.copies) - missing;
-                let cause = if is_blocked_by_max {
-                    format!(": max={max} allows no more")
-                } else {
-                    String::new()
-                };
-                let short =
-                    format!("tier {} has {have} of {} copies{cause}", rule.tier, rule.copies);
-                self.short_tier = Some(short);
-                self.is_tier_attainable |= !is_blocked_by_max;
-            }
-
-            if in_order && chosen > 0 {
+            let planned = self.fill_tier(rule);
+            if in_order && planned > 0 {
                 return false;
             }
         }
 
         true
+    }
+
+    /// Plans the replicas that one tier rule lacks, and returns how many. Notes a shortfall if
+    /// `max` or an unavailable backend prevents some.
+    fn fill_tier(&mut self, rule: &TierRule) -> usize {
+        let held = self.domains_in_tier(rule);
+        let missing = usize::from(rule.copies).saturating_sub(held.len());
+        if missing == 0 {
+            return 0;
+        }
+
+        let capacity = self.tier_capacity();
+        let allowed = missing.min(capacity);
+        let choice = self.choose(self.covered.len() + allowed, Some(&rule.tier));
+        let planned = choice.selected.len();
+        self.add_chosen(choice);
+
+        let max = usize::from(self.content.policy.max);
+        let is_blocked_by_max = missing > capacity && self.classified.kept.len() <= max;
+        if is_blocked_by_max || (planned < allowed && self.tier_has_candidate(&rule.tier, &held)) {
+            let have = held.len();
+            let cause = if is_blocked_by_max {
+                format!(": max={max} allows no more")
+            } else {
+                String::new()
+            };
+            self.tier_shortfall =
+                Some(format!("tier {} has {have} of {} copies{cause}", rule.tier, rule.copies));
+            self.is_tier_attainable |= !is_blocked_by_max;
+        }
+        planned
     }
 
     /// Returns the domains with a replica in the rule's tier.
@@ -541,7 +549,7 @@ impl<'w> PlanBuilder<'w> {
     }
 
     /// Returns whether the content is below its target and more replicas are possible.
-    fn is_short(&self) -> bool {
+    fn is_below_attainable_target(&self) -> bool {
         let policy = self.content.policy;
         let locations = self.moment.places;
         let have = self.classified.kept_domains.len();
@@ -551,7 +559,7 @@ impl<'w> PlanBuilder<'w> {
 
     /// Returns whether the only missing replicas are tier replicas that `max` rules out.
     fn is_blocked_by_max(&self) -> bool {
-        !self.is_short() && !self.is_tier_attainable
+        !self.is_below_attainable_target() && !self.is_tier_attainable
     }
 
     /// Returns the reason why needed work is blocked, or `None` if no replica is missing.
@@ -560,14 +568,14 @@ impl<'w> PlanBuilder<'w> {
         let locations = self.moment.places;
         let have = self.classified.kept_domains.len();
         let target = usize::from(policy.target);
-        if !self.is_short() && self.short_tier.is_none() {
+        if !self.is_below_attainable_target() && self.tier_shortfall.is_none() {
             let id = &locations.all[self.incomplete?].id;
             return Some(format!("{id} has complete=1 and cannot take a copy now"));
         }
 
         let mut reason = copy_count(have, target);
         // Writing to a String cannot fail.
-        if let Some(tier) = &self.short_tier {
+        if let Some(tier) = &self.tier_shortfall {
             write!(reason, "; {tier}").unwrap_or_default();
         }
         for (number, cause) in &self.passed_over {

@@ -33,10 +33,16 @@ const BATCH_CONTENTS: usize = 64;
 const BATCH_BYTES: u64 = 4 << 20;
 /// Maximum bytes per express batch. It shares the line with the uploads in flight.
 const EXPRESS_BYTES: u64 = 1 << 20;
-/// A longer wait for the bandwidth limit is left to the express worker, which has a rate of its own.
+/// A longer wait for the bandwidth limit is left to the express worker, which has a rate of its
+/// own.
 const EXPRESS_WAIT: Duration = Duration::from_secs(2);
 /// The worker that takes only express batches, so that one is free for them.
 pub(crate) const EXPRESS_WORKER: usize = usize::MAX;
+
+/// A scan may enqueue this many rows even if every queue is full.
+const MIN_SCAN_ROWS: usize = MAX_QUEUE_LEN / 8;
+/// A queue that has overflowed is refilled once it is shorter than this.
+const REFILL_BELOW_LEN: usize = MAX_QUEUE_LEN / 4;
 
 /// The response to a worker's request for tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +61,7 @@ struct TaskKey {
     risk: Risk,
     root: Cid,
 }
+
 type Tasks = BTreeMap<TaskKey, Task>;
 
 /// A content that has queued or running tasks.
@@ -116,7 +123,9 @@ pub struct BackendQueues {
     resubmitted: HashSet<Cid>,
     /// Contents whose last result calls for more work, to be planned when their last task ends.
     needs_follow_up: HashSet<Cid>,
+    /// Contents that are exempt from the batching delay.
     awaited: AwaitedContents,
+    /// Contents for which a caller is blocked. Their tasks may overtake a backlog.
     blocking: BlockingContents,
     /// Whether the scheduler is currently planning roots or rows.
     planning: bool,
@@ -241,7 +250,7 @@ impl BackendQueues {
     #[must_use]
     pub fn room(&self) -> usize {
         let shortest = self.by_backend.values().map(BackendQueue::len).min().unwrap_or(0);
-        MAX_QUEUE_LEN - shortest.min(MAX_QUEUE_LEN - MAX_QUEUE_LEN / 8)
+        MAX_QUEUE_LEN - shortest.min(MAX_QUEUE_LEN - MIN_SCAN_ROWS)
     }
 
     /// Returns the number of tasks in all queues.
@@ -456,7 +465,7 @@ impl BackendQueues {
         };
         queue.start_batch(&taken);
 
-        if queue.overflowed && queue.len() < MAX_QUEUE_LEN / 4 {
+        if queue.overflowed && queue.len() < REFILL_BELOW_LEN {
             queue.overflowed = false;
             self.scans.refill();
         }
@@ -530,8 +539,8 @@ impl BackendQueues {
     #[must_use]
     pub fn paces(&self) -> HashMap<BackendId, Pace> {
         let pace = |queue: &BackendQueue| {
-            let before = queue.queued_bytes.saturating_add(queue.running_bytes());
-            Pace { before, bytes_per_second: queue.bytes_per_second() }
+            let backlog_bytes = queue.queued_bytes.saturating_add(queue.running_bytes());
+            Pace { backlog_bytes, bytes_per_second: queue.bytes_per_second() }
         };
         self.by_backend.iter().map(|(id, queue)| (id.clone(), pace(queue))).collect()
     }
@@ -565,7 +574,7 @@ impl BackendQueues {
 impl BackendQueue {
     /// Estimates the time to transfer `bytes` bytes.
     fn eta(&self, bytes: u64) -> Option<Duration> {
-        Pace { before: 0, bytes_per_second: self.bytes_per_second() }.until(bytes)
+        Pace { backlog_bytes: 0, bytes_per_second: self.bytes_per_second() }.until(bytes)
     }
 
     /// Returns the throughput of all workers, capped at the bandwidth limit.
@@ -680,8 +689,8 @@ impl BackendQueue {
         taken
     }
 
-    /// Takes the most urgent large task or batch of small ones. With `holds_small`, the small ones are
-    /// still being batched.
+    /// Takes the most urgent large task or batch of small ones. With `holds_small`, the small ones
+    /// are still being batched.
     fn take_most_urgent(&mut self, worker: usize, holds_small: bool) -> Vec<Task> {
         let small =
             if holds_small { None } else { self.small.first_key_value().map(|(key, _)| *key) };

@@ -30,16 +30,17 @@ pub(crate) struct Batcher {
 }
 
 impl Batcher {
-    /// Returns the time until which `small` is held back. `None` means that the batch is due now,
-    /// and resets the timer for the next batch.
+    /// Returns the time until which the `small_tasks` are held back. A batch is full at
+    /// `full_bytes`. `None` means that the batch is due now, and resets the timer for the next
+    /// batch.
     pub fn until<'t>(
         &mut self,
-        small: impl ExactSizeIterator<Item = &'t Task>,
+        small_tasks: impl ExactSizeIterator<Item = &'t Task>,
         full_bytes: u64,
         awaited: &AwaitedContents,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let until = self.peek(small, full_bytes, awaited, now);
+        let until = self.peek(small_tasks, full_bytes, awaited, now);
         if until.is_none() {
             self.since = None;
         }
@@ -49,46 +50,46 @@ impl Batcher {
     /// Like `until`, but does not reset the timer.
     pub fn peek<'t>(
         &mut self,
-        small: impl ExactSizeIterator<Item = &'t Task>,
+        small_tasks: impl ExactSizeIterator<Item = &'t Task>,
         full_bytes: u64,
         awaited: &AwaitedContents,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        if self.max_delay.is_zero() || small.len() == 0 {
+        if self.max_delay.is_zero() || small_tasks.len() == 0 {
             return None;
         }
 
-        let begun = *self.since.get_or_insert(now);
+        let batch_start = *self.since.get_or_insert(now);
         let is_long = self.max_delay >= LONG_DELAY;
         let is_flushed =
             is_long && awaited.flushed.is_some_and(|flushed| since(flushed, now) < FLUSH_TIME);
         // A clock that was set back must not extend the delay.
-        let has_expired = since(begun, now) >= self.max_delay || begun > now;
-        if small.len() >= MAX_BATCH_CONTENTS || is_flushed || has_expired {
+        let has_expired = since(batch_start, now) >= self.max_delay || batch_start > now;
+        if small_tasks.len() >= MAX_BATCH_CONTENTS || is_flushed || has_expired {
             return None;
         }
 
         let mut bytes = 0u64;
-        for task in small {
+        for task in small_tasks {
             bytes = bytes.saturating_add(task.bytes);
-            if bytes >= full_bytes || awaited.has(&task.root, is_long) {
+            if bytes >= full_bytes || awaited.ends_delay(&task.root, is_long) {
                 return None;
             }
         }
-        Some(plus(begun, self.max_delay))
+        Some(plus(batch_start, self.max_delay))
     }
 }
 
-/// Removes the first tasks for one request: at most `max_tasks` tasks, and at most `max_bytes` bytes
-/// unless a single task is larger.
+/// Removes the first tasks for one request: at most `max_tasks` tasks, and at most `max_bytes`
+/// bytes unless a single task is larger.
 pub(crate) fn take_batch<K: Ord>(
-    small: &mut BTreeMap<K, Task>,
+    small_tasks: &mut BTreeMap<K, Task>,
     max_tasks: usize,
     max_bytes: u64,
 ) -> Vec<Task> {
     let mut taken = Vec::new();
     let mut bytes = 0;
-    while let Some(entry) = small.first_entry() {
+    while let Some(entry) = small_tasks.first_entry() {
         bytes += entry.get().bytes;
         if taken.len() >= max_tasks || (bytes > max_bytes && !taken.is_empty()) {
             break;
@@ -118,7 +119,8 @@ impl AwaitedContents {
         self.roots.remove(root);
     }
 
-    fn has(&self, root: &Cid, has_long_delay: bool) -> bool {
+    /// Returns whether a caller waits for `root` in a way that ends a backend's batching delay.
+    fn ends_delay(&self, root: &Cid, has_long_delay: bool) -> bool {
         !self.roots.is_empty()
             && self.roots.get(root).is_some_and(|everywhere| *everywhere || !has_long_delay)
     }

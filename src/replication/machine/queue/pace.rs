@@ -9,7 +9,7 @@ const BACKLOG_BYTES: u64 = 4 << 20;
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Pace {
     /// Bytes queued or in flight.
-    pub(super) before: u64,
+    pub(super) backlog_bytes: u64,
     /// Throughput of all workers, capped at the bandwidth limit.
     pub(super) bytes_per_second: f64,
 }
@@ -20,31 +20,32 @@ impl Pace {
     #[must_use]
     pub fn until(&self, bytes: u64) -> Option<Duration> {
         #[expect(clippy::cast_precision_loss, reason = "an estimate")]
-        let seconds = self.before.saturating_add(bytes) as f64 / self.bytes_per_second;
+        let seconds = self.backlog_bytes.saturating_add(bytes) as f64 / self.bytes_per_second;
         Duration::try_from_secs_f64(seconds).ok()
     }
 
     /// Returns whether a new upload may have to wait for long. The throughput cannot tell, because
     /// it is measured only when an upload ends.
     pub(crate) fn is_backlogged(&self) -> bool {
-        self.before > BACKLOG_BYTES
+        self.backlog_bytes > BACKLOG_BYTES
     }
 
     /// Returns the combined bytes per second of the queues that have work, and the time until the
     /// slowest is empty. If none has work, the rate is that of all queues. Returns `None` until the
     /// rates have been measured.
     pub(crate) fn overall(queues: &[Self]) -> Option<(u64, Duration)> {
-        let is_idle = queues.iter().all(|queue| queue.before == 0);
+        let is_idle = queues.iter().all(|queue| queue.backlog_bytes == 0);
         let mut rate = 0.0;
-        let mut left = Duration::ZERO;
-        for queue in queues.iter().filter(|queue| is_idle || queue.before > 0) {
+        let mut time_left = Duration::ZERO;
+        for queue in queues.iter().filter(|queue| is_idle || queue.backlog_bytes > 0) {
             rate += queue.bytes_per_second;
             if !is_idle {
-                left = left.max(queue.until(0)?);
+                time_left = time_left.max(queue.until(0)?);
             }
         }
 
-        let seconds = left.as_secs().saturating_add(u64::from(left.subsec_nanos() > 0));
+        // Round up to whole seconds.
+        let seconds = time_left.as_secs().saturating_add(u64::from(time_left.subsec_nanos() > 0));
         #[expect(clippy::cast_sign_loss, reason = "above zero")]
         (rate > 0.0).then(|| (rate as u64, Duration::from_secs(seconds)))
     }
@@ -56,7 +57,7 @@ mod tests {
 
     #[test]
     fn idle_queues_do_not_inflate_the_rate() {
-        let queue = |before, bytes_per_second| Pace { before, bytes_per_second };
+        let queue = |backlog_bytes, bytes_per_second| Pace { backlog_bytes, bytes_per_second };
         let idle = queue(0, 1e9);
         let slow = queue(2500, 1000.0);
         let fast = queue(4000, 4000.0);

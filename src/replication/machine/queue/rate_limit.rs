@@ -6,12 +6,15 @@ use crate::replication::machine::time::{plus, since};
 use crate::runtime::TokenBucket;
 use crate::types::Timestamp;
 
+/// The longest time that one refill accounts for, about 12 days.
+const MAX_REFILL_TIME: Duration = Duration::from_secs(1 << 20);
+
 /// A token bucket with a burst of one second. It can be overdrawn, so that a content larger than
 /// the burst still passes at the configured rate.
 #[derive(Debug, Clone, Copy)]
 pub struct Bucket {
     tokens: TokenBucket,
-    filled: Timestamp,
+    refilled_at: Timestamp,
 }
 
 impl Bucket {
@@ -19,22 +22,23 @@ impl Bucket {
     #[must_use]
     pub fn new(rate: u64, now: Timestamp) -> Self {
         let rate = rate.max(1);
-        Self { tokens: TokenBucket::new(rate, rate), filled: now }
+        Self { tokens: TokenBucket::new(rate, rate), refilled_at: now }
     }
 
-    fn fill(&mut self, now: Timestamp) {
-        let passed = since(self.filled, now).min(Duration::from_secs(1 << 20));
+    fn refill(&mut self, now: Timestamp) {
+        let elapsed = since(self.refilled_at, now).min(MAX_REFILL_TIME);
         // The core keeps time in whole microseconds.
-        self.tokens.refill(Duration::from_micros(passed.as_micros() as u64));
-        self.filled = now;
+        self.tokens.refill(Duration::from_micros(elapsed.as_micros() as u64));
+        self.refilled_at = now;
     }
 
     /// Returns the time at which tokens become available, or `None` if they are available now.
     pub fn wait(&mut self, now: Timestamp) -> Option<Timestamp> {
-        self.fill(now);
+        self.refill(now);
         if !self.tokens.is_empty() {
             return None;
         }
+        // One more microsecond takes the balance from zero to positive.
         let micros = self.tokens.time_until(0).as_micros() + 1;
         Some(plus(now, Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))))
     }

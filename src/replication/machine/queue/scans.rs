@@ -1,6 +1,9 @@
 //! Schedules scans of the durable queue for rows that are not in memory. The caller supplies the
 //! time.
 //!
+//! The durable queue has a row in the metadata for each content that needs replication. Only some
+//! of them fit into the in-memory queues of the backends.
+//!
 //! When a backend queue runs low, a partial scan refills it with the riskiest rows. That scan stops
 //! once it yields no more tasks, so its cost is independent of the number of rows. A full scan
 //! finds the rows behind work that full queues cannot accept.
@@ -10,8 +13,10 @@ use std::time::Duration;
 use crate::replication::machine::time::{plus, since};
 use crate::types::Timestamp;
 
-/// Minimum pause between scans. The pause is also at least ten times a scan's wasted time.
+/// Minimum pause between scans.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause is also at least this many times the time that the last scan wasted.
+const PAUSE_PER_WASTED_TIME: u32 = 10;
 /// Maximum delay before rescanning for skipped rows, whose retry times are unknown.
 const MAX_RESCAN_DELAY: Duration = Duration::from_secs(10);
 
@@ -58,14 +63,16 @@ struct LastScan {
 fn is_pause_over(last: Option<LastScan>, now: Timestamp) -> bool {
     last.is_none_or(|LastScan { ended, wasted_time }| {
         // A clock that was set back must not delay scans.
-        ended > now || since(ended, now) >= (wasted_time * 10).max(MIN_INTERVAL)
+        ended > now || since(ended, now) >= (wasted_time * PAUSE_PER_WASTED_TIME).max(MIN_INTERVAL)
     })
 }
 
 /// Pending scan requests and the timing of the previous scans.
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
+    /// Whether a full scan has been requested.
     wanted: bool,
+    /// Whether that scan should ignore retry delays.
     hurry: bool,
     /// Whether a queue that overflowed has space again.
     refill: bool,

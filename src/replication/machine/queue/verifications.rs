@@ -1,4 +1,7 @@
 //! The bounded queue of replicas to verify, and the schedule of the daily samples.
+//!
+//! A replica that does not fit into the queue is dropped, and a later *search* of the content
+//! records finds it again.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::BuildHasher;
@@ -21,6 +24,7 @@ pub(crate) struct SampleSchedule {
 }
 
 impl SampleSchedule {
+    /// Returns whether it is time to look for due samples, and restarts the interval if so.
     pub(crate) fn is_check_due(&mut self, now: Timestamp) -> bool {
         let is_due =
             self.checked_at.is_none_or(|checked| apart(checked, now) >= SAMPLE_CHECK_INTERVAL);
@@ -45,13 +49,14 @@ pub(crate) struct VerificationQueue {
 }
 
 impl VerificationQueue {
-    fn hash(&self, copy: &(BackendId, Cid)) -> u64 {
-        self.hashes.hasher().hash_one(copy)
+    fn hash(&self, replica: &(BackendId, Cid)) -> u64 {
+        self.hashes.hasher().hash_one(replica)
     }
 
+    /// Queues the replica of `root` on `id`, unless it is already queued or the queue is full.
     pub fn add(&mut self, id: &BackendId, root: &Cid) {
-        let copy = (id.clone(), *root);
-        let hash = self.hash(&copy);
+        let replica = (id.clone(), *root);
+        let hash = self.hash(&replica);
         if self.hashes.contains(&hash) {
             return;
         }
@@ -61,13 +66,13 @@ impl VerificationQueue {
         }
 
         self.hashes.insert(hash);
-        self.due.push_back(copy);
+        self.due.push_back(replica);
     }
 
     /// Returns an unprocessed replica to the front of the queue. Call in reverse order.
     pub(crate) fn put_back(&mut self, id: BackendId, root: Cid) {
-        let copy = (id, root);
-        if !self.hashes.insert(self.hash(&copy)) {
+        let replica = (id, root);
+        if !self.hashes.insert(self.hash(&replica)) {
             return;
         }
 
@@ -77,15 +82,16 @@ impl VerificationQueue {
             self.hashes.remove(&self.hash(&last));
             self.overflowed = true;
         }
-        self.due.push_front(copy);
+        self.due.push_front(replica);
         debug_assert!(self.due.len() <= MAX_QUEUED, "the queue exceeds its limit");
     }
 
+    /// Removes and returns up to `limit` replicas from the front.
     pub(crate) fn take(&mut self, limit: usize) -> Vec<(BackendId, Cid)> {
         let count = self.due.len().min(limit);
         let taken: Vec<_> = self.due.drain(..count).collect();
-        for copy in &taken {
-            self.hashes.remove(&self.hash(copy));
+        for replica in &taken {
+            self.hashes.remove(&self.hash(replica));
         }
         debug_assert_eq!(self.hashes.len(), self.due.len(), "the hashes and the queue disagree");
         taken

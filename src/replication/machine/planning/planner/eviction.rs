@@ -1,4 +1,7 @@
 //! Decides whether a cache may drop the blocks of a content.
+//!
+//! The cache may hold the only intact data, so eviction needs replicas in enough failure domains
+//! that are readable and recently verified. A content that does not meet this is called *dirty*.
 
 use super::{ClassifiedCopies, Content, Dirty, KeptCopy, Moment};
 use crate::replication::machine::planning::locations::{DomainSet, Locations};
@@ -28,8 +31,8 @@ impl Content<'_> {
             return None;
         }
         let classified = self.classify(moment);
-        let short = classified.kept_domains.len() < usize::from(self.policy.min).max(1);
-        Some(if short { Dirty::Copies } else { Dirty::Proof })
+        let lacks_replicas = classified.kept_domains.len() < usize::from(self.policy.min).max(1);
+        Some(if lacks_replicas { Dirty::Copies } else { Dirty::Proof })
     }
 
     /// Returns the fewest backends to verify so that this content can be evicted, lowest latency
@@ -47,25 +50,26 @@ impl Content<'_> {
         });
         unverified.sort_by_key(|kept| (all[kept.number].latency, &all[kept.number].id));
 
-        let mut checks = Vec::new();
+        let mut to_verify = Vec::new();
         for KeptCopy { number, .. } in unverified {
             let domain = moment.places.domain(number, self.policy.distinct);
             if covered.len() < required && covered.insert(domain) {
-                checks.push(all[number].id.clone());
+                to_verify.push(all[number].id.clone());
             }
         }
-        checks
+        to_verify
     }
 
-    /// Returns the backends whose replica counts and can be read now, however old its verification is.
+    /// Returns the backends whose replica counts and can be read now, however old its verification
+    /// is.
     pub(crate) fn readable_holders(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let classified = self.classify(moment);
         let holders = classified.kept.iter().map(|kept| &moment.places.all[kept.number]);
         holders.filter(|location| location.readable).map(|location| location.id.clone()).collect()
     }
 
-    /// Like [`Self::may_evict`], for a content whose cached blocks all came from backends. It needs as
-    /// many replicas, but no recent verification of them.
+    /// Like [`Self::may_evict`], for a content whose cached blocks all came from backends. It needs
+    /// as many replicas, but no recent verification of them.
     pub(crate) fn may_drop_downloads(&self, confirmed: &[BackendId], moment: &Moment<'_>) -> bool {
         let classified = self.classify(moment);
         let locations = moment.places;

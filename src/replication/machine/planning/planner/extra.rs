@@ -8,16 +8,16 @@ use crate::replication::policy::Strategy;
 
 impl PlanBuilder<'_> {
     /// Copies to every backend with `complete=1`, unless the policy excludes it. Nothing is queued
-    /// for an unplugged disk, because a sweep follows its return.
+    /// for an unplugged disk, because all contents are planned again when it returns.
     pub(super) fn fill_complete(&mut self) {
         let locations = self.moment.places;
-        for &number in &locations.complete {
-            if self.lacks_copy(number)
-                && !locations.unplugged.contains(&number)
-                && !self.add_extra(number)
-                && locations.all[number].state != BackendState::ReadOnly
-            {
-                self.incomplete = Some(number);
+        for &index in &locations.complete {
+            if !self.lacks_copy(index) || locations.unplugged.contains(&index) {
+                continue;
+            }
+            let is_planned = self.add_extra(index);
+            if !is_planned && locations.all[index].state != BackendState::ReadOnly {
+                self.incomplete = Some(index);
             }
         }
     }
@@ -30,47 +30,47 @@ impl PlanBuilder<'_> {
         let locations = self.moment.places;
         let Some(local) = locations.local_replica() else { return };
         let domain = locations.domain(local, policy.distinct);
-        for (number, location) in locations.all.iter().enumerate() {
+        for (index, location) in locations.all.iter().enumerate() {
             if self.holding.len() >= usize::from(policy.target) {
                 return;
             }
 
             let weightless =
                 policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
-            if number != local
-                && locations.domain(number, policy.distinct) == domain
+            if index != local
+                && locations.domain(index, policy.distinct) == domain
                 && !weightless
-                && self.lacks_copy(number)
+                && self.lacks_copy(index)
             {
-                self.add_extra(number);
+                self.add_extra(index);
             }
         }
     }
 
     /// Returns whether the location with this index may hold a copy and has none, planned or
     /// present.
-    fn lacks_copy(&self, number: usize) -> bool {
-        let location = &self.moment.places.all[number];
+    fn lacks_copy(&self, index: usize) -> bool {
+        let location = &self.moment.places.all[index];
         self.content.record.refs > 0
             && location.holds_copies()
-            && !self.holding.contains(&number)
-            && !self.classified.leaving.contains(&number)
+            && !self.holding.contains(&index)
+            && !self.classified.leaving.contains(&index)
             && !self.content.is_unwanted(location, self.moment)
     }
 
     /// Plans a copy at the location with this index. Returns false if it cannot take one now.
-    fn add_extra(&mut self, number: usize) -> bool {
-        let location = &self.moment.places.all[number];
-        let job = if self.classified.stale.contains(&number) && location.readable {
+    fn add_extra(&mut self, index: usize) -> bool {
+        let location = &self.moment.places.all[index];
+        let job = if self.classified.stale.contains(&index) && location.readable {
             Job::Verify
         } else if location.given_up || !location.takes(self.content.record.stored_bytes()) {
             return false;
-        } else if self.classified.damaged.contains(&number) {
+        } else if self.classified.damaged.contains(&index) {
             Job::Repair
         } else {
             Job::Send
         };
-        self.add(number, job);
+        self.add(index, job);
         true
     }
 }

@@ -42,21 +42,7 @@ impl Content<'_> {
             );
         }
 
-        let mut covered = verified.clone();
-        let mut jobs = Vec::new();
-        let remaining = classified.kept.iter().filter(|kept| !surplus.contains(&kept.number));
-        for KeptCopy { number, copy } in remaining {
-            let location = &locations.all[*number];
-            let is_fresh = Self::is_fresh_verification(copy, location, moment);
-            if covered.len() < required_verified
-                && !is_fresh
-                && location.readable
-                && covered.insert(locations.domain(*number, self.policy.distinct))
-            {
-                jobs.push((location.id.clone(), Job::Verify));
-            }
-        }
-
+        let jobs = self.verifications_for_release(classified, &surplus, verified.clone(), moment);
         if !jobs.is_empty() {
             return Plan::Act(jobs);
         }
@@ -68,6 +54,32 @@ impl Content<'_> {
             names.join(", "),
             verified.len(),
         ))
+    }
+
+    /// Returns the verifications after which the `surplus` replicas may be released. `covered`
+    /// holds the domains that already have a fresh one.
+    fn verifications_for_release(
+        &self,
+        classified: &ClassifiedCopies<'_>,
+        surplus: &[usize],
+        mut covered: DomainSet,
+        moment: &Moment<'_>,
+    ) -> Vec<(BackendId, Job)> {
+        let locations = moment.places;
+        let required_verified = self.required_verified(classified);
+        let mut jobs = Vec::new();
+        let remaining = classified.kept.iter().filter(|kept| !surplus.contains(&kept.number));
+        for KeptCopy { number, copy } in remaining {
+            let location = &locations.all[*number];
+            if covered.len() < required_verified
+                && !Self::is_fresh_verification(copy, location, moment)
+                && location.readable
+                && covered.insert(locations.domain(*number, self.policy.distinct))
+            {
+                jobs.push((location.id.clone(), Job::Verify));
+            }
+        }
+        jobs
     }
 
     /// Returns whether the replica at `backend` may be released, given that the locations in
@@ -191,8 +203,8 @@ impl Content<'_> {
         surplus
     }
 
-    /// Returns the locations of the kept replicas that could be released, in the order in which they
-    /// should be.
+    /// Returns the locations of the kept replicas that could be released, in the order in which
+    /// they should be.
     fn release_order(&self, classified: &ClassifiedCopies<'_>, moment: &Moment<'_>) -> Vec<usize> {
         let locations = moment.places;
         let worst_first = self.worst_placed_first(classified, moment);
