@@ -18,9 +18,9 @@ use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{Suggestion, counted};
 
 /// The time after which a listing without a response fails.
-const SILENCE: Duration = Duration::from_mins(2);
+const LISTING_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Returns whether a request of this handle has met an archived object.
+/// Returns whether any request of `backend` has met an archived object since it was opened.
 pub(crate) fn has_met_archived(backend: &dyn Backend) -> bool {
     backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
 }
@@ -44,8 +44,9 @@ fn write_list(spec: &BackendSpec) -> Result<ThawList> {
         writeln!(file, "{path}")
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))
     };
-    let bridge = Bridge::start(1).map_err(failed)?;
-    let listed = bridge.wait_unless_stalled(SILENCE, folder.each_archived(&mut add));
+    let threads = 1;
+    let bridge = Bridge::start(threads).map_err(failed)?;
+    let listed = bridge.wait_unless_stalled(LISTING_STALL_TIMEOUT, folder.each_archived(&mut add));
     listed.map_err(failed)?.map_err(failed)?;
 
     let (_, path) = file.keep().map_err(failed)?;

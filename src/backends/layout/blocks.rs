@@ -19,9 +19,10 @@ pub fn block_paths(folder: &Path, cid: &Cid) -> Vec<PathBuf> {
     let text = cid.to_string();
     let sharded = Path::new(&shard_of(&text)).join(&text);
 
-    // Strip the multibase prefix.
+    // Kubo's key is the multihash in base32, without the one-character multibase prefix. Its shard
+    // is the two characters before the last.
     let key = ::cid::multibase::encode(Base::Base32Upper, cid.hash().to_bytes()).split_off(1);
-    let shard = key.len().checked_sub(3).and_then(|at| key.get(at..at + 2)).unwrap_or("_");
+    let shard = key.len().checked_sub(3).and_then(|start| key.get(start..start + 2)).unwrap_or("_");
     let flatfs = Path::new(shard).join(format!("{key}.data"));
     let blocks = Path::new("blocks");
     vec![

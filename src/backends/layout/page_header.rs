@@ -1,6 +1,36 @@
-//! Parses the header of a Parquet page (Thrift compact protocol) without allocating.
+//! Parses the header of a Parquet page without allocating.
+//!
+//! The header is a struct in Thrift's compact protocol. Each field starts with one byte, whose low
+//! four bits are the field's type, and whose high four bits are the difference from the ID of the
+//! previous field. If that difference is zero, the ID follows as an integer. A zero byte ends the
+//! struct.
 
 const MAX_NESTING: u8 = 4;
+
+const END_OF_STRUCT: u8 = 0;
+const TYPE_MASK: u8 = 0x0f;
+
+// Thrift's field types. A boolean has its value in its type.
+const TRUE: u8 = 1;
+const FALSE: u8 = 2;
+const I16: u8 = 4;
+const I32: u8 = 5;
+const I64: u8 = 6;
+const BINARY: u8 = 8;
+const STRUCT: u8 = 12;
+
+/// The nesting depth of Parquet's `PageHeader`.
+const OUTER: u8 = 0;
+// The IDs of its fields.
+const PAGE_TYPE: u64 = 1;
+const UNCOMPRESSED_SIZE: u64 = 2;
+const COMPRESSED_SIZE: u64 = 3;
+
+/// The nesting depth of the header that is specific to the page's type.
+const INNER: u8 = 1;
+// The IDs of its fields. The value count is the first field for every type of page.
+const VALUE_COUNT: u64 = 1;
+const ENCODING: u64 = 2;
 
 /// The fields of an untrusted page header.
 #[derive(Default)]
@@ -13,6 +43,7 @@ pub(crate) struct PageHeader {
     /// The body's size before and after compression.
     pub decoded: u64,
     pub stored: u64,
+    /// The number of values in the page.
     pub values: u64,
 }
 
@@ -22,8 +53,9 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
     Some(value)
 }
 
-/// Reads a zigzag integer. Rejects negative values, which are never valid sizes or field ids.
-fn number(rest: &mut &[u8]) -> Option<u64> {
+/// Reads a 32-bit integer in zigzag encoding, in which the lowest bit is the sign. Rejects negative
+/// values, which are never valid sizes or field IDs.
+fn unsigned_i32(rest: &mut &[u8]) -> Option<u64> {
     varint(rest).filter(|value| value & 1 == 0 && value >> 32 == 0).map(|value| value >> 1)
 }
 
@@ -32,35 +64,42 @@ impl PageHeader {
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let mut header = Self::default();
         let mut rest = bytes;
-        header.read_struct(&mut rest, 0)?;
+        header.read_struct(&mut rest, OUTER)?;
         Some(Self { len: bytes.len() - rest.len(), ..header })
     }
 
+    /// Consumes one struct from `rest`, and stores the fields of interest. Returns `None` if the
+    /// struct is malformed.
     fn read_struct(&mut self, rest: &mut &[u8], depth: u8) -> Option<()> {
         let mut field = 0;
         loop {
             let byte = *rest.split_off_first()?;
-            if byte == 0 {
+            if byte == END_OF_STRUCT {
                 return Some(());
             }
 
-            field = if byte >> 4 == 0 { number(rest)? } else { field + u64::from(byte >> 4) };
-            match (byte & 0xf, depth, field) {
-                (5, 0, 1) => self.kind = Some(number(rest)?),
-                (5, 0, 2) => self.decoded = self.decoded.max(number(rest)?),
-                (5, 0, 3) => self.stored = number(rest)?,
-                // The value count is the first field of every page type's header.
-                (5, 1, 1) => self.values = self.values.max(number(rest)?),
-                (5, 1, 2) => self.encoding = Some(number(rest)?),
-                (_, 0, 2 | 3) | (_, 1, 1) => return None,
-                // Booleans, then integers, binary and structs.
-                (1 | 2, ..) => {}
-                (4..=6, ..) => _ = varint(rest)?,
-                (8, ..) => {
+            let id_delta = byte >> 4;
+            field = if id_delta == 0 { unsigned_i32(rest)? } else { field + u64::from(id_delta) };
+            match (byte & TYPE_MASK, depth, field) {
+                (I32, OUTER, PAGE_TYPE) => self.kind = Some(unsigned_i32(rest)?),
+                (I32, OUTER, UNCOMPRESSED_SIZE) => {
+                    self.decoded = self.decoded.max(unsigned_i32(rest)?);
+                }
+                (I32, OUTER, COMPRESSED_SIZE) => self.stored = unsigned_i32(rest)?,
+                (I32, INNER, VALUE_COUNT) => self.values = self.values.max(unsigned_i32(rest)?),
+                (I32, INNER, ENCODING) => self.encoding = Some(unsigned_i32(rest)?),
+                // A size or count of any other type is malformed.
+                (_, OUTER, UNCOMPRESSED_SIZE | COMPRESSED_SIZE) | (_, INNER, VALUE_COUNT) => {
+                    return None;
+                }
+                // The remaining fields are skipped.
+                (TRUE | FALSE, ..) => {}
+                (I16 | I32 | I64, ..) => _ = varint(rest)?,
+                (BINARY, ..) => {
                     let len = varint(rest)? as usize;
                     *rest = rest.get(len..)?;
                 }
-                (12, ..MAX_NESTING, _) => self.read_struct(rest, depth + 1)?,
+                (STRUCT, ..MAX_NESTING, _) => self.read_struct(rest, depth + 1)?,
                 _ => return None,
             }
         }

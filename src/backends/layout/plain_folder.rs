@@ -11,14 +11,14 @@ use bytes::Bytes;
 
 use crate::backends::error::Result;
 
-/// Files named `FOLDER/NAME`.
+/// Ordinary files at a backend's address. Paths are relative to it and have the form `FOLDER/NAME`.
 #[async_trait]
 pub(crate) trait PlainFolder: Send + Sync {
     /// Returns the names of the files in `folder`, and none if it does not exist.
     async fn list(&self, folder: &str) -> Result<Vec<String>>;
 
-    /// Returns the names of the folders among the first `limit` entries of `folder`, which is empty or
-    /// ends with a slash.
+    /// Returns the names of the folders among the first `limit` entries of `folder`, which is empty
+    /// or ends with a slash.
     async fn subfolders(&self, _folder: &str, _limit: usize) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
@@ -35,7 +35,7 @@ pub(crate) trait PlainFolder: Send + Sync {
     /// Deletes a file, if it exists.
     async fn delete(&self, path: &str) -> Result<()>;
 
-    /// Passes on the path of each file that is in an archive tier. This takes a request per file.
+    /// Visits the path of each file that is in an archive tier. This takes a request per file.
     async fn each_archived(
         &self,
         _visit: &mut (dyn FnMut(String) -> Result<()> + Send),
@@ -52,6 +52,7 @@ pub(crate) struct PlainFolderSlot(OnceLock<Arc<dyn PlainFolder>>);
 impl std::panic::RefUnwindSafe for PlainFolderSlot {}
 
 impl PlainFolderSlot {
+    /// Stores `folder`, unless the slot is already filled.
     pub fn offer(&self, folder: impl PlainFolder + 'static) {
         self.0.get_or_init(|| Arc::new(folder));
     }

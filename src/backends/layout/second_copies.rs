@@ -42,7 +42,8 @@ pub trait SecondCopies: Send + Sync {
     /// Replaces the damaged and missing copies of a block. An intact one is never touched.
     async fn repair_copies(&self, block: &Block) -> Result<()>;
 
-    /// Rewrites each copy of the marker that is missing or damaged. Returns whether there was one.
+    /// Rewrites each missing or damaged copy of the marker, the object that holds the backend's ID.
+    /// Returns whether any copy needed that.
     async fn repair_marker(&self) -> Result<bool>;
 
     /// Verifies the labels, indexes and headers of a few packs whose names sort after `after`, and

@@ -1,5 +1,5 @@
-//! Adds `Content-MD5` to uploads, which opendal does not. A shared key signature covers that header,
-//! so such a request is signed again.
+//! Adds `Content-MD5` to uploads, which opendal does not. A shared key signature covers that
+//! header, so such a request is signed again.
 
 use http::{Method, Request, Response};
 use opendal::{
@@ -13,8 +13,10 @@ use super::AzureKey;
 use crate::backends::kinds::object::transport::Transport;
 use crate::backends::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
 
+/// An HTTP transport that adds `Content-MD5` to each upload before it passes the request on.
 pub(super) struct Md5Transport {
     inner: Transport,
+    /// Signs a changed request again. It is `None` unless the backend has the account key.
     signer: Option<Signer<Credential>>,
 }
 

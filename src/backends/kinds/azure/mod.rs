@@ -148,8 +148,9 @@ impl AzureSettings {
             None if !self.common.is_at(&AZURE_HOST_SUFFIXES) => {
                 Err(denied(format!("no credentials: use auth=file:PATH to supply {AUTH_HELP}")))
             }
-            // Unlike a signature, the token is sent as it is, and a backend or an HTTP client may
-            // have chosen the endpoint.
+            // An account key only signs requests, but a SAS token is itself sent to the endpoint.
+            // The endpoint may have been chosen by a backend or an HTTP client, who must not
+            // receive the token of this environment.
             Some(AzureKey::Sas(_)) if !self.common.is_at(&AZURE_HOST_SUFFIXES) => Err(denied(
                 "the SAS token of the environment is sent only to Azure: use auth=file:PATH".into(),
             )),

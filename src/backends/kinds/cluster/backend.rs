@@ -5,6 +5,9 @@
 //! Writes and deletions therefore go to the cluster, and reads go to the Kubo nodes directly. The
 //! handshake identifies both, so that a new backend can be refused if the cluster would store
 //! blocks where they cannot be read.
+//!
+//! Blocks and names are not pinned directly. Each has a *holder*: a small node that is pinned in
+//! its place (see `ipfs::holder`).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -101,8 +104,11 @@ pub struct ClusterBackend {
     pub(super) copies: ReplicationFactor,
     /// If set, the only peer that receives blocks and whose replicas count.
     pub(super) peer: Option<String>,
+    /// Whether a Kubo node may fetch a block from other peers when none of `nodes` has it.
     pub(super) fetch: bool,
+    /// The failure domain.
     domain: String,
+    /// Whether stored blocks are expected to survive a crash, and so count as copies.
     pub(super) durable: bool,
     listings: Listings,
     pub(super) free_space: FreeSpace,
@@ -115,6 +121,7 @@ pub struct ClusterBackend {
 struct Discovery {
     /// ID of the peer that serves the REST API.
     pub(super) id: String,
+    /// The number of peers in the cluster.
     pub(super) peers: usize,
     /// The live peers. They are only fetched to validate `peer=`.
     members: Vec<Member>,
@@ -167,6 +174,25 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Disc
     Ok(Discovery { id: reported.id, peers, members, kubos })
 }
 
+/// Performs the handshake, and blocks the calling thread until it ends. Connections are tied to the
+/// runtime that created them, so the handshake uses new clients for the same addresses.
+fn discover(
+    rpc: &Rpc,
+    address: &Address,
+    kubo_clients: &[Rpc],
+    kubo_addresses: &[Address],
+    lists_members: bool,
+) -> Result<Discovery> {
+    let handshake_rpc = rpc.with_new_client(address)?;
+    let mut handshake_kubos = Vec::new();
+    for (kubo, address) in kubo_clients.iter().zip(kubo_addresses) {
+        handshake_kubos.push(kubo.with_new_client(address)?);
+    }
+    client::block_on_open(rpc.location(), HANDSHAKE_TIMEOUT, move || async move {
+        handshake(&handshake_rpc, &handshake_kubos, lists_members).await
+    })
+}
+
 async fn list_members(rpc: &Rpc) -> Result<Vec<Member>> {
     let mut members = Vec::new();
     let mut response = request(rpc, Method::GET, "peers", &[]).await?;
@@ -211,6 +237,7 @@ fn check_blocks_are_readable(
         return check_peer(peer, settings.fetch, discovery, location);
     }
 
+    // A maximum of -1 stores blocks on every peer, and 0 leaves the choice to the cluster.
     let max_copies = settings.copies().max;
     if settings.fetch || max_copies <= 0 || discovery.peers <= discovery.kubos.len() {
         return Ok(());
@@ -278,18 +305,8 @@ impl ClusterBackend {
         let rpc = Rpc::new(address)?;
         let read_clients = kubos.iter().map(Rpc::new).collect::<Result<Vec<Rpc>, _>>()?;
 
-        // Connections are tied to the runtime that created them, so the handshake has its own clients.
-        let handshake_rpc = rpc.with_new_client(address)?;
-        let with_new_client = |(kubo, address): (&Rpc, &Address)| kubo.with_new_client(address);
-        let handshake_kubos = read_clients
-            .iter()
-            .zip(&kubos)
-            .map(with_new_client)
-            .collect::<Result<Vec<Rpc>, _>>()?;
         let lists_members = settings.peer.is_some() && create;
-        let discover =
-            move || async move { handshake(&handshake_rpc, &handshake_kubos, lists_members).await };
-        let discovery = client::block_on_open(rpc.location(), HANDSHAKE_TIMEOUT, discover)?;
+        let discovery = discover(&rpc, address, &read_clients, &kubos, lists_members)?;
         if create {
             check_blocks_are_readable(settings, &discovery, rpc.location())?;
         }

@@ -36,7 +36,7 @@ pub(super) fn is_not_pinned(error: &BackendError) -> bool {
 }
 
 /// Classifies an error message from the cluster or from a peer's Kubo node.
-pub(super) fn of_message(at: &str, text: &str) -> BackendError {
+pub(super) fn of_message(location: &str, text: &str) -> BackendError {
     let has = |pattern: &str| text.contains(pattern);
     let (kind, advice) = if has("not part of the pinset") {
         (ErrorKind::NotFound, "")
@@ -74,25 +74,27 @@ pub(super) fn of_message(at: &str, text: &str) -> BackendError {
     } else {
         (ErrorKind::Other, "")
     };
-    BackendError::new(kind, format!("{at} reported: {}{advice}", printable_excerpt(text)))
+    BackendError::new(kind, format!("{location} reported: {}{advice}", printable_excerpt(text)))
 }
 
 /// Converts an unsuccessful response to an error.
 fn of_response(
-    at: &str,
+    location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
     if let Ok(ErrorBody { message }) = serde_json::from_slice(body) {
-        let reported = of_message(at, &message);
-        let is_reported = match status.as_u16() {
-            500 => true,
-            400 => reported.kind != ErrorKind::Other,
-            404 => reported.kind == ErrorKind::NotFound,
+        let reported = of_message(location, &message);
+        // The message takes precedence over the status for 500, which says nothing, and for 400 and
+        // 404 if the message was recognized.
+        let prefers_message = match status {
+            StatusCode::INTERNAL_SERVER_ERROR => true,
+            StatusCode::BAD_REQUEST => reported.kind != ErrorKind::Other,
+            StatusCode::NOT_FOUND => reported.kind == ErrorKind::NotFound,
             _ => false,
         };
-        if is_reported {
+        if prefers_message {
             return reported;
         }
         if status == StatusCode::BAD_REQUEST {
@@ -100,7 +102,7 @@ fn of_response(
         }
     }
 
-    of_status(&HINTS, at, status, retry_after_ms)
+    of_status(&HINTS, location, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -44,6 +44,8 @@ const KUBOS_MAX: usize = 16;
 const COPIES_MAX: i64 = 1000;
 /// The replication factor that pins a block on every peer.
 const ALL_PEERS: i64 = -1;
+/// The replication factor that leaves the choice to the cluster's configuration.
+const CLUSTER_DEFAULT: i64 = 0;
 /// Maximum length of a key in `metadata=`, in bytes.
 const METADATA_KEY_MAX: usize = 64;
 /// Maximum length of a value in `metadata=`, in bytes.
@@ -60,10 +62,12 @@ pub(super) struct ReplicationFactor {
 #[derive(Debug, Clone)]
 pub struct ClusterSettings {
     pub(super) address: Address,
+    /// The Kubo nodes to read from (`kubo=`).
     kubos: Vec<Address>,
     kubo_auth: Option<SecretSource>,
     replication_min: Option<i64>,
     replication_max: Option<i64>,
+    /// The IDs of the peers that the cluster should prefer for pins.
     allocations: Vec<String>,
     /// If set, the only peer that receives blocks and whose replicas count.
     pub(super) peer: Option<String>,
@@ -101,7 +105,10 @@ impl ClusterSettings {
         }
         let min = self.replication_min;
         let max = self.replication_max;
-        ReplicationFactor { min: min.or(max).unwrap_or(0), max: max.or(min).unwrap_or(0) }
+        ReplicationFactor {
+            min: min.or(max).unwrap_or(CLUSTER_DEFAULT),
+            max: max.or(min).unwrap_or(CLUSTER_DEFAULT),
+        }
     }
 
     /// Returns whether pins expire automatically.
@@ -126,7 +133,7 @@ impl ClusterSettings {
     pub(super) fn pin_options(&self) -> Vec<(String, String)> {
         let mut options = Vec::new();
         let ReplicationFactor { min, max } = self.copies();
-        if max != 0 {
+        if max != CLUSTER_DEFAULT {
             // When pinning on every peer, the cluster has no separate minimum; both must be -1.
             options.push(("replication-min".to_owned(), min.min(max).to_string()));
             options.push(("replication-max".to_owned(), max.to_string()));

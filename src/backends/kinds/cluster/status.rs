@@ -3,6 +3,9 @@
 //! The cluster acknowledges a pin as soon as it is in the shared pin set, before any peer has
 //! pinned the data. A write or deletion is therefore complete only once the peers report it, and
 //! their reports are polled with exponential backoff.
+//!
+//! A pin is identified by its *holder*: the small node that is pinned in place of a block or a name
+//! (see `ipfs::holder`).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -148,9 +151,10 @@ impl PinStatus {
 
     /// Returns an error if waiting cannot bring the pin to `needed` peers.
     fn failure(&self, location: &str, needed: usize) -> Option<BackendError> {
-        let possible =
+        // A peer that reports no pin may simply not have learned of it yet.
+        let possible_peers =
             self.count(State::Pinned) + self.count(State::Pinning) + self.count(State::Unpinned);
-        if possible >= needed {
+        if possible_peers >= needed {
             return None;
         }
 
@@ -219,7 +223,7 @@ impl ClusterBackend {
     /// Waits until enough peers have pinned every holder. Retries each failed pin once.
     pub(super) async fn wait_until_pinned(&self, holders: &[Cid]) -> Result<()> {
         let mut pending = holders.to_vec();
-        let mut recovered = HashSet::new();
+        let mut retried = HashSet::new();
         let started = Instant::now();
         let mut backoff = POLL_INTERVALS;
         let min = self.copies.min;
@@ -232,16 +236,8 @@ impl ClusterBackend {
             };
 
             for holder in &pending {
-                let Some(status) = statuses.get(holder) else { continue };
-                if status.count(State::Failed) > 0 && recovered.insert(*holder) {
-                    self.recover(holder).await?;
-                } else if self.peer.is_some() && status.count(State::Elsewhere) > 0 {
-                    // Remove the pin, because a repeated request would keep the wrong allocation.
-                    self.remove_pin(holder).await?;
-                    return Err(self.misallocated_error());
-                } else if let Some(error) = status.failure(self.rpc.location(), status.needed(min))
-                {
-                    return Err(error);
+                if let Some(status) = statuses.get(holder) {
+                    self.check_pending_pin(holder, status, &mut retried).await?;
                 }
             }
 
@@ -258,6 +254,28 @@ impl ClusterBackend {
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(backoff.advance()).await;
+        }
+    }
+
+    /// Handles a pin that too few peers have so far. Retries it if it has failed and is not yet in
+    /// `retried`. Otherwise returns an error if waiting cannot help.
+    async fn check_pending_pin(
+        &self,
+        holder: &Cid,
+        status: &PinStatus,
+        retried: &mut HashSet<Cid>,
+    ) -> Result<()> {
+        if status.count(State::Failed) > 0 && retried.insert(*holder) {
+            return self.recover(holder).await;
+        }
+        if self.peer.is_some() && status.count(State::Elsewhere) > 0 {
+            // Remove the pin, because a repeated request would keep the wrong allocation.
+            self.remove_pin(holder).await?;
+            return Err(self.misallocated_error());
+        }
+        match status.failure(self.rpc.location(), status.needed(self.copies.min)) {
+            Some(error) => Err(error),
+            None => Ok(()),
         }
     }
 

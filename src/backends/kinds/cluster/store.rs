@@ -1,9 +1,12 @@
 //! Block uploads, reads, presence checks and deletion on IPFS Cluster.
 //!
-//! Each block is uploaded to `/add` as a one-block CAR archive whose root is the block's holder. In
-//! that single request the cluster allocates peers, sends the data to their Kubo nodes and pins the
-//! holder. The response only confirms that the pin is registered, so the peers are then polled
-//! until they report it as pinned.
+//! A block is pinned through its *holder*, a small node that links to it (see `ipfs::holder`). Each
+//! block is uploaded to `/add` as a one-block CAR archive whose root is the holder. In that single
+//! request the cluster allocates peers, sends the data to their Kubo nodes and pins the holder. The
+//! response only confirms that the pin is registered, so the peers are then polled until they
+//! report it as pinned.
+//!
+//! Reads go directly to the Kubo nodes that the URL lists, which are called *readable* here.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -132,8 +135,9 @@ impl ClusterBackend {
         let holder = self.holder(&block.cid)?;
         let length_key = format!("meta-{LENGTH}");
         let length = block.data.len().to_string();
-        let fixed = [("format", "car"), ("stream-channels", "false"), (&length_key, &length)];
-        let options = self.options_with(self.holders.block_name(), &fixed);
+        let upload_options =
+            [("format", "car"), ("stream-channels", "false"), (&length_key, &length)];
+        let options = self.options_with(self.holders.block_name(), &upload_options);
         let body = form(&[holder], &[block])
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let response = self.rpc.post_form("add", &options, body).await?;
@@ -197,11 +201,11 @@ impl ClusterBackend {
         let status = self.status_of_one(&self.holder(id)?).await?;
         let is_readable =
             |kubo: &String| self.nodes.iter().any(|node| node.id().as_ref() == Some(kubo));
-        let elsewhere = status
+        let unreadable_peers = status
             .peers
             .iter()
             .filter(|peer| peer.state == State::Pinned && !is_readable(&peer.kubo));
-        let names: Vec<&str> = elsewhere.map(|peer| peer.name.as_str()).collect();
+        let names: Vec<&str> = unreadable_peers.map(|peer| peer.name.as_str()).collect();
         let location = self.rpc.location();
         if names.is_empty() {
             if status.count(State::Unknown) > 0 {
@@ -263,6 +267,7 @@ impl ClusterBackend {
             for node in self.nodes_pinning(status) {
                 match node.rpc.length(id).await {
                     Ok(found) if found == Some(len) => return Ok(Presence::Present(len)),
+                    // The peer reports the pin, but its node lacks the block or has another length.
                     Ok(_) => copies -= 1,
                     Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {
                         tracing::debug!(%error, %id, "presence is unknown");

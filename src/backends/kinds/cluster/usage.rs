@@ -34,12 +34,15 @@ fn usable_bytes(mut free: Vec<u64>, copies: usize) -> u64 {
         return 0;
     }
 
-    // The `largest` peers hold at most one replica each, so the others must hold the rest.
-    let bound = |largest: usize| {
-        let rest: u128 = free[largest..].iter().copied().map(u128::from).sum();
-        rest / (copies - largest) as u128
+    // A peer holds at most one replica of a block, so it may be unable to use all of its space. If
+    // the `skipped` largest peers hold one replica each, the other peers must share the remaining
+    // `copies - skipped` replicas. That gives an upper bound for each `skipped`, and the smallest
+    // of them is the result.
+    let upper_bound = |skipped: usize| {
+        let free_on_others: u128 = free[skipped..].iter().copied().map(u128::from).sum();
+        free_on_others / (copies - skipped) as u128
     };
-    (0..copies).map(bound).min().map_or(0, |bytes| u64::try_from(bytes).unwrap_or(u64::MAX))
+    (0..copies).map(upper_bound).min().map_or(0, |bytes| u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
 impl ClusterBackend {
@@ -52,13 +55,16 @@ impl ClusterBackend {
         Ok(reported.unwrap_or_default())
     }
 
+    /// Returns the valid values of the metric `name` for the peers that may store blocks.
     async fn metrics(&self, name: &str) -> Result<Vec<Metric>> {
         let mut metrics: Vec<Metric> = self.get_json(&format!("monitor/metrics/{name}")).await?;
-        let counts = |metric: &Metric| self.peer.as_ref().is_none_or(|peer| *peer == metric.peer);
-        metrics.retain(|metric| metric.valid && counts(metric));
+        let is_used_peer =
+            |metric: &Metric| self.peer.as_ref().is_none_or(|peer| *peer == metric.peer);
+        metrics.retain(|metric| metric.valid && is_used_peer(metric));
         Ok(metrics)
     }
 
+    /// Queries the free space of the peers, and updates the cached estimate that admits uploads.
     pub(super) async fn space(&self) -> Result<Usage> {
         let metrics = self.metrics("freespace").await?;
         let free: Vec<u64> =
@@ -86,6 +92,7 @@ impl ClusterBackend {
             return Ok(());
         }
 
+        // The cached estimate may be stale, so refresh it before refusing.
         let usage = self.space().await?;
         if self.free_space.take(bytes) {
             return Ok(());
@@ -110,19 +117,7 @@ impl ClusterBackend {
         reported.dedup();
 
         let up = self.metrics("ping").await?.len();
-        let changed = {
-            let mut last = self.alerts.lock();
-            let changed = *last != reported;
-            last.clone_from(&reported);
-            changed
-        };
-        if changed && !reported.is_empty() {
-            tracing::warn!(
-                backend = self.rpc.location(),
-                alerts = reported.join(", "),
-                "the cluster reports peer alerts"
-            );
-        }
+        self.log_changed_alerts(&reported);
 
         let min_copies = self.copies.min;
         if usize::try_from(min_copies).is_ok_and(|min_copies| up < min_copies) {
@@ -136,6 +131,18 @@ impl ClusterBackend {
         }
 
         Ok(())
+    }
+
+    /// Remembers `alerts`, and logs them if they differ from those of the previous probe.
+    fn log_changed_alerts(&self, alerts: &[String]) {
+        let previous = std::mem::replace(&mut *self.alerts.lock(), alerts.to_vec());
+        if previous != alerts && !alerts.is_empty() {
+            tracing::warn!(
+                backend = self.rpc.location(),
+                alerts = alerts.join(", "),
+                "the cluster reports peer alerts"
+            );
+        }
     }
 }
 

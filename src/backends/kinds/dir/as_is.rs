@@ -1,4 +1,5 @@
-//! Reads the existing files of a directory for the `as_is` layout.
+//! Reads the existing files of a directory for the `as_is` layout, which serves ordinary files as
+//! blocks without copying or changing them.
 
 use std::fs::File;
 use std::ops::Range;
@@ -21,7 +22,9 @@ const LISTING_BUFFER: usize = 1024;
 /// Read-only access to a directory of files that Cairn does not manage.
 pub(crate) struct Folder {
     root: Arc<PathBuf>,
+    /// The failure domain: the device that holds the directory.
     domain: String,
+    /// Limits the number of blocking calls in progress.
     threads: Arc<Semaphore>,
 }
 
@@ -46,7 +49,7 @@ impl Folder {
 }
 
 /// Maps a missing or truncated file to `None`, and any other I/O error to a backend error.
-fn absent_or<T>(root: &Path, path: &str, result: std::io::Result<T>) -> Result<Option<T>> {
+fn none_if_absent<T>(root: &Path, path: &str, result: std::io::Result<T>) -> Result<Option<T>> {
     use std::io::ErrorKind::{NotADirectory, NotFound, UnexpectedEof};
     match result {
         Ok(found) => Ok(Some(found)),
@@ -113,7 +116,7 @@ impl Files for Folder {
         let path = path.to_owned();
         let probe = move |root: &PathBuf| {
             let found = std::fs::metadata(root.join(&path)).map(|found| found.len());
-            absent_or(root, &path, found)
+            none_if_absent(root, &path, found)
         };
         run(&self.threads, &self.root, probe).await
     }
@@ -124,7 +127,7 @@ impl Files for Folder {
             let mut data = vec![0; (range.end - range.start) as usize];
             let read = File::open(root.join(&path))
                 .and_then(|file| file.read_exact_at(&mut data, range.start));
-            Ok(absent_or(root, &path, read)?.map(|()| data.into()))
+            Ok(none_if_absent(root, &path, read)?.map(|()| data.into()))
         };
         run(&self.threads, &self.root, read).await
     }

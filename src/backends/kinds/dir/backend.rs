@@ -40,13 +40,14 @@ fn is_mounted_read_only(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-/// Leaves of at least this many bytes are read one at a time and synced in batches. See
-/// `src/docs/design/writes.md`.
-const LEAVES_FROM: u64 = 256 << 10;
+/// Leaves (the data blocks of a file) of at least this many bytes are read one at a time and synced
+/// in batches. See `src/docs/design/writes.md`.
+const STREAMED_LEAF_MIN_BYTES: u64 = 256 << 10;
 
 /// A backend that stores blocks in a local directory.
 pub struct DirBackend {
     pub(super) blocks: Arc<Blocks>,
+    /// The failure domain: the one that the URL names, or else the device.
     pub(super) domain: String,
     /// The reason why the backend is read-only, if it is.
     pub(super) read_only: Option<&'static str>,
@@ -129,7 +130,8 @@ fn count_in_background(blocks: &Arc<Blocks>) {
     let work = move || {
         // Hold a strong reference only while counting. This thread may end up as the last owner.
         let Some(blocks) = weak.upgrade() else { return };
-        match blocks.count(|| Arc::strong_count(&blocks) > 1) {
+        let is_backend_open = || Arc::strong_count(&blocks) > 1;
+        match blocks.count(is_backend_open) {
             Ok(true) => blocks.counter.complete_scan(),
             Ok(false) => blocks.counter.abandon_scan(),
             Err(errno) => {
@@ -191,7 +193,7 @@ impl Backend for DirBackend {
     }
 
     fn leaves_from(&self) -> Option<u64> {
-        Some(LEAVES_FROM)
+        Some(STREAMED_LEAF_MIN_BYTES)
     }
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
@@ -199,9 +201,9 @@ impl Backend for DirBackend {
 
         // The blocking task holds a weak reference, so it stops reading if this call is cancelled.
         let owned = Arc::new(leaves.clone());
-        let leaves = Arc::downgrade(&owned);
+        let weak_leaves = Arc::downgrade(&owned);
         let rows = owned.rows().to_vec();
-        let read = move |(id, len)| match leaves.upgrade() {
+        let read = move |(id, len)| match weak_leaves.upgrade() {
             Some(leaves) => leaves.read(id, len),
             None => Err(BackendError::new(ErrorKind::Other, "the upload was cancelled")),
         };

@@ -1,6 +1,7 @@
 //! Block files in a directory: durable writes, reads, listing and deletion.
 //!
-//! Each block is one file, `blocks/<shard>/<cid>`. A write goes to a temporary file, which is
+//! Each block is one file, `blocks/<shard>/<cid>`. A *shard* is a subdirectory named after two
+//! characters of the CID, which keeps directories small. A write goes to a temporary file, which is
 //! synced and renamed into its shard, and the shard's directory is then synced too. Syncs dominate
 //! the cost, so blocks are written in batches that share them.
 
@@ -59,11 +60,14 @@ pub(super) enum Capacity {
 /// The block files of a backend, stored as `blocks/<shard>/<cid>`.
 pub(super) struct Blocks {
     pub root_dir: Root,
+    /// The total size of the block files.
     pub counter: Counter,
+    /// The limit that `capacity=` sets, in bytes.
     pub capacity: Option<u64>,
     /// Total size of the packs in bytes. Counts toward the used space.
     pub packed: AtomicU64,
     shards: Mutex<HashMap<String, ShardState>>,
+    /// The number of files that listings have skipped because they are not blocks.
     ignored: AtomicU64,
 }
 
@@ -77,7 +81,7 @@ struct ShardState {
     /// Number of renames into the shard that have ended.
     renames: u64,
     /// Number of renames in progress.
-    renaming: u64,
+    renames_in_progress: u64,
     /// The value of `renames` that the last successful sync covers.
     synced: Option<u64>,
     /// Whether a sync has failed.
@@ -172,19 +176,23 @@ impl Blocks {
             }
         }
 
-        let open = |shard: &String| {
-            let dir = match open_dir(&self.root_dir.blocks, shard) {
-                // The empty shard directory was removed externally.
-                Err(Errno::NOENT) => {
-                    make_dir(&self.root_dir.blocks, shard)?;
-                    self.root_dir.sync.dir(&self.root_dir.blocks)?;
-                    open_dir(&self.root_dir.blocks, shard)
-                }
-                other => other,
-            };
-            Ok((shard.clone(), dir?))
-        };
-        shards.iter().map(open).collect()
+        shards
+            .iter()
+            .map(|shard| Ok((shard.clone(), self.open_or_recreate_shard(shard)?)))
+            .collect()
+    }
+
+    /// Opens a shard that is known to have existed. Another program may have removed it while it
+    /// was empty, in which case it is created again.
+    fn open_or_recreate_shard(&self, shard: &str) -> Result<OwnedFd, Errno> {
+        match open_dir(&self.root_dir.blocks, shard) {
+            Err(Errno::NOENT) => {
+                make_dir(&self.root_dir.blocks, shard)?;
+                self.root_dir.sync.dir(&self.root_dir.blocks)?;
+                open_dir(&self.root_dir.blocks, shard)
+            }
+            other => other,
+        }
     }
 
     /// Syncs the shard directories that may have unsynced entries. A failure marks them as suspect.
@@ -193,7 +201,7 @@ impl Blocks {
         for (shard, dir) in dirs {
             let mut shards = self.shards.lock();
             let state = shards.entry((*shard).to_owned()).or_default();
-            if state.renaming > 0 || state.synced != Some(state.renames) {
+            if state.renames_in_progress > 0 || state.synced != Some(state.renames) {
                 unsynced.push(UnsyncedShard {
                     name: shard,
                     dir: dir.as_fd(),
@@ -294,6 +302,8 @@ impl Blocks {
         let dirs = self.make_shards(&shards).map_err(fail)?;
         let dir_of = |entry: &BatchEntry| dirs.get(&entry.shard).ok_or(Errno::NOENT).map_err(fail);
 
+        // Write a temporary file for each block. A block that is already stored, or that occurs
+        // earlier in the batch, gets `None`.
         let mut written_cids = HashSet::new();
         let mut bytes = 0;
         let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(batch.len());
@@ -318,6 +328,8 @@ impl Blocks {
         self.root_dir.sync.files(&written).map_err(fail)?;
         failpoint::reach("backend.put.synced");
 
+        // Rename the files into their shards. The shard of an existing block is synced too, because
+        // its entry may not be durable yet.
         let mut unsynced = BTreeMap::new();
         for (entry, file) in batch.iter().zip(files) {
             // A node may link to the blocks before it, so they must be durable first.
@@ -350,6 +362,7 @@ impl Blocks {
         }
     }
 
+    /// Syncs the shards in `unsynced`, and empties it.
     fn sync_all(&self, unsynced: &mut BTreeMap<&str, &OwnedFd>) -> Result<()> {
         let dirs: Vec<_> = std::mem::take(unsynced).into_iter().collect();
         self.sync_shards(&dirs).map_err(|errno| self.root_dir.fail("sync", errno))
@@ -359,7 +372,7 @@ impl Blocks {
     fn publish(&self, entry: &BatchEntry, dir: &OwnedFd, file: Temporary<'_>) -> Result<(), Errno> {
         let shard = entry.shard.as_str();
         let change = self.counter.change(shard);
-        self.shards.lock().entry(shard.to_owned()).or_default().renaming += 1;
+        self.shards.lock().entry(shard.to_owned()).or_default().renames_in_progress += 1;
 
         // Check the length again under the lock: a concurrent put may have stored the block.
         let moved = Self::length(dir, &entry.file_name).and_then(|before| {
@@ -370,8 +383,8 @@ impl Blocks {
 
         let mut shards = self.shards.lock();
         let state = shards.entry(shard.to_owned()).or_default();
-        debug_assert!(state.renaming > 0, "a rename ended that had not begun");
-        state.renaming -= 1;
+        debug_assert!(state.renames_in_progress > 0, "a rename ended that had not begun");
+        state.renames_in_progress -= 1;
         state.renames += 1;
         moved
     }
@@ -381,6 +394,8 @@ impl Blocks {
         blocks.map(|used| used.saturating_add(self.packed.load(Ordering::Relaxed)))
     }
 
+    /// Fails with `Full` if `len` more bytes would exceed the capacity. Waits until the existing
+    /// blocks have been counted.
     pub(super) fn refuse_beyond_capacity(&self, len: u64) -> Result<()> {
         let Some(capacity) = self.capacity else { return Ok(()) };
         let Some(used) = self.used(self.counter.wait()) else {
@@ -510,17 +525,19 @@ impl Blocks {
             return Err(check::invalid_cursor(text));
         }
 
-        let after = from.map(|text| (shard_of(text), text));
+        let first_shard = from.map(shard_of);
         let mut page = ListPage::default();
         for shard in self.shard_names().map_err(fail)? {
-            if after.as_ref().is_some_and(|(start, _)| shard < *start) {
+            if first_shard.as_ref().is_some_and(|first_shard| shard < *first_shard) {
                 continue;
             }
 
             // Skip a shard that was removed during the listing.
             let Some(dir) = self.open_shard(&shard).map_err(fail)? else { continue };
             for name in entries(&dir).map_err(fail)? {
-                if after.as_ref().is_some_and(|(start, last)| shard == *start && *name <= **last) {
+                let is_on_earlier_page = first_shard.as_ref() == Some(&shard)
+                    && from.is_some_and(|cursor| name.as_str() <= cursor);
+                if is_on_earlier_page {
                     continue;
                 }
 

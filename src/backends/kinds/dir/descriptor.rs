@@ -37,6 +37,7 @@ pub(crate) static CAR: BackendKind = directory("car", &[("car", "CAR archives")]
 pub(crate) static PARQUET: BackendKind =
     directory("parquet", &[("parquet", "Parquet tables")], "parquet:///path");
 
+/// Builds a registry entry with the properties that the three kinds share.
 const fn directory(
     name: &'static str,
     schemes: &'static [(&'static str, &'static str)],
@@ -73,7 +74,7 @@ fn last_component(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().to_lowercase()
 }
 
-/// Wraps a directory in the pack layout.
+/// Wraps a directory in the pack layout, which stores many blocks in one file.
 fn with_packs(
     kind: &'static str,
     directory: Arc<DirBackend>,

@@ -62,18 +62,15 @@ pub(super) fn of_block(
         return error;
     }
 
-    match probe() {
+    if let Err(probe_error) = probe() {
         // A backend that only rejects writes is still readable, so it does not count as failed.
-        Err(failure)
-            if !matches!(
-                failure.kind,
-                ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied
-            ) =>
-        {
-            failure
+        let only_rejects_writes =
+            matches!(probe_error.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied);
+        if !only_rejects_writes {
+            return probe_error;
         }
-        _ => BackendError { kind: ErrorKind::Corrupt, ..error },
     }
+    BackendError { kind: ErrorKind::Corrupt, ..error }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! The journal of a directory backend, with one file per segment in `journal/`.
 //!
-//! A segment is opened by name for each write, so that no write is acknowledged after its file was
-//! removed.
+//! The journal holds recent small changes until a checkpoint has them, and is split into
+//! *segments*. A segment is opened by name for each write, so that no write is acknowledged after
+//! its file was removed.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -46,17 +47,14 @@ fn open_folder(root: &Root) -> Result<Option<OwnedFd>, Errno> {
 /// Creates a segment durably. Returns `false` if it already exists.
 fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
     make_dir(&root.dir, FOLDER)?;
-    let mut file = match open(root, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
+    let file = match open(root, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
         Err(Errno::EXIST) => return Ok(false),
         file => file?,
     };
     failpoint::reach("backend.journal.created");
 
     let dir = open_dir(&root.dir, FOLDER)?;
-    let written = data.chunks(WRITE_BYTES).try_for_each(|part| file.write_all(part));
-    let written = written.and_then(|()| file.sync_all()).map_err(|e| errno_of(&e));
-    let written = written.and_then(|()| flush(&file));
-    drop(file);
+    let written = write_and_close(file, data);
 
     let durable =
         written.and_then(|()| root.sync.dir(&dir)).and_then(|()| root.sync.dir(&root.dir));
@@ -67,8 +65,17 @@ fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
     durable.map(|()| true)
 }
 
-/// Writes `data` at `offset` and syncs it. Returns `false` if the segment `successor` exists, before
-/// or after the write.
+/// Writes the content of a new segment, syncs it, and closes the file.
+fn write_and_close(mut file: File, data: &[u8]) -> Result<(), Errno> {
+    for part in data.chunks(WRITE_BYTES) {
+        file.write_all(part).map_err(|error| errno_of(&error))?;
+    }
+    file.sync_all().map_err(|error| errno_of(&error))?;
+    flush(&file)
+}
+
+/// Writes `data` at `offset` and syncs it. Returns `false` if the segment `successor` exists,
+/// before or after the write: the journal then continues there, and `name` is no longer its end.
 fn append(
     root: &Root,
     name: &str,

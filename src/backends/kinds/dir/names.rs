@@ -1,4 +1,6 @@
 //! Stores the names of a directory backend, one small file per name.
+//!
+//! A *name* is a mutable pointer to a CID. It may contain slashes, which become subdirectories.
 
 use std::fs::File;
 use std::io::Read;
@@ -33,7 +35,7 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
         .as_fd()
         .try_clone_to_owned()
         .map_err(|e| root_dir.fail("open the folder `names` of", errno_of(&e)))?;
-    let (parents, leaf) = name.rsplit_once('/').unwrap_or(("", name));
+    let (parents, file_name) = name.rsplit_once('/').unwrap_or(("", name));
     for part in parents.split('/').filter(|part| !part.is_empty()) {
         make_dir(&dir, part).map_err(fail)?;
         // Sync even if the directory already exists: its creator may not have synced it yet.
@@ -41,7 +43,7 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
         dir = open_dir(&dir, part).map_err(fail)?;
     }
 
-    file.move_to(dir.as_fd(), leaf).map_err(fail)?;
+    file.move_to(dir.as_fd(), file_name).map_err(fail)?;
     failpoint::reach("backend.name.shown");
     root_dir.sync.dir(&dir).map_err(fail)
 }
@@ -54,7 +56,8 @@ pub(super) fn list(root_dir: &Root, prefix: &str) -> Result<Vec<(String, Cid)>> 
     Ok(names)
 }
 
-/// Appends the names below `folder` that start with `prefix`. `depth` is the folder's nesting level.
+/// Appends the names below `folder` that start with `prefix`. `depth` is the folder's nesting
+/// level.
 fn walk(
     root_dir: &Root,
     folder: &str,
@@ -99,7 +102,8 @@ fn walk(
     Ok(())
 }
 
-/// Reads the value of a name. Returns `None` if its file is missing.
+/// Reads the value of a name. Returns `None` if its file is missing. A name in a bad sector gets
+/// the placeholder [`cid::of_nothing`], so that it does not fail the whole listing.
 fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(&root_dir.names, name, flags, Mode::empty()) {
@@ -121,12 +125,12 @@ fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>> {
 pub(super) fn delete(root_dir: &Root, name: &str) -> Result<()> {
     check::name(name)?;
     let fail = |errno| root_dir.fail(&format!("remove the name `{name}` of"), errno);
-    let (parents, leaf) = name.rsplit_once('/').unwrap_or((".", name));
+    let (parents, file_name) = name.rsplit_once('/').unwrap_or((".", name));
     let dir = match open_dir(&root_dir.names, parents) {
         Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
         other => other.map_err(fail)?,
     };
-    match rustix::fs::unlinkat(&dir, leaf, AtFlags::empty()) {
+    match rustix::fs::unlinkat(&dir, file_name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => root_dir.sync.dir(&dir).map_err(fail),
         Err(errno) => Err(fail(errno)),
     }

@@ -113,7 +113,11 @@ impl Folder {
         }
     }
 
-    /// Like [`Self::write_durably`]. Packs leave free space for the head, which records deletions.
+    /// Like [`Self::write_durably`], but keeps space in reserve for the head.
+    ///
+    /// Deleting a packed block requires a write of the head, so that write must succeed on a full
+    /// disk. A reserve file is therefore allocated after data has been written, and is released if
+    /// the head does not fit.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.blocks.root_dir.path.join(RESERVE);
         let reserve = SpaceReserve { path, bytes: 4 << 20, margin_bytes: 32 << 20 };
@@ -321,10 +325,10 @@ impl PackStore for Packs {
         self.folder.blocks.packed.store(bytes, Ordering::Relaxed);
     }
 
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
+    async fn refuse_beyond_capacity(&self, additional_bytes: u64) -> Result<()> {
         if self.folder.blocks.capacity.is_none() || may_use_reserve() {
             return Ok(());
         }
-        self.run(move |folder| folder.blocks.refuse_beyond_capacity(more)).await
+        self.run(move |folder| folder.blocks.refuse_beyond_capacity(additional_bytes)).await
     }
 }

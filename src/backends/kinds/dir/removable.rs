@@ -1,7 +1,8 @@
 //! The URL settings of a directory on a removable disk, and the check that the disk is plugged in.
 //!
-//! Several disks can take turns at one path. `disk=` holds the start of the ID in a backend's
-//! marker, so that its URL opens no other disk.
+//! Several disks can be mounted at one path in rotation. Every backend has a marker file with a
+//! random ID. A URL is *pinned* to one disk by `disk=`, which holds the first digits of that ID, so
+//! that the URL opens no other disk.
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,11 +27,13 @@ pub(crate) const DISK: Setting = Setting::new("disk", "Disk ID", "5f0c2a9e")
     .expert();
 
 const DEFAULT_MAX_AWAY: Duration = Duration::from_hours(14 * 24);
+/// The number of hexadecimal digits of the marker's ID that `disk=` holds.
 const DISK_DIGITS: usize = 8;
 
 /// The settings of a backend with `removable=1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Removable {
+    /// How long the disk may stay unplugged before an alarm is raised.
     pub max_away: Duration,
     /// Whether the disk receives a copy of every file. That is the default, unless the URL has
     /// `complete=0`.
@@ -79,8 +82,8 @@ pub(super) fn check_setting(key: &str, value: &str) -> Option<Result<()>> {
     }
 }
 
-/// Fails with [`Condition::Unplugged`] if `url` names a removable or pinned disk that is not at `path`. With
-/// `create`, a URL without `disk=` accepts a blank disk.
+/// Fails with [`Condition::Unplugged`] if `url` names a removable or pinned disk that is not at
+/// `path`. With `create`, a URL without `disk=` accepts a blank disk.
 pub(crate) fn require_plugged_in(url: &str, path: &Path, create: bool) -> Result<(), BackendError> {
     let pinned = pinned_disk(url);
     if pinned.is_none() && (create || Removable::of(url).is_none()) {

@@ -36,6 +36,7 @@ const STALE_AGE: Duration = Duration::from_hours(24);
 /// nothing is ever written to another directory that later takes over the path.
 pub(super) struct Root {
     pub path: PathBuf,
+    /// The backend's ID, from its marker.
     pub id: Uuid,
     pub device: u64,
     /// Whether the filesystem is on this host, so that its lookups are never stale.
@@ -66,6 +67,21 @@ impl From<&Stat> for FileIdentity {
 pub(super) fn open_dir(parent: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     rustix::fs::openat(parent, path, flags, Mode::empty())
+}
+
+/// Opens one of the backend's own directories. A tool that copied the backend may have skipped it
+/// because it was empty. It is then created or, if the backend is read-only, replaced by an empty
+/// directory.
+fn open_subdirectory(root: &OwnedFd, name: &str, writable: bool) -> Result<OwnedFd, Errno> {
+    match open_dir(root, name) {
+        Err(Errno::NOENT) if writable => {
+            make_dir(root, name)?;
+            Syncer::new(root).dir(root)?;
+            open_dir(root, name)
+        }
+        Err(Errno::NOENT) => empty_directory(),
+        other => other,
+    }
 }
 
 /// Opens a directory that is empty and stays so, because it has been removed.
@@ -139,16 +155,7 @@ impl Root {
             }
         };
 
-        let folder = |name: &str| match open_dir(&root, name) {
-            // A tool that copied the backend may have skipped empty directories.
-            Err(Errno::NOENT) if writable => {
-                make_dir(&root, name)?;
-                Syncer::new(&root).dir(&root)?;
-                open_dir(&root, name)
-            }
-            Err(Errno::NOENT) => empty_directory(),
-            other => other,
-        };
+        let folder = |name: &str| open_subdirectory(&root, name, writable);
         let blocks = folder("blocks").map_err(fail("open the folder `blocks` of"))?;
         let names = folder("names").map_err(fail("open the folder `names` of"))?;
 
@@ -209,6 +216,7 @@ impl Root {
         }
     }
 
+    /// Returns the error "cannot `action` this directory", with a hint that suits `errno`.
     pub(super) fn fail(&self, action: &str, errno: Errno) -> BackendError {
         explain(&self.path, action, errno)
     }
@@ -218,7 +226,7 @@ impl Root {
         of_block(self.fail("read in", errno), || self.probe_read()).kind == ErrorKind::Corrupt
     }
 
-    /// Rewrites each copy of the marker that is missing or damaged. Returns whether there was one.
+    /// Rewrites each copy of the marker that is missing or damaged. Returns whether any was.
     pub(super) fn repair_marker(&self) -> Result<bool> {
         self.check()?;
         let read = |name| read_marker_copy(&self.path, &self.dir, name);
@@ -289,6 +297,8 @@ impl Root {
         }
     }
 
+    /// Removes a temporary file unless it is locked. On a filesystem without locks, removes it only
+    /// if it is older than [`STALE_AGE`]. An error means that the file was kept.
     fn remove_if_stale(&self, name: &str) -> Result<(), Errno> {
         let flags = OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let open = |access| rustix::fs::openat(&self.tmp, name, flags | access, Mode::empty());
@@ -469,6 +479,8 @@ fn read_marker(path: &Path, root: &OwnedFd) -> MarkerCopy {
     })
 }
 
+/// Reads one copy of the marker. A bad sector counts as `Corrupt` without a probe of the disk,
+/// because [`read_marker`] goes on to try the other copy.
 fn read_marker_copy(path: &Path, root: &OwnedFd, name: &str) -> MarkerCopy {
     let fail = |errno| of_block(explain(path, "read the marker of", errno), || Ok(()));
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
@@ -510,12 +522,7 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
 
     let text = Marker::new().encode()?;
     let name = Uuid::new_v4().simple().to_string();
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-    let mut file =
-        File::from(rustix::fs::openat(&tmp, &name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?);
-    file.write_all(&text).and_then(|()| file.sync_all()).map_err(|error| fail(errno_of(&error)))?;
-    flush(&file).map_err(fail)?;
-    drop(file);
+    write_new_file(&tmp, &name, &text).map_err(fail)?;
 
     match install_marker(&tmp, &name, root) {
         // Another process may have created the marker first, and may have cleaned `tmp`.
@@ -528,6 +535,14 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
     }
     Syncer::new(root).dir(root).map_err(fail)?;
     read_marker(path, root)?.ok_or_else(|| fail(Errno::NOENT))
+}
+
+/// Creates the file `name` with the content `data`, syncs it and closes it.
+fn write_new_file(dir: &OwnedFd, name: &str, data: &[u8]) -> Result<(), Errno> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?);
+    file.write_all(data).and_then(|()| file.sync_all()).map_err(|error| errno_of(&error))?;
+    flush(&file)
 }
 
 /// Moves the marker into place unless one exists, so that two processes creating the backend

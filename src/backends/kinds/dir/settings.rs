@@ -11,6 +11,7 @@ pub(crate) struct DirSettings {
     pub path: PathBuf,
     /// Whether small blocks, and the leaves of a file, are grouped into packs.
     pub packs: bool,
+    /// Target size of a pack in bytes.
     pub pack_size: usize,
 }
 

@@ -29,6 +29,8 @@ pub(super) fn check(path: &Path, tmp: &OwnedFd) -> Result<(), BackendError> {
     result
 }
 
+/// Creates and syncs two files called `names`, and then renames the first over the second. The
+/// caller removes the files.
 fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), BackendError> {
     let fail = |errno| explain(path, "create a backend in", errno);
     let refuse = |reason: &str, hint: &str| {
@@ -44,8 +46,8 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         let mut file = File::from(fd);
         file.write_all(b"test").map_err(|error| fail(errno_of(&error)))?;
 
-        // rclone can resize a file only if its write cache is on, and no call waits for that cache
-        // to upload.
+        // With its write cache on, an rclone mount acknowledges `fsync` before it uploads the file.
+        // It can resize a file only in that mode, so a successful resize reveals the cache.
         if on_rclone && file.set_len(8).is_ok() {
             return refuse(
                 "rclone caches writes there, and acknowledges fsync before it uploads",
@@ -77,6 +79,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
 /// Returns whether the filesystem copes with very many files in one directory. FAT and exFAT do
 /// not: they search a directory linearly, and a FAT32 directory is full at about 9,000 packs.
 pub(super) fn allows_large_directories(dir: &OwnedFd) -> bool {
+    // Filesystem magic numbers, as reported by `statfs`.
     const FAT: u32 = 0x4d44;
     const EXFAT: u32 = 0x2011_bab0;
     const FUSE: u32 = 0x6573_5546;
@@ -87,6 +90,8 @@ pub(super) fn allows_large_directories(dir: &OwnedFd) -> bool {
     !is_unknown_disk && !has_type(dir, &[FAT, EXFAT])
 }
 
+/// Returns whether `dir` is on an rclone mount. The third field of a line in `mountinfo` is the
+/// device, and the filesystem type follows the ` - ` separator.
 fn is_rclone(dir: &OwnedFd) -> bool {
     let Ok(stat) = rustix::fs::fstat(dir) else { return false };
     let device = format!("{}:{}", rustix::fs::major(stat.st_dev), rustix::fs::minor(stat.st_dev));

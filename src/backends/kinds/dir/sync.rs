@@ -15,7 +15,7 @@ use rustix::io::Errno;
 /// Maximum concurrent syncs. More threads do not make the journal commit larger groups.
 const THREADS: usize = 8;
 /// Minimum batch size for which `syncfs` is considered.
-const SYNCFS_MIN: usize = 32;
+const SYNCFS_MIN_FILES: usize = 32;
 /// The estimates before anything is measured.
 const INITIAL_COSTS: Costs =
     Costs { fsync: Duration::from_micros(200), syncfs: Duration::from_millis(10) };
@@ -34,13 +34,17 @@ pub(super) struct Syncer {
     /// Whether `syncfs` on this filesystem writes file data and reports write-back errors.
     can_use_syncfs: bool,
     costs: Mutex<Costs>,
-    warned: AtomicBool,
+    has_warned_of_fallback: AtomicBool,
 }
 
 impl Syncer {
     pub fn new(fd: impl AsFd) -> Self {
         let can_use_syncfs = supports_syncfs(fd) && kernel_reports_syncfs_errors();
-        Self { can_use_syncfs, costs: Mutex::new(INITIAL_COSTS), warned: AtomicBool::new(false) }
+        Self {
+            can_use_syncfs,
+            costs: Mutex::new(INITIAL_COSTS),
+            has_warned_of_fallback: AtomicBool::new(false),
+        }
     }
 
     /// Syncs `files`. The descriptors must have been opened before the writes, so that they receive
@@ -59,7 +63,7 @@ impl Syncer {
     pub fn dir(&self, dir: impl AsFd) -> Result<(), Errno> {
         match rustix::fs::fsync(&dir) {
             Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => {
-                if !self.warned.swap(true, Ordering::Relaxed) {
+                if !self.has_warned_of_fallback.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         "cannot sync a directory on this filesystem; using syncfs instead, so the durability of renames depends on the filesystem"
                     );
@@ -73,6 +77,7 @@ impl Syncer {
         }
     }
 
+    /// Syncs `files` by the method that is expected to be cheaper, and records the time it took.
     fn sync_batch(
         &self,
         files: &[BorrowedFd<'_>],
@@ -85,15 +90,15 @@ impl Syncer {
             // A `syncfs` error may belong to an unrelated file, so fall back to syncing each file.
             if rustix::fs::syncfs(first).is_ok() {
                 let costs = &mut *self.costs.lock();
-                costs.syncfs = (costs.syncfs * 3 + start.elapsed()) / 4;
+                costs.syncfs = moving_average(costs.syncfs, start.elapsed());
                 return Ok(());
             }
         }
 
         let result = in_parallel(files, sync_one);
-        if files.len() >= SYNCFS_MIN {
+        if files.len() >= SYNCFS_MIN_FILES {
             let costs = &mut *self.costs.lock();
-            costs.fsync = (costs.fsync * 3 + start.elapsed() / count) / 4;
+            costs.fsync = moving_average(costs.fsync, start.elapsed() / count);
             // Decay the `syncfs` estimate so that it is eventually retried.
             costs.syncfs = costs.syncfs * 15 / 16;
         }
@@ -102,10 +107,18 @@ impl Syncer {
 
     fn is_syncfs_cheaper(&self, count: u32) -> bool {
         let costs = *self.costs.lock();
-        self.can_use_syncfs && count as usize >= SYNCFS_MIN && costs.syncfs < costs.fsync * count
+        self.can_use_syncfs
+            && count as usize >= SYNCFS_MIN_FILES
+            && costs.syncfs < costs.fsync * count
     }
 }
 
+/// Updates an exponential moving average, in which the new sample has a weight of one quarter.
+fn moving_average(average: Duration, sample: Duration) -> Duration {
+    (average * 3 + sample) / 4
+}
+
+/// Syncs every file on up to [`THREADS`] threads, even after a failure. Returns the last error.
 fn in_parallel(
     files: &[BorrowedFd<'_>],
     sync_one: &(dyn Fn(BorrowedFd<'_>) -> Result<(), Errno> + Sync),
@@ -132,6 +145,7 @@ fn supports_syncfs(fd: impl AsFd) -> bool {
     has_type(fd, &[EXT, XFS, BTRFS, F2FS])
 }
 
+/// Returns whether the `statfs` magic number of the filesystem is one of `types`.
 pub(super) fn has_type(fd: impl AsFd, types: &[u32]) -> bool {
     // The magic numbers are 32 bits wide, regardless of the width of `f_type`.
     rustix::fs::fstatfs(fd).is_ok_and(|stat| types.contains(&(stat.f_type.cast_unsigned() as u32)))
@@ -149,7 +163,9 @@ pub(super) fn is_local(fd: impl AsFd) -> bool {
 fn kernel_reports_syncfs_errors() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut numbers = release.split(['.', '-']).map(|part| part.trim().parse::<u32>().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (5, 8)
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
+    (major, minor) >= (5, 8)
 }
 
 #[cfg(test)]
@@ -165,7 +181,7 @@ mod tests {
         let (reader, _writer) = rustix::pipe::pipe().unwrap();
         assert_eq!(rustix::fs::fsync(&reader), Err(Errno::INVAL));
         assert_eq!(syncer.dir(&reader), Ok(()));
-        assert!(syncer.warned.load(Ordering::Relaxed));
+        assert!(syncer.has_warned_of_fallback.load(Ordering::Relaxed));
         assert_eq!(syncer.files(&[reader.as_fd()]), Err(Errno::INVAL));
     }
 

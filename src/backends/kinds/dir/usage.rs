@@ -7,17 +7,17 @@ use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
 
 /// The total size of all block files.
 ///
-/// After the backend is opened, a background scan counts one shard at a time, concurrently with
-/// puts. From then on, the total is updated incrementally. Blocks added by another process are
-/// counted at the next open.
+/// After the backend is opened, a background scan counts one shard (a subdirectory of `blocks`) at
+/// a time, concurrently with puts. From then on, the total is updated incrementally. Blocks added
+/// by another process are counted at the next open.
 #[derive(Default)]
 pub(super) struct Counter {
     used: AtomicU64,
     /// Read-locked while a file is added or removed, and write-locked while a shard is scanned.
     /// Each file is therefore counted exactly once, either by the scan or by its own change.
     shards: RwLock<CountedShards>,
-    outcome: Mutex<Outcome>,
-    ended: Condvar,
+    scan_state: Mutex<ScanState>,
+    scan_ended: Condvar,
 }
 
 /// The shards whose files are included in the total.
@@ -29,16 +29,17 @@ struct CountedShards {
 
 /// The state of the background scan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Outcome {
+enum ScanState {
     #[default]
     Running,
-    Known,
+    Complete,
     Failed,
 }
 
 /// Guard held while a file is added to or removed from a shard.
 pub(super) struct Change<'a> {
     counter: &'a Counter,
+    /// Whether the scan has passed the shard. If not, the scan will count this change later.
     is_counted: bool,
     _guard: RwLockReadGuard<'a, CountedShards>,
 }
@@ -48,10 +49,10 @@ impl Change<'_> {
     pub(super) fn apply(&self, before: u64, after: u64) {
         if self.is_counted {
             self.counter.used.fetch_add(after, Ordering::Relaxed);
-            let sub = |used: u64| Some(used.saturating_sub(before));
+            let subtract_old_size = |used: u64| Some(used.saturating_sub(before));
             self.counter
                 .used
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, sub)
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract_old_size)
                 .unwrap_or_default();
         }
     }
@@ -102,30 +103,30 @@ impl Counter {
             counted.is_complete = true;
             counted.shards = HashSet::new();
         }
-        self.end_scan(Outcome::Known);
+        self.end_scan(ScanState::Complete);
     }
 
     /// Records that the scan has stopped early, and wakes any waiters. The total stays unknown.
     pub(super) fn abandon_scan(&self) {
-        self.end_scan(Outcome::Failed);
+        self.end_scan(ScanState::Failed);
     }
 
-    fn end_scan(&self, outcome: Outcome) {
-        *self.outcome.lock() = outcome;
-        self.ended.notify_all();
+    fn end_scan(&self, scan_state: ScanState) {
+        *self.scan_state.lock() = scan_state;
+        self.scan_ended.notify_all();
     }
 
     /// Returns the total in bytes, or `None` if the scan has not completed.
     pub(super) fn used_bytes(&self) -> Option<u64> {
-        (*self.outcome.lock() == Outcome::Known).then(|| self.used.load(Ordering::Relaxed))
+        (*self.scan_state.lock() == ScanState::Complete).then(|| self.used.load(Ordering::Relaxed))
     }
 
     /// Waits for the scan and returns the total in bytes, or `None` if the scan failed.
     pub(super) fn wait(&self) -> Option<u64> {
-        let mut outcome = self.outcome.lock();
-        while *outcome == Outcome::Running {
-            self.ended.wait(&mut outcome);
+        let mut scan_state = self.scan_state.lock();
+        while *scan_state == ScanState::Running {
+            self.scan_ended.wait(&mut scan_state);
         }
-        (*outcome == Outcome::Known).then(|| self.used.load(Ordering::Relaxed))
+        (*scan_state == ScanState::Complete).then(|| self.used.load(Ordering::Relaxed))
     }
 }

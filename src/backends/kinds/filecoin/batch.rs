@@ -86,7 +86,8 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
             self.preparing.load(Ordering::Acquire) == 0 || self.queue.lock().len() >= self.max_items
         };
 
-        // Calls that were started together have not all been polled yet.
+        // Calls that were started together with this one may not have been polled yet. Yield, so
+        // that they can announce or queue their items.
         tokio::task::yield_now().await;
         while !is_ready() && start.elapsed() < MAX_DELAY {
             tokio::time::sleep(POLL_INTERVAL).await;

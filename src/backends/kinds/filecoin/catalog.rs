@@ -1,9 +1,10 @@
 //! [`Catalog`]: a local index from object keys to the pieces that store them.
 //!
-//! The chain lists the pieces of a data set by ID and CID, but an object's key is only in the
-//! header of its piece. The catalog combines both, and tracks the transactions that the chain does
-//! not show yet. It makes no requests itself: `data_set` fetches the listings and headers, and
-//! records them here.
+//! A Filecoin backend is one *data set* with a storage provider, and stores each object as one
+//! *piece* of it. The blockchain ("the chain") lists the pieces of a data set by ID and CID, but an
+//! object's key is only in the header of its piece. The catalog combines both, and tracks the
+//! transactions that the chain does not show yet. It makes no requests itself: `data_set` fetches
+//! the listings and headers, and records them here.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -75,15 +76,7 @@ impl CatalogState {
     /// pieces it contains. A listing from 0 is complete, and replaces the earlier ones.
     pub fn update(&mut self, start: u64, listed: &[ActivePiece], scheduled_removals: Vec<u64>) {
         if start == 0 {
-            let ids: HashSet<u64> = listed.iter().map(|piece| piece.id).collect();
-            let cids: HashSet<Cid> = listed.iter().map(|piece| piece.cid).collect();
-            self.scheduled_removals.retain(|id| ids.contains(id));
-            self.removing.retain(|id, _| ids.contains(id));
-            self.keys.retain(|cid, _| cids.contains(cid) || self.submissions.contains_key(cid));
-            self.pieces.clear();
-            self.objects.clear();
-            self.unindexed.clear();
-            self.unreadable.clear();
+            self.reset_for_full_listing(listed);
         }
 
         self.next_id = listed.last().map_or(start, |piece| piece.id.saturating_add(1));
@@ -106,6 +99,21 @@ impl CatalogState {
         self.submissions.retain(|_, submission| submission.sent.elapsed() < SUBMISSION_TTL);
     }
 
+    /// Empties the index of pieces, and drops the records of pieces that `listed` no longer has.
+    /// The keys of the other pieces are kept, because reading one costs a request.
+    fn reset_for_full_listing(&mut self, listed: &[ActivePiece]) {
+        let ids: HashSet<u64> = listed.iter().map(|piece| piece.id).collect();
+        let cids: HashSet<Cid> = listed.iter().map(|piece| piece.cid).collect();
+        self.scheduled_removals.retain(|id| ids.contains(id));
+        self.removing.retain(|id, _| ids.contains(id));
+        self.keys.retain(|cid, _| cids.contains(cid) || self.submissions.contains_key(cid));
+        self.pieces.clear();
+        self.objects.clear();
+        self.unindexed.clear();
+        self.unreadable.clear();
+    }
+
+    /// Removes a piece from the index, and its key too if no other piece has it.
     fn forget(&mut self, id: u64) {
         self.unindexed.remove(&id);
         self.removing.remove(&id);

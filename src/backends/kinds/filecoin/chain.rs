@@ -1,8 +1,10 @@
 //! Reads the contracts of Filecoin Warm Storage through a node's Ethereum JSON-RPC API.
 //!
-//! The chain is the authority on which pieces a data set holds, whether its provider proves them,
-//! and who may sign for the wallet. Contracts are only queried here, with `eth_call`. The provider
-//! sends the transactions that change them.
+//! A backend is one *data set* with a storage provider, and stores each object as one *piece* of
+//! it. The blockchain is the authority on which pieces a data set holds, whether its provider
+//! proves that it has them, and who may sign for the wallet. Time on the chain is counted in
+//! *epochs* of 30 seconds. Contracts are only queried here, with `eth_call`. The provider sends the
+//! transactions that change them.
 
 use alloy_primitives::{Address as Account, Bytes, U256, address};
 use alloy_sol_types::SolCall;
@@ -27,7 +29,7 @@ const NETWORKS: [Network; 2] = [
 ];
 pub(super) const EPOCHS_PER_DAY: u64 = 2880;
 /// Pieces per call of a listing.
-const PAGE: u64 = 500;
+const PIECES_PER_PAGE: u64 = 500;
 /// A listing that continues beyond this many pieces is rejected.
 const PIECES_MAX: usize = 1_000_000;
 /// Maximum size of a response, in bytes.
@@ -48,7 +50,9 @@ pub(super) static SCHEME: Scheme = Scheme {
 static HINTS: ErrorHints = ErrorHints {
     server: "a Filecoin node",
     message: error::of_message,
-    response: |at, status, wait, _| error::of_status(&HINTS, at, status, wait),
+    response: |location, status, retry_after_ms, _body| {
+        error::of_status(&HINTS, location, status, retry_after_ms)
+    },
     refused: "nothing is listening: check rpc=",
     denied: "the node rejected the request: check rpc_auth=",
     other: "this is not a JSON-RPC API: check the path in rpc=",
@@ -57,6 +61,7 @@ static HINTS: ErrorHints = ErrorHints {
     bad_gateway: "the proxy cannot reach the node",
 };
 
+/// The Solidity declarations of the contract functions that are called.
 mod abi {
     alloy_sol_types::sol! {
         struct Piece { bytes data; }
@@ -113,10 +118,15 @@ pub(super) struct ActivePiece {
 pub(super) struct Contracts {
     pub chain_id: u64,
     pub service: Account,
+    /// Reports the data sets of a wallet.
     view: Account,
+    /// Reports the pieces and the proofs of a data set.
     verifier: Account,
+    /// Holds the wallet's deposit.
     payments: Account,
+    /// The token in which storage is paid for (USDFC).
     token: Account,
+    /// Records which keys may sign for a wallet.
     session_keys: Account,
 }
 
@@ -144,6 +154,7 @@ impl Chain {
         )
     }
 
+    /// Makes a JSON-RPC call whose result is a string.
     async fn request(&self, method: &str, params: Value) -> Result<String> {
         #[derive(Deserialize)]
         struct Response {
@@ -261,7 +272,7 @@ impl Chain {
         let mut active = Vec::new();
         loop {
             let id = U256::from(data_set);
-            let limit = U256::from(PAGE);
+            let limit = U256::from(PIECES_PER_PAGE);
             let call = abi::getActivePiecesByCursorCall { id, start: U256::from(start), limit };
             let page = self.call(verifier, call).await?;
             restart_deadline(tokio::time::Instant::now());

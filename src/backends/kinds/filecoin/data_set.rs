@@ -1,5 +1,9 @@
 //! [`DataSet`]: stores objects as the pieces of one data set.
 //!
+//! A *data set* is a collection of *pieces* that a Filecoin storage provider is paid to keep. Each
+//! piece holds one object, after a header with its key. The blockchain ("the chain") lists the
+//! pieces, and the *catalog* is this process's index of them by key.
+//!
 //! A write uploads a piece to the provider, asks it to add the piece in a signed transaction, and
 //! waits until the chain lists it. The older pieces of the same key are then removed. A read finds
 //! the key's newest piece in the catalog, and downloads it from the provider.
@@ -119,6 +123,7 @@ impl DataSet {
         }
 
         let now = Instant::now();
+        // List only the new pieces, unless a full listing (from ID 0) is due.
         let (known_id, start) = {
             let state = self.catalog.state();
             let is_recent = state.listed.is_some_and(|time| time.elapsed() < RELIST_INTERVAL);
@@ -338,6 +343,7 @@ impl DataSet {
         self.await_creation().await
     }
 
+    /// If this process has just created the data set, waits until the provider has registered it.
     async fn await_creation(&self) -> Result<()> {
         let Some(path) = self.catalog.state().creation.clone() else { return Ok(()) };
         self.provider.await_creation(&path).await?;
@@ -352,6 +358,7 @@ impl DataSet {
         futures_util::future::try_join_all(requests).await.map(drop)
     }
 
+    /// Sends one batch of removals, omitting the pieces that are gone or already being removed.
     async fn send_removal(&self, mut ids: Vec<u64>) -> Result<()> {
         let data_set = {
             let state = self.catalog.state();
@@ -413,7 +420,8 @@ impl Objects for DataSet {
             }
         }
 
-        // A lost pack is repaired. Without any other object, the backend's state is unknown.
+        // A pack that is not served counts as missing, so that its blocks are repaired. Any other
+        // object describes the backend's state, and must not be mistaken for an absent one.
         if key.strip_prefix("packs/").is_some_and(is_pack) {
             return Ok(None);
         }
@@ -467,12 +475,12 @@ impl Objects for DataSet {
         drop(announcement);
         let ids = self.catalog.state().versions(key);
         let Some((newest, older)) = ids.split_last() else { return Ok(()) };
-        // An older piece would become the current one.
+        // Remove the newest piece last. Otherwise an older one would become the key's value.
         self.remove(older).await?;
         self.remove(&[*newest]).await
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<ObjectEntry>> {
+    async fn list(&self, folder: &str, _recursive: bool) -> Result<Vec<ObjectEntry>> {
         self.refresh(Duration::ZERO).await?;
         let objects = {
             let mut state = self.catalog.state();

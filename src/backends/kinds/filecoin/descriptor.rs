@@ -61,6 +61,24 @@ const SETTINGS: &[Setting] = &[
     Setting::COMPRESS,
 ];
 
+/// Presents the data set of `settings` as an object store, without sending any request.
+fn build_store(
+    settings: &FilecoinSettings,
+    signer: Option<Signer>,
+    catalog: Arc<Catalog>,
+    location: String,
+) -> Result<Store, BackendError> {
+    let data_set = Arc::new(DataSet::new(settings, signer, catalog)?);
+    let description = Description {
+        kind: KIND.name,
+        location,
+        container: "folder, wallet=, payee= and rpc=",
+        domain: format!("filecoin:{:x}", settings.payee),
+    };
+    let store = store_of(Arc::clone(&data_set) as _, description, Arc::clone(&data_set.notices))?;
+    Ok(Store { packs_only: true, is_on_chain: true, extension: Some(data_set), ..store })
+}
+
 impl BackendConfig for FilecoinSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(Self::set(self, key, value)?.map_err(String::from))
@@ -102,20 +120,8 @@ impl BackendConfig for FilecoinSettings {
 
         let catalog = Arc::new(Catalog::new(context.listing_cache.map(Path::to_owned)));
         let pack_size = self.pack_size;
-        let make_store = move || {
-            let data_set = Arc::new(DataSet::new(&self, signer.clone(), Arc::clone(&catalog))?);
-            let location = location.clone();
-            let domain = format!("filecoin:{:x}", self.payee);
-            let description = Description {
-                kind: KIND.name,
-                location,
-                container: "folder, wallet=, payee= and rpc=",
-                domain,
-            };
-            let store =
-                store_of(Arc::clone(&data_set) as _, description, Arc::clone(&data_set.notices))?;
-            Ok(Store { packs_only: true, is_on_chain: true, extension: Some(data_set), ..store })
-        };
+        let make_store =
+            move || build_store(&self, signer.clone(), Arc::clone(&catalog), location.clone());
         let uses_packs = true;
         open_store(make_store, uses_packs, pack_size, context)
     }

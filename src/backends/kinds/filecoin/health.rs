@@ -29,6 +29,7 @@ pub(super) struct Standing {
     pub ends: Option<u64>,
     /// The remaining time for which the session key is authorized, if one is used.
     pub key_seconds_left: Option<u64>,
+    /// The number of stored objects whose header the provider does not serve intact.
     pub unreadable_pieces: usize,
 }
 
@@ -60,14 +61,14 @@ impl Standing {
     }
 
     fn proofs_notice(&self) -> Option<String> {
-        let unproven = self.epoch.saturating_sub(self.last_proven) / EPOCHS_PER_DAY;
+        let days_since_proof = self.epoch.saturating_sub(self.last_proven) / EPOCHS_PER_DAY;
         if let Some(end) = self.ends {
             let left = days(self.days_until(end));
             Some(format!(
                 "the service was terminated, and the provider may delete the data in {left}"
             ))
-        } else if self.last_proven > 0 && unproven >= PROOF_OVERDUE_DAYS {
-            Some(format!("the provider has not proven the data set for {}", days(unproven)))
+        } else if self.last_proven > 0 && days_since_proof >= PROOF_OVERDUE_DAYS {
+            Some(format!("the provider has not proven the data set for {}", days(days_since_proof)))
         } else {
             let pieces = counted(self.unreadable_pieces as u64, "piece", "pieces");
             (self.unreadable_pieces > 0)

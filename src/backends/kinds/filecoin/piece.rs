@@ -1,7 +1,8 @@
-//! The format of a piece: a header of 512 bytes, followed by the object.
+//! The format of a *piece*, the unit that a Filecoin provider stores.
 //!
-//! The header is three lines, `cairn object 1`, the key and the key's SHA-256 in hexadecimal, filled
-//! up with newlines.
+//! Filecoin identifies a piece only by its content, so each piece starts with a header of 512 bytes
+//! that names the object which follows. The header is three lines, `cairn object 1`, the object's
+//! key and the key's SHA-256 in hexadecimal, padded with newlines.
 
 use std::io::Write;
 
@@ -15,6 +16,7 @@ use crate::types::{Cid, cid};
 pub(super) const HEADER_LEN: u64 = 512;
 const TITLE: &str = "cairn object 1";
 
+/// Encodes the header for `key`. Returns `None` if the key is too long.
 fn header(key: &str) -> Option<Vec<u8>> {
     let digest = HEXLOWER.encode(&cid::sha256(key.as_bytes()));
     let mut header = format!("{TITLE}\n{key}\n{digest}\n").into_bytes();
@@ -32,6 +34,7 @@ pub(super) fn key_of(piece: &[u8]) -> Option<String> {
     (header(key)? == stored).then(|| key.to_owned())
 }
 
+/// Computes the piece CID (version 2), by which the provider and the blockchain identify `piece`.
 pub(super) fn cid_of(piece: &[u8]) -> Result<Cid, BackendError> {
     let mut hasher = CommP::default();
     let commitment = hasher.write_all(piece).and_then(|()| hasher.finish());

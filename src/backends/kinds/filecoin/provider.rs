@@ -1,7 +1,9 @@
 //! A client for the PDP API of a storage provider (Curio).
 //!
-//! PDP stands for Proof of Data Possession. The provider stores and serves the pieces, and sends
-//! the transactions that add them to a data set or remove them.
+//! PDP stands for Proof of Data Possession. A backend is one *data set*, and stores each object as
+//! one *piece* of it. The provider stores and serves the pieces, and sends the blockchain
+//! transactions that add them to a data set or remove them. Each such request carries `signed`: the
+//! wallet's authorization, which the provider passes on to the contract.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -53,12 +55,12 @@ static HINTS: ErrorHints = ErrorHints {
 /// Converts an unsuccessful response to an error. Its body holds the cause, such as the contract's
 /// reason for rejecting a transaction.
 fn of_response(
-    at: &str,
+    location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    let mut failed = error::of_status(&HINTS, at, status, retry_after_ms);
+    let mut failed = error::of_status(&HINTS, location, status, retry_after_ms);
     if status == StatusCode::NOT_FOUND {
         failed.kind = ErrorKind::NotFound;
     }
@@ -144,6 +146,7 @@ impl Provider {
     pub async fn upload(&self, piece: &Cid, data: Bytes) -> Result<()> {
         let piece_cid = piece.to_string();
         let response = self.rpc.post_json("pdp/piece", &json!({ "pieceCid": piece_cid })).await?;
+        // With this status, the provider opens an upload for the data. Otherwise it needs none.
         if response.status == StatusCode::CREATED {
             let path = format!("pdp/piece/upload/{}", self.location_id(&response)?);
             let len = data.len();
@@ -165,7 +168,11 @@ impl Provider {
     pub async fn create(&self, service: Account, piece: &Cid, signed: &Hex) -> Result<String> {
         let keeper = service.to_string();
         let signed = signed.to_string();
-        let request = json!({ "recordKeeper": keeper, "pieces": pieces_json(&[*piece]), "extraData": signed });
+        let request = json!({
+            "recordKeeper": keeper,
+            "pieces": pieces_json(&[*piece]),
+            "extraData": signed,
+        });
         let response = self.rpc.post_json("pdp/data-sets/create-and-add", &request).await?;
         Ok(format!("pdp/data-sets/created/{}", self.location_id(&response)?))
     }
@@ -178,8 +185,8 @@ impl Provider {
         Ok(format!("{path}/added/{}", self.location_id(&response)?))
     }
 
-    /// Waits until the provider knows the data set that the chain already shows. It blocks a client
-    /// that keeps adding pieces before that.
+    /// Waits until the provider knows the data set that the chain already shows. The provider
+    /// blocks a client that keeps adding pieces before that.
     pub async fn await_creation(&self, status_path: &str) -> Result<()> {
         let mut polling = Polling::start();
         loop {

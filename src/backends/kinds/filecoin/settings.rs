@@ -1,4 +1,7 @@
 //! Parses `filecoin://PROVIDER/FOLDER?wallet=&payee=&rpc=&auth=`.
+//!
+//! The wallet, the payee and the folder together identify a *data set*: the collection of objects
+//! that the provider is paid to keep.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use crate::types::input::duration::parse_duration;
 pub(super) const AUTH_HELP: &str = "the session key, as 64 hexadecimal digits";
 /// The default pack size. It is large because each piece costs a fee, whatever its size.
 const PACK_SIZE: usize = 32 << 20;
-const FUNDS_ALARM: Duration = Duration::from_hours(30 * 24);
+const DEFAULT_FUNDS_ALARM: Duration = Duration::from_hours(30 * 24);
 
 /// Settings parsed from the URL of a Filecoin backend.
 #[derive(Debug, Clone)]
@@ -28,7 +31,9 @@ pub(super) struct FilecoinSettings {
     pub payee: Account,
     rpc: Option<Url>,
     rpc_auth: Option<SecretSource>,
+    /// The source of the key that signs requests for the wallet (`auth=`).
     pub key: Option<SecretSource>,
+    /// An alarm is raised when the wallet's funds last for less than this.
     pub funds_alarm: Duration,
     pub pack_size: usize,
 }
@@ -48,8 +53,8 @@ fn parse_account(key: &str, value: &str) -> Result<Account> {
         return Err(usage(format!("{key}= must be an address: 0x and 40 hexadecimal digits")));
     };
 
-    let is_mixed = digits != digits.to_lowercase() && digits != digits.to_uppercase();
-    if is_mixed && account.to_checksum(None) != value {
+    let is_mixed_case = digits != digits.to_lowercase() && digits != digits.to_uppercase();
+    if is_mixed_case && account.to_checksum(None) != value {
         return Err(usage(format!("{key}= has a wrong checksum: check it for typing errors")));
     }
     Ok(account)
@@ -77,7 +82,7 @@ impl FilecoinSettings {
             rpc: None,
             rpc_auth: None,
             key: None,
-            funds_alarm: FUNDS_ALARM,
+            funds_alarm: DEFAULT_FUNDS_ALARM,
             pack_size: PACK_SIZE,
         })
     }

@@ -1,5 +1,5 @@
-//! Signs the EIP-712 messages of Filecoin Warm Storage, and encodes them as the `extraData` that the
-//! provider passes to the contract.
+//! Signs the EIP-712 messages of Filecoin Warm Storage, and encodes them as the `extraData` that
+//! the provider passes to the contract.
 
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_sol_types::{Eip712Domain, SolStruct, SolValue, eip712_domain};
@@ -9,6 +9,10 @@ use super::settings::AUTH_HELP;
 use crate::types::error::{Result, usage};
 use crate::types::{Cid, Secret};
 
+/// Ethereum adds this to the recovery ID in the last byte of a signature.
+const RECOVERY_ID_OFFSET: u8 = 27;
+
+/// The Solidity declarations of the signed messages.
 mod message {
     alloy_sol_types::sol! {
         struct MetadataEntry { string key; string value; }
@@ -72,13 +76,14 @@ impl Signer {
         let key = key.ok_or_else(|| usage(format!("it must be {AUTH_HELP}")))?;
         let compress = false;
         let point = key.verifying_key().to_sec1_point(compress);
+        // The first byte of the encoded point is a format tag, and not part of the key.
         Ok(Self { address: Address::from_raw_public_key(&point.as_bytes()[1..]), key })
     }
 
     fn sign(&self, scope: &Scope, message: &impl SolStruct) -> Bytes {
         let hash = message.eip712_signing_hash(&scope.domain);
         let (signature, recovery) = self.key.sign_prehash_recoverable(hash.as_slice());
-        [&signature.to_bytes()[..], &[27 + recovery.to_byte()]].concat().into()
+        [&signature.to_bytes()[..], &[RECOVERY_ID_OFFSET + recovery.to_byte()]].concat().into()
     }
 
     /// Returns the `extraData` that authorizes a new data set. `add` is the result of [`Self::add`]

@@ -28,7 +28,7 @@ use crate::types::error::{Result, usage};
 pub(crate) const AUTH_HELP: &str = "a service account's JSON key";
 
 /// Storage classes. All of them allow immediate reads.
-const CLASSES: [&str; 4] = ["STANDARD", "NEARLINE", "COLDLINE", "ARCHIVE"];
+const STORAGE_CLASSES: [&str; 4] = ["STANDARD", "NEARLINE", "COLDLINE", "ARCHIVE"];
 const HOST: &str = "storage.googleapis.com";
 
 /// Settings parsed from the URL of a GCS backend.
@@ -46,8 +46,9 @@ impl GoogleSettings {
         client::refuse_credentials(url, AUTH_HELP)?;
         let bucket = url.host_str().unwrap_or_default();
         // Names with dots may have up to 222 characters (see "About Cloud Storage buckets").
-        let fits = (3..=222).contains(&bucket.len()) && is_plain(bucket, "-_.");
-        if !fits || bucket.chars().any(|c| c.is_ascii_uppercase()) || url.port().is_some() {
+        let has_valid_form = (3..=222).contains(&bucket.len()) && is_plain(bucket, "-_.");
+        if !has_valid_form || bucket.chars().any(|c| c.is_ascii_uppercase()) || url.port().is_some()
+        {
             return Err(usage(format!(
                 "`{bucket}` is not a valid bucket name (a-z, 0-9, -, _ and .): write \
                  gcs://BUCKET/PREFIX"
@@ -149,13 +150,14 @@ impl BackendConfig for GoogleSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
             "anonymous" => flag(key, value).map(|enabled| self.anonymous = enabled),
-            "storage_class" if CLASSES.contains(&value) => {
+            "storage_class" if STORAGE_CLASSES.contains(&value) => {
                 self.storage_class = Some(value.to_owned());
                 Ok(())
             }
-            "storage_class" => {
-                Err(usage(format!("storage_class={value}: write one of {}", CLASSES.join(", "))))
-            }
+            "storage_class" => Err(usage(format!(
+                "storage_class={value}: write one of {}",
+                STORAGE_CLASSES.join(", ")
+            ))),
             _ => self.common.set(key, value, AUTH_HELP)?,
         };
         Some(result.map_err(String::from))

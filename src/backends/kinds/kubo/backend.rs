@@ -64,6 +64,7 @@ struct Version {
     pub(super) version: String,
 }
 
+/// The response to `repo/stat`, in bytes.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Size {
@@ -83,9 +84,12 @@ pub struct KuboBackend {
     pub(super) holders: Holders,
     pub(super) inventories: InventoryIndex,
     options: PlaceOptions,
+    /// The failure domain.
     domain: String,
+    /// Whether stored blocks are expected to survive a crash, and so count as copies.
     pub(super) durable: bool,
     listings: Listings,
+    /// Whether the node is older than [`SNAPSHOT_LISTING_VERSION`].
     locks_while_listing: bool,
     free_space: FreeSpace,
     /// Serializes puts of the same block, because creating a pin twice briefly removes it.
@@ -288,6 +292,7 @@ impl KuboBackend {
         Err(BackendError::new(ErrorKind::Full, message))
     }
 
+    /// Queries the node's free space, and updates the cached estimate that admits uploads.
     async fn space(&self) -> Result<Usage> {
         let size: Size = self.rpc.call_json("repo/stat", &[("size-only", "true")]).await?;
         let max = self.options.capacity.unwrap_or(size.storage_max);
@@ -404,6 +409,8 @@ impl Backend for KuboBackend {
         let put_guard =
             self.put_locks.lock_cids(leaves.rows().iter().map(|(id, _)| *id).collect()).await;
         match self.put_streamed(leaves).await {
+            // Streaming needs `dag/put`, which the token may not allow. Fall back to ordinary puts,
+            // which take the locks themselves, and stop streaming if those succeed.
             Err(error) if error.kind == ErrorKind::Denied => {
                 drop(put_guard);
                 leaves.put_by_parts(self).await?;

@@ -13,12 +13,17 @@ use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::holder::{raw, unpinned};
 use crate::types::{Block, Cid};
 
+/// How many reads must return corrupt data before a block is removed.
+const READS_BEFORE_REMOVAL: usize = 2;
+
+/// The response to `block/stat`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Stat {
     size: u64,
 }
 
+/// One line of the response to `block/rm`. The error is empty on success.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Removed {
@@ -42,11 +47,11 @@ impl Rpc {
         self.read(id, &[("arg", &argument), ("offline", "true")]).await
     }
 
-    /// Reads a block, letting Kubo search the network for up to `max`.
-    pub async fn fetch(&self, id: &Cid, max: Duration) -> Result<Bytes> {
+    /// Reads a block, letting Kubo search the network for up to `timeout`.
+    pub async fn fetch(&self, id: &Cid, timeout: Duration) -> Result<Bytes> {
         let argument = raw(id).to_string();
-        let max = format!("{}s", max.as_secs());
-        self.read(id, &[("arg", &argument), ("timeout", &max)]).await
+        let timeout = format!("{}s", timeout.as_secs());
+        self.read(id, &[("arg", &argument), ("timeout", &timeout)]).await
     }
 
     async fn read(&self, id: &Cid, arguments: &[(&str, &str)]) -> Result<Bytes> {
@@ -63,16 +68,17 @@ impl Rpc {
 
     /// Removes Kubo's copy of `block` if it is corrupt, so that a put can replace it.
     pub async fn remove_if_corrupt(&self, block: &Block) -> Result<()> {
-        for _ in 0..2 {
+        for _ in 0..READS_BEFORE_REMOVAL {
             match self.bytes(&block.cid).await {
                 Ok(bytes) if bytes == block.data => return Ok(()),
                 Err(error) if is_absent(&error) => return Ok(()),
                 Err(error) if error.kind != ErrorKind::Corrupt => return Err(error),
+                // The bytes differ from the block's, or Kubo itself found them corrupt.
                 _ => {}
             }
         }
 
-        // Both reads returned corrupt data, so removing it loses nothing.
+        // Every read returned corrupt data, so removing it loses nothing.
         self.remove(&block.cid).await
     }
 

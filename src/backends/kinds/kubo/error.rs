@@ -32,23 +32,23 @@ struct ErrorBody {
     pub(crate) message: String,
 }
 
-fn is_no_block(text: &str) -> bool {
+fn reports_missing_block(text: &str) -> bool {
     text.contains("ipld: could not find") || text.contains("block was not found locally")
 }
 
-fn is_no_pin(text: &str) -> bool {
+fn reports_missing_pin(text: &str) -> bool {
     text.contains("not pinned") || text.contains("was not recursively pinned")
 }
 
 /// Returns whether `error` means that the pin being queried, removed or replaced does not exist.
 pub(crate) fn is_not_pinned(error: &BackendError) -> bool {
-    error.kind == ErrorKind::NotFound && is_no_pin(&error.message)
+    error.kind == ErrorKind::NotFound && reports_missing_pin(&error.message)
 }
 
 /// Classifies a Kubo error message taken from a response body, a streamed line or a trailer.
-pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
+pub(crate) fn of_message(location: &str, text: &str) -> BackendError {
     let has = |pattern: &str| text.contains(pattern);
-    let (kind, advice) = if is_no_block(text) || is_no_pin(text) {
+    let (kind, advice) = if reports_missing_block(text) || reports_missing_pin(text) {
         (ErrorKind::NotFound, "")
     } else if has("no space left on device") || has("disk quota exceeded") {
         (ErrorKind::Full, ": free space on the disk of its repo, or run `ipfs repo gc` there")
@@ -67,12 +67,12 @@ pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
     } else {
         (ErrorKind::Other, "")
     };
-    BackendError::new(kind, format!("{at} reported: {}{advice}", printable_excerpt(text)))
+    BackendError::new(kind, format!("{location} reported: {}{advice}", printable_excerpt(text)))
 }
 
 /// Converts a non-200 response to an error.
 pub(crate) fn of_answer(
-    at: &str,
+    location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
@@ -80,14 +80,14 @@ pub(crate) fn of_answer(
     if let Ok(ErrorBody { message }) = serde_json::from_slice(body)
         && (status == StatusCode::INTERNAL_SERVER_ERROR || status == StatusCode::BAD_REQUEST)
     {
-        let mut error = of_message(at, &message);
+        let mut error = of_message(location, &message);
         if status == StatusCode::BAD_REQUEST && error.kind == ErrorKind::Other {
             error.kind = ErrorKind::Invalid;
         }
         return error;
     }
 
-    of_status(&HINTS, at, status, retry_after_ms)
+    of_status(&HINTS, location, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -35,15 +35,7 @@ pub(crate) type Row = (Cid, u64);
 /// # Errors
 /// `Invalid` if a CID uses a hash function or codec that Cairn's blocks never use.
 pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
-    let row = |(id, len): &Row| {
-        if !has_supported_hash(id) {
-            return None;
-        }
-        let codec = codec_of(id)?;
-        let len = Ipld::Integer((*len).into());
-        Some(Ipld::List(vec![Ipld::Link(raw(id)), Ipld::Integer(codec.into()), len]))
-    };
-    let list: Option<Vec<Ipld>> = rows.iter().map(row).collect();
+    let list: Option<Vec<Ipld>> = rows.iter().map(encode_row).collect();
     let list = list.ok_or_else(|| {
         BackendError::invalid(
             "a CID has an unsupported hash function or codec; IPFS backends need a 256-bit digest",
@@ -87,13 +79,25 @@ pub(crate) fn decode(id: &Cid, data: &[u8]) -> Result<Vec<Row>, BackendError> {
     }
 }
 
+/// Encodes `[link, codec, length]`. Returns `None` for an unsupported hash function or codec.
+fn encode_row((cid, len): &Row) -> Option<Ipld> {
+    if !has_supported_hash(cid) {
+        return None;
+    }
+    let codec = codec_of(cid)?;
+    let len = Ipld::Integer((*len).into());
+    Some(Ipld::List(vec![Ipld::Link(raw(cid)), Ipld::Integer(codec.into()), len]))
+}
+
 fn decode_row(row: &Ipld) -> Option<Row> {
     let Ipld::List(row) = row else { return None };
     let [Ipld::Link(link), Ipld::Integer(codec), Ipld::Integer(len)] = row.as_slice() else {
         return None;
     };
     let len = u64::try_from(*len).ok().filter(|len| *len <= Block::MAX_LEN as u64)?;
-    Some((cid_of(u8::try_from(*codec).ok()?, link).filter(has_supported_hash)?, len))
+    let codec = u8::try_from(*codec).ok()?;
+    let cid = cid_of(codec, link).filter(has_supported_hash)?;
+    Some((cid, len))
 }
 
 #[cfg(test)]

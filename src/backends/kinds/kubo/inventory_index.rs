@@ -3,6 +3,9 @@
 //! An inventory is a list of blocks that share one Kubo pin (see `inventory`). Kubo cannot be asked
 //! which inventory lists a block, so this index caches that mapping. It is stale after opening, and
 //! after any pin change with an unknown outcome, until the pins are listed again.
+//!
+//! The index of the pack layout is reused for this. Each inventory is entered as a pack, whose name
+//! is the CID of the inventory's *holder* (the node that is pinned for it). Offsets are unused.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,6 +70,7 @@ impl InventoryIndex {
         backend_id.copy_from_slice(&hash[..16]);
         let backend_id = Uuid::from_bytes(backend_id);
         let index = Index::open(dir, backend_id).map_err(|error| index_error(&error))?;
+        // The counters differ, so the index starts out stale.
         let invalidations = AtomicU64::new(1);
         let invalidations_at_listing = AtomicU64::new(0);
         Ok(Self {
@@ -98,8 +102,8 @@ impl InventoryIndex {
         self.index.add(&holder.to_string(), bytes, &label).map_err(|error| index_error(&error))
     }
 
-    /// Returns the entries of block `id` in the inventories. The `pack` of an entry is the key of its
-    /// inventory.
+    /// Returns the entries of block `id` in the inventories. The `pack` of an entry is the key of
+    /// its inventory.
     pub(super) fn entries_of(&self, id: &Cid) -> Result<Vec<BlockLocation>> {
         self.index.find_all(id).map_err(|error| index_error(&error))
     }

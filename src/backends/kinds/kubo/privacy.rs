@@ -42,12 +42,14 @@ pub(crate) async fn check(rpc: &Rpc) {
     record(rpc.location(), is_private);
 }
 
+/// Returns whether the node is private: its gateway is local, and it either withholds its blocks
+/// from other peers or runs offline.
 async fn query_privacy(rpc: &Rpc) -> Result<bool, BackendError> {
     let config: Value = rpc.call_json("config/show", &[]).await?;
     if !has_local_gateway(&config) {
         return Ok(false);
     }
-    if is_silent(&config) {
+    if withholds_blocks(&config) {
         return Ok(true);
     }
     let system: Value = rpc.call_json("diag/sys", &[]).await?;
@@ -56,7 +58,8 @@ async fn query_privacy(rpc: &Rpc) -> Result<bool, BackendError> {
 
 /// Returns whether the node neither serves nor announces blocks. Disabling routing is not enough:
 /// the node would still serve any peer that connects.
-fn is_silent(config: &Value) -> bool {
+fn withholds_blocks(config: &Value) -> bool {
+    // These are JSON values, so `!= false` also holds for a setting that is absent.
     let bitswap = &config["Bitswap"];
     let serves = bitswap["ServerEnabled"] != false && bitswap["Libp2pEnabled"] != false;
     let announces = config["Provide"]["Enabled"] != false && config["Routing"]["Type"] != "none";
@@ -67,7 +70,7 @@ fn is_silent(config: &Value) -> bool {
 /// locally.
 fn has_local_gateway(config: &Value) -> bool {
     let is_local = |address: &Value| {
-        let address = address.as_str().unwrap_or("?");
+        let Some(address) = address.as_str() else { return false };
         address.is_empty()
             || ["/ip4/127.", "/ip6/::1/", "/unix/"].iter().any(|start| address.starts_with(start))
     };
@@ -88,10 +91,10 @@ mod tests {
     fn private_node_neither_serves_nor_announces() {
         let bitswap = json!({ "ServerEnabled": false });
         let provide = json!({ "Enabled": false });
-        assert!(is_silent(&json!({ "Bitswap": bitswap, "Provide": provide })));
-        assert!(!is_silent(&json!({})));
-        assert!(!is_silent(&json!({ "Bitswap": bitswap })));
-        assert!(!is_silent(&json!({ "Provide": provide, "Routing": { "Type": "none" } })));
+        assert!(withholds_blocks(&json!({ "Bitswap": bitswap, "Provide": provide })));
+        assert!(!withholds_blocks(&json!({})));
+        assert!(!withholds_blocks(&json!({ "Bitswap": bitswap })));
+        assert!(!withholds_blocks(&json!({ "Provide": provide, "Routing": { "Type": "none" } })));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! (`ipfs::holder`) links to the root and thereby to every descendant. The holder's folder
 //! identifies a *publication* and never matches a volume's folder. Each publication has one pin,
 //! and the new pin is created before the old one is removed. Optionally, the root is also linked
-//! into Kubo's MFS and published under an IPNS name.
+//! into Kubo's mutable file system (MFS) and published under an IPNS name.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -71,25 +71,28 @@ fn truncated(error: &io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the archive of the tree is truncated: {error}"))
 }
 
-/// Reads only the header of a `CARv1` archive and returns its root.
-async fn read_root(archive: &mut pipe::Receiver) -> Result<Cid> {
-    // The header starts with its length as a varint, of at most three bytes here.
-    let mut header = Vec::new();
-    let mut len = 0u64;
-    let mut shift = 0;
-    loop {
+/// Reads a varint of at most three bytes, and appends those bytes to `consumed`. Each byte holds
+/// seven bits, lowest first, and its top bit says whether another byte follows.
+async fn read_short_varint(archive: &mut pipe::Receiver, consumed: &mut Vec<u8>) -> Result<u64> {
+    const CONTINUES: u8 = 0x80;
+
+    let mut value = 0;
+    for shift in [0, 7, 14] {
         let byte = archive.read_u8().await.map_err(|error| truncated(&error))?;
-        header.push(byte);
-        len |= u64::from(byte & 0x7f) << shift;
-        shift += 7;
-        if byte < 0x80 {
-            break;
-        }
-        if shift > 14 {
-            return Err(truncated(&io::ErrorKind::InvalidData.into()));
+        consumed.push(byte);
+        value |= u64::from(byte & !CONTINUES) << shift;
+        if byte & CONTINUES == 0 {
+            return Ok(value);
         }
     }
+    Err(truncated(&io::ErrorKind::InvalidData.into()))
+}
 
+/// Reads only the header of a `CARv1` archive and returns its root.
+async fn read_root(archive: &mut pipe::Receiver) -> Result<Cid> {
+    // The header starts with its length.
+    let mut header = Vec::new();
+    let len = read_short_varint(archive, &mut header).await?;
     if len > HEADER_MAX {
         return Err(truncated(&io::ErrorKind::InvalidData.into()));
     }
@@ -170,6 +173,8 @@ impl Publisher {
     pub async fn take_in(&self, archive: OwnedFd, is_whole: oneshot::Receiver<()>) -> Result<Cid> {
         let archive = pipe::Receiver::from_owned_fd(archive);
         let mut archive = archive.map_err(|error| truncated(&error))?;
+        // Kubo pins the root that the header names, so the header is replaced by one that names the
+        // holder. The rest of the archive is passed on unchanged.
         let root = read_root(&mut archive).await?;
         let holder = self.holder(&root)?;
         let header = encode_header(&[holder]);

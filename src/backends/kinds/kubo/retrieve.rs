@@ -26,6 +26,7 @@ pub struct Retriever {
     rpc: Rpc,
 }
 
+/// The response to Kubo's `id` command.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Identity {
@@ -65,7 +66,7 @@ impl Retriever {
         Ok(addresses)
     }
 
-    /// Writes the tree under `root` to `to` as a `CARv1` archive, fetching it from the peers at
+    /// Writes the tree under `root` to `output` as a `CARv1` archive, fetching it from the peers at
     /// `origins` or any other provider. The archive is not verified.
     ///
     /// # Errors
@@ -74,7 +75,7 @@ impl Retriever {
         &self,
         root: &Cid,
         origins: &[String],
-        to: &mut (impl AsyncWrite + Unpin + Send),
+        output: &mut (impl AsyncWrite + Unpin + Send),
     ) -> Result<()> {
         join_all(origins.iter().take(ADDRESSES_MAX).map(|origin| self.connect_to(origin))).await;
         let root = root.to_string();
@@ -90,11 +91,13 @@ impl Retriever {
         while let Some(piece) =
             tokio::time::timeout(IDLE_TIMEOUT, response.piece()).await.map_err(no_provider)??
         {
-            to.write_all(&piece).await.map_err(|error| write_error(&error))?;
+            output.write_all(&piece).await.map_err(|error| write_error(&error))?;
         }
-        to.flush().await.map_err(|error| write_error(&error))
+        output.flush().await.map_err(|error| write_error(&error))
     }
 
+    /// Tells Kubo to dial the multiaddress `origin`. A failure is only logged, because another peer
+    /// may provide the data.
     async fn connect_to(&self, origin: &str) {
         let arguments = [("arg", origin)];
         let requested = self.rpc.request(Method::POST, "swarm/connect", &arguments);

@@ -1,5 +1,8 @@
 //! Tracks and updates the pins that several blocks share through an inventory.
 //!
+//! An *inventory* is a stored list of blocks. It is pinned through its *holder*, a small node that
+//! links to it, and the holder's CID is its key in the local index.
+//!
 //! Kubo's pin set is the source of truth: it lists the inventories, and they list the blocks. An
 //! index in the volume directory caches this mapping. Before a block counts as pinned, its
 //! inventory's pin is checked and the inventory is read, because a lost inventory protects nothing.
@@ -72,11 +75,11 @@ impl KuboBackend {
         // from the listing.
         let mut unpinned: HashSet<String> = inventories.index.pack_names().into_iter().collect();
         let mut pins = self.pins().await?;
-        let mut new = Vec::new();
+        let mut unindexed = Vec::new();
         while let Some((holder, id)) = pins.next_inventory(&self.holders).await? {
             let key = holder.to_string();
             if !unpinned.remove(&key) && !inventories.index.is_known(&key) {
-                new.push((holder, id));
+                unindexed.push((holder, id));
             }
         }
 
@@ -86,7 +89,7 @@ impl KuboBackend {
                 None => Ok::<(), BackendError>(()),
             }
         };
-        let additions: Vec<_> = new.into_iter().map(add_to_index).collect();
+        let additions: Vec<_> = unindexed.into_iter().map(add_to_index).collect();
         iter(additions).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         inventories.index.forget(unpinned.iter().map(String::as_str));
         if let Err(error) = inventories.index.keep() {
@@ -231,7 +234,7 @@ impl KuboBackend {
 
     /// Replaces the inventories `keys` with ones that omit `cids`.
     async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<()> {
-        let change = self.inventories.change();
+        let pin_change = self.inventories.change();
         let reads: Vec<_> = keys.iter().map(|key| self.shrunk_inventory(key, cids)).collect();
         let changes: Vec<Option<ShrunkInventory>> =
             iter(reads).buffered(CONCURRENCY).try_collect().await?;
@@ -251,7 +254,7 @@ impl KuboBackend {
         // If another writer changed an inventory first, leave the index stale so that it is
         // reloaded.
         if were_replaced.into_iter().all(|replaced| replaced) {
-            change.confirm();
+            pin_change.confirm();
         }
         Ok(())
     }

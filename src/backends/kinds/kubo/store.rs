@@ -1,7 +1,8 @@
 //! Block uploads, presence checks and deletion on Kubo.
 //!
-//! A block is present only if Kubo has its data *and* Cairn's holder for it is pinned. Data without
-//! such a pin may disappear at the next garbage collection.
+//! Cairn pins a *holder*: a small node that links either to one block, or to an *inventory* that
+//! lists many. A block is present only if Kubo has its data *and* such a holder is pinned. Data
+//! without that pin may disappear at the next garbage collection.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -41,6 +42,7 @@ struct Root {
     pin_error_msg: String,
 }
 
+/// A CID in Kubo's JSON, written as `{"/": TEXT}`.
 #[derive(Deserialize)]
 pub(crate) struct Link {
     #[serde(rename = "/")]
@@ -48,12 +50,16 @@ pub(crate) struct Link {
 }
 
 /// Reads a `dag/import` response and fails unless it confirms a pin for every holder.
-pub(crate) async fn all_pinned(at: &str, mut response: RpcResponse, holders: &[Cid]) -> Result<()> {
+pub(crate) async fn all_pinned(
+    location: &str,
+    mut response: RpcResponse,
+    holders: &[Cid],
+) -> Result<()> {
     let mut unconfirmed: HashSet<Cid> = holders.iter().copied().collect();
     while let Some(line) = response.line::<Imported>().await? {
         let Some(root) = line.root else { continue };
         if !root.pin_error_msg.is_empty() {
-            let error = of_message(at, &root.pin_error_msg);
+            let error = of_message(location, &root.pin_error_msg);
             // A block that is missing right after its upload is a failed put, not `NotFound`.
             let kind = if is_absent(&error) { ErrorKind::Other } else { error.kind };
             let message = format!("{} (a block was not pinned)", error.message);
@@ -69,7 +75,7 @@ pub(crate) async fn all_pinned(at: &str, mut response: RpcResponse, holders: &[C
         return Ok(());
     }
 
-    let message = format!("{at} did not confirm {} pins", unconfirmed.len());
+    let message = format!("{location} did not confirm {} pins", unconfirmed.len());
     Err(BackendError::new(ErrorKind::Other, message))
 }
 
@@ -153,13 +159,15 @@ impl KuboBackend {
         blocks.retain(|block| seen.insert(block.cid));
 
         let presences = self.data_presence_for_upload(&blocks).await?;
-        let with_full_length =
-            blocks.iter().zip(&presences).filter_map(|(block, data_presence)| {
-                let len = block.data.len() as u64;
-                (*data_presence == Presence::Present(len)).then_some((block.cid, len))
-            });
+        let mut with_full_length = Vec::new();
+        for (block, data_presence) in blocks.iter().zip(&presences) {
+            let len = block.data.len() as u64;
+            if *data_presence == Presence::Present(len) {
+                with_full_length.push((block.cid, len));
+            }
+        }
 
-        let pinned = self.pinned_among(&with_full_length.collect::<Vec<_>>()).await?;
+        let pinned = self.pinned_among(&with_full_length).await?;
         let missing: Vec<_> = blocks
             .into_iter()
             .zip(presences)
@@ -207,6 +215,7 @@ impl KuboBackend {
         let mut inventories = Vec::new();
         for part in blocks.chunks(inventory::BLOCKS_MAX) {
             let rows: Vec<Row> = part.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
+            // A single block needs no inventory, and gets a holder of its own.
             if let [(id, len)] = rows.as_slice() {
                 holders.push(self.holders.of(id, *len)?);
                 continue;
@@ -286,6 +295,7 @@ impl KuboBackend {
             return Ok(None);
         }
 
+        // No pin exists for this length. If the data is damaged, the length may have been wrong.
         match self.rpc.bytes(id).await {
             // The block is intact, so its length was correct and it has no pin.
             Ok(bytes) if cid::verify(id, &bytes) == cid::Verdict::Match => Ok(None),

@@ -1,6 +1,9 @@
 //! Streaming upload: reads leaf blocks while they are being sent to Kubo. See
 //! `src/docs/design/ipfs.md`.
 //!
+//! *Leaves* are the raw data blocks of a file. They are listed in an *inventory*, which is pinned
+//! through a *holder*, a small node that links to it.
+//!
 //! The inventory is pinned before its leaves arrive. Raw blocks have no links, so Kubo's garbage
 //! collector skips the missing ones and retains each as soon as it is stored. The pin is created
 //! with `dag/put`, which does not traverse the DAG, whereas pinning through `dag/import` would read
@@ -35,9 +38,10 @@ const READAHEAD: usize = 2;
 const ATTEMPTS_MAX: usize = 8;
 /// `dag/import` arguments that disable pinning and immediate announcement. Kubo still announces
 /// blocks according to its `Provide.Strategy`.
-const UNPINNED: [(&str, &str); 3] =
+const UNPINNED_IMPORT_ARGUMENTS: [(&str, &str); 3] =
     [("pin-roots", "false"), ("fast-provide-root", "false"), ("fast-provide-dag", "false")];
 
+/// The response to `dag/put`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Put {
@@ -110,6 +114,7 @@ impl KuboBackend {
             ("store-codec", "dag-pb"),
         ];
 
+        // A holder's CID uses the identity hash, so its digest is the encoded node itself.
         let node = Bytes::copy_from_slice(holder.hash().digest());
         let body = in_form(&[], VecDeque::from([node]));
         let put: Put =
@@ -128,7 +133,7 @@ impl KuboBackend {
         let Some(first) = blocks.first() else { return Ok(()) };
         let body = form(&[first.cid], blocks)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-        let arguments = [&UNPINNED[..], &[("stats", "false")]].concat();
+        let arguments = [&UNPINNED_IMPORT_ARGUMENTS[..], &[("stats", "false")]].concat();
         let response = self.rpc.command_with_form("dag/import", &arguments, body).await?;
         response.whole(ACKNOWLEDGEMENT_MAX).await.map(drop)
     }
@@ -139,7 +144,8 @@ impl KuboBackend {
 
         let archive = Archive::new(root, rows, leaves)?;
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(archive)));
-        let arguments = [&UNPINNED[..], &[("stats", "true"), ("offline", "true")]].concat();
+        let arguments =
+            [&UNPINNED_IMPORT_ARGUMENTS[..], &[("stats", "true"), ("offline", "true")]].concat();
         let mut response =
             self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
         let mut count = 0;

@@ -32,13 +32,14 @@ struct State {
     blocks: BTreeMap<String, Block>,
     names: BTreeMap<String, Cid>,
     /// CIDs in the order in which they were first stored.
-    order: Vec<Cid>,
+    insertion_order: Vec<Cid>,
     capacity: Option<u64>,
     /// Bytes that count as used in addition to the blocks.
     packed: u64,
     read_only: bool,
     durable: bool,
     domain: Option<String>,
+    /// The smallest leaf, in bytes, for which streaming uploads are offered.
     leaves_from: Option<u64>,
     delay: Option<Duration>,
     faults: HashMap<Operation, Fault>,
@@ -51,7 +52,8 @@ struct State {
 #[derive(Debug)]
 struct Fault {
     kind: ErrorKind,
-    /// The number of calls that will still fail. `None` means all of them, until [`MemoryBackend::heal`].
+    /// The number of calls that will still fail. `None` means all of them, until
+    /// [`MemoryBackend::heal`].
     remaining: Option<u64>,
 }
 
@@ -193,7 +195,7 @@ impl MemoryBackend {
 
     /// Returns the CIDs in the order in which they were first stored, including lost ones.
     pub fn stored(&self) -> Vec<Cid> {
-        self.state.lock().order.clone()
+        self.state.lock().insertion_order.clone()
     }
 
     /// Returns whether the block is stored, ignoring injected faults.
@@ -264,7 +266,7 @@ impl MemoryBackend {
         }
 
         if state.blocks.insert(key, block.clone()).is_none() {
-            state.order.push(block.cid);
+            state.insertion_order.push(block.cid);
         }
         Ok(())
     }

@@ -157,11 +157,13 @@ impl oio::OneShotDelete for Call {
 /// A listing in key order, which fetches a few folders at a time.
 struct Listing {
     objects: Arc<dyn Objects>,
+    /// Whether the caller asked for a recursive listing. The store may return one by itself.
     recursive: bool,
-    /// The folder to list first.
+    /// The folder to list first, until it has been listed.
     top: Option<String>,
     /// Whether subfolders are replaced by their entries.
     descends: bool,
+    /// The entries that have been fetched but not returned, in key order.
     entries: VecDeque<ObjectEntry>,
 }
 
@@ -193,9 +195,10 @@ impl oio::List for Listing {
             self.expand(1).await?;
         }
 
+        // Expand the folders at the front of the queue, several at once, until an object is first.
         loop {
-            let next = self.entries.iter().take(CONCURRENCY);
-            let folders = next.take_while(|entry| self.descends && entry.is_folder()).count();
+            let upcoming = self.entries.iter().take(CONCURRENCY);
+            let folders = upcoming.take_while(|entry| self.descends && entry.is_folder()).count();
             if folders == 0 {
                 break;
             }

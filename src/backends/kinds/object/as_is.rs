@@ -1,4 +1,5 @@
-//! Reads the existing objects under a prefix for the `as_is` layout.
+//! Reads the existing objects under a prefix for the `as_is` layout, which serves ordinary objects
+//! as blocks without copying or changing them.
 
 use std::ops::Range;
 
@@ -7,6 +8,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use opendal::options::{ListOptions, ReadOptions};
 
+use super::error::http_status::RANGE_NOT_SATISFIABLE;
 use super::error::{explain, status_of};
 use super::store::Store;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -14,7 +16,9 @@ use crate::backends::http::client;
 use crate::backends::layout::as_is::{FileVisitor, Files};
 
 /// Read-only access to objects under a prefix that Cairn does not manage.
-pub(crate) struct Objects(Store);
+pub(crate) struct Objects {
+    store: Store,
+}
 
 impl Objects {
     /// Opens the prefix and checks that it contains at least one object. Blocks the calling thread
@@ -30,21 +34,22 @@ impl Objects {
         let store = make_store()?;
         // Connections are tied to the runtime that created them, so this check uses a separate
         // store.
-        let probe = move || async move { Self(make_store()?).check().await };
+        let probe = move || async move { Self { store: make_store()? }.check().await };
         client::block_on_open(&store.description.location, deadline, probe)?;
-        Ok(Self(store))
+        Ok(Self { store })
     }
 
     fn fail(&self, action: &str, error: opendal::Error) -> BackendError {
-        explain(&self.0.description.location, action, error)
+        explain(&self.store.description.location, action, error)
     }
 }
 
-fn absent_or<T>(result: Result<T, opendal::Error>) -> Result<Option<T>, opendal::Error> {
+/// Maps a missing or truncated object to `None`.
+fn none_if_absent<T>(result: Result<T, opendal::Error>) -> Result<Option<T>, opendal::Error> {
     match result {
         Ok(found) => Ok(Some(found)),
         // The range is out of bounds, so the object's length has changed.
-        Err(error) if status_of(&error) == Some(416) => Ok(None),
+        Err(error) if status_of(&error) == Some(RANGE_NOT_SATISFIABLE) => Ok(None),
         Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -53,21 +58,21 @@ fn absent_or<T>(result: Result<T, opendal::Error>) -> Result<Option<T>, opendal:
 #[async_trait]
 impl Files for Objects {
     fn kind(&self) -> &'static str {
-        self.0.description.kind
+        self.store.description.kind
     }
 
     fn location(&self) -> String {
-        self.0.description.location.clone()
+        self.store.description.location.clone()
     }
 
     fn domain(&self) -> String {
-        self.0.description.domain.clone()
+        self.store.description.domain.clone()
     }
 
     async fn list(&self, visit: FileVisitor<'_>) -> Result<()> {
         let fail = |error| self.fail("list", error);
         let options = ListOptions { recursive: true, ..ListOptions::default() };
-        let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;
+        let mut lister = self.store.small.lister_options("", options).await.map_err(fail)?;
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             if entry.metadata().is_file() {
                 visit(entry.path().to_owned(), entry.metadata().content_length())?;
@@ -77,7 +82,7 @@ impl Files for Objects {
     }
 
     async fn length(&self, path: &str) -> Result<Option<u64>> {
-        let found = absent_or(self.0.small.stat(path).await);
+        let found = none_if_absent(self.store.small.stat(path).await);
         let found = found.map_err(|error| self.fail(&format!("stat {path} in"), error))?;
         Ok(found.map(|found| found.content_length()))
     }
@@ -88,7 +93,7 @@ impl Files for Objects {
             return Ok(Some(Bytes::new()));
         }
         let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
-        let found = absent_or(self.0.small.read_options(path, options).await);
+        let found = none_if_absent(self.store.small.read_options(path, options).await);
         let found = found.map_err(|error| self.fail(&format!("read {path} in"), error))?;
         Ok(found.map(|data| data.to_bytes()).filter(|data| data.len() as u64 == len))
     }
@@ -96,7 +101,7 @@ impl Files for Objects {
     async fn check(&self) -> Result<()> {
         let fail = |error| self.fail("list", error);
         let options = ListOptions { limit: Some(2), recursive: true, ..ListOptions::default() };
-        let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;
+        let mut lister = self.store.small.lister_options("", options).await.map_err(fail)?;
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             if entry.metadata().is_file() {
                 return Ok(());
@@ -105,7 +110,7 @@ impl Files for Objects {
 
         let message = format!(
             "{} is empty: is it the right {}?",
-            self.0.description.location, self.0.description.container
+            self.store.description.location, self.store.description.container
         );
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }

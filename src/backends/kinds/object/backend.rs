@@ -2,7 +2,8 @@
 //!
 //! Every kind that looks like an object store shares this backend, and differs only in the
 //! [`Store`] that it supplies. The operations themselves are methods of [`Bucket`]. This file adds
-//! the checks around them: that the backend is writable, and that its marker is still in place.
+//! the checks around them: that the backend is writable, and that its *marker*, the object that
+//! holds the backend's ID, is still in place.
 
 use std::ops::Range;
 use std::path::Path;
@@ -26,6 +27,9 @@ use crate::backends::layout::pack::{Limits, PackBackend};
 use crate::backends::notice::Notice;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
+
+/// The number of concurrent puts to a store whose objects are files on a disk.
+const FILESYSTEM_PARALLEL_PUTS: usize = 8;
 
 /// A backend that stores blocks in an object store.
 pub(crate) struct ObjectBackend {
@@ -107,7 +111,11 @@ impl Backend for ObjectBackend {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             durable: self.bucket.store.durable,
-            parallel_puts: if self.bucket.store.is_filesystem { 8 } else { CONCURRENCY },
+            parallel_puts: if self.bucket.store.is_filesystem {
+                FILESYSTEM_PARALLEL_PUTS
+            } else {
+                CONCURRENCY
+            },
             ..self.options.capabilities(&self.bucket.store.description.domain)
         }
     }

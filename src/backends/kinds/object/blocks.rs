@@ -2,7 +2,8 @@
 //!
 //! Each block is one object, `blocks/<shard>/<cid>`. Where the store supports it, an upload is
 //! conditional, so that an intact object is not rewritten. A deleted bucket gives the same response
-//! as a missing object, so a block is reported as missing only after the marker has been checked.
+//! as a missing object, so a block is reported as missing only after checking that the backend's
+//! *marker*, the object that holds its ID, still exists.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,6 +16,9 @@ use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
 use super::capacity::check_capacity;
+use super::error::http_status::{
+    BAD_REQUEST, CONFLICT, METHOD_NOT_ALLOWED, NOT_IMPLEMENTED, PRECONDITION_FAILED,
+};
 use super::error::{is_archived, is_broken, status_of};
 use super::keys::{BLOCKS, key_of, key_of_cid};
 use super::store::{CONCURRENCY, VersionTags};
@@ -58,8 +62,9 @@ impl Bucket {
 
         let mut rest = blocks;
         while !rest.is_empty() {
-            let raw = rest.iter().take_while(|block| block.cid.codec() == cid::RAW).count();
-            let (batch, remaining) = rest.split_at(raw.max(1));
+            let leading_raw_blocks =
+                rest.iter().take_while(|block| block.cid.codec() == cid::RAW).count();
+            let (batch, remaining) = rest.split_at(leading_raw_blocks.max(1));
             // Upload duplicates only once.
             let mut batch_cids = BTreeSet::new();
             let distinct = batch.iter().filter(|block| batch_cids.insert(block.cid));
@@ -109,8 +114,8 @@ impl Bucket {
 
         match status_of(&error) {
             // The object already exists, or another writer is uploading it.
-            Some(409 | 412) => self.has_intact(key, block).await,
-            Some(501) => {
+            Some(CONFLICT | PRECONDITION_FAILED) => self.has_intact(key, block).await,
+            Some(NOT_IMPLEMENTED) => {
                 self.disable_conditions();
                 Ok(false)
             }
@@ -126,8 +131,8 @@ impl Bucket {
         }
     }
 
-    /// Returns whether an object holds exactly `block`. The store's checksum covers only the request
-    /// that carried it, so an object that was there before has to be read.
+    /// Returns whether an object holds exactly `block`. The store's checksum covers only the
+    /// request that carried it, so an object that was there before has to be read.
     async fn has_intact(&self, key: &str, block: &Block) -> Result<bool, opendal::Error> {
         if self.length(key).await? != Some(block.data.len() as u64) {
             return Ok(false);
@@ -181,11 +186,8 @@ impl Bucket {
                 if failed.kind == ErrorKind::Corrupt
                     && let Some(range) = range
                 {
-                    check::range(
-                        cid,
-                        Some(range),
-                        self.existing_length(cid, &key, &action).await?,
-                    )?;
+                    let len = self.existing_length(cid, &key, &action).await?;
+                    check::range(cid, Some(range), len)?;
                 }
                 return Err(failed);
             }
@@ -197,13 +199,19 @@ impl Bucket {
         };
 
         let Some(range) = range else {
-            let fits = data.len() <= Block::MAX_LEN;
-            return if fits { Ok(data) } else { Err(corrupt("exceeds the maximum block size")) };
+            let is_within_limit = data.len() <= Block::MAX_LEN;
+            return if is_within_limit {
+                Ok(data)
+            } else {
+                Err(corrupt("exceeds the maximum block size"))
+            };
         };
         if data.len() as u64 == range.end - range.start {
             return Ok(data);
         }
-        check::range(cid, Some(range), self.existing_length(cid, &key, &action).await?)?;
+        // A range that extends past the end of the block is the caller's error, not corruption.
+        let len = self.existing_length(cid, &key, &action).await?;
+        check::range(cid, Some(range), len)?;
         Err(corrupt("was returned with the wrong length"))
     }
 
@@ -310,7 +318,11 @@ impl Bucket {
         if self.store.tags == VersionTags::Etags {
             match operator.delete_iter(keys.clone()).await {
                 // Not every store, or type of Azure account, accepts batches.
-                Err(error) if matches!(status_of(&error), Some(400 | 405 | 501)) => {}
+                Err(error)
+                    if matches!(
+                        status_of(&error),
+                        Some(BAD_REQUEST | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED)
+                    ) => {}
                 result => return result,
             }
         }

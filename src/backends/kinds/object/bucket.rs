@@ -14,6 +14,9 @@ use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use super::capacity::Counter;
+use super::error::http_status::{
+    BAD_REQUEST, CONFLICT, METHOD_NOT_ALLOWED, NOT_IMPLEMENTED, PRECONDITION_FAILED,
+};
 use super::error::{already_exists, explain, status_of};
 use super::listing::PausedListings;
 use super::names::NameCache;
@@ -34,6 +37,7 @@ pub(super) struct Bucket {
     pub(super) store: Store,
     /// The ID in the marker. Two URLs for the same backend yield the same ID.
     pub(super) id: Uuid,
+    /// Whether writes use preconditions. It is cleared if the store turns out to lack them.
     conditional: AtomicBool,
     /// Set once the store has rejected a quoted `ETag` and accepted the bare one.
     pub(super) wants_bare_etags: AtomicBool,
@@ -56,7 +60,6 @@ pub(super) struct StorageSpace {
 
 /// Returns the ID in the backend's marker. With `create`, writes a new marker if there is none.
 pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> {
-    let operator = &store.small;
     let location = store.description.location.as_str();
     if let Some(id) = read_marker_id(store).await? {
         return Ok(id);
@@ -72,12 +75,25 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
         return Err(error);
     }
 
+    create_marker(store).await
+}
+
+/// Writes a new marker to an unused prefix, and returns the ID in the marker that is then stored.
+async fn create_marker(store: &Store) -> Result<Uuid> {
+    let operator = &store.small;
+    let location = store.description.location.as_str();
     reject_foreign_objects(operator, location).await?;
     let text = Marker::new().encode()?;
     let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
     let written = match operator.write_options(MARKER, text.clone(), if_new).await {
         // Without conditional writes the last writer wins. The marker is read back below.
-        Err(error) if !store.conditional || matches!(status_of(&error), Some(400 | 405 | 501)) => {
+        Err(error)
+            if !store.conditional
+                || matches!(
+                    status_of(&error),
+                    Some(BAD_REQUEST | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED)
+                ) =>
+        {
             operator.write(MARKER, text).await.map(drop)
         }
         other => other.map(drop),
@@ -85,7 +101,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
 
     match written {
         // On a conflict, another process created the marker first. Both then use its ID.
-        Err(error) if !matches!(status_of(&error), Some(409 | 412)) => {
+        Err(error) if !matches!(status_of(&error), Some(CONFLICT | PRECONDITION_FAILED)) => {
             Err(explain(location, "create a backend in", error))
         }
         _ => read_marker_id(store).await?.ok_or_else(|| {
@@ -96,7 +112,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
 }
 
 /// Fails if the prefix holds unrelated objects, so that a bucket in other use is never adopted as a
-/// backend.
+/// backend. Only the first listed object is examined.
 async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<()> {
     let fail = |error| explain(location, "list", error);
     let options = ListOptions { limit: Some(10), recursive: true, ..ListOptions::default() };
@@ -146,7 +162,7 @@ async fn read_marker_copy(store: &Store, name: &str) -> MarkerCopy {
 }
 
 impl Bucket {
-    /// Rewrites each copy of the marker that is missing or damaged. Returns whether there was one.
+    /// Rewrites each copy of the marker that is missing or damaged. Returns whether any was.
     pub(super) async fn repair_marker(&self) -> Result<bool> {
         let store = &self.store;
         let (first, second) =
@@ -184,7 +200,8 @@ impl Bucket {
 
     /// Writes a small probe object to check that the store accepts writes.
     pub(crate) async fn try_write(&self) -> Result<()> {
-        // Each overwrite would add a version. A store checks permissions before preconditions.
+        // In a versioned bucket, each probe would add a billed version. A create-only write avoids
+        // that and still tests the permissions, because a store checks those before preconditions.
         let if_not_exists = self.is_conditional() && self.store.notices.has(Topic::Versioned);
         let options = WriteOptions { if_not_exists, ..WriteOptions::default() };
         match self.overwrite(PROBE, &Bytes::from_static(b"probe\n"), options).await {

@@ -22,7 +22,7 @@ use crate::backends::pacing::{request_rate, with_request_rate};
 use crate::types::Block;
 
 /// Blocks per listing page.
-const PAGE: usize = 1000;
+const BLOCKS_PER_PAGE: usize = 1000;
 
 /// Running total of the bytes stored on a backend.
 pub(super) struct Counter {
@@ -36,6 +36,7 @@ pub(super) struct Counter {
 
 #[derive(Default)]
 struct State {
+    /// The total size of the separate block objects counted so far, in bytes.
     used: u64,
     /// Whether the listing is running or has finished.
     started: bool,
@@ -179,7 +180,7 @@ async fn count_blocks(weak: &Weak<Bucket>) -> Result<()> {
         // Hold a strong reference for one page only, so that the listing stops when the backend is
         // dropped.
         let Some(bucket) = weak.upgrade() else { return Ok(()) };
-        let page = bucket.list(from.as_deref(), PAGE).await?;
+        let page = bucket.list(from.as_deref(), BLOCKS_PER_PAGE).await?;
         let bytes = page.blocks.iter().map(|(_, len)| len).sum();
         let last = page.blocks.last().map(|(cid, _)| key_of_cid(cid));
         let listed_up_to = if page.next.is_some() { last } else { None };
@@ -196,13 +197,17 @@ async fn count_blocks(weak: &Weak<Bucket>) -> Result<()> {
 /// # Errors
 /// As [`refuse_beyond_capacity`], or if an existence check fails.
 pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Result<()> {
+    // Looking for existing blocks costs requests, so it is done only if all of them do not fit.
     match refuse_beyond_capacity(bucket, total_len(blocks)).await {
         Err(error) if error.kind == ErrorKind::Full => {}
         other => return other,
     }
 
-    let new = unstored_blocks(bucket, blocks).await?;
-    if new.is_empty() { Ok(()) } else { refuse_beyond_capacity(bucket, total_len(new)).await }
+    let unstored = unstored_blocks(bucket, blocks).await?;
+    if unstored.is_empty() {
+        return Ok(());
+    }
+    refuse_beyond_capacity(bucket, total_len(unstored)).await
 }
 
 fn total_len<'b>(blocks: impl IntoIterator<Item = &'b Block>) -> u64 {

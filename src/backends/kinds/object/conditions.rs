@@ -1,4 +1,8 @@
 //! Conditional writes on stores that implement them with quirks, or not at all.
+//!
+//! A conditional write succeeds only if the object does not exist yet (`If-None-Match`), or if it
+//! still has the version tag that the writer read (`If-Match`). Otherwise the store responds with
+//! HTTP 412.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,6 +11,7 @@ use bytes::Bytes;
 use opendal::options::WriteOptions;
 
 use super::bucket::Bucket;
+use super::error::http_status::{NOT_IMPLEMENTED, PRECONDITION_FAILED};
 use super::error::{is_briefly_throttled, status_of};
 use super::store::{PROBE, Store, VersionTags};
 
@@ -14,18 +19,19 @@ use super::store::{PROBE, Store, VersionTags};
 const OVERWRITE_INTERVAL: Duration = Duration::from_millis(1100);
 const OVERWRITE_RETRIES: usize = 3;
 
-/// Returns whether the store overwrites an object in spite of `If-None-Match`, or says that it lacks
-/// conditions. Any other error is left for later requests to report.
+/// Returns whether the store overwrites an object in spite of `If-None-Match`, or says that it
+/// lacks conditions. Any other error is left for later requests to report.
 pub(super) async fn ignores_conditions(store: &Store) -> bool {
     if !store.conditional || store.tags == VersionTags::None {
         return false;
     }
 
-    // The first write may rightly succeed.
+    // The first write succeeds on any store if the probe object does not exist yet. The second one
+    // must fail.
     for _ in 0..2 {
         let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
         if let Err(error) = store.small.write_options(PROBE, "probe\n", if_new).await {
-            return status_of(&error) == Some(501);
+            return status_of(&error) == Some(NOT_IMPLEMENTED);
         }
     }
     true
@@ -54,7 +60,9 @@ impl Bucket {
 
     /// Replaces a small object if it still has the version `tag`.
     ///
-    /// Ceph, and services built on it, compare `If-Match` with the `ETag` without its quotes.
+    /// Ceph, and services built on it, compare `If-Match` with the `ETag` without its quotes. A
+    /// rejected write is therefore repeated with the unquoted tag. If that succeeds, later writes
+    /// send the unquoted tag at once.
     pub(super) async fn replace_if_unchanged(
         &self,
         key: &str,
@@ -62,11 +70,13 @@ impl Bucket {
         tag: &str,
     ) -> opendal::Result<()> {
         let tags = self.store.tags;
-        let bare = tag.trim_matches('"');
-        let first = if self.wants_bare_etags.load(Ordering::Relaxed) { bare } else { tag };
-        let written = self.overwrite(key, data, tags.write(first.to_owned())).await;
-        let is_rejected = written.as_ref().is_err_and(|error| status_of(error) == Some(412));
-        if first == bare || !is_rejected {
+        let unquoted_tag = tag.trim_matches('"');
+        let first_tag =
+            if self.wants_bare_etags.load(Ordering::Relaxed) { unquoted_tag } else { tag };
+        let written = self.overwrite(key, data, tags.write(first_tag.to_owned())).await;
+        let is_rejected =
+            written.as_ref().is_err_and(|error| status_of(error) == Some(PRECONDITION_FAILED));
+        if first_tag == unquoted_tag || !is_rejected {
             return written;
         }
 
@@ -75,7 +85,7 @@ impl Bucket {
             return written;
         }
 
-        self.overwrite(key, data, tags.write(bare.to_owned())).await?;
+        self.overwrite(key, data, tags.write(unquoted_tag.to_owned())).await?;
         self.wants_bare_etags.store(true, Ordering::Relaxed);
         Ok(())
     }

@@ -16,6 +16,18 @@ pub(super) const ARCHIVED: &str = "InvalidObjectState";
 /// The delay after a 429 response that names none.
 const THROTTLED_DELAY_MS: u64 = 1000;
 
+/// The HTTP statuses that callers compare with the result of [`status_of`].
+pub(crate) mod http_status {
+    pub(crate) const BAD_REQUEST: u16 = 400;
+    pub(crate) const FORBIDDEN: u16 = 403;
+    pub(crate) const NOT_FOUND: u16 = 404;
+    pub(crate) const METHOD_NOT_ALLOWED: u16 = 405;
+    pub(crate) const CONFLICT: u16 = 409;
+    pub(crate) const PRECONDITION_FAILED: u16 = 412;
+    pub(crate) const RANGE_NOT_SATISFIABLE: u16 = 416;
+    pub(crate) const NOT_IMPLEMENTED: u16 = 501;
+}
+
 /// The way in which a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
@@ -182,7 +194,7 @@ impl Failure {
     /// Returns the corresponding backend error kind.
     fn kind(&self) -> ErrorKind {
         match &self.cause {
-            // GCS has no error code for it.
+            // GCS has no error code for a checksum mismatch, and names it only in the message.
             Cause::Status(400, _) if self.text.contains("MD5 hash") => ErrorKind::Corrupt,
             Cause::Status(status, code) => diagnose_response(*status, code).kind,
             Cause::NoResponse(transport) => transport.kind(),
@@ -208,8 +220,8 @@ impl Failure {
 
 /// Returns the text of the first element called `name` in a small XML document.
 pub(crate) fn element(text: &str, name: &str) -> Option<String> {
-    let rest = &text[text.find(&format!("<{name}>"))? + name.len() + 2..];
-    let inner = &rest[..rest.find(&format!("</{name}>"))?];
+    let (_, rest) = text.split_once(&format!("<{name}>"))?;
+    let (inner, _) = rest.split_once(&format!("</{name}>"))?;
     let plain = inner.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"");
     Some(plain.replace("&apos;", "'").replace("&amp;", "&"))
 }

@@ -1,5 +1,8 @@
-//! The journal of an object store. A segment is one conditional PUT, in the default storage class
-//! because it is deleted within minutes.
+//! The journal of an object store.
+//!
+//! The journal holds recent small changes until a checkpoint has them, and is split into
+//! *segments*. Each segment is one object, written with one conditional PUT. It uses the default
+//! storage class, because it is deleted within minutes.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -7,8 +10,9 @@ use futures_util::TryStreamExt;
 use opendal::options::{ReadOptions, WriteOptions};
 
 use super::backend::ObjectBackend;
+use super::error::http_status::NOT_IMPLEMENTED;
 use super::error::{already_exists, status_of};
-use super::packs::{PART, is_missing};
+use super::packs::{READ_PART_BYTES, is_missing};
 use super::store::VersionTags;
 use crate::backends::error::Result;
 use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
@@ -37,7 +41,9 @@ impl JournalStore for ObjectBackend {
             match bucket.overwrite(&key, &data, if_new).await {
                 Ok(()) => return Ok(true),
                 Err(error) if already_exists(&error) => return Ok(false),
-                Err(error) if status_of(&error) == Some(501) => bucket.disable_conditions(),
+                Err(error) if status_of(&error) == Some(NOT_IMPLEMENTED) => {
+                    bucket.disable_conditions();
+                }
                 Err(error) => return Err(fail(error)),
             }
         }
@@ -48,10 +54,10 @@ impl JournalStore for ObjectBackend {
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let key = key(name);
         let mut data = Vec::new();
-        for start in (0..len).step_by(PART as usize) {
+        for start in (0..len).step_by(READ_PART_BYTES as usize) {
             let mut options = ReadOptions::default();
-            if len > PART {
-                options.range = (start..len.min(start + PART)).into();
+            if len > READ_PART_BYTES {
+                options.range = (start..len.min(start + READ_PART_BYTES)).into();
             }
 
             match self.bucket.store.small.read_options(&key, options).await {

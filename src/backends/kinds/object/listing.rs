@@ -50,6 +50,7 @@ pub(crate) struct Listing<'p> {
     lister: Lister,
     /// Keys up to and including this one were returned on earlier pages and are skipped.
     skip: Option<String>,
+    /// Where to keep the lister between pages. It is `None` if the store supports `start_after`.
     paused: Option<&'p PausedListings>,
 }
 
@@ -81,8 +82,8 @@ impl PausedListings {
         key: Option<String>,
         page: usize,
     ) -> Result<Listing<'_>, opendal::Error> {
-        let can_start = operator.info().capability().list_with_start_after;
-        let paused = (!can_start).then_some(self);
+        let supports_start_after = operator.info().capability().list_with_start_after;
+        let paused = (!supports_start_after).then_some(self);
         if let Some(paused) = paused
             && let Some(key) = &key
             && let Some(lister) = paused.take(key)
@@ -90,7 +91,7 @@ impl PausedListings {
             return Ok(Listing { lister, skip: None, paused: Some(paused) });
         }
 
-        let (start_after, skip) = if can_start { (key, None) } else { (None, key) };
+        let (start_after, skip) = if supports_start_after { (key, None) } else { (None, key) };
         let limit = Some(page.min(STORE_PAGE));
         let options = ListOptions { limit, start_after, recursive: true, ..ListOptions::default() };
         let lister = operator.lister_options(folder, options).await?;

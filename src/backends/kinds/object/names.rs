@@ -11,6 +11,7 @@ use opendal::options::{ListOptions, WriteOptions};
 use parking_lot::Mutex;
 
 use super::bucket::Bucket;
+use super::error::http_status::{CONFLICT, NOT_IMPLEMENTED, PRECONDITION_FAILED};
 use super::error::{already_exists, status_of};
 use super::store::CONCURRENCY;
 use crate::backends::check;
@@ -28,7 +29,7 @@ const SERIES: [&str; 2] = ["/manifest-", "/life-"];
 const SERIES_DIGITS: usize = 20;
 /// The maximum number of names of one series that a listing returns. If the credentials cannot
 /// delete, a series grows without end, and each name would cost a request.
-const LISTED_OF_SERIES: usize = 256;
+const MAX_LISTED_PER_SERIES: usize = 256;
 /// Maximum number of entries in the [`NameCache`].
 const NAME_CACHE_MAX: usize = 4096;
 /// The version tag of an unconditional read.
@@ -91,7 +92,7 @@ impl Listing {
 
         let series = self.series.entry(start.to_owned()).or_default();
         series.insert(name.to_owned(), tag);
-        if series.len() > LISTED_OF_SERIES {
+        if series.len() > MAX_LISTED_PER_SERIES {
             series.pop_first();
             self.len -= 1;
         }
@@ -101,6 +102,14 @@ impl Listing {
         let series = self.series.into_values().flatten();
         self.single.into_iter().chain(series.map(|(name, tag)| ListedName { name, tag }))
     }
+}
+
+/// The name objects under one prefix.
+struct NameObjects {
+    /// The names whose values must be read.
+    listed: Listing,
+    /// The names whose objects are too large to be valid, each with a placeholder as its value.
+    oversized: Vec<(String, Cid)>,
 }
 
 /// Returns the part of a name before its number, if it belongs to a series.
@@ -125,13 +134,13 @@ impl Bucket {
             let if_absent = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
             let Err(error) = self.overwrite(&key, &text, if_absent).await else { return Ok(()) };
             match status_of(&error) {
-                Some(409 | 412) if already_exists(&error) => {
+                Some(CONFLICT | PRECONDITION_FAILED) if already_exists(&error) => {
                     match self.replace_name(name, &key, cid).await? {
                         Replaced::Done => return Ok(()),
-                        Replaced::NoTag => {}
+                        Replaced::NeedsPlainWrite => {}
                     }
                 }
-                Some(501) => self.disable_conditions(),
+                Some(NOT_IMPLEMENTED) => self.disable_conditions(),
                 _ => return Err(fail(error)),
             }
         }
@@ -145,7 +154,7 @@ impl Bucket {
         let current = match self.store.small.stat(key).await {
             // The name was deleted concurrently.
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
-                return Ok(Replaced::NoTag);
+                return Ok(Replaced::NeedsPlainWrite);
             }
             other => other.map_err(fail)?,
         };
@@ -155,10 +164,12 @@ impl Bucket {
             return Ok(Replaced::Done);
         }
 
-        let Some(tag) = self.store.tags.of(&current) else { return Ok(Replaced::NoTag) };
+        let Some(tag) = self.store.tags.of(&current) else { return Ok(Replaced::NeedsPlainWrite) };
         match self.replace_if_unchanged(key, &format!("{cid}\n").into(), &tag).await {
             Ok(()) => Ok(Replaced::Done),
-            Err(error) if status_of(&error) == Some(501) => Ok(Replaced::NoTag),
+            Err(error) if status_of(&error) == Some(NOT_IMPLEMENTED) => {
+                Ok(Replaced::NeedsPlainWrite)
+            }
             Err(error) => Err(fail(error)),
         }
     }
@@ -176,8 +187,23 @@ impl Bucket {
     }
 
     /// Returns the names that start with `prefix`, sorted. Of each series, only the newest
-    /// [`LISTED_OF_SERIES`] are included.
+    /// [`MAX_LISTED_PER_SERIES`] are included.
     pub(crate) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
+        let NameObjects { listed, oversized } = self.list_name_objects(prefix).await?;
+        let reads = listed.into_names().map(|ListedName { name, tag }| async move {
+            let value = self.read_listed_name(&name, tag).await?;
+            Ok::<_, BackendError>(value.map(|cid| (name, cid)))
+        });
+        let reads: Vec<_> = reads.collect();
+        let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
+
+        let mut names: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Lists the objects of the names that start with `prefix`, without reading them.
+    async fn list_name_objects(&self, prefix: &str) -> Result<NameObjects> {
         let fail = |error| self.fail("list the names of", error);
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
         let folder_key =
@@ -216,15 +242,7 @@ impl Bucket {
             listed.add(name, tag);
         }
 
-        let reads = listed.into_names().map(|ListedName { name, tag }| async move {
-            let value = self.read_listed_name(&name, tag).await?;
-            Ok::<_, BackendError>(value.map(|cid| (name, cid)))
-        });
-        let reads: Vec<_> = reads.collect();
-        let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
-        let mut names: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
-        names.sort();
-        Ok(names)
+        Ok(NameObjects { listed, oversized })
     }
 
     /// Returns the value of a name that was listed with the version `tag`, from the cache if
@@ -261,8 +279,9 @@ impl Bucket {
 /// The outcome of a conditional overwrite of a name.
 enum Replaced {
     Done,
-    /// No tag to make the write conditional on: the name was deleted, or the store has no tags.
-    NoTag,
+    /// The write cannot be made conditional: the name was deleted, or the store has no version tags
+    /// or does not support the condition.
+    NeedsPlainWrite,
 }
 
 #[cfg(test)]
@@ -277,14 +296,14 @@ mod tests {
                 listing.add(&format!("volumes/{start}-{number:020}"), String::new());
             }
         }
-        assert_eq!(listing.len, 3 * LISTED_OF_SERIES + 1000);
+        assert_eq!(listing.len, 3 * MAX_LISTED_PER_SERIES + 1000);
 
         let names: Vec<String> = listing.into_names().map(|listed| listed.name).collect();
         let has = |start: &str, number: usize| names.contains(&format!("{start}-{number:020}"));
         assert!(has("volumes/a/events", 0));
         for start in ["volumes/a/manifest", "volumes/b/manifest", "volumes/a/life"] {
-            assert!(has(start, 999) && has(start, 1000 - LISTED_OF_SERIES));
-            assert!(!has(start, 999 - LISTED_OF_SERIES));
+            assert!(has(start, 999) && has(start, 1000 - MAX_LISTED_PER_SERIES));
+            assert!(!has(start, 999 - MAX_LISTED_PER_SERIES));
         }
     }
 }

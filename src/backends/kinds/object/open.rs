@@ -11,8 +11,11 @@ use crate::backends::layout::as_is::AsIsBackend;
 use crate::backends::layout::pack::{Limits, PackFormat};
 use crate::backends::registry::config::OpenContext;
 
-/// Opens the store that `make_store` builds. With `packs`, blocks are combined into objects
-/// according to `pack_size`. With `as_is=1`, the backend reads files written by other tools.
+/// Opens a backend on the store that `make_store` builds.
+///
+/// If `packs` is set, small blocks and the leaves of a file are combined into objects of about
+/// `pack_size` bytes. If the URL has `as_is=1`, the backend instead reads ordinary files that other
+/// tools wrote.
 pub(crate) fn open_store(
     make_store: impl Fn() -> Result<Store, BackendError> + Send + 'static,
     packs: bool,

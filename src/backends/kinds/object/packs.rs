@@ -1,9 +1,11 @@
 //! The pack store of an object store backend. Packs are stored as `packs/<name>`, and the head is
 //! updated with a conditional write (`If-Match`).
 //!
-//! A pack never changes, so it is written without preconditions. The head is the one mutable
-//! object. On a store without version tags or conditional writes, it is compared and then
-//! overwritten, and fencing through names covers the remaining race.
+//! A *pack* is an object that holds many blocks. It never changes, so it is written without
+//! preconditions. The *head* is the one mutable object, and records which packed blocks have been
+//! deleted. On a store without version tags or conditional writes, it is compared and then
+//! overwritten. Two writers could race between those steps, which is left to fencing: a writer
+//! learns from the backend's names that another has replaced it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
 use super::capacity::refuse_beyond_capacity;
+use super::error::http_status::{CONFLICT, NOT_FOUND, NOT_IMPLEMENTED, PRECONDITION_FAILED};
 use super::error::{is_archived, is_broken, status_of};
 use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -23,9 +26,10 @@ use crate::backends::layout::pack::{HeadState, MAX_REQUEST_BYTES, PackStore, Tag
 const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";
 /// A copy of the latest head, written first on stores that cannot replace an object atomically.
-const NEXT: &str = "packs/head.next";
-/// Maximum number of bytes fetched by one request. An encrypted range is aligned to 64 KiB chunks.
-pub(super) const PART: u64 = MAX_REQUEST_BYTES + (132 << 10);
+const NEXT_HEAD: &str = "packs/head.next";
+/// Maximum number of bytes fetched by one request. It exceeds the largest read of the pack layout,
+/// because a range of an encrypted pack is extended at both ends to whole chunks of 64 KiB.
+pub(super) const READ_PART_BYTES: u64 = MAX_REQUEST_BYTES + (132 << 10);
 
 /// Maximum number of attempts to read a head that other writers keep replacing.
 const HEAD_READ_ATTEMPTS: usize = 8;
@@ -79,9 +83,10 @@ impl PackStore for Packs {
         };
 
         // Responses are buffered in memory and limited in size, so split the range.
-        let starts = (range.start..range.end).step_by(PART as usize);
-        let requests: Vec<_> =
-            starts.map(|start| self.read_part(name, start..range.end.min(start + PART))).collect();
+        let starts = (range.start..range.end).step_by(READ_PART_BYTES as usize);
+        let requests: Vec<_> = starts
+            .map(|start| self.read_part(name, start..range.end.min(start + READ_PART_BYTES)))
+            .collect();
         let responses: Vec<Option<Bytes>> =
             stream::iter(requests).buffered(CONCURRENCY).try_collect().await?;
         let Some(mut parts) = responses.into_iter().collect::<Option<Vec<Bytes>>>() else {
@@ -157,8 +162,9 @@ impl PackStore for Packs {
                 return Ok(HeadState::Same);
             }
 
-            if metadata.content_length() > PART {
-                // Only release 00105881 wrote such heads. They need several requests.
+            if metadata.content_length() > READ_PART_BYTES {
+                // A head this large, which only release 00105881 wrote, takes several requests that
+                // cannot be tied to one version. Check afterwards that its tag has not changed.
                 let whole_object = None;
                 let data = self.read("head", whole_object).await?;
                 let latest = self.bucket.store.small.stat(HEAD).await;
@@ -174,7 +180,8 @@ impl PackStore for Packs {
                 Ok(data) => {
                     return Ok(HeadState::Is(data.to_bytes(), Tag(tag.unwrap_or_default())));
                 }
-                Err(error) if is_missing(&error) || status_of(&error) == Some(412) => {}
+                Err(error)
+                    if is_missing(&error) || status_of(&error) == Some(PRECONDITION_FAILED) => {}
                 Err(error) => return Err(self.fail("read", "head", error)),
             }
         }
@@ -189,6 +196,7 @@ impl PackStore for Packs {
             return self.replace_head(expected, head).await;
         }
 
+        // An empty tag means that the store returned the head without a version.
         let can_compare = expected.is_none_or(|Tag(tag)| !tag.is_empty());
         if bucket.is_conditional() && can_compare {
             let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
@@ -198,10 +206,12 @@ impl PackStore for Packs {
             };
             let Err(error) = written else { return Ok(true) };
             match status_of(&error) {
-                Some(501) => bucket.disable_conditions(),
+                Some(NOT_IMPLEMENTED) => bucket.disable_conditions(),
                 // The head may already be ours, if an earlier attempt succeeded but its response
                 // was lost.
-                Some(404 | 409 | 412) => return self.is_head(&head).await,
+                Some(NOT_FOUND | CONFLICT | PRECONDITION_FAILED) => {
+                    return self.is_head(&head).await;
+                }
                 None if is_broken(&error) && self.is_head(&head).await? => return Ok(true),
                 _ => return Err(self.fail("write", "head", error)),
             }
@@ -225,18 +235,18 @@ impl PackStore for Packs {
         self.bucket.counter.hold(bytes);
     }
 
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
-        refuse_beyond_capacity(&self.bucket, more).await
+    async fn refuse_beyond_capacity(&self, additional_bytes: u64) -> Result<()> {
+        refuse_beyond_capacity(&self.bucket, additional_bytes).await
     }
 }
 
 impl Packs {
-    /// Reads the head, falling back to [`NEXT`]. On stores without atomic replacement, the head is
-    /// briefly missing during an overwrite, and stays missing after a crash.
+    /// Reads the head, falling back to [`NEXT_HEAD`]. On stores without atomic replacement, the
+    /// head is briefly missing during an overwrite, and stays missing after a crash.
     async fn head_or_next(&self) -> Result<Option<Bytes>> {
         // Read the head a second time, in case a concurrent writer was replacing it.
         let keys: &[&str] =
-            if self.bucket.store.is_filesystem { &[HEAD] } else { &[HEAD, NEXT, HEAD] };
+            if self.bucket.store.is_filesystem { &[HEAD] } else { &[HEAD, NEXT_HEAD, HEAD] };
         for key in keys {
             match self.bucket.store.small.read(key).await {
                 Ok(data) => return Ok(Some(data.to_bytes())),
@@ -256,7 +266,7 @@ impl Packs {
         }
 
         let is_atomic = self.bucket.store.is_on_chain || self.bucket.store.is_filesystem;
-        let keys: &[&str] = if is_atomic { &[HEAD] } else { &[NEXT, HEAD] };
+        let keys: &[&str] = if is_atomic { &[HEAD] } else { &[NEXT_HEAD, HEAD] };
         for key in keys {
             let written = self.bucket.overwrite(key, &head, WriteOptions::default()).await;
             written.map_err(|error| self.fail("write", "head", error))?;

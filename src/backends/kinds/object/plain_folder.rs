@@ -13,15 +13,21 @@ use super::store::{CONCURRENCY, Store};
 use crate::backends::error::{BackendError, Result};
 use crate::backends::layout::plain_folder::PlainFolder;
 
+/// Reads and writes the objects of a store as ordinary files, without the layout of a backend.
 pub(crate) struct ObjectFolder(pub Store);
 
 impl ObjectFolder {
+    /// Returns the operator for the default storage class, through which all requests go.
+    fn operator(&self) -> &opendal::Operator {
+        &self.0.small
+    }
+
     fn fail(&self, action: &str, path: &str, error: opendal::Error) -> BackendError {
         explain(&self.0.description.location, &format!("{action} {path} in"), error)
     }
 
-    /// Returns the path of a listed object if it is archived. Not every store says so in the response
-    /// to a HEAD request, so this reads a byte.
+    /// Returns the path of a listed object if it is archived. Not every store says so in the
+    /// response to a HEAD request, so this reads a byte.
     async fn if_archived(&self, entry: opendal::Result<opendal::Entry>) -> Result<Option<String>> {
         let entry = entry.map_err(|error| self.fail("list", "the objects", error))?;
         if entry.metadata().content_length() == 0 {
@@ -29,7 +35,7 @@ impl ObjectFolder {
         }
 
         let options = ReadOptions { range: (0..1).into(), ..ReadOptions::default() };
-        match self.0.small.read_options(entry.path(), options).await {
+        match self.operator().read_options(entry.path(), options).await {
             Err(error) if is_archived(&error) => Ok(Some(entry.path().to_owned())),
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(self.fail("read", entry.path(), error))
@@ -42,7 +48,7 @@ impl ObjectFolder {
 #[async_trait]
 impl PlainFolder for ObjectFolder {
     async fn list(&self, folder: &str) -> Result<Vec<String>> {
-        let entries = match self.0.small.list(&format!("{folder}/")).await {
+        let entries = match self.operator().list(&format!("{folder}/")).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             entries => entries.map_err(|error| self.fail("list", folder, error))?,
         };
@@ -52,17 +58,17 @@ impl PlainFolder for ObjectFolder {
 
     async fn subfolders(&self, folder: &str, limit: usize) -> Result<Vec<String>> {
         let fail = |error| self.fail("list", "the folders", error);
-        let entries = self.0.small.lister(folder).await.map_err(fail)?;
+        let entries = self.operator().lister(folder).await.map_err(fail)?;
         let entries: Vec<_> = entries.take(limit).try_collect().await.map_err(fail)?;
 
-        let below = entries.iter().filter(|entry| entry.metadata().is_dir());
-        let names = below.filter_map(|entry| entry.path().strip_prefix(folder));
+        let subfolders = entries.iter().filter(|entry| entry.metadata().is_dir());
+        let names = subfolders.filter_map(|entry| entry.path().strip_prefix(folder));
         let names = names.map(|name| name.trim_matches('/')).filter(|name| !name.is_empty());
         Ok(names.map(str::to_owned).collect())
     }
 
     async fn length(&self, path: &str) -> Result<Option<u64>> {
-        match self.0.small.stat(path).await {
+        match self.operator().stat(path).await {
             Ok(found) => Ok(Some(found.content_length())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(self.fail("stat", path, error)),
@@ -71,17 +77,17 @@ impl PlainFolder for ObjectFolder {
 
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Bytes> {
         let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
-        let data = self.0.small.read_options(path, options).await;
+        let data = self.operator().read_options(path, options).await;
         Ok(data.map_err(|error| self.fail("read", path, error))?.to_bytes())
     }
 
     async fn write(&self, path: &str, data: Bytes) -> Result<()> {
-        let written = self.0.small.write(path, data).await;
+        let written = self.operator().write(path, data).await;
         written.map(drop).map_err(|error| self.fail("write", path, error))
     }
 
     async fn delete(&self, path: &str) -> Result<()> {
-        self.0.small.delete(path).await.map_err(|error| self.fail("delete", path, error))
+        self.operator().delete(path).await.map_err(|error| self.fail("delete", path, error))
     }
 
     async fn each_archived(
@@ -89,7 +95,7 @@ impl PlainFolder for ObjectFolder {
         visit: &mut (dyn FnMut(String) -> Result<()> + Send),
     ) -> Result<()> {
         let options = ListOptions { recursive: true, ..ListOptions::default() };
-        let entries = self.0.small.lister_options("", options).await;
+        let entries = self.operator().lister_options("", options).await;
         let entries = entries.map_err(|error| self.fail("list", "the objects", error))?;
 
         let mut checks = entries.map(|entry| self.if_archived(entry)).buffered(CONCURRENCY);

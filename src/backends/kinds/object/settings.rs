@@ -34,9 +34,9 @@ pub(crate) fn prefix(url: &Url) -> Result<String> {
     let prefix = path.trim_matches('/');
 
     // opendal trims spaces, and Azure reads a backslash as a slash.
-    let fits = |part: &str| !matches!(part, "" | "." | "..") && part == part.trim();
+    let is_valid_component = |part: &str| !matches!(part, "" | "." | "..") && part == part.trim();
     let is_refused = |c: char| c.is_control() || matches!(c, '\\' | char::REPLACEMENT_CHARACTER);
-    let is_valid = prefix.split('/').all(fits) && !prefix.contains(is_refused);
+    let is_valid = prefix.split('/').all(is_valid_component) && !prefix.contains(is_refused);
     if prefix.is_empty() || is_valid && prefix.len() <= PREFIX_MAX {
         return Ok(prefix.to_owned());
     }
@@ -92,12 +92,17 @@ pub(crate) struct Client {
 pub(crate) struct CommonSettings {
     /// Key prefix without leading or trailing slashes. May be empty.
     pub prefix: String,
+    /// The server, if it is not the kind's default one.
     pub endpoint: Option<Url>,
+    /// A file of certificates to trust.
     pub ca: Option<PathBuf>,
+    /// The source of the credentials.
     pub auth: Option<SecretSource>,
+    /// Whether writes use preconditions (create if absent, replace if unchanged).
     pub conditional: bool,
     /// Whether small blocks are grouped into packs.
     pub packs: bool,
+    /// Target size of a pack in bytes.
     pub pack_size: usize,
 }
 

@@ -1,4 +1,7 @@
 //! [`Store`]: the operators and capabilities that each kind supplies to the object backend.
+//!
+//! An *operator* is opendal's client for one prefix of a store. A kind builds its operators from
+//! the URL, and describes how its store differs from S3. The shared backend adapts to that.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -24,6 +27,7 @@ pub(crate) struct Description {
     pub location: String,
     /// The store's term for the object container (such as `bucket`), used in messages.
     pub container: &'static str,
+    /// The failure domain, unless the URL sets one.
     pub domain: String,
 }
 
@@ -34,7 +38,8 @@ pub(crate) struct Store {
     pub blocks: Operator,
     /// Operator for the marker, names and probes.
     pub small: Operator,
-    /// A smaller pack is written with `small`, because a cold class would bill it at this size.
+    /// The smallest size for which the storage class of `blocks` bills an object. A smaller pack is
+    /// written with `small` instead.
     pub min_class_bytes: u64,
     pub description: Description,
     /// Whether writes use preconditions (create if absent, replace if unchanged).
@@ -51,11 +56,11 @@ pub(crate) struct Store {
     pub lists_folders: bool,
     /// Whether every block goes into a pack, because each object is expensive.
     pub packs_only: bool,
-    /// Whether a write is a blockchain transaction: atomic, but too slow and costly for a journal or
-    /// a probe.
+    /// Whether a write is a blockchain transaction: atomic, but too slow and costly for a journal
+    /// or a probe.
     pub is_on_chain: bool,
-    /// Whether objects are files on a disk. They are replaced atomically, but another disk, or none,
-    /// may be mounted there at any time.
+    /// Whether objects are files on a disk. They are replaced atomically, but another disk, or
+    /// none, may be mounted there at any time.
     pub is_filesystem: bool,
     pub notices: Arc<Notices>,
     pub extension: Option<Arc<dyn Extension>>,

@@ -19,7 +19,8 @@ fn scratch_key() -> String {
 }
 
 impl Bucket {
-    /// See [`crate::backends::Backend::run_trial`].
+    /// Runs one trial, and fails if the store does not pass it. Returns `false` if the trial does
+    /// not apply to this store. See [`crate::backends::Backend::run_trial`].
     pub(super) async fn run_trial(&self, trial: Trial) -> Result<bool> {
         match trial {
             // Each of its writes costs a fee.
@@ -33,7 +34,7 @@ impl Bucket {
         }
     }
 
-    fn misbehaves(&self, problem: &str) -> BackendError {
+    fn defect_error(&self, problem: &str) -> BackendError {
         BackendError::new(
             ErrorKind::Corrupt,
             format!("{} {problem}", self.store.description.location),
@@ -64,7 +65,7 @@ impl Bucket {
         if stored? == Some(bytes as u64) {
             Ok(())
         } else {
-            Err(self.misbehaves("has truncated a pack"))
+            Err(self.defect_error("has truncated a pack"))
         }
     }
 
@@ -79,7 +80,7 @@ impl Bucket {
         self.remove_scratch(vec![scratch_key(), scratch_key()]).await?;
         match self.scratch_length(&key).await? {
             None => Ok(()),
-            Some(_) => Err(self.misbehaves("keeps an object that was deleted in a batch")),
+            Some(_) => Err(self.defect_error("keeps an object that was deleted in a batch")),
         }
     }
 
@@ -93,7 +94,8 @@ impl Bucket {
                             damage in transit can lose the latest synced changes";
                 self.store.notices.raise(Topic::UncheckedUploads, text);
             }
-            // Stores differ in the code of this refusal, and they have just accepted intact uploads.
+            // Stores differ in the code of this refusal, and they have just accepted intact
+            // uploads.
             Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {}
             Err(error) => return Err(error),
         }

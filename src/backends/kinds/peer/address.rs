@@ -17,7 +17,8 @@ pub const PORT: u16 = 7180;
 /// Address and connection settings of a storage node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// The host is the name of a cluster's node.
+    /// Whether the URL has the scheme [`members::SCHEME`]. The host is then not a network address,
+    /// but the name of a node in this machine's cluster.
     pub(super) is_member: bool,
     tls: bool,
     host: Host<String>,

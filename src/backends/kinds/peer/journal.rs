@@ -1,4 +1,9 @@
-//! The journal on a storage node. Each write creates a segment, in one request.
+//! The journal on a storage node.
+//!
+//! The journal holds recent small changes until a checkpoint has them. Each write creates one
+//! *segment* of it, in one request. In a cluster, a node can also be a *voter*, which counts
+//! towards the majority that a leader needs. It records the *term* of the newest leader, so that it
+//! can refuse the writes of former ones (see `journal::vote`).
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -68,9 +73,9 @@ impl Voter for PeerBackend {
     }
 
     async fn read_vote(&self, volume: VolumeId) -> Result<Vote> {
-        self.node.parse(
-            &self.call(Method::GET, &format!("v1/votes/{volume}"), RequestBody::EMPTY).await?,
-        )
+        let body =
+            self.call(Method::GET, &format!("v1/votes/{volume}"), RequestBody::EMPTY).await?;
+        self.node.parse(&body)
     }
 
     async fn advance(&self, set: Option<&InSyncSet>) -> Result<Vote> {

@@ -85,6 +85,29 @@ struct NodeClient {
     term: OnceLock<String>,
 }
 
+/// Reads the token that `auth=` names, if any, and returns it as an `Authorization` header.
+fn authorization_header(address: &Address, location: &str) -> Result<Option<HeaderValue>> {
+    let Some(source) = &address.auth else { return Ok(None) };
+    let denied = |reason: String| {
+        BackendError::new(
+            ErrorKind::Denied,
+            format!("{location}: cannot load the auth= token: {reason}"),
+        )
+    };
+
+    let text = source.read_token().map_err(|error| denied(error.into()))?;
+    let mut value = HeaderValue::from_str(&format!("Bearer {}", text.expose())).map_err(|_| {
+        denied("it contains characters that are not allowed in an HTTP header".into())
+    })?;
+    value.set_sensitive(true);
+    if address.is_unencrypted() {
+        tracing::warn!(backend = %location, "the auth= token is sent unencrypted; use cairn+https://");
+    }
+    Ok(Some(value))
+}
+
+/// Builds the client for a node. `endpoint` is given for a node of this machine's cluster, and
+/// then supplies the address and the credentials.
 fn http_client(
     address: &Address,
     endpoint: Option<&Endpoint>,
@@ -103,27 +126,7 @@ impl NodeClient {
         let location = address.shown();
         let invalid =
             |reason: String| BackendError::new(ErrorKind::Invalid, format!("{location}: {reason}"));
-        let denied = |reason: String| {
-            BackendError::new(
-                ErrorKind::Denied,
-                format!("{location}: cannot load the auth= token: {reason}"),
-            )
-        };
-
-        let mut token = None;
-        if let Some(source) = &address.auth {
-            let text = source.read_token().map_err(|error| denied(error.into()))?;
-            let value = HeaderValue::from_str(&format!("Bearer {}", text.expose()));
-            let mut value = value.map_err(|_| {
-                denied("it contains characters that are not allowed in an HTTP header".into())
-            })?;
-            value.set_sensitive(true);
-            token = Some(value);
-            if address.is_unencrypted() {
-                tracing::warn!(backend = %location, "the auth= token is sent unencrypted; use cairn+https://");
-            }
-        }
-
+        let token = authorization_header(address, &location)?;
         let base = Url::parse(&endpoint.map_or_else(|| address.base(), Endpoint::base))
             .map_err(|error| invalid(error.to_string()))?;
         let queues = SendQueues::default();
@@ -177,8 +180,8 @@ impl NodeClient {
         Err(self.read_error(response, path).await)
     }
 
-    /// Fails if the response may come from another store than the one that was opened. Only an error
-    /// response may lack the store's ID.
+    /// Fails if the response may come from another store than the one that was opened. Only an
+    /// error response may lack the store's ID.
     fn check_store(&self, response: &Response) -> Result<()> {
         let Some(opened) = self.store else { return Ok(()) };
         let header = response.headers().get(STORE).and_then(|store| store.to_str().ok());
@@ -207,9 +210,10 @@ impl NodeClient {
         error.retry_after_ms = retry_after_ms;
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             error.kind = ErrorKind::Invalid;
-            let has = total.map(|total| format!(": it has {total} bytes")).unwrap_or_default();
+            let length_note =
+                total.map(|total| format!(": it has {total} bytes")).unwrap_or_default();
             error.message =
-                format!("{}: the requested range is outside {path}{has}", self.location);
+                format!("{}: the requested range is outside {path}{length_note}", self.location);
         }
         error
     }
@@ -311,6 +315,7 @@ pub(crate) struct PeerBackend {
     node: NodeClient,
     capabilities: Capabilities,
     options: PlaceOptions,
+    /// The node's journal features, or `None` if it has no journal.
     journal: Option<JournalSupport>,
 }
 
@@ -417,6 +422,7 @@ impl PeerBackend {
     }
 }
 
+/// Encodes CIDs as text, one per line.
 fn cid_lines<'c>(cids: impl IntoIterator<Item = &'c Cid>) -> Bytes {
     cids.into_iter().flat_map(|cid| format!("{cid}\n").into_bytes()).collect()
 }

@@ -1,4 +1,5 @@
-//! Wire format shared by the storage node and its clients, specified in `src/docs/reference/node.md`.
+//! The messages that a storage node (`cairn serve`) and its clients exchange over HTTP. The
+//! protocol is specified in `src/docs/reference/node.md`.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -1,4 +1,9 @@
 //! [`PinataAccount`]: stores bundles and names as files of a Pinata account.
+//!
+//! A *bundle* is a CAR archive of many blocks, with a *label* that lists them (see
+//! `layout::bundle`). A name is a tiny archive of its own, whose *holder* CID encodes the name's
+//! value. Files are written through the upload API, managed through the Files API, and read through
+//! the account's gateway.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +37,9 @@ pub(crate) struct PinataAccount {
     pub(super) gateway: Rpc,
     pub(super) holders: Holders,
     pub(super) folder: String,
+    /// The backend's address, for messages.
     pub(super) shown: String,
+    /// The failure domain.
     pub(super) domain: String,
     pub(super) options: PlaceOptions,
     pub(super) unfinished: UnfinishedUploads,

@@ -1,8 +1,10 @@
 //! Client for Pinata's Files API v3 (docs.pinata.cloud, `pinata-api-v3.yaml`), which lists, updates
 //! and deletes an account's files.
 //!
-//! Each bundle and each name is one file. Key-value metadata marks the file as Cairn's and names
-//! its folder, so that one account can hold several backends beside the user's own files.
+//! Each name is one file, and so is each *bundle*: an archive of many blocks, with a *label* that
+//! lists them. Key-value metadata marks the file as Cairn's and names its folder, so that one
+//! account can hold several backends beside the user's own files. A bundle cannot be changed, so
+//! its metadata also lists the blocks that have been deleted (its *dead list*).
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use crate::backends::layout::bundle::{Dead, Entry};
 use crate::types::Cid;
 
 /// Number of files per listing page.
-const PAGE: &str = "1000";
+const FILES_PER_PAGE: &str = "1000";
 /// Size limit for a listing response.
 const PAGE_BYTES: usize = 8 << 20;
 /// Maximum number of names to list.
@@ -122,8 +124,8 @@ pub(super) struct NameFile {
 
 /// Validates a file ID and returns the file's API path.
 fn path_of(id: &str) -> Result<String> {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
-    if id.is_empty() || !id.bytes().all(plain) {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
+    if id.is_empty() || !id.bytes().all(is_allowed) {
         let message = format!("`{}` is not a valid file id", id.escape_debug());
         return Err(BackendError::new(ErrorKind::Other, message));
     }
@@ -181,7 +183,7 @@ impl PinataAccount {
         let folder_filter = format!("keyvalues[{FOLDER}]");
         let folder = self.folder_value();
         let mut arguments = vec![
-            ("limit", PAGE),
+            ("limit", FILES_PER_PAGE),
             ("order", "DESC"),
             (kind_filter.as_str(), kind.text()),
             (folder_filter.as_str(), folder.as_str()),

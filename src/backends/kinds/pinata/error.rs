@@ -43,7 +43,9 @@ pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
-    response: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
+    response: |location, status, retry_after_ms, _body| {
+        of_gateway_status(&GATEWAY_HINTS, location, status, retry_after_ms)
+    },
     refused: "nothing is listening: check gateway=",
     denied: "the gateway denied access: check that it belongs to the account; if it has a gateway \
          key, set gateway_auth=file:/path",
@@ -59,7 +61,7 @@ pub(super) fn is_refused(error: &BackendError) -> bool {
 }
 
 /// Extracts the error text from a response body. Returns `None` if it is not in Pinata's format.
-fn reported(body: &[u8]) -> Option<String> {
+fn error_text(body: &[u8]) -> Option<String> {
     let value: Value = serde_json::from_slice(body).ok()?;
     let error = value.get("error")?;
     let text = |value: &Value| value.as_str().map(str::to_owned);
@@ -68,40 +70,44 @@ fn reported(body: &[u8]) -> Option<String> {
     Some(text(error).unwrap_or_else(|| parts.join(": ")))
 }
 
+/// Converts an unsuccessful response of the API to an error.
 fn of_response(
-    at: &str,
+    location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    let mut error = of_status(&API_HINTS, at, status, retry_after_ms);
-    let Some(text) = reported(body) else { return error };
+    let mut error = of_status(&API_HINTS, location, status, retry_after_ms);
+    let Some(text) = error_text(body) else { return error };
     let lower = text.to_ascii_lowercase();
-    let is_spent = ["limit", "quota", "storage", "exceed"].iter().any(|word| lower.contains(word));
-    let is_plan = ["plan", "paid", "upgrade", "feature"].iter().any(|word| lower.contains(word));
-    let advice = match status.as_u16() {
-        404 => {
+    let mentions_quota =
+        ["limit", "quota", "storage", "exceed"].iter().any(|word| lower.contains(word));
+    let mentions_plan =
+        ["plan", "paid", "upgrade", "feature"].iter().any(|word| lower.contains(word));
+    let advice = match status {
+        StatusCode::NOT_FOUND => {
             // The body has Pinata's error format, so the file is missing rather than the endpoint.
             error.kind = ErrorKind::NotFound;
             ""
         }
-        429 => return error,
-        400..=499 if is_plan => {
+        // The text of a rate limit may say "limit", but it does not mean that the account is full.
+        StatusCode::TOO_MANY_REQUESTS => return error,
+        _ if status.is_client_error() && mentions_plan => {
             error.kind = ErrorKind::Denied;
             "; archives (CAR) require a paid plan"
         }
-        402 => {
+        _ if status == StatusCode::PAYMENT_REQUIRED
+            || (status.is_client_error() && mentions_quota) =>
+        {
             error.kind = ErrorKind::Full;
             "; the account is out of space"
         }
-        400..=499 if is_spent => {
-            error.kind = ErrorKind::Full;
-            "; the account is out of space"
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            "; supply an API key that can read and write files with auth=file:/path"
         }
-        401 | 403 => "; supply an API key that can read and write files with auth=file:/path",
         _ => "",
     };
-    error.message = format!("{at} answered {status}: {}{advice}", printable_excerpt(&text));
+    error.message = format!("{location} answered {status}: {}{advice}", printable_excerpt(&text));
     error
 }
 

@@ -17,7 +17,8 @@ use crate::backends::settings::PlaceOptions;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Opens the backend: reads the secrets and checks that Pinata accepts them. Blocks the calling
-/// thread. The bundle index is cached in `dir`.
+/// thread. Blocks are uploaded in bundles (see [`BundleBackend`]), and the index of those is cached
+/// in `cache_dir`.
 ///
 /// # Errors
 /// - `Unavailable` if Pinata does not respond.
@@ -26,7 +27,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) fn open(
     settings: &PinataSettings,
     options: PlaceOptions,
-    dir: Option<&Path>,
+    cache_dir: Option<&Path>,
 ) -> Result<BundleBackend<PinataAccount>> {
     let address = settings.api();
     let api = Rpc::new(&address)?;
@@ -46,5 +47,5 @@ pub(crate) fn open(
         unfinished: UnfinishedUploads::default(),
         api,
     };
-    BundleBackend::new(account, dir)
+    BundleBackend::new(account, cache_dir)
 }

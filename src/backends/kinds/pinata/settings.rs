@@ -1,4 +1,8 @@
 //! Parses Pinata URLs: `pinata://FOLDER?auth=..&gateway=..`.
+//!
+//! A Pinata backend uses three servers: the upload API stores files, the Files API lists and
+//! deletes them, and the account's gateway serves their blocks. The two APIs have default addresses
+//! and share one token. The gateway must be given, and may have a key of its own.
 
 use std::sync::Arc;
 
@@ -17,8 +21,10 @@ use crate::types::error::{Result, usage};
 /// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the JWT of an API key";
 
+/// Describes one of the three servers. `key_header` names the header that carries its secret, if
+/// that is not `Authorization`.
 const fn scheme(
-    words: &'static ErrorHints,
+    hints: &'static ErrorHints,
     usage: &'static str,
     key_header: Option<&'static str>,
 ) -> Scheme {
@@ -29,7 +35,7 @@ const fn scheme(
         root: "/",
         usage,
         id: "pinata",
-        words,
+        words: hints,
         key_header,
     }
 }
@@ -88,6 +94,7 @@ impl PinataSettings {
         })
     }
 
+    /// Returns `address` with the source of its secret and the trusted certificates filled in.
     fn with_access(&self, address: &Address, auth: Option<&SecretSource>) -> Address {
         let mut address = address.clone();
         address.auth = auth.cloned();

@@ -34,6 +34,7 @@ const ATTEMPTS_MAX: u32 = 3;
 /// Maximum number of unfinished uploads to remember.
 const UNFINISHED_MAX: usize = 256;
 
+// The headers of TUS, the protocol for resumable uploads.
 const RESUMABLE: (HeaderName, &str) = (HeaderName::from_static("tus-resumable"), "1.0.0");
 const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
 const UPLOAD_METADATA: HeaderName = HeaderName::from_static("upload-metadata");
@@ -129,22 +130,7 @@ impl PinataAccount {
     /// reports the expected root CID. The gateway may lag behind. The upload stays resumable until
     /// [`Self::forget_upload`] is called.
     pub(super) async fn upload(&self, upload: &Upload<'_>) -> Result<File> {
-        let earlier = self.unfinished.lock().remove(&upload.root);
-        let id = match earlier {
-            Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => Some(id),
-            Some(UnfinishedUpload::Resumable(url)) => {
-                let session = self.resume_session(upload, url).await?;
-                self.upload_chunks(upload, session).await?;
-                None
-            }
-            _ if upload.len() > SINGLE_REQUEST_MAX => {
-                let session = self.create_session(upload).await?;
-                self.upload_chunks(upload, session).await?;
-                None
-            }
-            _ => Some(self.upload_whole(upload).await?),
-        };
-
+        let id = self.transfer(upload).await?;
         let polling = Polling::start();
         if let Some(id) = id {
             self.record_progress(upload.root, UnfinishedUpload::File(id.clone()));
@@ -154,6 +140,22 @@ impl PinataAccount {
         let file = self.find_file(upload, polling).await?;
         self.record_progress(upload.root, UnfinishedUpload::File(file.id.clone()));
         Ok(file)
+    }
+
+    /// Sends the data that Pinata does not have yet. Returns the ID of the file, or `None` after a
+    /// resumable upload, which reports no ID.
+    async fn transfer(&self, upload: &Upload<'_>) -> Result<Option<String>> {
+        let earlier = self.unfinished.lock().remove(&upload.root);
+        let session = match earlier {
+            Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => {
+                return Ok(Some(id));
+            }
+            Some(UnfinishedUpload::Resumable(url)) => self.resume_session(upload, url).await?,
+            _ if upload.len() > SINGLE_REQUEST_MAX => self.create_session(upload).await?,
+            _ => return self.upload_whole(upload).await.map(Some),
+        };
+        self.upload_chunks(upload, session).await?;
+        Ok(None)
     }
 
     /// Discards the resume state of the upload of `root`.

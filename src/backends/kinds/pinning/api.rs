@@ -2,6 +2,9 @@
 //!
 //! The service's unit is the *pin request*, which names a CID and has a status. Several requests
 //! may exist for one CID. The API has no cursor, so a long listing is paged by creation time.
+//!
+//! The CID that Cairn pins is a *holder*: a small node that stands for a block or a name (see
+//! `ipfs::holder`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
@@ -31,9 +34,9 @@ pub(super) const ORIGINS: usize = 20;
 const PATH_SEGMENT: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 /// Padding of a time window in nanoseconds, because a service may exclude or round its bounds.
-const MARGIN: i64 = 1_000_000;
+const WINDOW_MARGIN_NANOS: i64 = 1_000_000;
 /// Width in nanoseconds below which a time window is not split.
-const WINDOW_MIN: i64 = 4 * MARGIN;
+const WINDOW_MIN_NANOS: i64 = 4 * WINDOW_MARGIN_NANOS;
 
 /// Body of a request that creates a pin.
 #[derive(Serialize)]
@@ -114,6 +117,7 @@ impl Request {
     }
 }
 
+/// The response to a listing of pin requests.
 #[derive(Deserialize)]
 struct Listed {
     /// Total number of matches, including those beyond this page.
@@ -125,7 +129,8 @@ struct Listed {
 
 /// Parses an RFC 3339 timestamp with any UTC offset into nanoseconds since the Unix epoch.
 fn parse_timestamp(text: &str) -> Option<i64> {
-    // The dashes of the date come before index 11.
+    // Find the sign of the UTC offset. The date takes the first ten characters, so its dashes are
+    // skipped.
     let sign = text.char_indices().rfind(|(index, c)| *index > 10 && "+-".contains(*c));
     let (local_time, offset) = match sign {
         Some((index, _)) => text.split_at(index),
@@ -281,7 +286,7 @@ impl PinningBackend {
         let tomorrow = SystemTime::now() + Duration::from_hours(24);
         let end = Timestamp::from_system(tomorrow).as_nanos();
         let mut low = from;
-        let mut width = end.saturating_sub(from).max(WINDOW_MIN);
+        let mut width = end.saturating_sub(from).max(WINDOW_MIN_NANOS);
         let mut wanted = Vec::new();
         while low < end {
             let high = low.saturating_add(width);
@@ -295,7 +300,7 @@ impl PinningBackend {
                 }
                 low = high;
                 width = width.saturating_mul(2);
-            } else if width <= WINDOW_MIN {
+            } else if width <= WINDOW_MIN_NANOS {
                 let message = format!(
                     "{} has more than {LIST_LIMIT} pins created at {}, so they cannot be paged \
                      by time",
@@ -304,7 +309,7 @@ impl PinningBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Unsupported, message));
             } else {
-                width = (width / 2).max(WINDOW_MIN);
+                width = (width / 2).max(WINDOW_MIN_NANOS);
             }
         }
 
@@ -315,8 +320,8 @@ impl PinningBackend {
     async fn list_between(&self, filter: &Filter<'_>, low: i64, high: i64) -> Result<Window> {
         debug_assert!(low < high, "the time window is empty");
 
-        let after = format_timestamp(low - MARGIN);
-        let before = format_timestamp(high.saturating_add(MARGIN));
+        let after = format_timestamp(low - WINDOW_MARGIN_NANOS);
+        let before = format_timestamp(high.saturating_add(WINDOW_MARGIN_NANOS));
         let limit = LIST_LIMIT.to_string();
         let arguments = [
             ("name", filter.name),

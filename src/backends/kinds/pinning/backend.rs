@@ -1,8 +1,8 @@
 //! [`PinningBackend`]: implements [`Backend`] over the Pinning Service API.
 //!
-//! The API only manages pins, so the backend needs three servers. The service pins the holders of
-//! blocks and names, the user's Kubo node stages new blocks until the service has fetched them, and
-//! the service's gateway serves reads.
+//! The API only manages pins, so the backend needs three servers. The service pins *holders*, which
+//! are small nodes that stand for blocks and names (see `ipfs::holder`). The user's Kubo node
+//! stages new blocks until the service has fetched them, and the service's gateway serves reads.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -55,12 +55,14 @@ impl Staging {
         let index_dir = None;
         KuboBackend::open(address, PlaceOptions::default(), create, index_dir)
     }
-    /// Wraps an error from the staging node with its role for the service at `at`.
-    pub(super) fn explain(error: BackendError, at: &str) -> BackendError {
+    /// Wraps an error from the staging node with its role for the service at `service_location`.
+    pub(super) fn explain(error: BackendError, service_location: &str) -> BackendError {
         // A block missing from the staging node may still exist on the service.
         let kind = if error.kind == ErrorKind::NotFound { ErrorKind::Other } else { error.kind };
-        let message =
-            format!("{} (the staging Kubo node from which {at} fetches; see kubo=)", error.message);
+        let message = format!(
+            "{} (the staging Kubo node from which {service_location} fetches; see kubo=)",
+            error.message
+        );
         BackendError::new(kind, message)
     }
 }
@@ -71,11 +73,14 @@ pub struct PinningBackend {
     pub(super) gateway: Rpc,
     /// RPC client for the staging node, for calls outside the [`Backend`] trait.
     pub(super) peer: Rpc,
+    /// The address of the staging node.
     pub(super) kubo: Address,
+    /// The staging node as a backend, once it has been opened.
     pub(super) staging: OnceCell<Arc<KuboBackend>>,
     pub(super) holders: Holders,
     options: PlaceOptions,
     domain: String,
+    /// Whether the staging node keeps blocks after the service has pinned them.
     pub(super) keep: bool,
     /// Whether the service runs on this machine and can reach the staging node over loopback.
     pub(super) is_local_service: bool,
@@ -188,7 +193,8 @@ impl NameStore for PinningBackend {
         // Include pending pins: their holder already encodes the name's target.
         let selection =
             Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
-        let requests = self.list_from(&selection, 0, NAMES_MAX, |_, _| true).await?;
+        let since_unix_epoch = 0;
+        let requests = self.list_from(&selection, since_unix_epoch, NAMES_MAX, |_, _| true).await?;
         if requests.len() > NAMES_MAX {
             let message = format!("{} has more than {NAMES_MAX} names", self.rpc.location());
             return Err(BackendError::new(ErrorKind::Invalid, message));

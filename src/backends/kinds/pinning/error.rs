@@ -28,7 +28,9 @@ pub(super) static HINTS: ErrorHints = ErrorHints {
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
-    response: |at, status, delay, _| of_gateway_status(&GATEWAY_HINTS, at, status, delay),
+    response: |location, status, retry_after_ms, _body| {
+        of_gateway_status(&GATEWAY_HINTS, location, status, retry_after_ms)
+    },
     refused: "nothing is listening: check gateway=",
     denied: "the gateway denied access: set gateway= to one that serves blocks without \
          authentication",
@@ -50,37 +52,42 @@ struct Reason {
     details: String,
 }
 
+/// Converts an unsuccessful response of the API to an error.
 fn of_response(
-    at: &str,
+    location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    let mut error = of_status(&HINTS, at, status, retry_after_ms);
+    let mut error = of_status(&HINTS, location, status, retry_after_ms);
     let Ok(ErrorBody { error: Reason { reason, details } }) = serde_json::from_slice(body) else {
         return error;
     };
 
-    let spent = ["INSUFFICIENT_FUNDS", "QUOTA", "LIMIT", "FULL"];
-    let is_spent = status.is_client_error() && spent.iter().any(|word| reason.contains(word));
-    error.kind = match status.as_u16() {
+    let quota_words = ["INSUFFICIENT_FUNDS", "QUOTA", "LIMIT", "FULL"];
+    let mentions_quota =
+        status.is_client_error() && quota_words.iter().any(|word| reason.contains(word));
+    error.kind = match status {
         // The body has the API's error format, so this 404 is not from an unrelated server.
-        404 => ErrorKind::NotFound,
-        429 => error.kind,
-        _ if is_spent => ErrorKind::Full,
-        400 | 409 => ErrorKind::Invalid,
+        StatusCode::NOT_FOUND => ErrorKind::NotFound,
+        // The reason of a rate limit may say "LIMIT", but it does not mean that the account is
+        // full.
+        StatusCode::TOO_MANY_REQUESTS => error.kind,
+        _ if mentions_quota => ErrorKind::Full,
+        StatusCode::BAD_REQUEST | StatusCode::CONFLICT => ErrorKind::Invalid,
         _ => error.kind,
     };
 
     let reported = if details.is_empty() { reason } else { format!("{reason}: {details}") };
-    let advice = if is_spent && error.kind == ErrorKind::Full {
+    let advice = if mentions_quota && error.kind == ErrorKind::Full {
         "; the account is out of space"
     } else if error.kind == ErrorKind::Denied {
         "; supply your account's token with auth=file:/path"
     } else {
         ""
     };
-    error.message = format!("{at} answered {status}: {}{advice}", printable_excerpt(&reported));
+    error.message =
+        format!("{location} answered {status}: {}{advice}", printable_excerpt(&reported));
     error
 }
 

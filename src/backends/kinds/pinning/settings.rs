@@ -1,4 +1,8 @@
 //! Parses pinning service URLs: `pinning+https://HOST/ROOT?kubo=..&gateway=..`.
+//!
+//! A pinning service neither accepts uploads nor serves blocks, so the backend needs two more
+//! servers. The *staging node* is a Kubo node that holds new blocks until the service has fetched
+//! them over IPFS. The *gateway* serves the pinned blocks over HTTP.
 
 use std::sync::Arc;
 
@@ -65,7 +69,7 @@ impl PinningSettings {
     pub(super) fn kubo(&self) -> Result<Address> {
         let mut kubo = match &self.kubo {
             Some(kubo) => kubo.clone(),
-            None => kubo("ipfs://127.0.0.1:5001")?,
+            None => parse_kubo_address("ipfs://127.0.0.1:5001")?,
         };
 
         // User-supplied folders never contain a colon, so this cannot collide with one.
@@ -85,7 +89,7 @@ impl PinningSettings {
     }
 }
 
-fn kubo(value: &str) -> Result<Address> {
+fn parse_kubo_address(value: &str) -> Result<Address> {
     Address::of_server(&KUBO, value)?.ok_or_else(|| {
         usage(format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node"))
     })
@@ -97,7 +101,7 @@ impl BackendConfig for PinningSettings {
             "folder" => folder(value)
                 .map(|folder| self.address.folder = folder)
                 .map_err(|reason| usage(format!("folder={value}: it {reason}"))),
-            "kubo" => kubo(value).map(|kubo| self.kubo = Some(kubo)),
+            "kubo" => parse_kubo_address(value).map(|kubo| self.kubo = Some(kubo)),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
                 .map_err(|reason| usage(format!("kubo_{reason}"))),

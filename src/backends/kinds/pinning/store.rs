@@ -3,6 +3,9 @@
 //! The API transfers no data; the service fetches what it is asked to pin. A block therefore stays
 //! pinned on the staging Kubo node until the service reports it as pinned. Reads use the gateway
 //! with `only-if-cached`, so that a successful read shows that the service has the block.
+//!
+//! A block is pinned through its *holder*, a small node that links to it (see `ipfs::holder`). The
+//! service reports *delegates*: the addresses of its own IPFS nodes, which do the fetching.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -75,7 +78,8 @@ impl PinningBackend {
     /// The empty block's holder is raw and so has no links, because services cannot fetch an empty
     /// block (Bitswap in Kubo 0.41 waits for it forever).
     fn holder(&self, id: &Cid) -> Result<Cid> {
-        let holder = self.holders.of(id, 0)?;
+        let recorded_len = 0;
+        let holder = self.holders.of(id, recorded_len)?;
         Ok(if is_empty_block(id) { Cid::new_v1(cid::RAW, *holder.hash()) } else { holder })
     }
 
@@ -112,9 +116,9 @@ impl PinningBackend {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
             let mut seen = HashSet::new();
-            let new: Vec<&Block> =
+            let distinct: Vec<&Block> =
                 generation.into_iter().filter(|block| seen.insert(block.cid)).collect();
-            self.put_generation(&new).await?;
+            self.put_generation(&distinct).await?;
         }
         Ok(())
     }
@@ -217,7 +221,8 @@ impl PinningBackend {
         join_all(dials).await;
     }
 
-    /// Waits until every holder in `wanted` is pinned. Retries each failed pin once.
+    /// Waits until every holder in `wanted` is pinned. Retries each failed pin once, under the pin
+    /// name `name`. `wanted` maps each holder to the length of its block.
     pub(super) async fn wait_until_pinned(
         &self,
         wanted: &HashMap<Cid, u64>,
@@ -353,13 +358,14 @@ impl PinningBackend {
 
     /// Deletes the blocks' pin requests and releases any copies on the staging node.
     pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<()> {
-        let mut distinct = HashSet::new();
-        let new: Vec<Cid> = cids.iter().filter(|id| distinct.insert(**id)).copied().collect();
-        let holders: Vec<Cid> = new.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
+        let mut seen = HashSet::new();
+        let distinct: Vec<Cid> = cids.iter().filter(|id| seen.insert(**id)).copied().collect();
+        let holders: Vec<Cid> =
+            distinct.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
         self.remove_requests(&holders).await?;
         match self.staging().await {
             Ok(staging) => staging
-                .delete_many(&new)
+                .delete_many(&distinct)
                 .await
                 .map_err(|e| Staging::explain(e, &self.display_url())),
             Err(error) => {
@@ -422,6 +428,8 @@ impl PinningBackend {
                 return Ok(page);
             }
 
+            // Take the length from the request's metadata, else from the holder, else from the
+            // data.
             let len = match request.length() {
                 Some(len) => len,
                 None if len > 0 => len,

@@ -68,7 +68,8 @@ fn open_backend(server: &Canned) -> Arc<dyn Backend> {
 }
 
 /// Starts a mock service that reports the next status in `statuses` on each poll and then repeats
-/// the last. It responds to new pin requests with `pin_changes`.
+/// the last. An empty status means that no pin request exists. It responds to new pin requests with
+/// `requested`.
 fn mock_server(statuses: &[&'static str], requested: &str) -> Canned {
     let statuses = statuses.to_vec();
     let requested = requested.to_owned();
@@ -167,10 +168,8 @@ fn service_with_pins(total: u32, seconds: u32) -> Canned {
             let (_, date) = url.query_pairs().find(|(name, _)| name == key)?;
             humantime::parse_rfc3339(&date).ok()
         };
-        let (Some(after), Some(before)) = (time_parameter("after"), time_parameter("before"))
-        else {
-            return healthy_response(path);
-        };
+        let Some(after) = time_parameter("after") else { return healthy_response(path) };
+        let Some(before) = time_parameter("before") else { return healthy_response(path) };
         // The specification excludes both bounds.
         let is_in_window = |time: &SystemTime| *time > after && *time < before;
         let found: Vec<String> = pins

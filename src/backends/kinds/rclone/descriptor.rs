@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::process::Launcher;
 use super::remote::Remote;
 use super::settings::{DRIVE_USAGE, RcloneSettings, USAGE};
 use crate::backends::backend::Backend;
@@ -69,6 +70,23 @@ const PROGRAM: Setting = Setting::new("program", "rclone program", "/usr/local/b
     .expert()
     .credential();
 
+/// Fails with `Denied` if `launcher` names a configuration file that does not exist.
+fn require_config_file(
+    settings: &RcloneSettings,
+    launcher: &Launcher,
+    location: &str,
+) -> Result<(), BackendError> {
+    let Some(config) = launcher.config.as_ref().filter(|config| !config.exists()) else {
+        return Ok(());
+    };
+    let hint = match settings.account {
+        Some(_) => format!("sign in with `cairn backend login '{location}'`"),
+        None => "correct config=".to_owned(),
+    };
+    let message = format!("{location}: {} does not exist; {hint}", config.display());
+    Err(BackendError::new(ErrorKind::Denied, message))
+}
+
 impl BackendConfig for RcloneSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(Self::set(self, key, value)?.map_err(String::from))
@@ -94,14 +112,7 @@ impl BackendConfig for RcloneSettings {
         let location = self.location();
         let launcher = self.launcher()?;
         let kind = if self.account.is_some() { DRIVE.name } else { KIND.name };
-        if let Some(config) = launcher.config.as_ref().filter(|config| !config.exists()) {
-            let hint = match self.account {
-                Some(_) => format!("sign in with `cairn backend login '{location}'`"),
-                None => "correct config=".to_owned(),
-            };
-            let message = format!("{location}: {} does not exist; {hint}", config.display());
-            return Err(BackendError::new(ErrorKind::Denied, message));
-        }
+        require_config_file(&self, &launcher, &location)?;
 
         let fs = self.fs();
         let writable = !context.options.read_only;

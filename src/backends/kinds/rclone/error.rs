@@ -90,22 +90,28 @@ pub(super) fn of_text(text: &str, call: CallKind) -> BackendError {
     let failed = |kind, hint| {
         BackendError::new(kind, format!("rclone: {}; {hint}", printable_excerpt(text)))
     };
-    // Drive tells its daily limit from its rate limit only by the case of this sentence.
-    let daily = if call == CallKind::Upload && text.contains("User rate limit exceeded.") {
+    // Drive's daily upload limit differs from its rate limit only in the capitalization of this
+    // sentence, so it must be matched before the text is lowercased.
+    let daily_limit_error = if call == CallKind::Upload
+        && text.contains("User rate limit exceeded.")
+    {
         Some(failed(ErrorKind::Full, "Drive accepts 750 GB a day; uploads resume by themselves"))
     } else if text.contains("downloadQuotaExceeded") || text.contains("dailyLimitExceeded") {
         Some(failed(ErrorKind::Throttled, "a daily limit of Drive is reached; retrying later"))
     } else {
         None
     };
-    if let Some(error) = daily {
+    if let Some(error) = daily_limit_error {
         return BackendError { retry_after_ms: Some(DAILY_LIMIT_DELAY_MS), ..error };
     }
 
     let lower = text.to_lowercase();
-    let known = PATTERNS.iter().find(|(parts, ..)| parts.iter().any(|part| lower.contains(part)));
-    known
-        .map_or_else(|| failed(ErrorKind::Other, "retrying"), |(_, kind, hint)| failed(*kind, hint))
+    for (fragments, kind, hint) in PATTERNS {
+        if fragments.iter().any(|fragment| lower.contains(fragment)) {
+            return failed(kind, hint);
+        }
+    }
+    failed(ErrorKind::Other, "retrying")
 }
 
 #[cfg(test)]
@@ -116,8 +122,11 @@ mod tests {
     fn drive_limits_are_told_apart() {
         let drive =
             |text: &str| of_text(&format!("googleapi: Error 403: {text}"), CallKind::Upload);
-        let daily = drive("User rate limit exceeded., userRateLimitExceeded");
-        assert_eq!((daily.kind, daily.retry_after_ms), (ErrorKind::Full, Some(3_600_000)));
+        let daily_limit_error = drive("User rate limit exceeded., userRateLimitExceeded");
+        assert_eq!(
+            (daily_limit_error.kind, daily_limit_error.retry_after_ms),
+            (ErrorKind::Full, Some(3_600_000))
+        );
 
         let rate = drive("User Rate Limit Exceeded, userRateLimitExceeded");
         assert_eq!((rate.kind, rate.retry_after_ms), (ErrorKind::Throttled, None));

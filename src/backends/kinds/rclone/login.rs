@@ -27,12 +27,19 @@ struct OauthClient {
 
 /// The sign-in of the account that a `gdrive://` URL names.
 pub(crate) struct DriveLogin {
+    /// The rclone executable.
     program: PathBuf,
+    /// The rclone configuration file that stores the OAuth client and its token.
     config: PathBuf,
 }
 
 fn invalid(message: String) -> BackendError {
     BackendError::new(ErrorKind::Invalid, message)
+}
+
+/// Returns a function that converts an I/O error to a backend error that names `path`.
+fn io_error_at(path: &Path) -> impl Fn(std::io::Error) -> BackendError {
+    move |error| invalid(format!("{}: {error}", path.display()))
 }
 
 impl DriveLogin {
@@ -53,45 +60,56 @@ impl DriveLogin {
         &self.config
     }
 
-    /// Lets the user authorize the client in a browser, and stores the token. Without `client_file`,
-    /// uses the client of the stored sign-in. That one is replaced only on success.
+    /// Returns the rclone configuration with which to sign in: a new one for the OAuth client in
+    /// `client_file`, or else the stored one.
+    fn initial_config(&self, client_file: Option<&Path>) -> Result<String, BackendError> {
+        let Some(path) = client_file else {
+            return std::fs::read_to_string(&self.config).map_err(io_error_at(&self.config));
+        };
+        let json = std::fs::read(path).map_err(io_error_at(path))?;
+        new_config(&json).ok_or_else(|| {
+            invalid(format!(
+                "{} is not the JSON file of an OAuth client of the type \"Desktop app\"",
+                path.display()
+            ))
+        })
+    }
+
+    /// Lets the user authorize the client in a browser, and stores the token. Without
+    /// `client_file`, uses the client of the stored sign-in.
+    ///
+    /// rclone writes the token to a draft of the configuration, so that the stored sign-in is
+    /// replaced only on success.
     pub fn run(&self, client_file: Option<&Path>) -> Result<(), BackendError> {
-        let io = |path: &Path| {
-            let path = path.display().to_string();
-            move |error: std::io::Error| invalid(format!("{path}: {error}"))
-        };
-        let text = match client_file {
-            Some(path) => new_config(&std::fs::read(path).map_err(io(path))?).ok_or_else(|| {
-                invalid(format!(
-                    "{} is not the JSON file of an OAuth client of the type \"Desktop app\"",
-                    path.display()
-                ))
-            })?,
-            None => std::fs::read_to_string(&self.config).map_err(io(&self.config))?,
-        };
+        let text = self.initial_config(client_file)?;
 
         let dir = self.config.parent().unwrap_or(Path::new("/"));
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io(dir))?;
-        let mut draft = tempfile::NamedTempFile::new_in(dir).map_err(io(dir))?;
-        draft.write_all(text.as_bytes()).map_err(io(dir))?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .map_err(io_error_at(dir))?;
+        let mut draft = tempfile::NamedTempFile::new_in(dir).map_err(io_error_at(dir))?;
+        draft.write_all(text.as_bytes()).map_err(io_error_at(dir))?;
         let launcher =
             Launcher { program: self.program.clone(), config: Some(draft.path().into()) };
         let mut command = launcher.command();
         command.args(["config", "reconnect", "--auto-confirm", &format!("{DRIVE_REMOTE}:")]);
 
         let status = command.stdout(Stdio::null()).status().map_err(|e| launcher.cannot_run(&e))?;
-        let signed_in = std::fs::read_to_string(draft.path()).map_err(io(dir))?;
-        if !status.success() || !signed_in.contains("refresh_token") {
+        let new_text = std::fs::read_to_string(draft.path()).map_err(io_error_at(dir))?;
+        if !status.success() || !new_text.contains("refresh_token") {
             let text =
                 "the sign-in did not complete, so nothing was changed; see the messages above";
             return Err(BackendError::new(ErrorKind::Denied, text));
         }
-        crate::runtime::replace_file(&self.config, signed_in.as_bytes(), 0o600)
-            .map_err(io(&self.config))
+        crate::runtime::replace_file(&self.config, new_text.as_bytes(), 0o600)
+            .map_err(io_error_at(&self.config))
     }
 }
 
-/// Returns rclone's configuration for a client. The scope covers only the files that it creates.
+/// Returns rclone's configuration for the OAuth client in `client_file`, or `None` if that file is
+/// malformed. The `drive.file` scope gives access only to the files that the client creates.
 fn new_config(client_file: &[u8]) -> Option<String> {
     let OauthClient { client_id, client_secret } =
         serde_json::from_slice::<ClientFile>(client_file).ok()?.installed;

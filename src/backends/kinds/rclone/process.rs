@@ -1,4 +1,4 @@
-//! Runs and supervises `rclone rcd`.
+//! Runs and supervises `rclone rcd`, the daemon that serves rclone's remote control API.
 //!
 //! Whoever reaches its API can use every remote and run programs. It therefore listens only on a
 //! Unix socket in a directory of mode 0700, and gets a random password through its environment.
@@ -34,7 +34,8 @@ const SOCKET: &str = "socket";
 
 /// The variables of rclone that are passed on. Others could redirect, filter or skip uploads.
 const KEPT_VARIABLES: [&str; 3] = ["RCLONE_CONFIG", "RCLONE_PASSWORD_COMMAND", "RCLONE_CA_CERT"];
-/// Options of single remotes. They are variables because rclone rejects a flag that it does not know.
+/// Options of single remotes. They are variables because rclone rejects a flag that it does not
+/// know.
 const REMOTE_OPTIONS: [(&str, &str); 7] = [
     ("RCLONE_B2_HARD_DELETE", "true"),
     ("RCLONE_DRIVE_SKIP_GDOCS", "true"),
@@ -155,20 +156,16 @@ impl Server {
             .args(["rcd", "--rc-serve", "--rc-addr"])
             .arg(format!("unix://{}", socket.display()));
 
-        // Cairn retries too. A file is uploaded even if its size and time match, to repair it.
+        // Few retries are enough, because Cairn retries too. `--ignore-times` uploads a file even
+        // if its size and time match, which a repair relies on.
         command.args(["--low-level-retries=3", "--ignore-times", "--multi-thread-streams=0"]);
         command.env("RCLONE_RC_USER", USER).env("RCLONE_RC_PASS", password.expose());
 
         // Ctrl-C on a foreground mount must not kill rclone while the mount is still writing.
         command.process_group(0).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = KillOnDrop::spawn(&mut command)?;
-        let mut watchdog = Command::new("/bin/sh");
-        watchdog
-            .args(["-c", WATCHDOG, "cairn-rclone", &child.process.id().to_string()])
-            .arg(dir.path());
-        watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let watchdog = spawn_watchdog(child.process.id(), dir.path())?;
 
-        let watchdog = KillOnDrop::spawn(watchdog.current_dir("/"))?;
         let last_log_line = Arc::<Mutex<String>>::default();
         if let Some(log) = child.process.stderr.take() {
             let last = Arc::clone(&last_log_line);
@@ -201,6 +198,14 @@ impl Server {
     fn is_listening(&self) -> bool {
         !self.has_exited() && self.dir.path().join(SOCKET).exists()
     }
+}
+
+/// Starts the [`WATCHDOG`] script for the rclone process `pid` and its directory `dir`.
+fn spawn_watchdog(pid: u32, dir: &Path) -> io::Result<KillOnDrop> {
+    let mut watchdog = Command::new("/bin/sh");
+    watchdog.args(["-c", WATCHDOG, "cairn-rclone", &pid.to_string()]).arg(dir);
+    watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    KillOnDrop::spawn(watchdog.current_dir("/"))
 }
 
 /// Logs each line that rclone writes, and keeps the latest one in `last` for error messages.

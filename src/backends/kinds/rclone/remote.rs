@@ -37,7 +37,7 @@ use crate::backends::pacing::admit_request;
 use crate::runtime::progress::restart_deadline;
 
 /// Maximum number of concurrent calls.
-const CALLS: usize = 16;
+const CONCURRENT_CALLS: usize = 16;
 /// Size limit of a response. A listing of this size has about 400,000 objects.
 const RESPONSE_MAX: usize = 80 << 20;
 /// An rclone that does not answer a local call within this time is restarted.
@@ -51,8 +51,10 @@ const DUPLICATES_MAX: usize = 8;
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Features {
+    /// The remote can report its total and free space.
     about: bool,
     bucket_based: bool,
+    /// A folder can hold several files with the same name.
     duplicate_files: bool,
     #[serde(rename = "Move")]
     can_move: bool,
@@ -97,7 +99,8 @@ pub(super) struct Remote {
     rclone: Supervisor,
     /// The folder in rclone's notation, `REMOTE:PATH`.
     fs: String,
-    /// Changes with the configuration file, if the URL names one.
+    /// Pauses requests after the remote has rejected the login. The login is identified by the
+    /// folder and the content of the configuration file, so that a corrected file ends the pause.
     login: Login,
     features: Features,
     writable: bool,
@@ -130,7 +133,7 @@ impl Remote {
             features: Features,
         }
 
-        // rclone reports a file that it cannot read.
+        // A read error is ignored here, because rclone itself reports it.
         let config = launcher.config.as_ref().and_then(|path| std::fs::read(path).ok());
         let mut remote = Self {
             rclone: Supervisor::new(launcher).await?,
@@ -138,7 +141,7 @@ impl Remote {
             fs,
             features: Features::default(),
             writable,
-            calls: Semaphore::new(CALLS),
+            calls: Semaphore::new(CONCURRENT_CALLS),
             upload_limit: Mutex::default(),
             cleaned: OnceCell::new(),
             deduplicating: tokio::sync::Mutex::default(),
@@ -243,8 +246,9 @@ impl Remote {
         let mut arguments =
             json!({ "fs": self.fs, "remote": folder.trim_end_matches('/'), "opt": options });
         if recurse && folder.split('/').any(|part| part == "names") {
-            // A depth limit makes rclone list each folder. The recursive listing of a shared drive
-            // can omit new files for an hour, and with them the claim of another writer.
+            // A depth limit makes rclone list each folder separately. The recursive listing of a
+            // shared drive can omit new files for an hour, including the name by which another
+            // writer has taken over the volume.
             arguments["_config"] = json!({ "MaxDepth": 255 });
         }
 
@@ -296,7 +300,8 @@ impl Remote {
     }
 
     /// Once per session, merges duplicate names and removes abandoned uploads.
-    /// The marker is exempt: until it has been read, the folder may be any folder of the user.
+    /// Access to the marker (the object that identifies a backend) does not trigger that: until the
+    /// marker has been read, the folder may be any folder of the user.
     async fn clean_before(&self, key: &str) -> Result<()> {
         if !self.writable || key == MARKER || key == SECOND_MARKER {
             return Ok(());
@@ -322,6 +327,26 @@ impl Remote {
     /// Returns whether an interrupted upload could leave a partial file under its final name.
     fn needs_staging_name(&self) -> bool {
         self.features.can_move && !self.features.partial_uploads && !self.is_hosted()
+    }
+
+    /// Fails with `Full` if the remote has recently reported its daily upload limit.
+    fn refuse_during_upload_limit(&self) -> Result<()> {
+        let delay = Duration::from_millis(DAILY_LIMIT_DELAY_MS);
+        let limit = self.upload_limit.lock().clone();
+        match limit {
+            Some(limit) if limit.reported_at.elapsed() < delay => {
+                Err(BackendError::new(ErrorKind::Full, limit.message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Remembers `error` if it reports the daily upload limit. That is a `Full` error with a delay.
+    fn record_upload_limit(&self, error: &BackendError) {
+        if error.kind == ErrorKind::Full && error.retry_after_ms.is_some() {
+            let limit = UploadLimit { reported_at: Instant::now(), message: error.message.clone() };
+            *self.upload_limit.lock() = Some(limit);
+        }
     }
 
     /// Stages `data` in the server's private directory, and has rclone copy it to `key`.
@@ -384,24 +409,12 @@ impl Objects for Remote {
     }
 
     async fn write(&self, key: &str, data: Bytes) -> Result<()> {
-        let delay = Duration::from_millis(DAILY_LIMIT_DELAY_MS);
-        let limit = self.upload_limit.lock().clone();
-        if let Some(limit) = limit
-            && limit.reported_at.elapsed() < delay
-        {
-            return Err(BackendError::new(ErrorKind::Full, limit.message));
-        }
-
+        self.refuse_during_upload_limit()?;
         self.clean_before(key).await?;
         if !self.needs_staging_name() || key.starts_with("tmp/") {
             let uploaded = self.upload(key, data).await;
-            if let Err(error) = &uploaded
-                && error.kind == ErrorKind::Full
-                && error.retry_after_ms.is_some()
-            {
-                let limit =
-                    UploadLimit { reported_at: Instant::now(), message: error.message.clone() };
-                *self.upload_limit.lock() = Some(limit);
+            if let Err(error) = &uploaded {
+                self.record_upload_limit(error);
             }
             return uploaded;
         }
@@ -430,7 +443,8 @@ impl Objects for Remote {
     }
 
     async fn list(&self, folder: &str, recursive: bool) -> Result<Vec<ObjectEntry>> {
-        // The top level is listed only to see whether it is empty. It may be any folder of the user.
+        // The top level is listed only to see whether it is empty. It may be any folder of the
+        // user.
         if folder.is_empty() {
             return self.entries("", Depth::Shallow).await;
         }

@@ -26,6 +26,7 @@ const PATH_MAX: usize = 512;
 /// Settings parsed from the URL of an rclone or Google Drive backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RcloneSettings {
+    /// The name of the remote in rclone's configuration.
     remote: String,
     /// The folder on the remote. It has no trailing slash, and a leading one only if it is
     /// absolute.
@@ -34,6 +35,7 @@ pub(crate) struct RcloneSettings {
     pub(super) account: Option<String>,
     program: Option<PathBuf>,
     config: Option<PathBuf>,
+    /// Whether `durable=1` vouches for a remote on which rclone does not flush files.
     pub(super) durable: bool,
     pub(super) pack_size: usize,
 }

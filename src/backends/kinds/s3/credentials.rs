@@ -20,6 +20,7 @@ use reqsign_core::{
 
 use crate::types::Secret;
 
+/// How long the `credential_process` of an AWS profile may run.
 const PROCESS_DEADLINE: Duration = Duration::from_secs(20);
 
 /// An access key pair and an optional session token.
@@ -31,10 +32,12 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    pub(super) fn of(mut found: BTreeMap<String, Secret>) -> Option<Self> {
-        let id = found.remove("aws_access_key_id")?;
-        let secret = found.remove("aws_secret_access_key")?;
-        Some(Self { id, secret, token: found.remove("aws_session_token") })
+    /// Picks the keys from the variables of a credentials file. Returns `None` if one of the pair
+    /// is missing.
+    pub(super) fn of(mut variables: BTreeMap<String, Secret>) -> Option<Self> {
+        let id = variables.remove("aws_access_key_id")?;
+        let secret = variables.remove("aws_secret_access_key")?;
+        Some(Self { id, secret, token: variables.remove("aws_session_token") })
     }
 }
 
@@ -104,6 +107,7 @@ impl CommandExecute for Host {
             tracing::warn!(program, %error, "cannot run the credential_process");
             Error::unexpected(format!("cannot run {program}")).with_source(error)
         })?;
+        // A process that was killed by a signal has no exit code.
         let status = output.status.code().unwrap_or(-1);
         Ok(CommandOutput { status, stdout: output.stdout, stderr: output.stderr })
     }

@@ -45,7 +45,7 @@ const MIN_BILLED_BYTES: u64 = 128 << 10;
 
 /// Storage classes that allow immediate reads. Archive classes are excluded, because their objects
 /// must be restored hours before a file can be read.
-const CLASSES: [&str; 8] = [
+const STORAGE_CLASSES: [&str; 8] = [
     "STANDARD",
     "STANDARD_IA",
     "ONEZONE_IA",
@@ -99,12 +99,16 @@ pub(crate) struct S3Settings {
     region: Option<String>,
     style: Option<Style>,
     storage_class: Option<String>,
+    /// The method of server-side encryption.
     sse: Option<String>,
+    /// The KMS key for server-side encryption.
     sse_key: Option<String>,
     profile: Option<String>,
     checksum: Checksum,
+    /// How long Object Lock protects an object after its last use.
     lock: Option<Duration>,
     lock_mode: Option<&'static str>,
+    /// If set, the bucket is read as it was at this time.
     as_of: Option<Timestamp>,
 }
 
@@ -119,8 +123,8 @@ impl S3Settings {
         }
 
         let bucket = url.host_str().unwrap_or_default();
-        let fits = (3..=63).contains(&bucket.len()) && is_plain(bucket, ".-_");
-        if !fits || !bucket.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        let has_valid_form = (3..=63).contains(&bucket.len()) && is_plain(bucket, ".-_");
+        if !has_valid_form || !bucket.starts_with(|c: char| c.is_ascii_alphanumeric()) {
             return Err(usage(format!(
                 "`{bucket}` is not a valid bucket name (3 to 63 letters, digits and .-_): write \
                  s3://BUCKET/PREFIX"
@@ -206,7 +210,8 @@ impl S3Settings {
         }
     }
 
-    /// Returns the lock of a writable URL with `lock=`. Performs blocking I/O, but sends no request.
+    /// Returns the lock of a writable URL with `lock=`. Performs blocking I/O, but sends no
+    /// request.
     pub(crate) fn object_lock(&self) -> Result<Option<ObjectLock>, BackendError> {
         if self.lock.is_none() || self.as_of.is_some() {
             return Ok(None);
@@ -249,11 +254,7 @@ impl S3Settings {
         access: Access,
     ) -> Result<LockableStore, BackendError> {
         let region = self.region()?;
-        let endpoint = match &self.common.endpoint {
-            Some(url) => url.as_str().trim_end_matches('/').to_owned(),
-            None if region.starts_with("cn-") => format!("https://s3.{region}.amazonaws.com.cn"),
-            None => format!("https://s3.{region}.amazonaws.com"),
-        };
+        let endpoint = self.endpoint_url(&region);
 
         let transport = Transport::open(self.common.ca.as_deref(), self.common.is_loopback())
             .map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
@@ -301,6 +302,15 @@ impl S3Settings {
         Ok(LockableStore { store, lock })
     }
 
+    /// Returns the URL of the store without a trailing slash: `endpoint=`, or else that of AWS.
+    fn endpoint_url(&self, region: &str) -> String {
+        match &self.common.endpoint {
+            Some(url) => url.as_str().trim_end_matches('/').to_owned(),
+            None if region.starts_with("cn-") => format!("https://s3.{region}.amazonaws.com.cn"),
+            None => format!("https://s3.{region}.amazonaws.com"),
+        }
+    }
+
     /// Returns the URL of the prefix, with a slash at its end.
     fn root_url(&self, endpoint: &str) -> String {
         let bucket = match self.style() {
@@ -316,14 +326,18 @@ impl S3Settings {
         Ok(PastVersions::new(self.store(keys, Access::ReadOnly)?.small, self.location(), as_of_ms))
     }
 
-    /// Returns whether the backend must be read from past versions. May send requests.
+    /// Returns whether the backend must be read from past versions: either `as_of=` asks for that,
+    /// or its objects were deleted and survive only as locked versions. May send requests.
     fn needs_past_versions(
         &self,
         keys: Option<&Keys>,
         deadline: Duration,
     ) -> Result<bool, BackendError> {
-        if self.as_of.is_some() || self.lock.is_none() {
-            return Ok(self.as_of.is_some());
+        if self.as_of.is_some() {
+            return Ok(true);
+        }
+        if self.lock.is_none() {
+            return Ok(false);
         }
 
         let versions = self.past_versions(keys)?;
@@ -457,14 +471,14 @@ impl BackendConfig for S3Settings {
                 Ok(())
             }
             "profile" => Err(usage(format!("profile={value}: write the name of a profile"))),
-            "storage_class" if CLASSES.contains(&value) => {
+            "storage_class" if STORAGE_CLASSES.contains(&value) => {
                 self.storage_class = Some(value.to_owned());
                 Ok(())
             }
             "storage_class" => Err(usage(format!(
                 "storage_class={value}: write one of {}; objects in archive classes cannot be \
                  read on demand",
-                CLASSES.join(", ")
+                STORAGE_CLASSES.join(", ")
             ))),
             "sse" if matches!(value, "AES256" | "aws:kms") => {
                 self.sse = Some(value.to_owned());
@@ -477,7 +491,8 @@ impl BackendConfig for S3Settings {
             }
             "sse_key" => Err(usage("sse_key= is the id or ARN of a KMS key (not the key)")),
             "checksum" => parse_checksum(value).map(|checksum| self.checksum = checksum),
-            // It only accepts a warning.
+            // The value is only validated here. Its effect is to end the warning about a server
+            // that may not flush its writes.
             "durable" => flag(key, value).map(drop),
             "lock" => parse_lock_period(value).map(|period| self.lock = Some(period)),
             "lock_mode" => parse_lock_mode(value).map(|mode| self.lock_mode = Some(mode)),

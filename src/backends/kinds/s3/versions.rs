@@ -1,9 +1,10 @@
 //! A read-only view of a versioned bucket that looks past delete markers, for recovery after the
 //! objects were deleted or overwritten.
 //!
+//! Deleting an object in such a bucket only adds a *delete marker*, which hides its versions.
 //! Blocks and packs are immutable, so every deleted one may reappear. Names and journal segments
-//! are deleted all the time in normal operation. Only those deleted around the end of the backend's
-//! life reappear, which is a state that a crash could have left.
+//! are deleted all the time in normal operation. Only those deleted around the time of the last
+//! write, or later, reappear. The result is a state that a crash could have left.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -93,15 +94,17 @@ impl Folder {
         });
     }
 
-    /// Drops the keys that were deleted long before the last write, except among the last `keep_last`.
+    /// Drops the keys that were deleted more than [`UNDELETE_WINDOW_MS`] before the last write. The
+    /// last `keep_last` keys are always kept.
     fn prune(&mut self, keep_last: usize) {
         let mut remaining = self.keys.len();
-        let horizon = self.last_write_ms - UNDELETE_WINDOW_MS;
+        let oldest_undeleted_ms = self.last_write_ms - UNDELETE_WINDOW_MS;
         self.keys.retain(|_, History { newest, deleted_ms }| {
             remaining -= 1;
             let written = newest.as_ref().map_or(0, |version| version.written_ms);
             remaining < keep_last
-                || deleted_ms.is_none_or(|time_ms| time_ms < written || time_ms >= horizon)
+                || deleted_ms
+                    .is_none_or(|time_ms| time_ms < written || time_ms >= oldest_undeleted_ms)
         });
     }
 }
@@ -226,7 +229,7 @@ impl Objects for PastVersions {
         Err(read_only())
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<ObjectEntry>> {
+    async fn list(&self, folder: &str, _recursive: bool) -> Result<Vec<ObjectEntry>> {
         let top = self.folder_of(folder).await?;
         let mut entries = Vec::new();
         for (key, history) in &top.keys {

@@ -40,9 +40,9 @@ const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
 const REQUEST_TIMEOUT_S: u64 = 3600;
 /// Bytes per read or write request if the server reports no limit. Section 3 of the SFTP draft
 /// allows packets of 34,000 bytes, including headers.
-const CHUNK: u64 = 32 << 10;
+const DEFAULT_CHUNK_BYTES: u64 = 32 << 10;
 /// Maximum bytes per request. Including headers, this fits the packet limit of `russh_sftp`.
-const CHUNK_MAX: u64 = 255 << 10;
+const MAX_CHUNK_BYTES: u64 = 255 << 10;
 /// Maximum number of concurrent requests per file.
 const CONCURRENCY: usize = 8;
 /// Maximum number of entries in a directory: 100 times the shard size at 10,000,000 blocks.
@@ -52,6 +52,8 @@ const STDERR_MAX: usize = 4096;
 /// Files and directories are accessible to their owner only.
 const FILE_MODE: u32 = 0o600;
 const FOLDER_MODE: u32 = 0o700;
+/// The flag of a read-only filesystem in a `statvfs` response (`SSH_FXE_STATVFS_ST_RDONLY`).
+const STATVFS_READ_ONLY: u64 = 1;
 
 /// The extensions to SFTP version 3 that a server supports (`OpenSSH`'s PROTOCOL, section 4).
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate ability")]
@@ -69,7 +71,7 @@ pub(super) struct Connection {
     child: Mutex<Child>,
     stderr: Mutex<Option<ChildStderr>>,
     /// Maximum bytes per read or write request.
-    chunk: u64,
+    chunk_bytes: u64,
     pub extensions: Extensions,
     is_broken: AtomicBool,
     /// The number of successful responses, which shows whether the server is still answering.
@@ -165,7 +167,7 @@ impl Connection {
             session: RawSftpSession::new(ours),
             child: Mutex::new(child),
             stderr: Mutex::new(stderr),
-            chunk: CHUNK,
+            chunk_bytes: DEFAULT_CHUNK_BYTES,
             extensions: Extensions::default(),
             is_broken: AtomicBool::new(false),
             responses: AtomicUsize::new(0),
@@ -192,7 +194,8 @@ impl Connection {
         if supports("limits@openssh.com", "1") {
             let limits = self.session.limits().await.map_err(|error| self.handle_error(error))?;
             let max_len = limits.max_read_len.min(limits.max_write_len);
-            self.chunk = if max_len == 0 { CHUNK } else { max_len.min(CHUNK_MAX) };
+            self.chunk_bytes =
+                if max_len == 0 { DEFAULT_CHUNK_BYTES } else { max_len.min(MAX_CHUNK_BYTES) };
         }
         self.session.set_timeout(REQUEST_TIMEOUT_S);
         Ok(())
@@ -285,6 +288,7 @@ impl Connection {
 
     /// Renames a file, replacing any existing target.
     pub async fn rename(&self, from: &str, to: &str) -> Result<(), Failure> {
+        // The payload is two SSH strings, each a 32-bit length followed by the bytes.
         let mut payload = Vec::with_capacity(8 + from.len() + to.len());
         for path in [from, to] {
             payload.extend_from_slice(&(path.len() as u32).to_be_bytes());
@@ -386,9 +390,9 @@ impl Connection {
         let range = range.unwrap_or(0..len);
         let start = range.start.min(len);
         let end = range.end.min(len);
-        let parts = (start..end).step_by(self.chunk as usize);
-        let reads =
-            parts.map(|offset| self.read_chunk(file.id(), offset..end.min(offset + self.chunk)));
+        let parts = (start..end).step_by(self.chunk_bytes as usize);
+        let reads = parts
+            .map(|offset| self.read_chunk(file.id(), offset..end.min(offset + self.chunk_bytes)));
         let reads: Vec<_> = reads.collect();
         let mut parts: Vec<Bytes> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         file.close().await?;
@@ -399,7 +403,10 @@ impl Connection {
 
     /// Reads a range that fits in one request, and asks for the rest if the server returns less.
     async fn read_chunk(&self, handle: &str, range: Range<u64>) -> Result<Bytes, Failure> {
-        debug_assert!(range.end - range.start <= self.chunk, "a read exceeds the server's limit");
+        debug_assert!(
+            range.end - range.start <= self.chunk_bytes,
+            "a read exceeds the server's limit"
+        );
 
         let wanted = (range.end - range.start) as usize;
         let mut bytes = BytesMut::new();
@@ -431,9 +438,9 @@ impl Connection {
         let mut file = self.open(&path, flags).await?;
         file.temporary = Some(path.clone());
 
-        let parts = (0..data.len()).step_by(self.chunk as usize);
+        let parts = (0..data.len()).step_by(self.chunk_bytes as usize);
         let writes = parts.map(|offset| {
-            let part = &data[offset..data.len().min(offset + self.chunk as usize)];
+            let part = &data[offset..data.len().min(offset + self.chunk_bytes as usize)];
             let written = self.session.write(file.id(), offset as u64, part.to_vec());
             async move { self.observe(written.await) }
         });
@@ -443,6 +450,7 @@ impl Connection {
             self.observe(self.session.fsync(file.id()).await)?;
         }
 
+        // From here on, the `Temporary` deletes the file on failure, instead of the handle.
         let temporary = Temporary { connection: Arc::clone(self), path: Some(path) };
         file.temporary = None;
         file.close().await?;
@@ -464,8 +472,7 @@ impl Connection {
             // Exclude the blocks reserved for root, as `df` does.
             capacity: bytes(used.saturating_add(reported.blocks_avail)),
             available: bytes(reported.blocks_avail),
-            // `SSH_FXE_STATVFS_ST_RDONLY`.
-            is_read_only: reported.flags & 1 != 0,
+            is_read_only: reported.flags & STATVFS_READ_ONLY != 0,
         }))
     }
 }

@@ -11,7 +11,7 @@ use crate::backends::error::BackendError;
 use crate::backends::http::client;
 use crate::backends::kinds::object::adapter::store_of;
 use crate::backends::kinds::object::{Description, ObjectBackend, ObjectFolder, Store};
-use crate::backends::layout::pack::{self};
+use crate::backends::layout::pack;
 use crate::backends::registry::config::{BackendConfig, OpenContext};
 use crate::backends::registry::kind::BackendKind;
 use crate::backends::registry::setting::Setting;
@@ -43,6 +43,20 @@ fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
     Ok(Box::new(SftpSettings::of(url)?))
 }
 
+/// Presents the remote directory as an object store, without connecting. With `is_plain_folder`, it
+/// holds ordinary files instead of the layout of a backend.
+fn build_store(settings: &SftpSettings, is_plain_folder: bool) -> Result<Store, BackendError> {
+    let remote = Arc::new(RemoteDir::new(settings.clone(), is_plain_folder));
+    let description = Description {
+        kind: KIND.name,
+        location: settings.shown(),
+        container: "folder",
+        domain: settings.failure_domain(),
+    };
+    let store = store_of(Arc::clone(&remote) as _, description, Arc::default())?;
+    Ok(Store { is_filesystem: true, extension: Some(remote), ..store })
+}
+
 impl BackendConfig for SftpSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(Self::set(self, key, value)?.map_err(String::from))
@@ -61,23 +75,13 @@ impl BackendConfig for SftpSettings {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let make_store = |is_plain_folder| {
-            let remote = Arc::new(RemoteDir::new(Self::clone(&self), is_plain_folder));
-            let domain = self.failure_domain();
-            let description = Description {
-                kind: KIND.name,
-                location: self.shown(),
-                container: "folder",
-                domain,
-            };
-            let store = store_of(Arc::clone(&remote) as _, description, Arc::default());
-            store.map(|store| Store { is_filesystem: true, extension: Some(remote), ..store })
-        };
         if let Some(slot) = context.plain_folder {
-            slot.offer(ObjectFolder(make_store(true)?));
+            let is_plain_folder = true;
+            slot.offer(ObjectFolder(build_store(&self, is_plain_folder)?));
         }
 
-        let store = make_store(false)?;
+        let is_plain_folder = false;
+        let store = build_store(&self, is_plain_folder)?;
         let OpenContext { options, create, cache_dir, deadline, .. } = context;
         let writable = !options.read_only;
         let open = move || async move { open_or_create(&self, create, writable).await };

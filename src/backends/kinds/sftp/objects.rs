@@ -1,4 +1,7 @@
 //! A remote directory as [`Objects`]: one file per key.
+//!
+//! A file is written in `tmp`, renamed into place, and made durable by a sync of its directory.
+//! Blocks lie in *shards*, the subdirectories of `blocks` that have two-character names.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,6 +26,21 @@ fn split_key(key: &str) -> (&str, &str) {
     key.rsplit_once('/').unwrap_or((".", key))
 }
 
+/// Converts an entry of `folder`. Returns `None` if it is neither a directory nor a regular file.
+fn object_entry(folder: &str, entry: &DirEntry) -> Option<ObjectEntry> {
+    let DirEntry { name, attributes } = entry;
+    let file_type = attributes.file_type();
+    // A shard may be a symbolic link to a directory on another disk.
+    if file_type.is_dir() || (folder == BLOCKS && file_type.is_symlink()) {
+        return Some(ObjectEntry::folder(format!("{folder}{name}/")));
+    }
+    if !file_type.is_file() {
+        return None;
+    }
+    Some(ObjectEntry { key: format!("{folder}{name}"), len: attributes.size? })
+}
+
+/// Returns the length of a regular file, or `None` if there is none at `path`.
 async fn length(connection: &Arc<Connection>, path: &str) -> Result<Option<u64>, Failure> {
     let Some(attributes) = connection.lstat(path).await? else { return Ok(None) };
     Ok(if attributes.file_type().is_file() { attributes.size } else { None })
@@ -93,24 +111,15 @@ impl Objects for RemoteDir {
         Ok(self.pool.run(remove).await?)
     }
 
-    async fn list(&self, folder: &str, _: bool) -> Result<Vec<ObjectEntry>> {
+    async fn list(&self, folder: &str, _recursive: bool) -> Result<Vec<ObjectEntry>> {
         let path = &self.path(folder.trim_end_matches('/'));
         let listing =
             self.pool.run(|connection| async move { connection.entries(path).await }).await?;
-        let entries = listing.into_iter().flatten().filter_map(|DirEntry { name, attributes }| {
-            // A shard may be a symbolic link to a directory on another disk.
-            if attributes.file_type().is_dir()
-                || folder == BLOCKS && attributes.file_type().is_symlink()
-            {
-                return Some(ObjectEntry::folder(format!("{folder}{name}/")));
-            }
-            if !attributes.file_type().is_file() {
-                return None;
-            }
-            Some(ObjectEntry { key: format!("{folder}{name}"), len: attributes.size? })
-        });
+        let entries =
+            listing.into_iter().flatten().filter_map(|entry| object_entry(folder, &entry));
 
-        // A foreign directory among the shards may be unreadable.
+        // In `blocks`, skip names that are too long for a shard. Such a directory is not Cairn's,
+        // and may be unreadable.
         let is_wanted = |key: &str| folder != BLOCKS || key.len() <= BLOCKS.len() + "xx/".len();
         Ok(entries.filter(|entry| is_wanted(&entry.key)).collect())
     }

@@ -1,4 +1,5 @@
-//! The remote root directory of a backend, identified by its marker.
+//! The remote root directory of a backend. Its *marker* is a small file with the backend's ID,
+//! which tells a backend from an empty mount point.
 //!
 //! The layout is that of the directory backend, and so are the rules for durability: a file is
 //! written in `tmp`, renamed into place, and counts as stored once its directory has been synced.
@@ -37,18 +38,18 @@ pub(super) struct RemoteDir {
     /// Whether the directory holds ordinary files that were copied there, instead of a backend's
     /// layout.
     pub is_plain_folder: bool,
-    shards: Mutex<HashMap<String, Shard>>,
+    folder_states: Mutex<HashMap<String, FolderState>>,
 }
 
 /// Tracks whether a directory's entries are durable, as in the directory backend. A visible file
 /// can still be lost in a power failure.
 #[derive(Default)]
-struct Shard {
+struct FolderState {
     /// The number of renames into the directory that have ended.
     renames: u64,
     /// The number of renames in progress. One that was cancelled stays counted, because the server
     /// may still carry it out after the next sync.
-    renaming: u64,
+    renames_in_progress: u64,
     /// The value of `renames` that the last successful sync covers.
     synced: Option<u64>,
     /// Set after a failed sync. Entries from that time may never reach the disk, and a second sync
@@ -213,7 +214,7 @@ impl RemoteDir {
             pool: ConnectionPool::new(settings),
             root,
             is_plain_folder,
-            shards: Mutex::default(),
+            folder_states: Mutex::default(),
         }
     }
 
@@ -244,17 +245,17 @@ impl RemoteDir {
         failure.into()
     }
 
-    /// Renames `file` to `leaf` in `folder`, creating the directory if needed. The rename is not
-    /// durable until the directory is synced.
+    /// Renames `file` to `file_name` in `folder`, creating the directory if needed. The rename is
+    /// not durable until the directory is synced.
     pub async fn publish(
         &self,
         connection: &Arc<Connection>,
         file: Temporary,
         folder: &str,
-        leaf: &str,
+        file_name: &str,
     ) -> Result<(), Failure> {
-        let path = self.path(&format!("{folder}/{leaf}"));
-        self.shards.lock().entry(folder.to_owned()).or_default().renaming += 1;
+        let path = self.path(&format!("{folder}/{file_name}"));
+        self.folder_states.lock().entry(folder.to_owned()).or_default().renames_in_progress += 1;
         let moved = match file.move_to(&path).await {
             Err(MoveError { file, failure }) if failure.is_missing() => {
                 match create_path(connection, &self.path(folder)).await {
@@ -265,32 +266,32 @@ impl RemoteDir {
             other => other.map_err(|error| error.failure),
         };
 
-        let mut shards = self.shards.lock();
-        let shard = shards.entry(folder.to_owned()).or_default();
-        debug_assert!(shard.renaming > 0, "a rename ended that had not begun");
-        shard.renaming -= 1;
-        shard.renames += 1;
+        let mut folder_states = self.folder_states.lock();
+        let state = folder_states.entry(folder.to_owned()).or_default();
+        debug_assert!(state.renames_in_progress > 0, "a rename ended that had not begun");
+        state.renames_in_progress -= 1;
+        state.renames += 1;
         moved
     }
 
     /// Syncs a directory, unless it has had no renames since its last sync.
     pub async fn sync(&self, connection: &Arc<Connection>, folder: &str) -> Result<(), Failure> {
         let renames = {
-            let mut shards = self.shards.lock();
-            let shard = shards.entry(folder.to_owned()).or_default();
-            if shard.synced == Some(shard.renames) && shard.renaming == 0 {
+            let mut folder_states = self.folder_states.lock();
+            let state = folder_states.entry(folder.to_owned()).or_default();
+            if state.synced == Some(state.renames) && state.renames_in_progress == 0 {
                 return Ok(());
             }
-            shard.renames
+            state.renames
         };
 
         let synced = connection.sync_dir(&self.path(folder)).await;
-        let mut shards = self.shards.lock();
-        let shard = shards.entry(folder.to_owned()).or_default();
-        debug_assert!(renames <= shard.renames, "a directory's rename count went backwards");
+        let mut folder_states = self.folder_states.lock();
+        let state = folder_states.entry(folder.to_owned()).or_default();
+        debug_assert!(renames <= state.renames, "a directory's rename count went backwards");
         match &synced {
-            Ok(()) => shard.synced = shard.synced.max(Some(renames)),
-            Err(Failure::Status(..)) => shard.is_suspect = true,
+            Ok(()) => state.synced = state.synced.max(Some(renames)),
+            Err(Failure::Status(..)) => state.is_suspect = true,
             // The outcome is unknown, so the next call syncs again.
             Err(_) => {}
         }
@@ -299,6 +300,6 @@ impl RemoteDir {
 
     /// Returns whether a sync of `folder` has failed, so that its visible files may not be durable.
     pub fn is_suspect(&self, folder: &str) -> bool {
-        self.shards.lock().get(folder).is_some_and(|shard| shard.is_suspect)
+        self.folder_states.lock().get(folder).is_some_and(|state| state.is_suspect)
     }
 }

@@ -49,6 +49,7 @@ pub struct SftpSettings {
     port: Option<u16>,
     /// An absolute path, or a path relative to the remote user's home directory.
     folder: String,
+    /// The private key file.
     identity: Option<PathBuf>,
     config: Option<PathBuf>,
     known_hosts: Option<PathBuf>,
@@ -221,10 +222,12 @@ impl SftpSettings {
         options
     }
 
-    /// Returns a login that changes with the files that the URL names. The agent's keys are not known.
+    /// Returns the identity under which a rejected login is remembered. It covers the content of
+    /// the key and configuration files that the URL names, so that correcting one allows a new
+    /// attempt. It cannot cover the keys of an agent.
     pub(super) fn login(&self) -> Login {
         let server = format!("sftp {:?} {} {:?}", self.user, self.host, self.port);
-        // `ssh` reports a file that it cannot read.
+        // A read error is ignored here, because `ssh` itself reports it.
         let files = self.identity.iter().chain(&self.config);
         let secret: Vec<u8> =
             files.flat_map(|path| std::fs::read(path).unwrap_or_default()).collect();

@@ -42,6 +42,7 @@ const FOLDER_MAX: usize = 512;
 pub(crate) struct WebdavSettings {
     /// `prefix` is the percent-decoded directory, and `endpoint` is the server.
     pub common: CommonSettings,
+    /// Whether `durable=1` vouches for the server, so that its copies count.
     durable: bool,
 }
 

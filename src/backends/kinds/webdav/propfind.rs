@@ -1,7 +1,8 @@
 //! Parses `PROPFIND` responses (RFC 4918, section 9.1).
 //!
-//! Servers differ in their namespace prefixes, and proxies may rewrite paths. Elements are therefore
-//! matched by their local names alone, and children are named relative to the listed folder.
+//! Servers differ in their namespace prefixes, and proxies may rewrite paths. Elements are
+//! therefore matched by their local names alone, and children are named relative to the listed
+//! folder.
 
 use std::time::SystemTime;
 
@@ -102,15 +103,15 @@ pub(super) fn ends_with_error(xml: &str) -> bool {
 /// A proxy may rewrite the path prefix. The shortest path is therefore taken as the directory
 /// itself, and only its last component is compared with `folder`.
 pub(super) fn inside(folder: &str, resources: Vec<Resource>) -> Option<Vec<(String, Resource)>> {
-    let last = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
-    let own = resources.iter().min_by_key(|resource| resource.path.len())?.path.clone();
-    if last(&own) != last(folder.trim_end_matches('/')) {
+    let last_component = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
+    let folder_path = resources.iter().min_by_key(|resource| resource.path.len())?.path.clone();
+    if last_component(&folder_path) != last_component(folder.trim_end_matches('/')) {
         return None;
     }
 
-    let others = resources.into_iter().filter(|resource| resource.path != own);
+    let others = resources.into_iter().filter(|resource| resource.path != folder_path);
     let named = others.map(|resource| {
-        let name = resource.path.strip_prefix(&own)?.strip_prefix('/')?;
+        let name = resource.path.strip_prefix(&folder_path)?.strip_prefix('/')?;
         let is_name = !matches!(name, "" | "." | "..") && !name.contains('/');
         is_name.then(|| (name.to_owned(), resource.clone()))
     });

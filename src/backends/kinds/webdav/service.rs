@@ -32,6 +32,9 @@ use uuid::Uuid;
 use super::propfind::{Resource, ends_with_error, inside, resources};
 use crate::backends::http::rejections::{Login, PAUSE_NOTE};
 use crate::backends::kinds::object::Space;
+use crate::backends::kinds::object::error::http_status::{
+    CONFLICT, FORBIDDEN, METHOD_NOT_ALLOWED, NOT_FOUND,
+};
 use crate::backends::kinds::object::error::{Cause, Failure, status_of};
 
 /// Objects in this directory are written in place, without a temporary name.
@@ -52,6 +55,11 @@ const LOCKED_RETRIES: u32 = 8;
 const LOCKED_BACKOFF: Duration = Duration::from_millis(20);
 const LIST_QUERY: &str = "<D:resourcetype/><D:getcontentlength/><D:getlastmodified/>";
 const QUOTA_QUERY: &str = "<D:quota-used-bytes/><D:quota-available-bytes/>";
+
+const MULTI_STATUS: u16 = 207;
+const UNAUTHORIZED: u16 = 401;
+const LOCKED: u16 = 423;
+const SERVER_ERROR: u16 = 500;
 
 /// Whether a write may replace an existing object.
 #[derive(Clone, Copy)]
@@ -190,13 +198,15 @@ impl Dav {
     async fn unless_paused<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let Some(login) = self.server.login else { return request.await };
         if login.is_paused() {
-            return Err(Failure::new(Cause::Status(401, String::new()), PAUSE_NOTE).into_library());
+            return Err(
+                Failure::new(Cause::Status(UNAUTHORIZED, String::new()), PAUSE_NOTE).into_library()
+            );
         }
 
         let response = request.await;
         match &response {
             Ok(_) => login.note_acceptance(),
-            Err(error) if status_of(error) == Some(401) => login.note_rejection(),
+            Err(error) if status_of(error) == Some(UNAUTHORIZED) => login.note_rejection(),
             Err(_) => {}
         }
         response
@@ -230,7 +240,7 @@ impl Dav {
         }
 
         let text = format!("the server aborted its listing of {server_path}");
-        Err(Failure::new(Cause::Status(500, String::new()), &text).into_library())
+        Err(Failure::new(Cause::Status(SERVER_ERROR, String::new()), &text).into_library())
     }
 
     /// Creates a directory in the backend, along with any missing parents.
@@ -240,6 +250,8 @@ impl Dav {
             return Ok(());
         }
 
+        // `MKCOL` fails if the parent is missing. Go up until it succeeds, and then create the
+        // remaining directories downwards.
         let target = self.absolute(folder);
         let mut missing = Vec::new();
         let mut server_path = target.as_str();
@@ -248,7 +260,7 @@ impl Dav {
                 .trim_end_matches('/')
                 .rfind('/')
                 .map_or("/", |end| &server_path[..=end]);
-            if !matches!(status_of(&error), Some(404 | 409)) || parent == "/" {
+            if !matches!(status_of(&error), Some(NOT_FOUND | CONFLICT)) || parent == "/" {
                 return Err(error);
             }
             missing.push(server_path);
@@ -264,8 +276,8 @@ impl Dav {
 
     async fn create_folder(&self, ctx: &OperationContext, server_path: &str) -> Result<()> {
         match self.send(ctx, self.request("MKCOL", server_path), Buffer::new()).await {
-            // 405 means that the directory already exists.
-            Err(error) if status_of(&error) == Some(405) => Ok(()),
+            // The directory already exists.
+            Err(error) if status_of(&error) == Some(METHOD_NOT_ALLOWED) => Ok(()),
             other => other.map(drop),
         }
     }
@@ -285,13 +297,13 @@ impl Dav {
             let result = self.put_once(ctx, path, data.clone(), overwrite).await;
             match result.as_ref().err().and_then(status_of) {
                 // Another client is creating or removing this name.
-                Some(423) if lock_retries < LOCKED_RETRIES => {
+                Some(LOCKED) if lock_retries < LOCKED_RETRIES => {
                     lock_retries += 1;
                     tokio::time::sleep(LOCKED_BACKOFF * lock_retries).await;
                 }
                 // Either a directory was removed, or an earlier `MOVE` succeeded but its response
                 // was lost. Retry once.
-                Some(403 | 404 | 409 | 500) if !has_retried => {
+                Some(FORBIDDEN | NOT_FOUND | CONFLICT | SERVER_ERROR) if !has_retried => {
                     has_retried = true;
                     self.server.known_folders.lock().await.clear();
                 }
@@ -346,7 +358,7 @@ impl Dav {
         let request = request.header("Overwrite", overwrite.header_value());
         match self.send(ctx, request, Buffer::new()).await?.status().as_u16() {
             // Multi-Status reports per-resource failures and is not expected for a single file.
-            207 => Err(unexpected("the MOVE request failed")),
+            MULTI_STATUS => Err(unexpected("the MOVE request failed")),
             _ => Ok(()),
         }
     }
@@ -404,13 +416,15 @@ impl Dav {
     ) -> BoxStream<'static, Result<oio::Entry>> {
         let from = after.clone();
         let is_after = move |entry: &oio::Entry| {
-            let leads = |from: &str| entry.mode().is_dir() && from.starts_with(entry.path());
-            from.as_deref().is_none_or(|from| entry.path() > from || leads(from))
+            let contains_cursor =
+                |from: &str| entry.mode().is_dir() && from.starts_with(entry.path());
+            from.as_deref().is_none_or(|from| entry.path() > from || contains_cursor(from))
         };
 
+        // List the next few subdirectories ahead of the consumer.
         let dav = self.clone();
         let context = ctx.clone();
-        let probes = entries.into_iter().filter(is_after).map(move |entry| {
+        let listings = entries.into_iter().filter(is_after).map(move |entry| {
             let dav = dav.clone();
             let ctx = context.clone();
             async move {
@@ -421,8 +435,8 @@ impl Dav {
             }
         });
 
-        let probed = stream::iter(probes).buffered(LIST_PREFETCH);
-        let files = probed.map_ok(move |(entry, children)| match children {
+        let listed_entries = stream::iter(listings).buffered(LIST_PREFETCH);
+        let files = listed_entries.map_ok(move |(entry, children)| match children {
             Some(children) => self.clone().walk(ctx.clone(), children, after.clone()),
             None => stream::iter([Ok(entry)]).boxed(),
         });

@@ -84,7 +84,9 @@ pub(crate) struct AsIsBackend {
 
 /// A location where the index expects a block.
 enum Candidate {
+    /// A file that holds only this block.
     File { path: String, len: u64 },
+    /// A section of a CAR archive.
     Section { archive: String, offset: u64, len: u64 },
 }
 
@@ -122,10 +124,10 @@ impl AsIsBackend {
     /// `Other` if the index cannot be created.
     pub fn new(files: Arc<dyn Files>, options: PlaceOptions, dir: Option<&Path>) -> Result<Self> {
         let hash = cid::sha256(format!("cairn found {}", files.location()).as_bytes());
-        let mut source = [0; 16];
-        source.copy_from_slice(&hash[..16]);
+        let mut index_id = [0; 16];
+        index_id.copy_from_slice(&hash[..16]);
         let index =
-            Index::open(dir, Uuid::from_bytes(source)).map_err(|error| index_error(&error))?;
+            Index::open(dir, Uuid::from_bytes(index_id)).map_err(|error| index_error(&error))?;
         let phase = watch::Sender::new(Phase::Idle);
         let source = Location { files, index, phase, last_failure: Mutex::default() };
         Ok(Self { source: Arc::new(source), options })

@@ -1,5 +1,8 @@
 //! Locates the sections of a CAR file mostly from their headers, so that a bucket of archives can
 //! be indexed without downloading it in full.
+//!
+//! After the archive's header, each *section* holds one block: a varint with the length of the
+//! rest, the block's CID, and its data. The length says where the next section starts.
 
 use std::ops::Range;
 
@@ -11,7 +14,7 @@ use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
 
 /// Maximum size of a section's length prefix and CID. Identity digests have up to 128 bytes.
-const HEAD: u64 = 10 + 160;
+const SECTION_HEAD_MAX: u64 = 10 + 160;
 /// Bounds on the read size, which grows from one header to a run of small sections.
 const READ_MIN: u64 = 4 << 10;
 const READ_MAX: u64 = 2 << 20;
@@ -25,10 +28,13 @@ pub(super) type EachSection<'e> = &'e mut (dyn FnMut(Cid, u64, u32) -> Result<()
 struct Window<'f> {
     files: &'f dyn Files,
     path: &'f str,
+    /// The length of the file.
     len: u64,
+    /// The offset in the file at which `bytes` starts.
     start: u64,
     bytes: Bytes,
-    step: u64,
+    /// The size of the last read.
+    read_size: u64,
 }
 
 impl Window<'_> {
@@ -36,12 +42,13 @@ impl Window<'_> {
     /// ends first. The result is empty if the file has shrunk.
     async fn bytes_from(&mut self, offset: u64) -> Result<Bytes> {
         let end = self.start + self.bytes.len() as u64;
-        let header_end = (offset + HEAD).min(self.len);
+        let header_end = (offset + SECTION_HEAD_MAX).min(self.len);
         if offset < self.start || header_end > end {
             // Double the read size while sections are close together.
             let is_adjacent = offset <= end + READ_MIN;
-            self.step = if is_adjacent { (self.step * 2).min(READ_MAX) } else { READ_MIN };
-            let range = offset..(offset + self.step).min(self.len);
+            self.read_size =
+                if is_adjacent { (self.read_size * 2).min(READ_MAX) } else { READ_MIN };
+            let range = offset..(offset + self.read_size).min(self.len);
             self.bytes = self.files.read(self.path, range).await?.unwrap_or_default();
             self.start = offset;
         }
@@ -54,6 +61,7 @@ impl Window<'_> {
 /// Returns the range of the file that its sections occupy. The inner error describes damage to the
 /// archive.
 async fn data_range(files: &dyn Files, path: &str, len: u64) -> Result<Result<Range<u64>, String>> {
+    // The header's length is unknown, so read a growing prefix of the file until it parses.
     let mut head = Vec::new();
     let mut read_len = READ_MIN;
     loop {
@@ -66,38 +74,38 @@ async fn data_range(files: &dyn Files, path: &str, len: u64) -> Result<Result<Ra
             }
         }
 
-        return Ok(match CarReader::new(&head[..]) {
+        match CarReader::new(&head[..]) {
             Ok(reader) => {
                 let header = reader.header_of();
                 let end = header.data_size.map_or(len, |size| header.data_offset + size);
-                Ok(reader.first_section()..end.min(len))
+                return Ok(Ok(reader.first_section()..end.min(len)));
             }
             Err(CarError::Truncated { .. }) if read_len < len && read_len < HEADER_MAX => {
                 read_len *= 8;
-                continue;
             }
-            Err(error) => Err(error.to_string()),
-        });
+            Err(error) => return Ok(Err(error.to_string())),
+        }
     }
 }
 
-/// Calls `each` for every section, without verifying hashes. Returns a description of the damage if
-/// the scan stops early.
+/// Calls `visit` for every section, without verifying hashes. Returns a description of the damage
+/// if the scan stops early.
 ///
 /// # Errors
-/// Propagates errors from the backend and from `each`.
+/// Propagates errors from the backend and from `visit`.
 pub(super) async fn sections(
     files: &dyn Files,
     path: &str,
     len: u64,
-    each: EachSection<'_>,
+    visit: EachSection<'_>,
 ) -> Result<Option<String>> {
     let Range { start: mut offset, end } = match data_range(files, path, len).await? {
         Ok(range) => range,
         Err(damage) => return Ok(Some(damage)),
     };
 
-    let mut window = Window { files, path, len, start: 0, bytes: Bytes::new(), step: READ_MIN };
+    let mut window =
+        Window { files, path, len, start: 0, bytes: Bytes::new(), read_size: READ_MIN };
     while offset < end {
         let head = window.bytes_from(offset).await?;
         let damage = |problem: &str| Ok(Some(format!("at byte {offset}: {problem}")));
@@ -121,7 +129,7 @@ pub(super) async fn sections(
         if next > end {
             return damage("it is truncated");
         }
-        each(id, offset + prefix_len + cid_len, len as u32)?;
+        visit(id, offset + prefix_len + cid_len, len as u32)?;
         offset = next;
     }
 

@@ -24,7 +24,7 @@ pub(crate) trait Files: Send + Sync + 'static {
     fn domain(&self) -> String;
 
     /// Visits every file recursively, in any order.
-    async fn list(&self, each: FileVisitor<'_>) -> Result<()>;
+    async fn list(&self, visit: FileVisitor<'_>) -> Result<()>;
 
     /// Returns a file's length, or `None` if it does not exist.
     async fn length(&self, path: &str) -> Result<Option<u64>>;
@@ -32,7 +32,7 @@ pub(crate) trait Files: Send + Sync + 'static {
     /// Reads a range of at most 2 MiB. Returns `None` if the file is missing or too short.
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>>;
 
-    /// Fails if the storage is empty. It may be an unplugged disk, so it is no evidence that a
-    /// block is absent.
+    /// Fails if the storage is empty. An empty directory may be the mountpoint of an unplugged
+    /// disk, so it must not be taken as evidence that a block is absent.
     async fn check(&self) -> Result<()>;
 }

@@ -1,11 +1,12 @@
 //! The background scan that indexes the blocks in existing files.
 //!
-//! Results are stored as pseudo-packs in the pack index. A pseudo-pack's name encodes where its
+//! The scan reuses the index of the pack layout, which maps each block to a named pack and an
+//! offset in it. No packs exist here, so it enters *pseudo-packs*, whose names encode where the
 //! blocks are:
 //!
 //! ```text
 //! *                    marks that a scan has completed
-//! =FORM/WHEN/NUMBER    files named after their blocks (`block_paths`)
+//! =SCHEME/TIME/NUMBER  files named after their blocks, by that scheme of `block_paths`
 //! @OFFSET/ARCHIVE      sections of an archive, starting at OFFSET
 //! #ARCHIVE             marks an archive as fully indexed; records its length
 //! ```
@@ -28,9 +29,9 @@ use crate::types::{Block, Cid, cid};
 /// The name of the pseudo-pack that is added to the index when a scan completes.
 pub(super) const SCAN_COMPLETE: &str = "*";
 /// Maximum rows per pseudo-pack.
-const ROWS: usize = 32_768;
+const PSEUDO_PACK_ROWS_MAX: usize = 32_768;
 /// Maximum offset of a section within one part of an archive. Index offsets have 32 bits.
-const PART: u64 = 3 << 30;
+const PART_OFFSET_MAX: u64 = 3 << 30;
 /// Maximum number of archive names held in memory during a scan.
 const ARCHIVES_MAX: usize = 1 << 18;
 
@@ -132,7 +133,7 @@ impl BlockFileGroups<'_> {
             self.schemes.resize_with(scheme + 1, Vec::new);
         }
         self.schemes[scheme].push(label::Row { cid: id, offset: 0, len });
-        if self.schemes[scheme].len() == ROWS { self.flush(scheme) } else { Ok(()) }
+        if self.schemes[scheme].len() == PSEUDO_PACK_ROWS_MAX { self.flush(scheme) } else { Ok(()) }
     }
 
     /// Adds the collected files of one naming scheme to the index, as a pseudo-pack.
@@ -145,6 +146,17 @@ impl BlockFileGroups<'_> {
 }
 
 impl Location {
+    /// Logs the error with which a scan has ended, and keeps it for later requests.
+    fn record_failure(&self, error: BackendError) {
+        let location = self.files.location();
+        tracing::warn!(source = location, %error, "cannot scan the as_is backend");
+        *self.last_failure.lock() = Some(ScanFailure {
+            failed_at: Instant::now(),
+            kind: error.kind,
+            message: error.message,
+        });
+    }
+    /// Adds a pseudo-pack to the index, with `bytes` recorded as its length.
     fn add(&self, name: &str, bytes: u64, rows: Vec<label::Row>) -> Result<()> {
         let label = label::Label { backend: uuid::Uuid::nil(), created: 0, rows, end: 0 };
         self.index.add(name, bytes, &label).map_err(|error| index_error(&error))
@@ -200,13 +212,7 @@ impl Scan {
                 () = closed => return,
             };
             if let Err(error) = result {
-                let location = source.files.location();
-                tracing::warn!(source = location, %error, "cannot scan the as_is backend");
-                *source.last_failure.lock() = Some(ScanFailure {
-                    failed_at: Instant::now(),
-                    kind: error.kind,
-                    message: error.message,
-                });
+                source.record_failure(error);
             }
 
             let mut is_outdated = false;
@@ -291,7 +297,8 @@ fn forget_old(source: &Location, archives: &[ArchiveFile], started_ns: u128) {
     source.index.forget(old);
 }
 
-/// Indexes the sections of one archive.
+/// Indexes the sections of one archive. It is split into several pseudo-packs if it has too many
+/// sections for one, or offsets that are too large.
 async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
     let mut base = 0;
     let mut rows = Vec::new();
@@ -300,7 +307,7 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
             return Ok(());
         }
 
-        if rows.len() == ROWS || offset - base > PART {
+        if rows.len() == PSEUDO_PACK_ROWS_MAX || offset - base > PART_OFFSET_MAX {
             let rows = std::mem::take(&mut rows);
             if !rows.is_empty() {
                 source.add(&format!("@{base}/{path}"), 0, rows)?;

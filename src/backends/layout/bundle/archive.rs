@@ -1,7 +1,8 @@
-//! The bundle format: a `UnixFS` directory with one file per block.
+//! The format of a *bundle*, in which many blocks are uploaded as one archive: a `UnixFS` directory
+//! with one file per block.
 //!
 //! Each entry is a raw block named by its original CID, so a gateway serves it at `ROOT/CID`. The
-//! `.cairn` entry is the label, which lists the contents in pack label format 1.
+//! `.cairn` entry is the *label*, which lists the contents in the format of `pack::label`.
 //!
 //! Encoding is deterministic, so a retried upload produces the same bundle. A different bundle
 //! number gives the same blocks a different root.
@@ -34,6 +35,7 @@ pub(crate) struct Bundle {
     pub root: Cid,
     /// The label, which lists the blocks.
     pub label: Block,
+    /// The encoded directory.
     node: Bytes,
     blocks: Vec<Block>,
 }
@@ -43,7 +45,7 @@ fn raw(id: &Cid) -> Cid {
     Cid::new_v1(cid::RAW, *id.hash())
 }
 
-fn broken(reason: impl std::fmt::Display) -> BackendError {
+fn build_error(reason: impl std::fmt::Display) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("cannot build a bundle: {reason}"))
 }
 
@@ -67,7 +69,8 @@ impl Bundle {
         };
 
         let id = Uuid::from_u128(number.into());
-        let label = label::encode(backend_id, id, 0, blocks.iter().map(row)).map_err(broken)?;
+        let label =
+            label::encode(backend_id, id, 0, blocks.iter().map(row)).map_err(build_error)?;
         let label = Block::raw(label.into());
         let entry = |name: String, id: &Cid, len: usize| {
             let link = Link { cid: raw(id), size: 0, tsize: len as u64 };
@@ -84,9 +87,11 @@ impl Bundle {
             nodes.push(data);
             Ok(())
         };
-        let link = build_directory(&Profile::UNIXFS_V1_2025, entries, &mut sink).map_err(broken)?;
+        let link =
+            build_directory(&Profile::UNIXFS_V1_2025, entries, &mut sink).map_err(build_error)?;
+        // More than one node would mean that the directory has been sharded.
         let Ok([node]) = <[Bytes; 1]>::try_from(nodes) else {
-            return Err(broken("too many for one directory"));
+            return Err(build_error("too many for one directory"));
         };
         Ok(Self { root: link.cid, label, node, blocks: blocks.to_vec() })
     }
@@ -100,7 +105,7 @@ impl Bundle {
         let mut seen = HashSet::new();
         let blocks = self.blocks.iter().map(|block| (raw(&block.cid), &block.data));
         let sections = first.into_iter().chain(blocks).filter(|(id, _)| seen.insert(*id));
-        archive(&[self.root], sections).map_err(broken)
+        archive(&[self.root], sections).map_err(build_error)
     }
 }
 

@@ -1,9 +1,10 @@
 //! The bundle layout, for services that store archives, count them, and serve their contents as
 //! files.
 //!
-//! Many blocks share one bundle (see `archive`). The backend's contents are the bundles that the
-//! account lists, minus the dead (deleted) blocks recorded with each one. A local index caches the
-//! location of each block.
+//! A *bundle* is one such archive. It holds many blocks and a *label* that lists them (see
+//! `archive`). A deleted block stays in its bundle, and its position is added to the bundle's *dead
+//! set*. The backend's contents are the bundles that the account lists, minus their dead blocks. A
+//! local index, borrowed from the pack layout, caches the location of each block.
 //!
 //! No compare-and-swap is needed: bundles are immutable, dead sets only grow, and a block that is
 //! uploaded again is placed in a new bundle. If two writers update the same dead set concurrently,
@@ -53,7 +54,9 @@ const BUNDLES_MAX: usize = 1_000_000;
 /// A bundle as listed by the account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
+    /// The CID of the bundle's directory.
     pub root: Cid,
+    /// The CID of its label.
     pub label: Cid,
     /// The service's identifier for the bundle.
     pub handle: String,
@@ -108,7 +111,9 @@ pub(crate) struct BundleBackend<A> {
     index: Index,
     /// Known bundles, keyed as in the index by their root CID string.
     entries: Mutex<HashMap<String, Entry>>,
+    /// Set once all bundles have been listed.
     opened: OnceCell<()>,
+    /// Held while the account's listing is read.
     refreshing: AsyncMutex<()>,
     put_locks: PutLocks,
     /// Shared by uploads and exclusive for deletion and compaction, so that a block an upload finds
@@ -191,6 +196,7 @@ impl<A: Account> BundleBackend<A> {
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
 
+            // The listing is newest first, so a page without new bundles ends a partial refresh.
             let has_caught_up = !is_full_scan && count > 0 && new.is_empty();
             indexed.iter().for_each(|entry| self.record_entry(entry));
             let loads: Vec<_> = new.iter().map(|entry| self.load_bundle(entry)).collect();
@@ -214,7 +220,8 @@ impl<A: Account> BundleBackend<A> {
     /// Drops the indexed bundles that are not `listed` and no longer exist.
     async fn forget_removed(&self, listed: &BTreeSet<String>) -> Result<()> {
         for key in self.index.pack_names().into_iter().filter(|key| !listed.contains(key)) {
-            // A listing may be stale or skip entries that move between pages, so confirm the removal.
+            // A listing may be stale or skip entries that move between pages, so confirm the
+            // removal.
             if self.current_entry(&key).await?.is_none() {
                 self.forget(&key);
             }
@@ -262,6 +269,7 @@ impl<A: Account> BundleBackend<A> {
         Ok(Some(rows.into_iter().map(|Row { cid, len, .. }| SizedCid { cid, len }).collect()))
     }
 
+    /// Indexes a listed bundle from its label. Skips a bundle whose label is missing or corrupt.
     async fn load_bundle(&self, entry: &Entry) -> Result<()> {
         if self.index.is_known(&entry.root.to_string()) {
             self.record_entry(entry);
@@ -333,7 +341,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Uploads blocks that have no live copy as one bundle.
-    async fn commit(&self, blocks: &[Block]) -> Result<()> {
+    async fn upload_bundle(&self, blocks: &[Block]) -> Result<()> {
         let bundled: Vec<_> = blocks
             .iter()
             .map(|block| SizedCid { cid: block.cid, len: block.data.len() as u32 })
@@ -352,6 +360,7 @@ impl<A: Account> BundleBackend<A> {
         Err(self.contended())
     }
 
+    /// Uploads the blocks that have no live copy of the right length.
     async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
         let stored_lens = self.live_lengths(&cids).await?;
@@ -362,7 +371,16 @@ impl<A: Account> BundleBackend<A> {
             .filter(|(block, len)| *len != Some(block.data.len() as u64) && seen.insert(block.cid));
 
         let missing: Vec<Block> = missing.map(|(block, _)| block.clone()).collect();
-        let added_bytes: u64 = missing.iter().map(|block| block.data.len() as u64).sum();
+        self.refuse_beyond_capacity(missing.iter().map(|block| block.data.len() as u64).sum())?;
+
+        for part in parts(missing) {
+            self.upload_bundle(&part).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails with `Full` if `added_bytes` would exceed `capacity=`.
+    fn refuse_beyond_capacity(&self, added_bytes: u64) -> Result<()> {
         let capacity = self.account.options().capacity.unwrap_or(u64::MAX);
         if self.index.bytes().saturating_add(added_bytes) > capacity && !may_use_reserve() {
             let message = format!(
@@ -370,10 +388,6 @@ impl<A: Account> BundleBackend<A> {
                 self.account.display_url()
             );
             return Err(BackendError::new(ErrorKind::Full, message));
-        }
-
-        for part in parts(missing) {
-            self.commit(&part).await?;
         }
         Ok(())
     }
@@ -467,7 +481,7 @@ impl<A: Account> BundleBackend<A> {
         }
         let blocks: Vec<Block> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         for part in parts(blocks) {
-            self.commit(&part).await?;
+            self.upload_bundle(&part).await?;
         }
 
         self.account.remove(&entry).await?;

@@ -11,7 +11,9 @@ use crate::backends::{MemoryBackend, conformance};
 /// The data stored in an account.
 #[derive(Default)]
 struct AccountData {
+    /// Each bundle's entry, with its files by name, oldest first.
     bundles: Vec<(Entry, HashMap<String, Bytes>)>,
+    /// Each name pin, with its holder.
     names: Vec<(String, Cid)>,
     /// The handle of the newest bundle.
     last_handle: u64,
@@ -179,6 +181,7 @@ impl Account for MemoryAccount {
     }
 }
 
+/// Returns one block of four bytes for each number.
 fn numbered_blocks(range: Range<u32>) -> Vec<Block> {
     range.map(|n| Block::raw(n.to_le_bytes().to_vec().into())).collect()
 }

@@ -6,6 +6,9 @@
 //! writers may repack blocks at any time, so a lookup that finds a pack gone refreshes the index
 //! and tries again.
 //!
+//! The head refers to *dead lists*, which are the objects that hold the dead positions. It also
+//! names the *retired* packs, which exist but whose blocks do not count.
+//!
 //! `interface` builds the [`Backend`] trait from these steps.
 
 mod interface;
@@ -92,9 +95,10 @@ pub(crate) struct PackBackend {
     /// `Some` if the saved index is large. The cell is set once the newest packs have been added to
     /// it.
     pub(super) resumed: Option<OnceCell<()>>,
-    /// See [`Backend::index_only`].
+    /// The limit on which packs are indexed, if one was set. See [`Backend::index_only`].
     pub(super) only: OnceLock<Option<String>>,
-    /// See [`Backend::trust_listing`].
+    /// Whether lookups rely on the index without confirming that a pack still exists. See
+    /// [`Backend::trust_listing`].
     pub(super) trusts_listing: AtomicBool,
     /// The puts that are queued for the next pack.
     pub(super) waiting: Mutex<Vec<QueuedPut>>,
@@ -103,9 +107,11 @@ pub(crate) struct PackBackend {
     /// a larger transfer, and for compressed or encrypted packs.
     leaf_packs: Option<LeafPacks>,
     pub(super) encoding: Encoding,
+    /// A cache of the frame tables of compressed or encrypted packs.
     tables: Tables,
+    /// Held during compaction and other maintenance that rewrites or deletes packs.
     pub(super) compacting: AsyncMutex<()>,
-    /// The groups that an unfinished compaction run has left to repack.
+    /// The groups of packs that an unfinished compaction has left to merge.
     pub(super) planned: Mutex<VecDeque<Vec<String>>>,
     /// The retired packs that this handle has replaced. Any other retired pack may be a new one,
     /// which another writer is about to activate.
@@ -169,7 +175,8 @@ impl PackBackend {
         (Arc::clone(&self.inner), Arc::clone(&self.pack_store), self.limits.pack)
     }
 
-    /// Returns whether the packs are files of a `file://` backend, where a request has no round trip.
+    /// Returns whether the packs are files of a `file://` backend, where a request has no round
+    /// trip.
     pub(super) fn is_directory(&self) -> bool {
         self.kind == "dir"
     }
@@ -180,6 +187,7 @@ impl PackBackend {
         self.leaf_packs.is_some() && !(self.is_directory() && self.encoding.is_plain())
     }
 
+    /// Returns a reader for the compressed or encrypted pack `name`, whose stored length is `len`.
     pub(super) fn encoded<'p>(&'p self, name: &'p str, len: u64) -> EncodedPack<'p> {
         let store = &*self.pack_store;
         let encoding = &self.encoding;
@@ -261,6 +269,7 @@ impl PackBackend {
         Err(self.contended())
     }
 
+    /// Returns the live location of each block according to the index, without any request.
     pub(super) fn find_indexed(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>> {
         cids.iter().map(|id| self.index.find(id).map_err(|error| index_error(&error))).collect()
     }
@@ -389,12 +398,13 @@ impl PackBackend {
             return self.read_content(pack, range).await;
         }
 
-        let unit = match len {
+        // An encoded pack is decoded in whole frames, so widen the range to those.
+        let decodable_range = match len {
             Some(len) if is_encoded(pack) => self.encoded(pack, len).widen(&range).await?,
             _ => Some(range.clone()),
         };
-        let Some(unit) = unit else { return Ok(None) };
-        self.readahead.read(self, pack, range, &unit).await
+        let Some(decodable_range) = decodable_range else { return Ok(None) };
+        self.readahead.read(self, pack, range, &decodable_range).await
     }
 
     /// Marks every live packed copy of these blocks as dead.
@@ -427,6 +437,9 @@ impl PackBackend {
     ) -> Result<bool> {
         let CachedHead { mut head, tag, mut dead, .. } = Arc::unwrap_or_clone(before);
         let mut replaced = Vec::new();
+
+        // Normally one list with the new positions is added to the head. Once the head has too many
+        // lists, they are all replaced by one with every dead position.
         let merges_lists = head.dead.len() >= LISTS_MAX;
         let added = newly_dead.clone();
         for (pack, positions) in newly_dead {

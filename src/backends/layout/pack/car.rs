@@ -1,9 +1,10 @@
 //! The CAR pack format: an immutable `CARv2` whose first block is the label.
 //!
-//! The label (see `label`) is the only root. It is a raw block without links, so a tool that pins
-//! roots has nothing else to fetch. A pack's contents can therefore be read from its first bytes
-//! and checked against the root CID in the header. The trailing index is for other tools, and for a
-//! pack whose start is damaged.
+//! A CAR file stores each block in a *section*: its length, its CID and its data. The *label* is
+//! the pack's table of contents (see `label`), and the only root. It is a raw block without links,
+//! so a tool that pins roots has nothing else to fetch. A pack's contents can therefore be read
+//! from its first bytes and checked against the root CID in the header. The trailing index is for
+//! other tools, and for a pack whose start is damaged.
 
 use std::ops::Range;
 
@@ -29,6 +30,10 @@ pub(super) const HEAD: u64 = 32 << 10;
 const HEADER_MAX: u64 = 1024;
 /// Enough bytes of a section to hold its length and its CID.
 const SECTION_HEAD_MAX: u64 = 64;
+/// The bytes of a pack that hold the `CARv2` header's data size.
+const DATA_SIZE_FIELD: Range<usize> = V2_DATA_OFFSET as usize - 16..V2_DATA_OFFSET as usize - 8;
+/// The maximum length of a 64-bit varint.
+const VARINT_MAX: usize = 10;
 
 /// Consecutive sections of a CAR.
 pub(super) struct Sections {
@@ -136,11 +141,11 @@ fn read_varint(bytes: &[u8]) -> Result<Varint> {
 fn read_data_size(head: &[u8]) -> Result<u64> {
     let data_offset = V2_DATA_OFFSET as usize;
     // The minimum is the pragma, the `CARv2` header and the length prefix of the `CARv1` header.
-    if head.len() < data_offset + 10 {
+    if head.len() < data_offset + VARINT_MAX {
         return Err(damaged("it is too short to be a pack"));
     }
 
-    let size_field = &head[data_offset - 16..data_offset - 8];
+    let size_field = &head[DATA_SIZE_FIELD];
     let data_size = size_field.try_into().map_or(0, u64::from_le_bytes);
     if data_size.checked_add(V2_DATA_OFFSET).is_none() {
         return Err(damaged("its data size overflows"));
@@ -168,6 +173,7 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
     if (head.len() as u64) < section + SECTION_HEAD_MAX {
         return Ok(Read::More(section + SECTION_HEAD_MAX));
     }
+    // The first section holds the label.
     let rest = &head[section as usize..];
     let Varint { value: len, encoded_len } = read_varint(rest)?;
     let id = Cid::read_bytes(&rest[encoded_len..])
@@ -207,11 +213,12 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     // A header with one raw root has a fixed length.
     let header = encode_header(&[cid::of_raw(b"")]).map_or(0, |header| header.len());
     let start = V2_DATA_OFFSET as usize;
-    let size_field = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
+    let size_field = bytes.get(DATA_SIZE_FIELD).and_then(|field| field.try_into().ok());
     let end = V2_DATA_OFFSET.saturating_add(size_field.map_or(u64::MAX, u64::from_le_bytes));
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
     let walked = scan_sections(bytes, start + header..end);
 
+    // A walk stops at the first damaged length. Use the index at the end instead if it finds more.
     let Sections { mut rows, end } = match rows_by_index(bytes) {
         Some(indexed) if indexed.intact_count() > walked.intact_count() => indexed,
         _ => walked,

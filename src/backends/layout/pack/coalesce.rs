@@ -1,7 +1,8 @@
 //! Merges concurrent reads of adjacent leaves in a pack into one range request.
 //!
-//! A sequential reader's readahead requests several leaves at once. Only requested bytes are
-//! fetched, so a random read still costs one leaf.
+//! *Leaves* are the data blocks of a file, and lie side by side in their pack. A sequential
+//! reader's readahead requests several leaves at once. Only requested bytes are fetched, so a
+//! random read still costs one leaf.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -38,7 +39,9 @@ struct PendingRead {
 /// Collects the reads that have no request yet, and merges adjacent ones. The backend's concurrency
 /// limit bounds their number.
 #[derive(Default)]
-pub(super) struct ReadCoalescer(Mutex<Vec<Weak<PendingRead>>>);
+pub(super) struct ReadCoalescer {
+    pending: Mutex<Vec<Weak<PendingRead>>>,
+}
 
 impl ReadCoalescer {
     /// Like [`PackReader::read_content`].
@@ -51,10 +54,11 @@ impl ReadCoalescer {
         let range = wanted.clone();
         let request = OnceLock::new();
         let read = Arc::new(PendingRead { pack: pack.to_owned(), range, request });
-        self.0.lock().push(Arc::downgrade(&read));
+        self.pending.lock().push(Arc::downgrade(&read));
         tokio::time::sleep(BATCHING_DELAY).await;
         self.assign_requests();
 
+        // A read that was merged with no other needs no shared request.
         let Some(request) = read.request.get().filter(|request| request.range != wanted) else {
             return store.read_content(pack, wanted).await;
         };
@@ -76,7 +80,7 @@ impl ReadCoalescer {
 
     /// Groups all pending reads into requests.
     fn assign_requests(&self) {
-        let mut pending = self.0.lock();
+        let mut pending = self.pending.lock();
         let mut reads: Vec<_> = pending.drain(..).filter_map(|read| read.upgrade()).collect();
         reads.sort_by(|a, b| (&a.pack, a.range.start).cmp(&(&b.pack, b.range.start)));
 

@@ -3,6 +3,8 @@
 //!
 //! There is no background task. Every put queues its blocks and then waits for either its result or
 //! an upload permit. The put that gets the permit writes the queued batch for all of its callers.
+//!
+//! To *seal* a pack is to encode its blocks, with their table of contents, as one immutable object.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -56,7 +58,8 @@ impl PackBackend {
     pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<()> {
         debug_assert!(blocks.len() <= BLOCKS_MAX, "a put was not split into packs");
 
-        // A batch is written with the privileges of whichever caller gets the permit.
+        // An urgent put, or one that may use reserved space, bypasses the queue. A batch is written
+        // by whichever caller gets the permit, and would not have those privileges.
         if is_express() || may_use_reserve() {
             return self.store(&blocks).await;
         }
@@ -91,7 +94,7 @@ impl PackBackend {
         let mut bytes = 0usize;
         let mut count = 0usize;
         let mut taken = Vec::new();
-        let mut rest = Vec::new();
+        let mut left_queued = Vec::new();
         for put in waiting.drain(..) {
             let size: usize = put.blocks.iter().map(|block| block.data.len()).sum();
             let fits = bytes + size <= self.limits.pack && count + put.blocks.len() <= BLOCKS_MAX;
@@ -99,19 +102,22 @@ impl PackBackend {
                 continue;
             }
 
-            if taken.is_empty() || (fits && rest.is_empty()) {
+            // The first put is always taken. Once one does not fit, the later ones wait too, so
+            // that the order is kept.
+            if taken.is_empty() || (fits && left_queued.is_empty()) {
                 bytes += size;
                 count += put.blocks.len();
                 taken.push(put);
             } else {
-                rest.push(put);
+                left_queued.push(put);
             }
         }
 
-        *waiting = rest;
+        *waiting = left_queued;
         taken
     }
 
+    /// Stores the distinct blocks of `batch` together, and sends the result to each of its puts.
     async fn store_batch(&self, batch: Vec<QueuedPut>) {
         let mut seen = HashSet::new();
         let queued = batch.iter().flat_map(|put| &put.blocks);
@@ -133,6 +139,8 @@ impl PackBackend {
         self.upload(&name, &sealed).await
     }
 
+    /// Uploads a sealed pack and indexes it. Fails with `Full` if the backend has no space for it,
+    /// or already has as many packs as it can list.
     pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<()> {
         let limit = super::limits::max_packs(self.kind);
         if self.index.pack_count() >= limit {
@@ -156,7 +164,8 @@ impl PackBackend {
         build_in_background(move || encode(&Contents::of(&blocks))).await
     }
 
-    /// Like [`Self::seal`], for the blocks of `files`. Reads each leaf from `source` as it is needed.
+    /// Like [`Self::seal`], for the blocks of `files`. Reads each leaf from `source` as it is
+    /// needed.
     pub(super) async fn seal_files(
         &self,
         source: Leaves,
@@ -166,6 +175,8 @@ impl PackBackend {
         build_in_background(move || encode_files(&files, &source, &encode)).await
     }
 
+    /// Returns a function that seals and names a pack. It does not borrow the backend, so that it
+    /// can run on the blocking pool.
     fn encoder(&self, format: PackFormat) -> impl Fn(&Contents<'_>) -> Result<NamedPack> + use<> {
         let id = self.id;
         let encoding = self.encoding.clone();

@@ -1,9 +1,14 @@
 //! Compaction: rewrites mostly dead or small packs into full ones.
 //!
-//! New packs are marked `retired` in the head before they are uploaded. A single head update then
-//! activates them, retires the old packs, and marks blocks that were deleted in the meantime as
-//! dead in the new packs. A crash at any point leaves only retired packs, which are ignored and
-//! deleted later.
+//! A deleted block stays in its pack, and is marked *dead* in the *head*, the one mutable object of
+//! the layout. The head also lists the *retired* packs, which readers ignore and which are deleted
+//! after a grace period.
+//!
+//! New packs are marked retired before they are uploaded. A single head update then activates them,
+//! retires the old packs, and marks blocks that were deleted in the meantime as dead in the new
+//! packs. A crash at any point leaves only retired packs.
+//!
+//! Packs of *second copies*, which duplicate important blocks, are never merged with the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -56,6 +61,44 @@ struct Slot {
     /// The index of the pack among the new ones.
     part: usize,
     position: u32,
+}
+
+/// The division of live blocks among new packs.
+struct Placement {
+    /// The distinct blocks of each new pack.
+    parts: Vec<Vec<Block>>,
+    /// The new slot for each old position. Copies of one block share a slot.
+    moves: Vec<(PackPosition, Slot)>,
+}
+
+impl Placement {
+    /// Fills packs of up to `pack_bytes` with the distinct `live_blocks`, in order.
+    fn of(live_blocks: Vec<LiveBlock>, pack_bytes: usize) -> Self {
+        let mut slots: BTreeMap<Vec<u8>, Slot> = BTreeMap::new();
+        let mut parts: Vec<Vec<Block>> = Vec::new();
+        let mut moves = Vec::new();
+        let mut bytes = 0;
+        for LiveBlock { from, block } in live_blocks {
+            if let Some(to) = slots.get(&block.cid.to_bytes()) {
+                moves.push((from, *to));
+                continue;
+            }
+
+            let full = bytes + block.data.len() > pack_bytes;
+            if parts.last().is_none_or(|part| full || part.len() == BLOCKS_MAX) {
+                parts.push(Vec::new());
+                bytes = 0;
+            }
+
+            bytes += block.data.len();
+            let number = parts.len() - 1;
+            let to = Slot { part: number, position: parts[number].len() as u32 };
+            slots.insert(block.cid.to_bytes(), to);
+            moves.push((from, to));
+            parts[number].push(block);
+        }
+        Self { parts, moves }
+    }
 }
 
 /// The packs that replace a group, and the moves that they imply.
@@ -141,21 +184,15 @@ impl PackBackend {
         let start = Instant::now();
         let is_encrypted = self.encoding.encryption.is_some();
         while let Some(group) = &groups.pop_front() {
-            let Repacked { retired, written } = match self.repack(group).await {
-                Err(error)
-                    if error.kind == ErrorKind::Full && self.delete_replaced().await? > 0 =>
-                {
-                    self.repack(group).await?
-                }
-                repacked => repacked?,
-            };
+            let Repacked { retired, written } = self.repack_freeing_space(group).await?;
 
             if retired > 0 && written == 0 && self.is_directory() {
                 self.delete_dead(group).await?;
             }
             self.delete_replaced_if_low_on_space().await?;
 
-            // Skip a group that cannot be read.
+            // If nothing was retired, for example because the group cannot be read, go on to the
+            // next.
             if retired > 0 {
                 let backend = self.location();
                 tracing::info!(backend, deleted, retired, written, "compacted packs");
@@ -165,6 +202,8 @@ impl PackBackend {
                     groups = self.plan_groups(SmallPacks::Leave).await?;
                 }
 
+                // A step is one group. On an encrypted backend, where a new key makes every pack
+                // outdated, it is as many groups as fit in `STEP_TIME`.
                 if !is_encrypted || start.elapsed() >= STEP_TIME {
                     let has_more = !groups.is_empty();
                     *self.planned.lock() = groups;
@@ -176,8 +215,22 @@ impl PackBackend {
         Ok(false)
     }
 
+    /// Like [`Self::repack`]. If the backend is full, deletes the packs that earlier steps have
+    /// replaced, and tries once more.
+    async fn repack_freeing_space(&self, group: &[String]) -> Result<Repacked> {
+        let error = match self.repack(group).await {
+            Err(error) if error.kind == ErrorKind::Full => error,
+            repacked => return repacked,
+        };
+        if self.delete_replaced().await? == 0 {
+            return Err(error);
+        }
+        self.repack(group).await
+    }
+
     /// Deletes retired packs whose grace period has expired and removes them from the head. Returns
-    /// their number. Plaintext and older keys get no grace period.
+    /// their number. On an encrypted backend, a pack in plaintext or under an older key gets no
+    /// grace period.
     pub(super) async fn delete_retired(&self) -> Result<u64> {
         let cutoff = now().seconds - READER_GRACE_S;
         let is_outdated = self.encoding.outdated();
@@ -185,7 +238,8 @@ impl PackBackend {
             .await
     }
 
-    /// Deletes replaced packs without a grace period. A reader with a stale index has to refresh it.
+    /// Deletes replaced packs without a grace period. A reader with a stale index has to refresh
+    /// it.
     async fn delete_replaced(&self) -> Result<u64> {
         self.delete_retired_where(|name, _| self.replaced.lock().contains(name)).await
     }
@@ -269,7 +323,8 @@ impl PackBackend {
             if rows > 0 && dead_rows == rows {
                 all_dead.add(name, 0);
             } else if blocks.dead * 2 > blocks.total || is_outdated(&name) {
-                // The dead blocks take their share of the label, and may be compressed.
+                // Estimate the dead part of the pack by proportion, because a pack also holds its
+                // table of contents and may be compressed.
                 let dead_bytes = (bytes * blocks.dead).checked_div(blocks.total).unwrap_or(0);
                 to_rewrite.add(name, bytes.saturating_sub(dead_bytes));
             } else if bytes < target / SMALL_PACK_DIVISOR
@@ -373,14 +428,14 @@ impl PackBackend {
             Some(_) => self.limits.form,
             None => PackFormat::of(&old[0]),
         };
-        let are_second = is_second(&old[0]);
+        let are_second_copies = is_second(&old[0]);
         debug_assert!(
-            old.iter().all(|name| is_second(name) == are_second),
+            old.iter().all(|name| is_second(name) == are_second_copies),
             "a group mixes first and second copies"
         );
 
         let Replacement { packs, relocations } =
-            self.seal_all(format, live_blocks, are_second).await?;
+            self.seal_all(format, live_blocks, are_second_copies).await?;
         if packs.iter().any(|pack| old.contains(&pack.name)) {
             return Ok(Repacked::default());
         }
@@ -449,36 +504,13 @@ impl PackBackend {
         &self,
         format: PackFormat,
         live_blocks: Vec<LiveBlock>,
-        are_second: bool,
+        are_second_copies: bool,
     ) -> Result<Replacement> {
-        let mut slots: BTreeMap<Vec<u8>, Slot> = BTreeMap::new();
-        let mut parts: Vec<Vec<Block>> = Vec::new();
-        let mut moves: Vec<(PackPosition, Slot)> = Vec::new();
-        let mut bytes = 0;
-        for LiveBlock { from, block } in live_blocks {
-            if let Some(to) = slots.get(&block.cid.to_bytes()) {
-                moves.push((from, *to));
-                continue;
-            }
-
-            let full = bytes + block.data.len() > self.limits.pack;
-            if parts.last().is_none_or(|part| full || part.len() == BLOCKS_MAX) {
-                parts.push(Vec::new());
-                bytes = 0;
-            }
-
-            bytes += block.data.len();
-            let number = parts.len() - 1;
-            let to = Slot { part: number, position: parts[number].len() as u32 };
-            slots.insert(block.cid.to_bytes(), to);
-            moves.push((from, to));
-            parts[number].push(block);
-        }
-
+        let Placement { parts, moves } = Placement::of(live_blocks, self.limits.pack);
         let mut packs = Vec::with_capacity(parts.len());
         for part in parts {
             let mut pack = self.seal(format, part).await?;
-            if are_second {
+            if are_second_copies {
                 pack.name = as_second(&pack.name);
             }
             packs.push(pack);

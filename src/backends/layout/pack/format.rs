@@ -1,5 +1,8 @@
 //! Dispatches between the pack file formats. A backend may mix formats; the file extension
 //! identifies each pack's.
+//!
+//! A pack of either format holds many blocks and a *label*: its table of contents, with one *row*
+//! for each block. To *seal* a pack is to encode it.
 
 use std::ops::Range;
 
@@ -81,7 +84,8 @@ impl PackFormat {
         }
     }
 
-    /// Returns the range of `wanted` bytes at the label's end of a pack of `len` bytes.
+    /// Returns the range in which to look for the label of a pack of `len` bytes: its first
+    /// `wanted` bytes for CAR, and its last ones for Parquet.
     pub(super) fn part(self, wanted: u64, len: u64) -> Range<u64> {
         let wanted = wanted.min(len);
         match self {

@@ -18,23 +18,25 @@ pub fn fuzz_pack(input: &[u8]) {
 
     let pack = Bytes::copy_from_slice(input);
     let len = input.len() as u64;
-    for form in [PackFormat::Car, PackFormat::Parquet] {
-        let mut rows = form.scan(Uuid::nil(), input).rows;
+    for format in [PackFormat::Car, PackFormat::Parquet] {
+        let mut rows = format.scan(Uuid::nil(), input).rows;
         for wanted in [len, len / 2] {
-            let part = form.part(wanted, len);
+            let part = format.part(wanted, len);
             let part = &input[part.start as usize..part.end as usize];
-            match form.read_label(part, len) {
+            match format.read_label(part, len) {
                 Ok(Read::Whole(label)) => rows.extend(label.rows),
-                Ok(Read::More(more)) => assert!(more > wanted, "the reader would not advance"),
+                Ok(Read::More(needed_len)) => {
+                    assert!(needed_len > wanted, "the reader would not advance");
+                }
                 Err(_) => {}
             }
         }
 
-        for row in rows.iter().filter(|row| form.is_within(row, len)) {
+        for row in rows.iter().filter(|row| format.is_within(row, len)) {
             let whole = 0..u64::from(row.len);
-            let range = form.range(row.offset, row.len, &whole);
+            let range = format.range(row.offset, row.len, &whole);
             let read = pack.slice(range.start as usize..range.end.min(len) as usize);
-            drop(form.data(read, &row.cid, row.len, &whole));
+            drop(format.data(read, &row.cid, row.len, &whole));
         }
     }
 }

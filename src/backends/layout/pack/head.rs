@@ -2,7 +2,8 @@
 //!
 //! The head is small and is updated by compare-and-swap, so when two writers race, one fails and
 //! retries. Dead blocks are identified by pack and position, not by CID, so a block that is
-//! uploaded again is live in its new pack.
+//! uploaded again is live in its new pack. The positions are kept in *dead lists*: immutable text
+//! objects that the head names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -19,8 +20,8 @@ pub(super) const READER_GRACE_S: i64 = 3600;
 
 /// Format version of the head.
 const FORMAT: u32 = 1;
-/// Size limit in bytes, for readers and writers. It admits the heads of release 00105881, whose
-/// compaction did not stop at [`RETIRED_MAX`].
+/// Size limit in bytes, for readers and writers. It is this large because release 00105881 did not
+/// stop compacting at [`RETIRED_MAX`], and so could write much larger heads than later ones.
 pub(super) const HEAD_MAX: usize = 256 << 20;
 /// Number of retired packs at which compaction pauses until some are deleted. It keeps a head below
 /// the 4 MiB that earlier releases read.
@@ -194,13 +195,13 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
     }
 
     let mut parsed = Positions::new();
-    let mut ended = false;
+    let mut has_seen_end = false;
     for line in lines {
-        if ended {
+        if has_seen_end {
             return Err(damaged("it has trailing data"));
         }
         if line == END {
-            ended = true;
+            has_seen_end = true;
             continue;
         }
 
@@ -212,7 +213,7 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
         }
     }
 
-    if !ended {
+    if !has_seen_end {
         return Err(damaged("it is truncated"));
     }
 

@@ -47,6 +47,7 @@ pub(super) fn lost(offset: u64) -> Row {
 pub(crate) struct Label {
     /// ID of the backend that the pack was written for.
     pub backend: Uuid,
+    /// The creation time in seconds since the Unix epoch.
     pub created: i64,
     /// The blocks, indexed by position.
     pub rows: Vec<Row>,
@@ -90,7 +91,7 @@ impl<'c> Contents<'c> {
     }
 }
 
-/// An encoded pack with its label.
+/// A pack that is complete and ready for upload, with its label.
 #[derive(Debug, Clone)]
 pub(super) struct Sealed {
     pub bytes: Bytes,

@@ -1,5 +1,5 @@
-//! Uploads the leaves of large files as packs, without a request or a flush per leaf. A file that fits
-//! one pack gets its root into the same one, right behind its leaves.
+//! Uploads the *leaves* (data blocks) of large files as packs, without a request or a flush per
+//! leaf. A file that fits one pack gets its root into the same one, right behind its leaves.
 //!
 //! A call first reserves its leaves, so that concurrent uploads of one file do not store them
 //! twice. It then groups the missing leaves with their *trailer*, the small blocks that the caller
@@ -30,7 +30,7 @@ use crate::types::{Block, Cid};
 /// repacking when they are deleted. They are packed nevertheless if their root needs a pack anyway.
 const MIN_PACK_BYTES: u64 = 8 << 20;
 /// Maximum number of packs that are built or uploaded at once. Each is held in memory.
-const UPLOADS: usize = 4;
+const CONCURRENT_UPLOADS: usize = 4;
 /// The time for which a pack that this process uploaded to a remote store is assumed to exist.
 const TRUSTED_FOR: Duration = Duration::from_mins(1);
 /// If more than this many blocks are not in the index, only one in [`SAMPLE_STEP`] of them is
@@ -83,7 +83,7 @@ impl LeafPacks {
             if kind == "webdav" { double - double / 16 } else { double.max(MIN_PACK_BYTES) };
         Self {
             pack_bytes: wanted.min(*SIZES.end() as u64),
-            uploads: Semaphore::new(UPLOADS),
+            uploads: Semaphore::new(CONCURRENT_UPLOADS),
             reserved: Mutex::default(),
             released: Notify::new(),
             recent_uploads: Mutex::default(),
@@ -125,6 +125,8 @@ impl LeafPacks {
             .filter(|(_, state)| **state == Presence::Absent)
             .unzip();
 
+        // Looking up a separate object costs a request. If a sample finds none, assume that the
+        // others are absent too. At worst, they are uploaded again.
         if unpacked.len() > SAMPLING_THRESHOLD {
             let sample: Vec<Cid> =
                 unpacked.chunks(SAMPLE_STEP).map(|run| run[run.len() / 2]).collect();
@@ -185,10 +187,8 @@ impl LeafPacks {
             return missing.put_by_parts(backend).await.map(|()| Trailer::LeftToCaller);
         }
         if !Self::may_pack_trailer(backend, &missing, trailer)? {
-            return self
-                .put_without_trailer(backend, &missing)
-                .await
-                .map(|()| Trailer::LeftToCaller);
+            self.put_without_trailer(backend, &missing).await?;
+            return Ok(Trailer::LeftToCaller);
         }
 
         let files = FileBlocks::group(missing.rows(), trailer);
@@ -196,26 +196,37 @@ impl LeafPacks {
             return self.put_pack(backend, &missing, files).await.map(|()| Trailer::Stored);
         }
 
-        let (whole, rest): (Vec<_>, Vec<_>) = files
+        let (whole_files, other_files): (Vec<_>, Vec<_>) = files
             .into_iter()
             .partition(|file| !file.leaves.is_empty() && self.fit_one_pack(slice::from_ref(file)));
-        if whole.iter().all(|file| file.trailer.is_empty()) {
-            return self
-                .put_without_trailer(backend, &missing)
-                .await
-                .map(|()| Trailer::LeftToCaller);
+        if whole_files.iter().all(|file| file.trailer.is_empty()) {
+            self.put_without_trailer(backend, &missing).await?;
+            return Ok(Trailer::LeftToCaller);
         }
-        self.put_packs(backend, &missing, self.divide_into_packs(whole)).await?;
 
-        // The remaining files either need several packs or have no large leaf.
-        let rows: Vec<_> = rest.iter().flat_map(|file| file.leaves.iter().copied()).collect();
-        self.put_without_trailer(backend, &missing.with_rows(&rows)).await?;
+        self.put_packs(backend, &missing, self.divide_into_packs(whole_files)).await?;
+        self.put_leaves_then_trailer(backend, &missing, &other_files, trailer).await?;
+        Ok(Trailer::Stored)
+    }
+
+    /// Stores `files` that either need several packs or have no large leaf: first their leaves, and
+    /// then their part of `trailer`.
+    async fn put_leaves_then_trailer(
+        &self,
+        backend: &PackBackend,
+        source: &Leaves,
+        files: &[FileBlocks],
+        trailer: &[Block],
+    ) -> Result<()> {
+        let rows: Vec<_> = files.iter().flat_map(|file| file.leaves.iter().copied()).collect();
+        self.put_without_trailer(backend, &source.with_rows(&rows)).await?;
+
         let remaining: HashSet<Cid> =
-            rest.iter().flat_map(|file| &file.trailer).map(|block| block.cid).collect();
+            files.iter().flat_map(|file| &file.trailer).map(|block| block.cid).collect();
         // The trailer's own order has each node behind its children.
         let blocks: Vec<Block> =
             trailer.iter().filter(|block| remaining.contains(&block.cid)).cloned().collect();
-        backend.put_many(&blocks).await.map(|()| Trailer::Stored)
+        backend.put_many(&blocks).await
     }
 
     /// Returns whether the blocks of `trailer` are new and small, so that they can join `leaves`.
@@ -252,6 +263,7 @@ impl LeafPacks {
         packs
     }
 
+    /// Stores `leaves` in packs of about equal size, or as ordinary blocks if they are few.
     async fn put_without_trailer(&self, backend: &PackBackend, leaves: &Leaves) -> Result<()> {
         if leaves.bytes() < MIN_PACK_BYTES {
             return leaves.put_by_parts(backend).await;
@@ -275,14 +287,16 @@ impl LeafPacks {
     ) -> Result<()> {
         let uploads: Vec<_> =
             packs.into_iter().map(|files| self.put_pack(backend, source, files)).collect();
-        stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await
+        stream::iter(uploads).buffer_unordered(CONCURRENT_UPLOADS).try_collect().await
     }
 
-    /// Halves the packs in flight if they would take most of the pooled memory, and again for a
-    /// directory, which has no round trip to hide.
+    /// Returns how many of the upload permits one pack takes: 1, 2 or 4. The number of packs in
+    /// flight is halved if they would take most of the pooled memory, and again for a directory,
+    /// which has no round trip to hide.
     fn permits_per_pack(&self, backend: &PackBackend) -> u32 {
-        let is_short = 2 * UPLOADS * self.pack_bytes as usize > buffers::limit();
-        1 << (u32::from(is_short) + u32::from(backend.is_directory()))
+        let is_short_of_memory =
+            2 * CONCURRENT_UPLOADS * self.pack_bytes as usize > buffers::limit();
+        1 << (u32::from(is_short_of_memory) + u32::from(backend.is_directory()))
     }
 
     async fn put_pack(

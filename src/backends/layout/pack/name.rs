@@ -1,8 +1,9 @@
 //! The names of packs, and of the other objects in a pack store.
 //!
 //! A pack is named `<milliseconds>-<digest>.<extension>`, so names sort by creation time. The
-//! extension gives the format, the compression and the encryption key. Second copies, spare starts
-//! and index objects have variants of such a name.
+//! extension gives the format, the compression and the encryption key. Three other kinds of object
+//! have variants of such a name: packs of *second copies* of important blocks, *spare starts*
+//! (copies of a pack's first bytes), and *index objects* (the copy of the pack index).
 
 use ::cid::multibase::Base;
 
@@ -14,7 +15,7 @@ use crate::types::{Timestamp, cid};
 const CLOCK_SKEW_S: i64 = 3600;
 
 /// Width of the timestamp in a pack name, which counts milliseconds since the Unix epoch.
-const DIGITS: usize = 15;
+const TIMESTAMP_DIGITS: usize = 15;
 /// Width of the digest in a pack name: 256 bits in base32.
 const DIGEST_CHARS: usize = 52;
 
@@ -32,25 +33,25 @@ const ENCRYPTED: &str = ".car.zst.age";
 
 fn name(created: Timestamp, digest: &[u8], extension: &str) -> String {
     let ms = created.seconds.max(0) * 1000 + i64::from(created.nanoseconds / 1_000_000);
-    format!("{ms:0DIGITS$}-{}.{extension}", Base::Base32Lower.encode(digest))
+    format!("{ms:0TIMESTAMP_DIGITS$}-{}.{extension}", Base::Base32Lower.encode(digest))
 }
 
 /// Returns the part of a pack that its name's digest covers. The start of a CAR has its root CID,
 /// and that of an age file its random key, either of which determines the rest.
-fn identifying(bytes: &[u8]) -> &[u8] {
+fn identifying_prefix(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len().min(IDENTIFYING_BYTES)]
 }
 
 /// Returns `<ms>-<digest>.<format>`, which sorts by creation time.
 pub(super) fn pack_name(format: PackFormat, created: Timestamp, bytes: &[u8]) -> String {
-    let bytes = if format == PackFormat::Car { identifying(bytes) } else { bytes };
+    let bytes = if format == PackFormat::Car { identifying_prefix(bytes) } else { bytes };
     name(created, &cid::sha256(bytes), format.name())
 }
 
 /// Returns the name of a compressed pack, or of one that is encrypted with `key`.
 pub(super) fn encoded_name(created: Timestamp, key: Option<&str>, bytes: &[u8]) -> String {
     let extension = key.map_or_else(|| COMPRESSED.to_owned(), |key| format!("{key}{ENCRYPTED}"));
-    name(created, blake3::hash(identifying(bytes)).as_bytes(), &extension)
+    name(created, blake3::hash(identifying_prefix(bytes)).as_bytes(), &extension)
 }
 
 /// Returns the ID of the key that a pack is encrypted with.
@@ -72,7 +73,7 @@ pub(crate) fn is_pack(name: &str) -> bool {
     let is_base32 = |byte: u8| byte.is_ascii_lowercase() || (b'2'..=b'7').contains(&byte);
 
     (PackFormat::named(extension).is_some() || is_encoded(name))
-        && ms.len() == DIGITS
+        && ms.len() == TIMESTAMP_DIGITS
         && ms.bytes().all(|byte| byte.is_ascii_digit())
         && digest.len() == DIGEST_CHARS
         && digest.bytes().all(is_base32)
@@ -85,12 +86,12 @@ const SECOND: &str = "second";
 pub(super) fn as_second(pack: &str) -> String {
     debug_assert!(is_pack(pack));
     let mut name = pack.to_owned();
-    name.replace_range(DIGITS + 1..=DIGITS + SECOND.len(), SECOND);
+    name.replace_range(TIMESTAMP_DIGITS + 1..=TIMESTAMP_DIGITS + SECOND.len(), SECOND);
     name
 }
 
 pub(super) fn is_second(pack: &str) -> bool {
-    pack.get(DIGITS + 1..).is_some_and(|digest| digest.starts_with(SECOND))
+    pack.get(TIMESTAMP_DIGITS + 1..).is_some_and(|digest| digest.starts_with(SECOND))
 }
 
 const SPARE_PREFIX: &str = "start-";
@@ -119,6 +120,6 @@ pub(crate) fn is_index(name: &str) -> bool {
 /// Returns a listing cursor [`CLOCK_SKEW_S`] before `name`, to include packs from writers with
 /// slower clocks.
 pub(super) fn before(name: &str) -> String {
-    let ms: i64 = name.get(..DIGITS).and_then(|ms| ms.parse().ok()).unwrap_or(0);
-    format!("{:0DIGITS$}", (ms - CLOCK_SKEW_S * 1000).max(0))
+    let ms: i64 = name.get(..TIMESTAMP_DIGITS).and_then(|ms| ms.parse().ok()).unwrap_or(0);
+    format!("{:0TIMESTAMP_DIGITS$}", (ms - CLOCK_SKEW_S * 1000).max(0))
 }

@@ -18,7 +18,9 @@ const WINDOW_BYTES: u64 = 4 << 20;
 const MAX_GAP: u64 = 16 << 10;
 
 impl PackBackend {
-    /// See [`crate::backends::Backend::get_neighbours`].
+    /// Returns the intact, live blocks that `is_wanted` selects near the block `cid` in its pack. A
+    /// small pack is read whole. Of a larger one, only the window that holds `cid` is read. See
+    /// [`crate::backends::Backend::get_neighbours`].
     pub(super) async fn read_neighbours(
         &self,
         cid: &Cid,
@@ -50,27 +52,30 @@ impl PackBackend {
         let is_adjacent =
             |previous: &Row, next: &Row| next.offset <= range_of(previous).end + MAX_GAP;
         let mut blocks = Vec::new();
-        for run in window(&rows, location.offset).chunk_by(is_adjacent) {
-            let start = run[0].offset;
-            let end = run.iter().map(|row| range_of(row).end).max().unwrap_or(start);
-            // If damage failed the whole run, the caller would request it again for each of its blocks.
+        for adjacent_rows in window(&rows, location.offset).chunk_by(is_adjacent) {
+            let start = adjacent_rows[0].offset;
+            let end = adjacent_rows.iter().map(|row| range_of(row).end).max().unwrap_or(start);
+            // Read around any damage. If it failed the whole range, the caller would request that
+            // range again for each of its blocks.
             let bytes = if is_encoded(pack) {
                 self.encoded(pack, len).read_intact(start..end).await?
             } else {
                 read_around_damage(&*self.pack_store, pack, start..end.min(len)).await?
             };
             let Some(bytes) = bytes else { break };
-            blocks.extend(run.iter().filter_map(|row| format.block(&bytes, start, row)));
+            blocks.extend(adjacent_rows.iter().filter_map(|row| format.block(&bytes, start, row)));
         }
 
         Ok(blocks)
     }
 }
 
-/// Divides rows into equal parts of at most about [`WINDOW_BYTES`], and returns the one at `offset`.
+/// Divides rows into equal parts of at most about [`WINDOW_BYTES`], and returns the one at
+/// `offset`.
 fn window(rows: &[Row], offset: u64) -> &[Row] {
     let total: u64 = rows.iter().map(|row| u64::from(row.len)).sum();
-    let target = total.div_ceil(total.div_ceil(WINDOW_BYTES).max(1));
+    let part_count = total.div_ceil(WINDOW_BYTES).max(1);
+    let target = total.div_ceil(part_count);
     let mut part: Range<usize> = 0..0;
     let mut bytes = 0;
     for row in rows {

@@ -1,9 +1,9 @@
 //! The Parquet pack format: one row group with the columns `cid`, `codec` and `bytes`.
 //!
 //! Each block is a separate zstd-compressed page of `bytes`, so it can be read on its own. The
-//! label (see `label`) follows the pages, and the `cairn.label` metadata key holds its offset,
-//! length and CID, so a pack's contents can be read from its last bytes. Other tools read the
-//! columns and ignore the label.
+//! *label*, which is the pack's table of contents (see `label`), follows the pages, and the
+//! `cairn.label` metadata key holds its offset, length and CID, so a pack's contents can be read
+//! from its last bytes. Other tools read the columns and ignore the label.
 //!
 //! ```text
 //! PAR1  page of cids  page of codecs  page of a block ..  label  page index  metadata  PAR1
@@ -42,6 +42,9 @@ const PAGE_BYTES: usize = TEXTS_MAX;
 /// The zstd level. It is fast, and its output for text is a third smaller than at the fastest
 /// level.
 const LEVEL: i32 = 3;
+/// The number of pages before the first block: one each for the columns `cid` and `codec`.
+const STRING_PAGES: usize = 2;
+/// The metadata key whose value is the label's offset, length and CID, separated by spaces.
 const LABEL: &str = "cairn.label";
 const BYTES: &str = "bytes";
 const SCHEMA: &str = "message blocks {
@@ -139,13 +142,14 @@ fn write_row_group(writer: &mut SerializedFileWriter<Vec<u8>>, blocks: &[Block])
 fn page_offsets(bytes: &[u8], blocks: usize) -> Result<Vec<u64>> {
     let mut position = MAGIC.len();
     let mut pages = Vec::with_capacity(blocks);
-    // The `cid` and `codec` pages precede the block pages.
-    for n in 0..blocks + 2 {
+    for number in 0..STRING_PAGES + blocks {
         let page = Page::read(bytes.get(position..).unwrap_or_default())?;
-        if page.values != (if n < 2 { blocks } else { 1 }) {
+        let is_block_page = number >= STRING_PAGES;
+        let expected_values = if is_block_page { 1 } else { blocks };
+        if page.values != expected_values {
             return Err(damaged("its pages are not aligned with blocks"));
         }
-        if n >= 2 {
+        if is_block_page {
             pages.push(position as u64);
         }
         position += page.len;

@@ -1,7 +1,8 @@
 //! A minimal reader for the Parquet pages that packs use: version 1, zstd-compressed, with
 //! required, variable-length, plain-encoded values.
 //!
-//! A page is read at the offset in the label, without the rest of the file.
+//! A page is read at the offset that the pack's table of contents gives, without the rest of the
+//! file.
 
 use bytes::Bytes;
 
@@ -11,18 +12,24 @@ use crate::types::error::{Result, damaged};
 /// Maximum size of a page header.
 const HEADER_MAX: u64 = 64;
 /// Size of the length prefix before each value.
-const PREFIX: usize = 4;
+const PREFIX_LEN: usize = 4;
+/// Parquet's code for the page type `DATA_PAGE`.
+const DATA_PAGE: u64 = 0;
+/// Parquet's code for the encoding `PLAIN`.
+const PLAIN_ENCODING: u64 = 0;
 
 /// Returns the maximum stored size of a page for a block of `len` bytes: the zstd worst case plus
 /// the header.
 pub(super) fn max_stored_len(len: u32) -> u64 {
-    let plain = u64::from(len) + PREFIX as u64;
-    plain + plain / 256 + 128 + HEADER_MAX
+    let plain = u64::from(len) + PREFIX_LEN as u64;
+    let max_zstd_overhead = plain / 256 + 128;
+    plain + max_zstd_overhead + HEADER_MAX
 }
 
 /// A page whose body is still compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Page<'b> {
+    /// The number of values.
     pub values: usize,
     /// Uncompressed size of the values, including their length prefixes.
     plain_len: usize,
@@ -39,7 +46,7 @@ impl<'b> Page<'b> {
     pub fn read(bytes: &'b [u8]) -> Result<Self> {
         let header =
             PageHeader::parse(bytes).ok_or_else(|| damaged("a page header is malformed"))?;
-        if header.kind != Some(0) || header.encoding != Some(0) {
+        if header.kind != Some(DATA_PAGE) || header.encoding != Some(PLAIN_ENCODING) {
             return Err(damaged("not a pack page"));
         }
         let len = header.len + header.stored as usize;
@@ -48,7 +55,7 @@ impl<'b> Page<'b> {
     }
 
     /// Decompresses the length-prefixed values, failing if they exceed `limit` bytes.
-    fn plain(&self, limit: usize) -> Result<Vec<u8>> {
+    fn decompress(&self, limit: usize) -> Result<Vec<u8>> {
         if self.plain_len > limit {
             return Err(damaged(format!(
                 "a page has {} bytes; the limit is {limit}",
@@ -70,12 +77,12 @@ impl<'b> Page<'b> {
     /// # Errors
     /// Fails if the page cannot be decompressed or does not hold exactly one value.
     pub fn value(&self, limit: usize) -> Result<Bytes> {
-        let plain = Bytes::from(self.plain(limit + PREFIX)?);
-        match plain.split_first_chunk::<PREFIX>() {
+        let plain = Bytes::from(self.decompress(limit + PREFIX_LEN)?);
+        match plain.split_first_chunk::<PREFIX_LEN>() {
             Some((len, rest))
                 if self.values == 1 && u32::from_le_bytes(*len) as usize == rest.len() =>
             {
-                Ok(plain.slice(PREFIX..))
+                Ok(plain.slice(PREFIX_LEN..))
             }
             _ => Err(damaged("a page does not have exactly one value")),
         }
@@ -86,10 +93,10 @@ impl<'b> Page<'b> {
     /// # Errors
     /// Fails if the page cannot be decompressed or its values are not valid strings.
     pub fn texts(&self, limit: usize) -> Result<Vec<String>> {
-        let plain = self.plain(limit)?;
+        let plain = self.decompress(limit)?;
         let mut rest = &plain[..];
         let mut texts = Vec::new();
-        while let Some((len, tail)) = rest.split_first_chunk::<PREFIX>() {
+        while let Some((len, tail)) = rest.split_first_chunk::<PREFIX_LEN>() {
             let len = u32::from_le_bytes(*len) as usize;
             let (text, tail) =
                 tail.split_at_checked(len).ok_or_else(|| damaged("a string is truncated"))?;

@@ -17,10 +17,11 @@ use super::label::BLOCK_MAX;
 use super::store::PackReader;
 use crate::backends::error::BackendError;
 
-/// Maximum readahead size. A read of a larger block may exceed it.
+/// Maximum readahead size, and the size of an aligned *chunk*. A read of a larger block may exceed
+/// it.
 const READ_MAX: u64 = 1 << 20;
 /// Maximum bytes cached.
-const BUDGET: u64 = 16 << 20;
+const CACHED_BYTES_MAX: u64 = 16 << 20;
 /// Maximum extents cached. Each read searches them linearly, and tiny extents could otherwise
 /// number 80,000.
 const EXTENTS_MAX: usize = 512;
@@ -98,15 +99,16 @@ impl Readahead {
     }
 
     /// Reads a range, which is cut short if the pack ends first. Returns `None` if the pack does
-    /// not exist. A fetch covers at least `unit`, which costs no more than `wanted`.
+    /// not exist. A fetch covers at least `min_range`. For a compressed pack, that is the range of
+    /// the frames which must be decoded for `wanted` anyway.
     pub async fn read(
         &self,
         reader: &dyn PackReader,
         pack: &str,
         wanted: Range<u64>,
-        unit: &Range<u64>,
+        min_range: &Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let ExtentHandle { range, data } = self.extent_for(pack, &wanted, unit);
+        let ExtentHandle { range, data } = self.extent_for(pack, &wanted, min_range);
         debug_assert!(
             range.start <= wanted.start && wanted.end <= range.end,
             "the extent does not cover the read"
@@ -125,7 +127,7 @@ impl Readahead {
     }
 
     /// Returns the cached extent that covers `wanted`, or registers a new one.
-    fn extent_for(&self, pack: &str, wanted: &Range<u64>, unit: &Range<u64>) -> ExtentHandle {
+    fn extent_for(&self, pack: &str, wanted: &Range<u64>, min_range: &Range<u64>) -> ExtentHandle {
         let mut extents = self.extents.lock();
         let now = Instant::now();
         let stale =
@@ -149,13 +151,14 @@ impl Readahead {
 
         let range =
             if is_repeated { wanted.clone() } else { readahead_range(&extents, pack, wanted) };
-        let range = range.start.min(unit.start)..range.end.max(unit.end);
+        let range = range.start.min(min_range.start)..range.end.max(min_range.end);
         let data = register(&mut extents, pack, range.clone(), HashSet::from([wanted.start]));
         ExtentHandle { range, data }
     }
 }
 
-/// Returns the range to fetch for a read that no extent covers, given the earlier reads of its pack.
+/// Returns the range to fetch for a read that no extent covers, given the earlier reads of its
+/// pack.
 fn readahead_range(extents: &VecDeque<Extent>, pack: &str, wanted: &Range<u64>) -> Range<u64> {
     let of_pack = || extents.iter().rev().filter(|extent| extent.pack == pack);
     let follows = |range: &Range<u64>| {
@@ -192,7 +195,7 @@ fn register(
 
     let mut cached_bytes: u64 =
         extents.iter().map(|extent| extent.range.end - extent.range.start).sum();
-    while (cached_bytes > BUDGET || extents.len() > EXTENTS_MAX) && extents.len() > 1 {
+    while (cached_bytes > CACHED_BYTES_MAX || extents.len() > EXTENTS_MAX) && extents.len() > 1 {
         cached_bytes -=
             extents.pop_front().map_or(0, |extent| extent.range.end - extent.range.start);
     }

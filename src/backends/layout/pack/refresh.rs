@@ -1,8 +1,9 @@
 //! Brings the local index of a [`PackBackend`] up to date with the head and the packs' labels.
 //!
-//! Other writers may add, delete and compact packs at any time. The head says which blocks are dead
-//! and which packs are retired, and the store's listing shows the packs whose labels are not
-//! indexed yet.
+//! Other writers may add, delete and compact packs at any time. The *head*, the one mutable object
+//! of the layout, says which blocks are dead (deleted) and which packs are retired (to be ignored).
+//! The store's listing shows the packs that are not indexed yet. Each of those is indexed from its
+//! *label*, the table of contents that it carries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::runtime::progress;
 use crate::types::error::{Error, ErrorCode, damaged};
 
-/// The interval between reports while many labels are read.
+/// The interval between progress messages while many labels are read.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A head that fails its checksum in this many reads is damaged in the store, and not in transit.
 const HEAD_READS: usize = 3;
@@ -87,8 +88,8 @@ impl PackBackend {
 
     /// Fetches the current head and applies it to the index.
     ///
-    /// A damaged head counts as an empty one, on which all readers and writers agree. Deleted blocks
-    /// are then live again until the next garbage collection.
+    /// A damaged head counts as an empty one, on which all readers and writers agree. Deleted
+    /// blocks are then live again until the next garbage collection.
     pub(super) async fn refresh_head(&self) -> Result<Arc<CachedHead>> {
         let mut cached = self.cached_head.lock().await;
         for attempt in 1..=ATTEMPTS_MAX {
@@ -149,6 +150,8 @@ impl PackBackend {
         before: Option<&CachedHead>,
         is_last_attempt: bool,
     ) -> Result<Option<Positions>> {
+        // The earlier positions can be reused only if `head` has just added lists to the earlier
+        // ones.
         let before = before.filter(|before| head.dead.starts_with(&before.head.dead));
         let mut dead = before.map(|before| before.dead.clone()).unwrap_or_default();
         let names = head.dead.split_off(before.map_or(0, |before| before.head.dead.len()));
@@ -183,6 +186,7 @@ impl PackBackend {
     /// so the listing that follows includes them.
     pub(super) async fn refresh(&self, scope: Refresh) -> Result<()> {
         let current = self.refresh_head().await?;
+        // A handle that is limited to one pack, or to none, needs no listing.
         if let Some(only) = self.only.get() {
             if let Some(name) = only
                 && let Some(len) = self.pack_store.length(name).await?
@@ -294,6 +298,7 @@ impl PackBackend {
             }
         };
 
+        // Scan a damaged pack, but not one whose label merely has a newer format.
         let whole = match reason.code {
             ErrorCode::Damaged => read_around_damage(&*self.pack_store, name, 0..len).await?,
             _ => None,
@@ -321,7 +326,9 @@ impl PackBackend {
 
             match format.read_label(&part, len) {
                 Ok(Read::Whole(label)) => return Ok(StoredLabel::Intact(label)),
-                Ok(Read::More(more)) if more <= len && more > wanted => wanted = more,
+                Ok(Read::More(needed_len)) if needed_len <= len && needed_len > wanted => {
+                    wanted = needed_len;
+                }
                 Ok(Read::More(_)) => break,
                 Err(reason) => return Ok(StoredLabel::Unusable(reason)),
             }

@@ -1,4 +1,8 @@
 //! The [`PackStore`] trait: the object storage underneath the pack layout.
+//!
+//! A *pack* is an immutable object that stores many blocks. The *head* is the only mutable object,
+//! and records which packed blocks have been deleted. Each version of the head has a *tag*, with
+//! which a reader skips an unchanged head and a writer detects a concurrent change.
 
 use std::ops::Range;
 
@@ -72,12 +76,12 @@ pub(crate) trait PackStore: Send + Sync + 'static {
     /// Reads the head, skipping the transfer if its tag is still `known`.
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState>;
 
-    /// Replaces the head if its tag is `before`, or creates it if `before` is `None`. Returns
+    /// Replaces the head if its tag is `expected`, or creates it if `expected` is `None`. Returns
     /// `false` on a conflict.
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool>;
+    async fn swap(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool>;
 
-    /// Rewrites each copy of the backend's marker that is missing or damaged. Returns whether there
-    /// was one.
+    /// Rewrites each copy of the backend's marker that is missing or damaged. Returns whether any
+    /// copy needed that.
     async fn repair_marker(&self) -> Result<bool> {
         Ok(false)
     }
@@ -85,8 +89,8 @@ pub(crate) trait PackStore: Send + Sync + 'static {
     /// Reports the total size of all packs, so that the backend can include it in its usage.
     fn hold(&self, bytes: u64);
 
-    /// Fails with `Full` if `more` additional bytes would exceed `capacity=`.
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()>;
+    /// Fails with `Full` if storing `additional_bytes` would exceed `capacity=`.
+    async fn refuse_beyond_capacity(&self, additional_bytes: u64) -> Result<()>;
 }
 
 /// Reads a pack's content, whether or not it is stored in an encoded form.

@@ -13,7 +13,7 @@ use crate::backends::error::BackendError;
 use crate::runtime::progress;
 
 pub(super) const FILE_NAME: &str = "unpacked.json";
-const PAGE: usize = 1000;
+const BLOCKS_PER_PAGE: usize = 1000;
 
 /// The count, as it is saved in [`FILE_NAME`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +31,7 @@ struct Count {
 pub(super) struct UnpackedBytes {
     path: PathBuf,
     count: Mutex<Count>,
+    /// The count that the file holds.
     saved: Mutex<Count>,
 }
 
@@ -69,7 +70,8 @@ impl UnpackedBytes {
         if count.is_listed { total } else { total.max(estimate) }
     }
 
-    /// Lists the blocks of `backend`, unless the count is right or the backend has its own.
+    /// Corrects the count by listing the blocks of `backend`. That is skipped if the count is
+    /// current, or if the backend reports its own usage.
     pub async fn recount(&self, backend: &dyn Backend, packed: u64) -> Result<(), BackendError> {
         if !self.count.lock().is_current {
             self.record_usage(&backend.usage().await?, packed);
@@ -83,7 +85,7 @@ impl UnpackedBytes {
         let mut listed = 0u64;
         let mut from = None;
         loop {
-            let page = backend.list(from.as_deref(), PAGE).await?;
+            let page = backend.list(from.as_deref(), BLOCKS_PER_PAGE).await?;
             progress::report();
             listed += page.blocks.iter().map(|(_, len)| len).sum::<u64>();
             if page.next.is_none() || page.next == from {
@@ -93,7 +95,8 @@ impl UnpackedBytes {
         }
 
         let mut count = self.count.lock();
-        // The listing may have seen these too, so the next collection lists again.
+        // Blocks that were uploaded during the listing may now be counted twice. If there are any,
+        // the count stays out of date, so that the next garbage collection lists again.
         let added = count.bytes.saturating_sub(before.bytes);
         *count = Count { bytes: listed + added, is_listed: true, is_current: added == 0 };
         Ok(())

@@ -18,6 +18,7 @@ const CRC32C: &str = "x-amz-checksum-crc32c";
 pub(crate) const CONTENT_MD5: &str = "content-md5";
 
 tokio::task_local! {
+    /// Set while a task runs inside [`with_damage`].
     static IS_DAMAGING: ();
 }
 
@@ -55,7 +56,7 @@ fn has_query(request: &Parts, part: &str) -> bool {
 
 /// Returns whether the MD5 in a GCS response matches the object that was uploaded in `body`, or
 /// `None` if the response has no MD5.
-fn gcs_verdict(request: &Parts, body: &[u8], response: &[u8]) -> Option<bool> {
+fn gcs_md5_matches(request: &Parts, body: &[u8], response: &[u8]) -> Option<bool> {
     let object: serde_json::Value = serde_json::from_slice(response).ok()?;
     let mut data = body;
     if has_query(request, "uploadType=multipart") {
@@ -65,6 +66,28 @@ fn gcs_verdict(request: &Parts, body: &[u8], response: &[u8]) -> Option<bool> {
         data = &body[end.checked_sub(size)?..end];
     }
     Some(object["md5Hash"].as_str()? == md5(data))
+}
+
+/// Returns whether the checksum that the store reports for an upload matches `body`, or `None` if
+/// it reports none.
+fn reported_checksum_matches(
+    request: &Parts,
+    body: &[u8],
+    response: &Response<Bytes>,
+) -> Option<bool> {
+    let headers = response.headers();
+    if let Some(sent) = request.headers.get(CRC32C) {
+        return headers.get(CRC32C).map(|reported| reported == sent);
+    }
+    if has_query(request, "uploadType=") {
+        return gcs_md5_matches(request, body, response.body());
+    }
+
+    let is_match = *headers.get(CONTENT_MD5)? == md5(body);
+    // From any server but Azure, the header may describe the response's own body, so a difference
+    // shows nothing.
+    let is_azure = request.headers.contains_key("x-ms-version");
+    (is_match || is_azure).then_some(is_match)
 }
 
 /// One store's support for upload checksums, as far as its responses have shown it.
@@ -105,7 +128,8 @@ impl Checksums {
 
     /// Returns whether `failure` may be the response to a request with two checksums.
     pub(super) fn may_refuse_both(failure: &Failure) -> bool {
-        matches!(&failure.cause, Cause::Status(400, code) if code == "InvalidRequest" || code == "InvalidArgument")
+        let Cause::Status(400, code) = &failure.cause else { return false };
+        code == "InvalidRequest" || code == "InvalidArgument"
     }
 
     pub(super) fn record_refusal_of_both(&self) {
@@ -125,17 +149,7 @@ impl Checksums {
             return Ok(());
         }
 
-        let headers = response.headers();
-        let verdict = if let Some(sent) = request.headers.get(CRC32C) {
-            headers.get(CRC32C).map(|reported| reported == sent)
-        } else if is_gcs_upload {
-            gcs_verdict(request, body, response.body())
-        } else {
-            let verdict = headers.get(CONTENT_MD5).map(|reported| *reported == md5(body));
-            // From any server but Azure, the header may describe the response's own body.
-            verdict.filter(|matches| *matches || request.headers.contains_key("x-ms-version"))
-        };
-
+        let verdict = reported_checksum_matches(request, body, response);
         let flag = if verdict == Some(true) { &self.confirmed } else { &self.unconfirmed };
         flag.store(true, Ordering::Release);
         if verdict == Some(false) {
@@ -203,7 +217,7 @@ mod tests {
         let multipart = put("/o?uploadType=multipart", ("date", "x"));
         let stored = format!(r#"{{"size":"3","md5Hash":"{}"}}"#, MD5.1);
         let verdict =
-            |request, body: &str| gcs_verdict(request, body.as_bytes(), stored.as_bytes());
+            |request, body: &str| gcs_md5_matches(request, body.as_bytes(), stored.as_bytes());
         assert_eq!((verdict(&media, "abc"), verdict(&media, "abd")), (Some(true), Some(false)));
         assert_eq!(verdict(&multipart, "--b\r\n\r\n{}\r\n--b\r\n\r\nabc\r\n--b--\r\n"), Some(true));
         assert_eq!(

@@ -81,6 +81,7 @@ impl Concurrency {
         state.responses = 0;
         state.limit += 1;
         debug_assert!(state.limit <= MAX_REQUESTS, "the limit rose above its maximum");
+        // Grant the new permit by keeping one that was to be discarded, if there is one.
         match state.excess {
             0 => self.permits.add_permits(1),
             _ => state.excess -= 1,
@@ -96,6 +97,7 @@ impl Concurrency {
             return;
         }
 
+        // Idle permits are discarded now, and the others when their requests end.
         let surplus = state.limit - others;
         state.excess += surplus - self.permits.forget_permits(surplus);
         state.limit = others;

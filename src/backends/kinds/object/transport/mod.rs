@@ -1,9 +1,9 @@
 //! The HTTP transport that opendal uses to reach a store.
 //!
 //! Using Cairn's own client preserves details that opendal drops: the HTTP status with the store's
-//! error code, the `Retry-After` delay, and the reason a connection failed. A request that
-//! meets a server error or a broken connection is sent again, so that it does not fail the many others
-//! of its call. Responses are buffered in memory, up to a size limit.
+//! error code, the `Retry-After` delay, and the reason a connection failed. A request that meets a
+//! server error or a broken connection is sent again, so that it does not fail the many other
+//! requests of the same backend call. Responses are buffered in memory, up to a size limit.
 
 pub(crate) mod checksums;
 mod concurrency;
@@ -40,8 +40,9 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const UPLOAD_TIME: Duration = Duration::from_secs(10);
 /// An upload that is smaller than this never waits for other uploads.
 const BULK_BYTES: u64 = 256 << 10;
-/// Maximum response size: that of the largest range of a pack. Blocks and listing pages are smaller.
-const RESPONSE_MAX: usize = super::packs::PART as usize;
+/// Maximum response size: that of the largest range of a pack. Blocks and listing pages are
+/// smaller.
+const RESPONSE_MAX: usize = super::packs::READ_PART_BYTES as usize;
 /// Maximum size of a `PROPFIND` response, which lists a whole directory. Enough for 100,000 files.
 const FOLDER_MAX: usize = 64 << 20;
 /// Maximum size of an error response body that is read.
@@ -127,14 +128,13 @@ impl Transport {
             tracing::debug!(%failure, attempt, "repeating a request");
 
             // A server may close the connection after a response without announcing it (MinIO and
-            // s3s-fs do so when they reject a request before reading the body), and the next request
-            // is then lost. Other connections in the pool may be in the same state.
+            // s3s-fs do so when they reject a request before reading the body), and the next
+            // request is then lost. Other connections in the pool may be in the same state.
             if attempt == 1 && failure.cause == Cause::NoResponse(TransportFailure::Broken) {
                 avoids_pool = true;
                 continue;
             }
-            let longest = FIRST_PAUSE * (1 << (attempt - 1));
-            tokio::time::sleep(longest.mul_f64(fastrand::f64().midpoint(1.0))).await;
+            tokio::time::sleep(pause_after(attempt)).await;
         }
 
         let connections = self.pool.current();
@@ -222,6 +222,13 @@ async fn buffer_response(
     Ok(buffered)
 }
 
+/// Returns the pause after the failed `attempt`, which counts from 1. Its upper bound doubles with
+/// each attempt. It is random between half and all of that, so that retries are spread out.
+fn pause_after(attempt: u32) -> Duration {
+    let longest = FIRST_PAUSE * (1 << (attempt - 1));
+    longest.mul_f64(fastrand::f64().midpoint(1.0))
+}
+
 fn should_retry(failure: &Failure, connections: &Connections) -> bool {
     match failure.cause {
         Cause::NoResponse(TransportFailure::Refused) => connections.concurrency.may_be_at_limit(),
@@ -264,6 +271,7 @@ pub(crate) async fn read_body(
         let Some(chunk) = chunk else { return Ok(data.freeze()) };
         transfer.received(chunk.len());
         admit_download(chunk.len()).await;
+        // A body that arrives in one chunk needs no copy.
         if data.is_empty() && content_length == Some(chunk.len() as u64) {
             return Ok(chunk);
         }

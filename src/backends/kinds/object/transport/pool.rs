@@ -29,6 +29,7 @@ pub(super) struct Connections {
     unpooled: LazyClient,
     pub queues: SendQueues,
     pub concurrency: Concurrency,
+    /// The file of certificates that the clients trust.
     ca: Option<PathBuf>,
     /// The scheme, host and port of the server. The first response sets it.
     origin: OnceLock<String>,
@@ -98,7 +99,8 @@ impl Pool {
             return false;
         };
 
-        // Otherwise the two could swap their connections.
+        // Withdraw the refused connections. Otherwise the other transport could join them in turn,
+        // and the two would only have swapped.
         joinable.retain(|connections| connections.as_ptr() != Arc::as_ptr(refused));
         *current = other;
         true

@@ -10,12 +10,10 @@ use crate::backends::notice::{Notices, Topic};
 
 /// Raises notices about the server `host`, based on the headers of its response to an upload.
 pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices) {
-    let version = ["x-amz-version-id", "x-ms-version-id"].into_iter();
-    let version =
-        version.filter_map(|name| header(headers, name)).find(|id| !matches!(*id, "" | "null"));
-    // Garage and R2 have no versioning, but name a version. Garage sends no `Server` header.
-    let is_garage =
-        version.is_some_and(|id| id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    let version = version_id(headers);
+    // Garage and R2 return a version ID although they keep no old versions. Garage sends no
+    // `Server` header, so it is recognized by the form of that ID.
+    let is_garage = version.is_some_and(is_garage_version_id);
     if version.is_some() && !is_garage && !host.ends_with(".r2.cloudflarestorage.com") {
         let text =
             "the store keeps old versions, so deleted data stays readable and is still billed";
@@ -37,8 +35,21 @@ pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices)
         .raise(Topic::Unflushed, format!("{unflushed}, so a power cut there can lose synced data"));
 }
 
-/// Returns whether the response is from rclone's S3 server. That calls itself `AmazonS3`, but
-/// derives its host ID from the request ID.
+/// Returns the version ID that S3 or Azure assigned to the uploaded object, if any.
+fn version_id(headers: &HeaderMap) -> Option<&str> {
+    ["x-amz-version-id", "x-ms-version-id"]
+        .into_iter()
+        .filter_map(|name| header(headers, name))
+        .find(|id| !matches!(*id, "" | "null"))
+}
+
+fn is_garage_version_id(id: &str) -> bool {
+    const HEX_DIGITS: usize = 64;
+    id.len() == HEX_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns whether the response is from rclone's S3 server. That server calls itself `AmazonS3`,
+/// but its host ID (`x-amz-id-2`) is the request ID, repeated four times and encoded in base64.
 fn is_rclone(headers: &HeaderMap) -> bool {
     let derived =
         header(headers, "x-amz-request-id").map(|id| BASE64.encode(id.repeat(4).as_bytes()));
@@ -59,7 +70,8 @@ pub(super) fn batch_deletion(body: Bytes) -> Result<Bytes, Failure> {
         return Ok(Bytes::from_static(b"<DeleteResult></DeleteResult>"));
     };
 
-    // After status 400, each key is deleted on its own.
+    // Any error but a denial is reported as status 400, which makes the backend fall back to
+    // deleting each key with a request of its own.
     let status = if code(error) == "AccessDenied" { 403 } else { 400 };
     let message = element(error, "Message").unwrap_or_default();
     Err(Failure::new(Cause::Status(status, code(error)), &message))

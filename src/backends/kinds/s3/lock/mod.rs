@@ -22,6 +22,9 @@ pub(super) use self::transport::{Lock, LockingTransport};
 use self::transport::{SCRATCH, in_time, retain_until, unsent};
 use super::LOCK_PERIODS;
 use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::backends::kinds::object::error::http_status::{
+    BAD_REQUEST, FORBIDDEN, METHOD_NOT_ALLOWED, NOT_FOUND, NOT_IMPLEMENTED,
+};
 use crate::backends::kinds::object::error::{Failure, explain, failure_of, status_of};
 
 /// The object that records the last complete renewal.
@@ -75,7 +78,8 @@ impl Renewed {
         [("lock".into(), format!("{}s", self.period)), ("lock_mode".into(), mode.into())].into()
     }
 
-    /// Returns when all objects must be renewed again.
+    /// Returns when all objects must be renewed again: after a sixth of the period, which leaves
+    /// time for retries before the extra quarter has passed.
     pub fn due(self) -> SystemTime {
         unix_time(self.started + self.period / 6)
     }
@@ -120,8 +124,8 @@ impl ObjectLock {
         Self { transport, operator, location }
     }
 
-    /// Locks a scratch object, extends the lock, reads its date and content back, and tries to delete
-    /// it. A store without Object Lock may ignore these requests, or take them for uploads.
+    /// Locks a scratch object, extends the lock, reads its date and content back, and tries to
+    /// delete it. A store without Object Lock may ignore these requests, or take them for uploads.
     ///
     /// # Errors
     /// `Invalid` if the store rejects a locked upload, and `Unsupported` if the lock does not hold.
@@ -130,7 +134,7 @@ impl ObjectLock {
         let fail = |error| explain(&self.location, "test Object Lock in", error);
         let until = unix_time(unix_seconds_now()) + CLOCK_SKEW + Duration::from_mins(4);
         let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
-            let is_rejected = status_of(&error) == Some(400);
+            let is_rejected = status_of(&error) == Some(BAD_REQUEST);
             // `explain` gives the hint itself if the store names Object Lock.
             let has_hint = failure_of(&error).is_some_and(Failure::is_about_object_lock);
             let mut error = fail(error);
@@ -149,7 +153,12 @@ impl ObjectLock {
         let defect = match defect {
             Ok(None) => return Ok(()),
             Ok(Some(defect)) => defect,
-            Err(error) if matches!(status_of(&error), Some(400 | 404 | 405 | 501)) => {
+            Err(error)
+                if matches!(
+                    status_of(&error),
+                    Some(BAD_REQUEST | NOT_FOUND | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED)
+                ) =>
+            {
                 "rejects requests about locks"
             }
             Err(error) => return Err(fail(error)),
@@ -202,8 +211,8 @@ impl ObjectLock {
         deleted.map_err(|error| explain(&self.location, "end the renewals in", error))
     }
 
-    /// Tests the store, and renews the locks: all of them if that is due, and otherwise those of the
-    /// objects that are newer than the last call.
+    /// Tests the store, and renews the locks: all of them if that is due, and otherwise those of
+    /// the objects that are newer than the last call.
     pub async fn renew(&self) -> Result<Renewed> {
         self.renew_after(self.last_renewal().await?).await
     }
@@ -220,6 +229,7 @@ impl ObjectLock {
             is_governance: self.transport.lock.mode == "GOVERNANCE",
         };
 
+        // If a full renewal is not due, renew only the objects written since the last check.
         let mut since = None;
         if let Some(last) = last.filter(|last| last.covers(renewal)) {
             renewal.started = last.started;
@@ -275,9 +285,9 @@ impl ObjectLock {
         let Err(error) = transport.set_retention(key, until).await else { return Ok(()) };
         match status_of(&error) {
             // The object was deleted after the listing.
-            Some(404 | 405) => Ok(()),
+            Some(NOT_FOUND | METHOD_NOT_ALLOWED) => Ok(()),
             // A lock cannot be shortened, so this is the response after `lock=` was lowered.
-            Some(400 | 403)
+            Some(BAD_REQUEST | FORBIDDEN)
                 if transport.retention(key).await.is_ok_and(|end| end >= Some(until)) =>
             {
                 Ok(())

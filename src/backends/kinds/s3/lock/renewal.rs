@@ -1,4 +1,7 @@
 //! Renews the locks of a volume's backend in a background task, which ends with the backend.
+//!
+//! With `lock=`, S3 Object Lock protects each object from deletion until a date. *Renewing* moves
+//! that date forward for the objects that still exist.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +34,8 @@ struct State {
 }
 
 impl State {
+    /// Renews the locks if that is due. Until it has succeeded once in this process, it always
+    /// runs.
     async fn renew_if_due(&self) -> Result<(), BackendError> {
         let mut last = *self.last.lock();
         if !self.has_renewed.load(Ordering::Acquire) {

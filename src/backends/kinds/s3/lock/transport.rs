@@ -1,7 +1,8 @@
 //! Signs requests, after adding the retention headers to uploads.
 //!
-//! opendal has no retention options, and their headers must be signed. With `lock=`, requests are
-//! therefore signed here.
+//! With `lock=`, every upload asks S3 Object Lock to retain the object until a date. opendal has no
+//! options for that, and the headers must be covered by the signature. Requests are therefore
+//! signed here instead of by opendal.
 
 use std::time::{Duration, SystemTime};
 
@@ -37,6 +38,15 @@ pub(crate) struct Lock {
 /// leaves time to renew it.
 pub(super) fn retain_until(time: SystemTime, period: Duration) -> SystemTime {
     time + period + period / 4
+}
+
+/// Returns whether the object at the URL path `path` is a scratch object, which is not locked. Only
+/// the last folder counts, because the backend's prefix may also contain a folder named `tmp`. For
+/// the same reason a marker, which lies directly in the prefix, is never one.
+fn is_scratch(path: &str) -> bool {
+    let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
+    let is_marker = [MARKER, SECOND_MARKER].iter().any(|name| path.ends_with(name));
+    folder.ends_with("/tmp") && !is_marker
 }
 
 fn format_date(time: SystemTime) -> String {
@@ -157,12 +167,8 @@ impl HttpTransport for LockingTransport {
                 set_md5(&mut parts, CONTENT_MD5, "", &body.to_bytes());
             }
 
-            // Only the last folder counts, because the prefix may have one of that name.
-            let folder = parts.uri.path().rsplit_once('/').map_or("", |(folder, _)| folder);
-            let is_marker =
-                [MARKER, SECOND_MARKER].iter().any(|name| parts.uri.path().ends_with(name));
-            let is_scratch = folder.ends_with("/tmp") && !is_marker;
-            if parts.uri.query().is_none() && !is_scratch {
+            // A PUT with a query, such as `?retention`, is not an upload.
+            if parts.uri.query().is_none() && !is_scratch(parts.uri.path()) {
                 let until = retain_until(SystemTime::now(), self.lock.period);
                 parts.headers.extend(self.lock_headers(until)?);
             }

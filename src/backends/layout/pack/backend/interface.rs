@@ -1,6 +1,7 @@
 //! Implements [`Backend`] for [`PackBackend`]: routes each call to the packs, to the inner backend,
 //! or to both.
 //!
+//! A *pack* holds many blocks, and the *inner backend* stores the other blocks as separate objects.
 //! A lookup tries the indexed packs first, then the inner backend, and finally the packs that other
 //! writers have added since the last refresh. Names and the journal always go to the inner backend.
 
@@ -120,11 +121,12 @@ impl Backend for PackBackend {
     }
 
     fn leaves_from(&self) -> Option<u64> {
-        let packed = self.limits.block.unwrap_or(0) as u64;
+        let max_packed_len = self.limits.block.unwrap_or(0) as u64;
         if self.leaf_packs.is_some() {
-            return Some(packed.min(BLOCK_MAX as u64) + 1);
+            return Some(max_packed_len.min(BLOCK_MAX as u64) + 1);
         }
-        self.inner.leaves_from().filter(|from| *from > packed)
+        // The inner backend may stream leaves only if none of them would belong in a pack.
+        self.inner.leaves_from().filter(|min_len| *min_len > max_packed_len)
     }
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
@@ -221,6 +223,8 @@ impl Backend for PackBackend {
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.inner.delete_many(cids).await?;
         self.ready().await?;
+        // A block that is in no pack, or only in a pack of second copies, may have been a separate
+        // object, so the recorded size of those may have changed.
         if cids.iter().any(|cid| self.pack_of(cid).is_none_or(|pack| is_second(&pack))) {
             self.unpacked.record_deletion();
         }
@@ -389,6 +393,7 @@ impl Backend for PackBackend {
     }
 
     async fn run_trial(&self, trial: Trial) -> Result<bool> {
+        // A size of zero asks for the largest object that this backend writes.
         let trial = match (trial, &self.leaf_packs) {
             (Trial::FullPack(0), Some(packs)) => Trial::FullPack(packs.largest_object()),
             _ => trial,

@@ -21,8 +21,11 @@ pub(in crate::backends::layout::pack) struct FileBlocks {
 impl FileBlocks {
     /// Divides distinct blocks into groups. Both the groups and their blocks keep the given order.
     ///
-    /// A block whose links cannot be read gets a group without leaves.
+    /// `leaves` are the large data blocks, and `trailer` the other blocks. A block whose links
+    /// cannot be read gets a group without leaves.
     pub fn group(leaves: &[(Cid, u64)], trailer: &[Block]) -> Vec<Self> {
+        // Number the leaves and then the trailer, and join each node with the children that are
+        // here.
         let cids = leaves.iter().map(|(cid, _)| *cid).chain(trailer.iter().map(|block| block.cid));
         let indices: HashMap<Cid, usize> = cids.zip(0..).collect();
 

@@ -1,4 +1,5 @@
-//! Finds the intact blocks of a pack that has unreadable sectors or has lost its label.
+//! Finds the intact blocks of a pack that has unreadable sectors or has lost its label (its
+//! table of contents).
 
 use std::ops::Range;
 
@@ -11,7 +12,7 @@ use crate::backends::layout::pack::store::PackStore;
 use crate::content::car::{V2_DATA_OFFSET, read_index};
 use crate::runtime::progress;
 
-/// The smallest range that is given up as unreadable.
+/// A range of this size that cannot be read is not divided further.
 const SECTOR_BYTES: u64 = 4096;
 /// Maximum number of failed reads in one pack. A failing disk takes seconds for each.
 const FAILED_READS_MAX: usize = 256;
@@ -20,22 +21,22 @@ const INDEX_START: [u8; 2] = [0x81, 0x08];
 /// More than the largest index, whose rows have a digest of at most 64 bytes and an offset.
 const INDEX_BYTES_MAX: usize = BLOCKS_MAX * 80;
 
-/// Reads a range that is within a pack, with zeros in place of unreadable sectors. Returns `None` if
-/// the pack does not exist.
+/// Reads a range that is within a pack, with zeros in place of unreadable sectors. Returns `None`
+/// if the pack does not exist.
 pub(in crate::backends::layout::pack) async fn read_around_damage(
     store: &dyn PackStore,
     name: &str,
     range: Range<u64>,
 ) -> Result<Option<Bytes>> {
     // A range that fails is halved. `ends` is the stack of the ends of the ranges left to read.
-    let mut whole = Vec::new();
+    let mut recovered = Vec::new();
     let mut failed_reads = 0;
     let mut ends = vec![range.end];
     while let Some(end) = ends.pop() {
-        let start = range.start + whole.len() as u64;
+        let start = range.start + recovered.len() as u64;
         match store.read(name, Some(start..end)).await {
             Ok(Some(bytes)) if range == (start..end) => return Ok(Some(bytes)),
-            Ok(Some(bytes)) => whole.extend_from_slice(&bytes),
+            Ok(Some(bytes)) => recovered.extend_from_slice(&bytes),
             Ok(None) => return Ok(None),
             Err(error) if error.kind == ErrorKind::Corrupt => {
                 failed_reads += 1;
@@ -49,30 +50,38 @@ pub(in crate::backends::layout::pack) async fn read_around_damage(
             Err(error) => return Err(error),
         }
 
-        whole.resize((end - range.start) as usize, 0);
+        recovered.resize((end - range.start) as usize, 0);
         progress::report();
     }
 
-    Ok(Some(whole.into()))
+    Ok(Some(recovered.into()))
 }
 
 /// Returns the sections that the index at the end of a CAR names, which end where that index
 /// starts. Unlike a walk, this continues after a section whose length is lost.
 pub(in crate::backends::layout::pack) fn rows_by_index(bytes: &[u8]) -> Option<Sections> {
-    // The header that has the position of the index may be lost too.
-    let starts = (bytes.len().saturating_sub(INDEX_BYTES_MAX)..bytes.len()).rev();
-    let (offsets, end) = starts
-        .filter(|start_offset| bytes[*start_offset..].starts_with(&INDEX_START))
-        .find_map(|start_offset| {
-            Some((section_offsets(&bytes[start_offset..], start_offset)?, start_offset))
-        })?;
+    let (offsets, end) = find_index(bytes)?;
 
+    // Each section ends where the next one starts.
     let ends = offsets.iter().copied().skip(1).chain([end]);
     let rows = offsets.iter().zip(ends).map(|(&start, end)| {
         let rows = scan_sections(&bytes[..end], start..end).rows;
         rows.first().copied().unwrap_or_else(|| lost(start as u64))
     });
     Some(Sections { rows: rows.collect(), end: end as u64 })
+}
+
+/// Searches a CAR backwards for its index, because the header with its position may be lost too.
+/// Returns the sorted offsets of the sections, and the offset of the index itself.
+fn find_index(bytes: &[u8]) -> Option<(Vec<usize>, usize)> {
+    for start in (bytes.len().saturating_sub(INDEX_BYTES_MAX)..bytes.len()).rev() {
+        if bytes[start..].starts_with(&INDEX_START)
+            && let Some(offsets) = section_offsets(&bytes[start..], start)
+        {
+            return Some((offsets, start));
+        }
+    }
+    None
 }
 
 /// Returns the sorted offsets in `index`, if it is an index of sections that start before `end`.

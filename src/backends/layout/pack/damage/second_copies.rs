@@ -1,9 +1,9 @@
 //! Stores, verifies and repairs the second copies of blocks that many files depend on.
 //!
-//! A second copy is an ordinary block in a separate pack.
-//!
-//! Only its name marks such a pack. Compaction never merges it with the others, so that the two
-//! copies of a block never share an object.
+//! The *first copy* of a block is the one that a put stores, in a pack or as a separate object. A
+//! *second copy* is an ordinary block in a separate pack, which only its name marks as such.
+//! Compaction never merges that pack with the others, so that the two copies of a block never share
+//! an object.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,10 +24,14 @@ const READ_ATTEMPTS: usize = 3;
 /// The state of every copy of one block.
 #[derive(Default)]
 struct Inspection {
+    /// The data of any intact copy.
     intact: Option<Bytes>,
+    /// Whether a first copy is intact.
     has_first: bool,
+    /// Whether a second copy is intact.
     has_second: bool,
     damaged_in_packs: Vec<BlockLocation>,
+    /// Whether the block exists as a separate object that is damaged.
     has_damaged_unpacked: bool,
 }
 
@@ -38,7 +42,7 @@ enum CopyState {
     Missing,
 }
 
-/// Reads one copy of the block `cid`.
+/// Reads one copy of the block `cid` through `read`, and repeats a read that returns damaged data.
 async fn verify<F>(cid: &Cid, read: impl Fn() -> F) -> Result<CopyState>
 where
     F: Future<Output = Result<Option<Bytes>>>,
@@ -123,10 +127,13 @@ impl PackBackend {
             dead.entry(location.pack.clone()).or_default().insert(location.position.into());
         }
 
+        if dead.is_empty() {
+            return Ok(());
+        }
+
         for _ in 0..ATTEMPTS_MAX {
-            if dead.is_empty()
-                || self.swap_head(self.refresh_head().await?, dead.clone(), |_| {}).await?
-            {
+            let current = self.refresh_head().await?;
+            if self.swap_head(current, dead.clone(), |_| {}).await? {
                 return Ok(());
             }
         }

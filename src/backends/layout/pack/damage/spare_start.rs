@@ -1,8 +1,10 @@
 //! Gives the encoded packs of earlier releases a second copy of their header and frame table.
 //!
-//! Such a pack cannot be opened from its end, and rewriting all of them would upload the backend again.
-//! So one with many blocks gets a *spare start*: another object with its first stored bytes. Without
-//! encryption, these are the table alone, and a checksum follows them.
+//! An *encoded* pack is compressed or encrypted in frames, which a table at its start locates.
+//! Current packs can also be opened from their end. Those of earlier releases cannot, so damage to
+//! their start would lose all of their blocks, and rewriting them would upload the whole backend
+//! again. Such a pack therefore gets a *spare start*: a separate object with a copy of its first
+//! stored bytes. Without encryption, the copy is only the table, followed by a checksum.
 
 use bytes::Bytes;
 
@@ -16,7 +18,8 @@ const FEW_BLOCKS: usize = 20;
 impl PackBackend {
     /// Returns the name of the spare start that a pack may have.
     pub(in crate::backends::layout::pack) fn spare_of(&self, pack: &str) -> Option<String> {
-        // The index has no rows for a pack that it could not read, or that was retired before.
+        // A count of zero means that the number of blocks is unknown: the index could not read the
+        // pack, or the pack was retired before it was indexed.
         let has_few_blocks = (1..=FEW_BLOCKS).contains(&self.index.rows(pack));
         (is_encoded(pack) && !has_few_blocks).then(|| spare_name(pack))
     }
@@ -27,6 +30,7 @@ impl PackBackend {
         match self.pack_store.read(&spare, None).await {
             Ok(Some(stored)) if stored == start => return Ok(()),
             Err(error) if error.kind != ErrorKind::Corrupt => return Err(error),
+            // The spare is missing, different or corrupt, so it is written again.
             _ => {}
         }
 

@@ -1,8 +1,10 @@
 //! Verifies the parts of a pack that all of its blocks depend on, and rewrites the pack if one is
 //! damaged.
 //!
-//! The scrub of a file finds its blocks through the local index. Only a recovery reads the labels, so
-//! nothing else would notice their damage while it can still be repaired.
+//! These parts are the *label*, which is the pack's own table of contents, the index at the end of
+//! a CAR file, and the headers of a compressed or encrypted pack. The scrub of a file finds its
+//! blocks through the local index instead. Only a recovery reads the labels, so nothing else would
+//! notice their damage while it can still be repaired.
 
 use std::collections::HashSet;
 
@@ -30,7 +32,8 @@ impl PackBackend {
             match self.verify_structure(name, *len).await {
                 Err(error) if error.kind == ErrorKind::Corrupt => {
                     tracing::warn!(%error, "rewriting a pack");
-                    // One that has also lost a live block stays until that block is repaired.
+                    // A pack that has also lost a live block is not retired until that block has
+                    // been repaired.
                     let _compacting = self.compacting.lock().await;
                     let retired = self.repack(std::slice::from_ref(name)).await?.retired;
                     repaired += retired as u64;
@@ -49,6 +52,8 @@ impl PackBackend {
     /// missing pack is no error here, because the scrub of its files notices it.
     async fn verify_structure(&self, name: &str, len: u64) -> Result<()> {
         if is_encoded(name) {
+            // A pack whose header has no second copy returns its start, which is then stored
+            // separately.
             return match self.encoded(name, len).verify_structure().await? {
                 Some(only_start) => self.keep_spare_start(name, only_start).await,
                 None => Ok(()),
@@ -60,6 +65,7 @@ impl PackBackend {
             StoredLabel::Unusable(reason) if reason.code == ErrorCode::Damaged => {
                 return Err(self.corrupt(name, &reason.to_string()));
             }
+            // Only a CAR file with an intact label has an index to compare it with.
             _ => return Ok(()),
         };
         if label.end >= len {
@@ -77,17 +83,19 @@ impl PackBackend {
 
 /// Returns whether the `index` at the end of a CAR could stand in for its label.
 fn index_matches_label(mut index: &[u8], label: &Label) -> bool {
-    let mut starts = HashSet::new();
+    let mut section_starts = HashSet::new();
     let read = read_index(&mut index, &mut |row| {
-        starts.insert(row.offset.saturating_add(V2_DATA_OFFSET));
+        section_starts.insert(row.offset.saturating_add(V2_DATA_OFFSET));
         Ok(())
     });
 
+    // The label gives the offset of a block's data, but the index gives that of its CAR section,
+    // which has a header before the data. Both end at the same byte.
     let start_of = |row: &Row| {
         let len = u64::from(row.len);
         row.offset + len - section_len(&row.cid, len)
     };
     read.is_ok()
-        && starts.iter().all(|start| *start < label.end)
-        && label.rows.iter().all(|row| starts.contains(&start_of(row)))
+        && section_starts.iter().all(|start| *start < label.end)
+        && label.rows.iter().all(|row| section_starts.contains(&start_of(row)))
 }

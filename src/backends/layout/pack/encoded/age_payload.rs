@@ -3,6 +3,11 @@
 //! The `age` crate makes the keys, and writes and checks the header. Its reader seeks only
 //! synchronously, and its cipher is several times slower than `ring`'s, so the chunks are sealed
 //! and opened here, as the specification at age-encryption.org/v1 describes.
+//!
+//! A file is a header, a nonce and the *payload*. The header holds a random file key, encrypted for
+//! each recipient. The payload is a series of *chunks* of 64 KiB, each encrypted on its own and
+//! followed by an authentication tag. To *seal* a chunk is to encrypt it, and to *open* it is to
+//! authenticate and decrypt it.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -105,6 +110,7 @@ impl ChunkCipher {
         Ok(OpenedHeader { cipher, payload_start: start.len() as u64 })
     }
 
+    /// Builds a chunk's nonce: its number as 11 big-endian bytes, and one byte that marks the last.
     fn nonce(number: u64, is_last: bool) -> aead::Nonce {
         let mut nonce = [0; aead::NONCE_LEN];
         nonce[3..11].copy_from_slice(&number.to_be_bytes());
@@ -173,8 +179,9 @@ impl NewFile {
         self.start.len()
     }
 
-    /// Sets the last [`Self::header_len`] bytes of the whole `plaintext` so that they encrypt to the
-    /// header. The file then has a copy of it that needs no key, and is still an ordinary age file.
+    /// Sets the last [`Self::header_len`] bytes of the whole `plaintext` so that they encrypt to
+    /// the header. The file then has a copy of it that needs no key, and is still an ordinary age
+    /// file.
     ///
     /// The header is public, and that part of the key stream encrypts nothing else.
     pub(super) fn copy_header_into(&self, plaintext: &mut [u8]) -> io::Result<()> {
@@ -249,11 +256,13 @@ impl Payload {
         let header_start = header_start.ok_or_else(|| damaged("its header has no copy"))?;
         let payload = Self::open(&suffix[header_start..], len, identities)?;
 
-        // The first chunk lies beside the header, and may share its damage.
+        // Decrypt the chunks that lie wholly within the suffix. Skip chunk 0 unless it is the only
+        // one, because it lies beside the header and may share its damage.
         let suffix_start = len.saturating_sub(suffix.len() as u64);
-        let first = suffix_start.saturating_sub(payload.stored.start).div_ceil(STORED_CHUNK);
-        let has_several = len > payload.stored.start + STORED_CHUNK;
-        let range = first.max(has_several.into()) * CHUNK..len;
+        let first_whole_chunk =
+            suffix_start.saturating_sub(payload.stored.start).div_ceil(STORED_CHUNK);
+        let has_several_chunks = len > payload.stored.start + STORED_CHUNK;
+        let range = first_whole_chunk.max(has_several_chunks.into()) * CHUNK..len;
         let skipped = (payload.stored_range(&range).start - suffix_start) as usize;
         let plaintext = payload.decrypt(&range, &suffix[skipped..])?;
         Ok(OpenedSuffix { payload, plaintext })

@@ -14,11 +14,12 @@ pub(crate) fn read_header(input: impl BufRead) -> io::Result<Option<Vec<u8>>> {
     let mut input = input.take(MAX_HEADER_BYTES as u64);
     let mut header = Vec::new();
     loop {
-        let line = header.len();
+        let line_start = header.len();
         if input.read_until(b'\n', &mut header)? == 0 {
             return Ok(None);
         }
-        if header[line..].starts_with(b"--- ") {
+        // The last line of the header holds its MAC.
+        if header[line_start..].starts_with(b"--- ") {
             let read = input.take(NONCE_BYTES as u64).read_to_end(&mut header)?;
             return Ok((read == NONCE_BYTES).then_some(header));
         }
@@ -31,20 +32,20 @@ pub(crate) struct Writer<W> {
     cipher: ChunkCipher,
     /// A full chunk waits for the next byte, which shows that it is not the last.
     chunk: Vec<u8>,
-    number: u64,
+    chunk_number: u64,
 }
 
 impl<W: Write> Writer<W> {
     pub fn new(file: NewFile, mut out: W) -> io::Result<Self> {
         let cipher = file.write_header(&mut out)?;
-        Ok(Self { out, cipher, chunk: Vec::new(), number: 0 })
+        Ok(Self { out, cipher, chunk: Vec::new(), chunk_number: 0 })
     }
 
     fn write_chunk(&mut self, is_last: bool) -> io::Result<()> {
         debug_assert!(self.chunk.len() <= CHUNK as usize, "a chunk is too long");
-        let tag = self.cipher.seal(self.number, is_last, &mut self.chunk)?;
+        let tag = self.cipher.seal(self.chunk_number, is_last, &mut self.chunk)?;
         // Counted before the write, so that a retry after an error cannot reuse the nonce.
-        self.number += 1;
+        self.chunk_number += 1;
         self.chunk.extend_from_slice(tag.as_ref());
         let written = self.out.write_all(&self.chunk);
         self.chunk.clear();
@@ -52,14 +53,16 @@ impl<W: Write> Writer<W> {
     }
 
     pub fn finish(mut self) -> io::Result<W> {
-        self.write_chunk(true).map(|()| self.out)
+        let is_last = true;
+        self.write_chunk(is_last).map(|()| self.out)
     }
 }
 
 impl<W: Write> Write for Writer<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.chunk.len() == CHUNK as usize && !bytes.is_empty() {
-            self.write_chunk(false)?;
+            let is_last = false;
+            self.write_chunk(is_last)?;
         }
         let len = bytes.len().min(CHUNK as usize - self.chunk.len());
         self.chunk.extend_from_slice(&bytes[..len]);
@@ -76,7 +79,7 @@ pub(crate) struct Reader<R> {
     input: R,
     cipher: ChunkCipher,
     chunk: Cursor<Vec<u8>>,
-    number: u64,
+    chunk_number: u64,
     has_ended: bool,
 }
 
@@ -84,7 +87,7 @@ impl<R: BufRead> Reader<R> {
     pub fn new(mut input: R, identities: &[Identity]) -> Result<Self, age::DecryptError> {
         let header = read_header(&mut input)?.ok_or(age::DecryptError::InvalidHeader)?;
         let cipher = ChunkCipher::of_header(&header, identities)?.cipher;
-        Ok(Self { input, cipher, chunk: Cursor::default(), number: 0, has_ended: false })
+        Ok(Self { input, cipher, chunk: Cursor::default(), chunk_number: 0, has_ended: false })
     }
 
     fn read_chunk(&mut self) -> io::Result<()> {
@@ -92,11 +95,11 @@ impl<R: BufRead> Reader<R> {
         chunk.clear();
         self.input.by_ref().take(STORED_CHUNK).read_to_end(&mut chunk)?;
         let is_last = self.input.fill_buf()?.is_empty();
-        let opened = self.cipher.open(self.number, is_last, &mut chunk);
+        let opened = self.cipher.open(self.chunk_number, is_last, &mut chunk);
         let len = opened.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
         chunk.truncate(len);
         self.chunk = Cursor::new(chunk);
-        self.number += 1;
+        self.chunk_number += 1;
         self.has_ended = is_last;
         Ok(())
     }

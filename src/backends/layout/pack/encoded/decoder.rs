@@ -2,7 +2,11 @@
 //!
 //! The pack's frame table (see `frames`) maps a range of the CAR to the zstd frames that hold it,
 //! so only those are fetched, decrypted and decompressed. If the start of the pack is damaged, the
-//! header and the table are taken from their copies at its end, or from a spare object.
+//! header and the table are taken from their copies at its end, or from a separate object
+//! (its *spare start*).
+//!
+//! Offsets exist at three levels: in the *content* (the CAR), in the zstd *stream*, and in the
+//! *stored* object, which is the stream after any encryption.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -79,7 +83,7 @@ impl OpenPack {
     /// Returns whether several frames of blocks depend on a table that has neither a checksum nor
     /// encryption, as earlier releases wrote it.
     fn has_unchecked_table(&self) -> bool {
-        // The label and the index have a frame each.
+        // The label and the index have a frame each, so more than three means two frames of blocks.
         self.payload.is_none() && !self.has_copy && self.frames.len() > 3
     }
 
@@ -90,8 +94,8 @@ impl OpenPack {
     }
 
     /// Returns the extent of consecutive frames, which is empty if there are none.
-    fn span(&self, numbers: &Range<usize>) -> Span {
-        let frames = &self.frames[numbers.clone()];
+    fn span(&self, frame_numbers: &Range<usize>) -> Span {
+        let frames = &self.frames[frame_numbers.clone()];
         let Some(first) = frames.first() else { return Span::default() };
         let last = &frames[frames.len() - 1];
         Span {
@@ -100,8 +104,8 @@ impl OpenPack {
         }
     }
 
-    fn stored_range(&self, numbers: &Range<usize>) -> Range<u64> {
-        let stream = self.span(numbers).stream;
+    fn stored_range(&self, frame_numbers: &Range<usize>) -> Range<u64> {
+        let stream = self.span(frame_numbers).stream;
         match &self.payload {
             Some(payload) => payload.stored_range(&stream),
             None => stream.start.min(self.len)..stream.end.min(self.len),
@@ -109,13 +113,13 @@ impl OpenPack {
     }
 
     /// Decodes frames from the bytes at [`Self::stored_range`].
-    fn decode(&self, numbers: &Range<usize>, stored: &[u8]) -> Result<Bytes> {
-        let Span { content, stream } = self.span(numbers);
+    fn decode(&self, frame_numbers: &Range<usize>, stored: &[u8]) -> Result<Bytes> {
+        let Span { content, stream } = self.span(frame_numbers);
         let decrypted = self.payload.as_ref().map(|payload| payload.decrypt(&stream, stored));
         let decrypted = decrypted.transpose()?;
         let mut frames = decrypted.as_deref().unwrap_or(stored);
         buffers::filled(len_of(&content), |out| {
-            for frame in &self.frames[numbers.clone()] {
+            for frame in &self.frames[frame_numbers.clone()] {
                 let (encoded, rest) = frames
                     .split_at_checked(len_of(&frame.stream))
                     .ok_or_else(|| damaged("it is truncated"))?;
@@ -127,11 +131,11 @@ impl OpenPack {
         })
     }
 
-    /// Decodes frames one by one from the bytes at the offset `start`. Damaged ones become zeros, which
-    /// match no block's hash.
-    fn decode_intact(&self, numbers: Range<usize>, stored: &[u8], start: u64) -> Vec<u8> {
-        let mut content = Vec::with_capacity(len_of(&self.span(&numbers).content));
-        for number in numbers {
+    /// Decodes frames one by one from the bytes at the offset `start`. Damaged ones become zeros,
+    /// which match no block's hash.
+    fn decode_intact(&self, frame_numbers: Range<usize>, stored: &[u8], start: u64) -> Vec<u8> {
+        let mut content = Vec::with_capacity(len_of(&self.span(&frame_numbers).content));
+        for number in frame_numbers {
             let single = number..number + 1;
             let range = self.stored_range(&single);
             let range = range.start.saturating_sub(start)..range.end.saturating_sub(start);
@@ -151,6 +155,8 @@ impl OpenPack {
             return DecodedPack { bytes: content.into(), label };
         }
 
+        // The label is lost, so list the sections of each frame. Placeholders for its unreadable
+        // blocks keep the positions of the later ones.
         let mut rows = Vec::new();
         for frame in self.frames.iter().filter(|frame| frame.blocks > 0) {
             let Range { start, end } = frame.content;
@@ -171,6 +177,11 @@ fn len_of(range: &Range<u64>) -> usize {
 /// Returns as much of `range` as `bytes` has.
 fn clamped_slice<'b>(bytes: &'b [u8], range: &Range<u64>) -> &'b [u8] {
     &bytes[(range.start as usize).min(bytes.len())..(range.end as usize).min(bytes.len())]
+}
+
+/// Returns as much of a `range` of the CAR as `content` has, which starts at the offset `base`.
+fn slice_content(content: &Bytes, base: u64, range: &Range<u64>) -> Bytes {
+    content.slice_ref(clamped_slice(content, &(range.start - base..range.end - base)))
 }
 
 /// An encoded pack on a store. Methods return `None` if it no longer exists, and `Corrupt` if the
@@ -259,6 +270,7 @@ impl EncodedPack<'_> {
         read_around_damage(self.store, self.name, range).await
     }
 
+    /// Reads the start of the pack, which covers its header and its frame table.
     async fn prefix(&self) -> Result<Option<Bytes>, BackendError> {
         self.fetch_readable(0..self.len.min(PREFIX_BYTES)).await
     }
@@ -336,32 +348,30 @@ impl EncodedPack<'_> {
     /// Reads a range of the CAR, cut at its end.
     pub async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
         let Some(pack) = self.open_cached().await? else { return Ok(None) };
-        let numbers = pack.covering(&range);
-        let Some(stored) = self.fetch(pack.stored_range(&numbers)).await? else { return Ok(None) };
-        let base = pack.span(&numbers).content.start;
-        let content = self.run(move || pack.decode(&numbers, &stored)).await?;
-        Ok(Some(
-            content.slice_ref(clamped_slice(&content, &(range.start - base..range.end - base))),
-        ))
+        let frame_numbers = pack.covering(&range);
+        let Some(stored) = self.fetch(pack.stored_range(&frame_numbers)).await? else {
+            return Ok(None);
+        };
+        let base = pack.span(&frame_numbers).content.start;
+        let content = self.run(move || pack.decode(&frame_numbers, &stored)).await?;
+        Ok(Some(slice_content(&content, base, &range)))
     }
 
     /// Like [`Self::read`], with zeros in place of damaged frames.
     pub async fn read_intact(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
         let Some(pack) = self.open_cached().await? else { return Ok(None) };
-        let numbers = pack.covering(&range);
-        let stored_range = pack.stored_range(&numbers);
+        let frame_numbers = pack.covering(&range);
+        let stored_range = pack.stored_range(&frame_numbers);
         let start = stored_range.start;
         let Some(stored) = self.fetch_readable(stored_range).await? else { return Ok(None) };
 
-        let base = pack.span(&numbers).content.start;
+        let base = pack.span(&frame_numbers).content.start;
         let decode = move || {
-            let whole = pack.decode(&numbers, &stored);
-            Ok(whole.unwrap_or_else(|_| pack.decode_intact(numbers, &stored, start).into()))
+            let whole = pack.decode(&frame_numbers, &stored);
+            Ok(whole.unwrap_or_else(|_| pack.decode_intact(frame_numbers, &stored, start).into()))
         };
         let content = self.run(decode).await?;
-        Ok(Some(
-            content.slice_ref(clamped_slice(&content, &(range.start - base..range.end - base))),
-        ))
+        Ok(Some(slice_content(&content, base, &range)))
     }
 
     /// Reads the whole CAR and its label. Blocks in damaged frames fail their hash check.

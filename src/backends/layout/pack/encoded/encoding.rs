@@ -1,4 +1,7 @@
 //! The compression and encryption of new packs.
+//!
+//! An *encoded* pack is a CAR file that is split into zstd frames (see `frames`). If the backend is
+//! encrypted, the frames are padded to hide their exact length, and wrapped in an age file.
 
 use std::io;
 use std::sync::Arc;
@@ -92,6 +95,8 @@ impl Encoding {
                 return Ok(());
             };
 
+            // A pack with a copy of its frame table also ends with a copy of the age header, so
+            // that it can be opened if its start is damaged. The zeros reserve the space for that.
             frames::append_zeros(&mut trailer, file.header_len());
             frames::pad_before(out, start, PADDING_STEP, &trailer);
             file.copy_header_into(&mut out[start..])

@@ -1,7 +1,7 @@
 //! Splits a CAR pack into zstd frames that can be read separately.
 //!
-//! The frame table, its checksum, its copy and the padding are skippable frames, so `zstd -d` yields
-//! the CAR.
+//! The frame table, its checksum, its copy and the padding are skippable frames, so `zstd -d`
+//! yields the CAR.
 //!
 //! The table has one row for each frame. The first frame holds the CAR's headers and label, and the
 //! last one its index. All numbers are little-endian `u32`:
@@ -26,6 +26,8 @@ use crate::runtime::buffers::Buffer;
 use crate::types::error::{Result, damaged};
 
 const FRAME_MAGIC: u32 = 0xFD2F_B528;
+/// The frame header descriptor of an uncompressed frame (RFC 8878, section 3.1.1).
+const SINGLE_SEGMENT_WITH_U32_SIZE: u8 = 0xA0;
 const TABLE_MAGIC: u32 = 0x184D_2A5C;
 const CHECKSUM_MAGIC: u32 = 0x184D_2A5D;
 const CHECKSUM_FRAME_BYTES: usize = SKIPPABLE_HEADER + 8;
@@ -34,7 +36,8 @@ const SKIPPABLE_HEADER: usize = 8;
 const TABLE_TITLE: &[u8; 8] = b"CAIRNFT1";
 const ROW_BYTES: usize = 12;
 
-/// Small blocks share a frame up to this size. A larger block has its own. Damage costs whole frames.
+/// Small blocks share a frame up to this size. A larger block has its own. Damage costs whole
+/// frames.
 const FRAME_BYTES: u64 = 128 << 10;
 /// Only a CAR above this size gets a copy of its table. In a smaller one, losing the table costs no
 /// more than losing a single frame.
@@ -101,11 +104,12 @@ impl FrameWriter {
 fn append_raw_frame(data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     out.extend(FRAME_MAGIC.to_le_bytes());
 
-    // A single segment with a 32-bit size, in raw blocks (RFC 8878, section 3.1.1).
-    out.push(0xA0);
+    out.push(SINGLE_SEGMENT_WITH_U32_SIZE);
     out.extend(u32::try_from(data.len()).map_err(io::Error::other)?.to_le_bytes());
     for start in (0..data.len().max(1)).step_by(MAX_RAW_BLOCK) {
         let end = data.len().min(start + MAX_RAW_BLOCK);
+        // A block header has 24 bits: the flag of the last block, the type (0 for raw), and the
+        // size.
         let header = ((end - start) as u32) << 3 | u32::from(end == data.len());
         out.extend_from_slice(&header.to_le_bytes()[..3]);
         out.extend_from_slice(&data[start..end]);
@@ -140,9 +144,10 @@ pub(crate) fn pad(out: &mut Vec<u8>, start: usize, step: usize) {
 /// Like [`pad`], for a stream that ends with the frames in `trailer`.
 pub(super) fn pad_before(out: &mut Vec<u8>, start: usize, step: usize, trailer: &[u8]) {
     let unpadded = out.len() - start + SKIPPABLE_HEADER + trailer.len();
+    // Keep only the top few bits of the length: about the logarithm of its own bit count.
     let exponent = unpadded.ilog2();
-    let padded =
-        unpadded.next_multiple_of(step.max(1 << exponent.saturating_sub(exponent.ilog2() + 2)));
+    let rounded_bits = exponent.saturating_sub(exponent.ilog2() + 2);
+    let padded = unpadded.next_multiple_of(step.max(1 << rounded_bits));
     append_zeros(out, padded - unpadded);
     out.extend_from_slice(trailer);
 }
@@ -183,8 +188,8 @@ fn group_into_frames(rows: &[SizedCid]) -> Vec<Range<usize>> {
     groups
 }
 
-/// Appends the frame table of a CAR pack to `out`, and then its frames. Returns the copy of the table
-/// that belongs at the end of the stream, if the pack gets one.
+/// Appends the frame table of a CAR pack to `out`, and then its frames. Returns the copy of the
+/// table that belongs at the end of the stream, if the pack gets one.
 pub(super) fn encode(
     outline: &Outline,
     contents: &Contents<'_>,
@@ -194,18 +199,20 @@ pub(super) fn encode(
     let has_copy = outline.label.end > COPIED_FROM_BYTES;
     let groups = group_into_frames(&contents.rows);
     let mut writer = FrameWriter::new(compress)?;
-    let rows = (groups.len() + 2) * ROW_BYTES;
+    // The label and the index have a frame each. The rows are filled in as the frames are written.
+    let rows_len = (groups.len() + 2) * ROW_BYTES;
 
     let table_start = out.len();
     out.extend(TABLE_MAGIC.to_le_bytes());
-    out.extend(((TABLE_TITLE.len() + rows) as u32).to_le_bytes());
+    out.extend(((TABLE_TITLE.len() + rows_len) as u32).to_le_bytes());
     out.extend(TABLE_TITLE);
     let mut row = out.len();
-    let table_end = row + rows;
+    let table_end = row + rows_len;
     let checksum_end = table_end + if has_copy { CHECKSUM_FRAME_BYTES } else { 0 };
     out.resize(checksum_end, 0);
 
-    // The checksum counts as a part of the first frame, where a reader that does not know it skips it.
+    // The checksum counts as a part of the first frame, where a reader that does not know it skips
+    // it.
     let mut start = table_end;
     let mut append = |content: &[u8], blocks: usize| -> io::Result<()> {
         writer.append(content, out)?;

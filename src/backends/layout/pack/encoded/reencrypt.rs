@@ -27,6 +27,19 @@ enum UnencryptedBlocks {
     Stuck,
 }
 
+/// Splits listed blocks into consecutive batches of at most `max_bytes`. A larger block forms a
+/// batch of its own.
+fn split_into_batches(blocks: &[(Cid, u64)], max_bytes: u64) -> Vec<&[(Cid, u64)]> {
+    // The size of the current batch, without its last block.
+    let mut bytes = 0;
+    let next_fits = |(_, len): &(Cid, u64), (_, next_len): &(Cid, u64)| {
+        let fits = bytes + len + next_len <= max_bytes;
+        bytes = if fits { bytes + len } else { 0 };
+        fits
+    };
+    blocks.chunk_by(next_fits).collect()
+}
+
 impl PackBackend {
     /// Runs one step. Returns whether another one would make progress.
     pub(in crate::backends::layout::pack) async fn compact_encrypted(
@@ -74,15 +87,7 @@ impl PackBackend {
         let mut outcome = UnencryptedBlocks::None;
         loop {
             let page = plain.list(from.as_deref(), LISTING_PAGE).await?;
-            let mut bytes = 0;
-            let fits = |(_, len): &(Cid, u64), (_, next_len): &(Cid, u64)| {
-                let fits = bytes + len + next_len <= self.limits.pack as u64;
-                bytes = if fits { bytes + len } else { 0 };
-                fits
-            };
-
-            let batches: Vec<_> = page.blocks.chunk_by(fits).collect();
-            for batch in batches {
+            for batch in split_into_batches(&page.blocks, self.limits.pack as u64) {
                 let moved = self.move_to_pack(plain, batch).await?;
                 if moved < batch.len() {
                     outcome = UnencryptedBlocks::Stuck;
@@ -99,7 +104,8 @@ impl PackBackend {
         }
     }
 
-    /// Returns the number of blocks that were moved.
+    /// Packs the intact blocks of `batch`, and then deletes them from `plain`. Returns their
+    /// number.
     async fn move_to_pack(&self, plain: &dyn Backend, batch: &[(Cid, u64)]) -> Result<usize> {
         let read = |cid: Cid| async move { (cid, plain.get(&cid, None).await) };
         let reads: Vec<_> = batch.iter().map(|(cid, _)| read(*cid)).collect();

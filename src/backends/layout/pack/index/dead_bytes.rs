@@ -1,4 +1,8 @@
 //! Counts the bytes of the dead blocks in each pack.
+//!
+//! A *dead* block has been deleted but still lies in its pack. Compaction uses these counts to
+//! choose the packs that are worth rewriting. The lengths come from the index's rows, which are in
+//! memory (`fresh`) or in sorted files (`runs`).
 
 use std::collections::HashMap;
 use std::io;
@@ -28,6 +32,7 @@ pub(in crate::backends::layout::pack) struct DeadBlocks {
 }
 
 impl Index {
+    /// Takes a snapshot from which the dead bytes can be counted without a lock.
     pub(in crate::backends::layout::pack) fn dead_blocks(&self) -> DeadBlocks {
         let state = self.state.read();
         let mut packs = HashMap::new();
@@ -39,6 +44,7 @@ impl Index {
             packs.insert(pack.number, partly_dead);
         }
 
+        // Rows and runs that refer only to packs with lower numbers are not needed.
         let oldest = packs.keys().min().copied().unwrap_or(u32::MAX);
         DeadBlocks {
             fresh: state.fresh.iter().filter(|row| row.pack >= oldest).copied().collect(),

@@ -1,7 +1,9 @@
 //! The directory in which a pack index keeps its files.
 //!
-//! The directory holds the sorted runs, a manifest that lists them, and a lock. Only one handle can
-//! own it, so a second handle for the same backend works on a temporary copy.
+//! The index maps each block to its position in a pack, and stores these entries in *runs*:
+//! immutable files that are sorted by key. The directory holds the runs, a manifest that lists
+//! them, and a lock file. Only one open index (a *handle*) can own the directory, so a second
+//! handle for the same backend works on a temporary copy.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
@@ -19,7 +21,7 @@ use crate::runtime::progress::ReportingReader;
 
 const MANIFEST: &str = "packs.json";
 const LOCK: &str = "lock";
-/// Starts the name of a copy inside the directory that it was made from.
+/// The name prefix of a temporary copy, which is a subdirectory of its original.
 const COPY_PREFIX: &str = "copy-";
 
 /// Lists the runs and packs in the directory.
@@ -41,8 +43,9 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Locks `wanted`. If another handle has it, as while a backend is reopened, returns a temporary
-    /// copy of its saved part. Without `wanted`, returns an empty temporary directory.
+    /// Locks the directory `wanted`. If another handle holds the lock, as happens while a backend
+    /// is reopened, returns a temporary copy of its manifest and runs. Without `wanted`, returns an
+    /// empty temporary directory.
     pub fn open(wanted: Option<&Path>) -> io::Result<Self> {
         let Some(wanted) = wanted else {
             // No other handle can find it, so its filesystem need not have locks.
@@ -118,8 +121,10 @@ fn copy_saved(from: &Path, to: &Path) -> io::Result<()> {
     };
     remove_except(to, |_| false)?;
 
-    // Without its count, the next garbage collection lists the unpacked blocks.
+    // This file only caches the count of the blocks outside packs. If it cannot be copied, the next
+    // garbage collection lists those blocks.
     fs::copy(from.join(unpacked::FILE_NAME), to.join(unpacked::FILE_NAME)).unwrap_or_default();
+    // The manifest gets its real name last, so that it never lists a run that is missing.
     let incomplete = format!("{MANIFEST}.new");
     link(MANIFEST, &incomplete)?;
     let manifest = read_manifest::<IgnoredAny>(&to.join(&incomplete))?;
@@ -147,7 +152,7 @@ fn lock(dir: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Deletes the files of the index that are not kept, and the copies that no handle has.
+/// Deletes the files of the index that are not kept, and the temporary copies that are not locked.
 fn remove_except(dir: &Path, is_kept: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

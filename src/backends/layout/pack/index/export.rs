@@ -1,7 +1,9 @@
 //! Selects and collects the rows that are written to new index objects.
 //!
-//! Index objects are the copy of the index on the backend (see `stored`). The local index records
-//! which object describes each pack, so that only the other packs need to be exported.
+//! A *row* gives the position of one block in a pack. The local index keeps recent rows in memory
+//! and older ones in sorted files (*runs*). *Index objects* are the copy of the index on the
+//! backend (see `stored`). The local index records which object describes each pack, so that only
+//! the other packs need to be exported.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -11,6 +13,9 @@ use super::object::{KeyedRow, PackRows};
 use super::runs::{Entry, Key, Run};
 use super::table::IndexedPack;
 use super::{Index, State};
+
+/// The memory that a pack's name and bookkeeping take, measured in rows.
+const PACK_OVERHEAD_ROWS: u64 = 4;
 
 /// A number of packs, and the total number of their rows.
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,13 +31,15 @@ pub(super) type Membership = HashMap<u64, PackCount>;
 /// The packs to export, with the parts of the index that hold their rows.
 pub(super) struct Export {
     packs: Vec<IndexedPack>,
+    /// Rows that have not been written to a run yet.
     fresh: Vec<Entry>,
     runs: Vec<Arc<Run>>,
 }
 
 impl State {
-    /// Returns whether a pack belongs in an index object. A pack with rows that the index has
-    /// skipped does not, because only its label has all of them.
+    /// Returns whether a pack belongs in an index object. A retired pack, which awaits deletion,
+    /// does not. Nor does a pack with rows that the index has skipped, because only the pack's own
+    /// table of contents lists all of its blocks.
     fn is_exportable(&self, pack: &IndexedPack) -> bool {
         pack.skipped == 0 && !self.retired.contains(&*pack.name)
     }
@@ -52,7 +59,8 @@ impl Index {
         membership
     }
 
-    /// Notes that an object has these packs, unless they differ from the indexed ones.
+    /// Records that the index object `object` describes `packs`. A pack whose length differs from
+    /// the indexed one is ignored.
     pub(super) fn set_stored(&self, object: u64, packs: &[PackRows]) {
         let mut state = self.state.write();
         for stored in packs {
@@ -63,18 +71,20 @@ impl Index {
     /// Selects the oldest packs that are in none of the objects `kept`, with about `max_rows` rows.
     pub(super) fn export(&self, kept: &HashSet<u64>, max_rows: u64) -> Export {
         let state = self.state.read();
-        let mut rows = 0;
-        let packs: Vec<IndexedPack> = (state.packs.iter())
-            .filter(|pack| state.is_exportable(pack) && !kept.contains(&pack.stored_in))
-            .take_while(|pack| {
-                let fits = rows < max_rows;
-                // A pack's name and its bookkeeping take as much memory as a few rows.
-                rows += u64::from(pack.rows) + 4;
-                fits
-            })
-            .cloned()
-            .collect();
+        let mut packs = Vec::new();
+        let mut selected_rows = 0;
+        for pack in state.packs.iter() {
+            if !state.is_exportable(pack) || kept.contains(&pack.stored_in) {
+                continue;
+            }
+            if selected_rows >= max_rows {
+                break;
+            }
+            selected_rows += u64::from(pack.rows) + PACK_OVERHEAD_ROWS;
+            packs.push(pack.clone());
+        }
 
+        // Rows and runs that refer only to packs with lower numbers are not needed.
         let oldest = packs.iter().map(|pack| pack.number).min().unwrap_or(u32::MAX);
         Export {
             fresh: state.fresh.iter().filter(|row| row.pack >= oldest).copied().collect(),

@@ -1,9 +1,12 @@
 //! The local index that maps each block to its pack and offset.
 //!
-//! The index is a cache of the backend's pack labels, organised like an LSM tree. Rows of new packs
-//! are held in memory and flushed to sorted runs in a directory of the volume. An index that is
-//! unreadable or incomplete is discarded, and rebuilt from its copy on the backend (`stored`) and
-//! from the labels.
+//! The index is a cache of the packs' *labels* (their tables of contents), with one *row* for each
+//! block of each pack. It is organised like an LSM tree: rows of new packs are held in memory, and
+//! flushed to *runs*, which are sorted files in a directory of the volume. A lookup skips rows that
+//! are *dead* (deleted), and packs that compaction has *retired*.
+//!
+//! An index that is unreadable or incomplete is discarded, and rebuilt from its copy on the backend
+//! (`stored`) and from the labels.
 
 mod dead_bytes;
 mod directory;
@@ -36,7 +39,7 @@ const FORMAT: u32 = 1;
 /// Number of in-memory rows (about 6 MB) that triggers a flush to a run.
 const FRESH_ROWS: usize = 1 << 16;
 /// A new run is merged with the previous one unless that is at least this many times larger.
-const RATIO: u64 = 2;
+const RUN_SIZE_RATIO: u64 = 2;
 /// A flush rewrites the manifest once this many rows per pack are new, so that loading is linear.
 const UNSAVED_ROWS_PER_PACK: u64 = 4;
 
@@ -47,7 +50,9 @@ type RowSource<'a> = Box<dyn Iterator<Item = io::Result<Entry>> + 'a>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BlockLocation {
     pub pack: String,
+    /// The block's number within the pack.
     pub position: u16,
+    /// The byte offset of the block in the pack.
     pub offset: u64,
     pub len: u32,
 }
@@ -189,7 +194,8 @@ impl Index {
         self.add_rows(name, pack.bytes, &rows)
     }
 
-    /// `None` stands for a row whose CID the index does not support.
+    /// Indexes a pack unless it is already indexed. In `rows`, `None` stands for a row whose CID
+    /// the index does not support.
     fn add_rows(&self, name: Arc<str>, bytes: u64, rows: &[Option<KeyedRow>]) -> io::Result<()> {
         let mut state = self.state.write();
         if state.packs.get(&name).is_some() {
@@ -230,7 +236,8 @@ impl Index {
     fn flush(&self, state: &mut State) -> io::Result<()> {
         let mut kept_runs = state.runs.len();
         let mut rows = state.fresh.len() as u64;
-        while kept_runs > 0 && state.runs[kept_runs - 1].rows < rows.saturating_mul(RATIO) {
+        while kept_runs > 0 && state.runs[kept_runs - 1].rows < rows.saturating_mul(RUN_SIZE_RATIO)
+        {
             kept_runs -= 1;
             rows += state.runs[kept_runs].rows;
         }
@@ -330,7 +337,8 @@ impl Index {
         positions.into_iter().for_each(|position| bits.set(position));
     }
 
-    /// Returns the block's location in the newest pack where it is live.
+    /// Returns the block's location in the newest pack where it is live. A pack of second copies is
+    /// chosen only if no other pack has the block.
     ///
     /// # Errors
     /// Fails if a run cannot be read.

@@ -1,4 +1,5 @@
-//! The content of an index object: the rows of some packs, in the order of their labels.
+//! The content of an *index object*, one part of the copy of the pack index that is kept on the
+//! backend. It describes some packs, with one *row* for each of their blocks, in stored order.
 //!
 //! ```text
 //! "cairn index 1\n", then for each pack:
@@ -15,7 +16,7 @@ use crate::types::Block;
 use crate::types::error::{Result, damaged};
 
 const TITLE: &[u8] = b"cairn index 1\n";
-const ROW_BYTES: usize = Key::LEN + 8;
+const ROW_BYTES: usize = Key::LEN + 2 * size_of::<u32>();
 
 /// A block's lookup key, with its offset and length in its pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,13 +30,15 @@ pub(super) struct KeyedRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PackRows {
     pub name: String,
+    /// The stored length of the pack.
     pub bytes: u64,
     pub rows: Vec<KeyedRow>,
 }
 
 impl PackRows {
     fn encoded_len(&self) -> usize {
-        1 + self.name.len() + 8 + 4 + self.rows.len() * ROW_BYTES
+        let header_len = size_of::<u8>() + self.name.len() + size_of::<u64>() + size_of::<u32>();
+        header_len + self.rows.len() * ROW_BYTES
     }
 }
 
@@ -76,6 +79,7 @@ pub(super) fn encode(packs: &[PackRows]) -> Block {
     Block::raw(out.into())
 }
 
+/// Consumes the first `N` bytes of `rest`.
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
     let (first, later) = rest.split_first_chunk().ok_or_else(|| damaged("it is truncated"))?;
     *rest = later;

@@ -1,8 +1,9 @@
 //! Immutable sorted runs, the on-disk files of the pack index.
 //!
-//! A run consists of 4096-byte pages. Each page holds sorted rows, zero padding, the row count
-//! (u16) and an xxh3-64 of the preceding bytes, all little-endian. Runs are a cache: unreadable
-//! ones are rebuilt from the packs.
+//! A *row* gives the position of one block in one pack, and a *run* is a file of rows. It consists
+//! of 4096-byte pages. Each page holds sorted rows, zero padding, the row count (u16) and an
+//! xxh3-64 of the preceding bytes, all little-endian. Runs are a cache: unreadable ones are rebuilt
+//! from the packs.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -11,20 +12,21 @@ use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use bytes::Buf;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::runtime::progress::reporting;
 use crate::types::hash::OTHER_256_BIT_CODES;
 use crate::types::{Cid, cid};
 
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 /// Size of the row count and checksum at the end of a page.
-const TAIL: usize = 10;
+const PAGE_TAIL_BYTES: usize = 10;
 /// The size of an encoded [`Entry`]: key (33 bytes), pack (u32), position (u16), offset (u32) and
 /// length (u32).
-const ROW: usize = 47;
+const ROW_BYTES: usize = 47;
 /// Maximum number of rows in a page.
-const ROWS: usize = (PAGE - TAIL) / ROW;
+const ROWS_PER_PAGE: usize = (PAGE_BYTES - PAGE_TAIL_BYTES) / ROW_BYTES;
 
 /// A block's lookup key: its digest, followed by one byte for the kind of CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -51,7 +53,10 @@ impl Key {
     pub const FIRST: Self = Self { bytes: [0; Self::LEN] };
 
     /// Returns the key for a CID, or `None` unless it is a 256-bit hash of a raw block or dag-pb
-    /// node. The last byte is 0 for a `CIDv0`, and otherwise numbers the hash function and codec.
+    /// node.
+    ///
+    /// The last byte is 0 for a `CIDv0`. Otherwise the hash functions are numbered from 0
+    /// (SHA-256), and function `n` has the values `2n + 1` for a raw block and `2n + 2` for dag-pb.
     pub fn of(id: &Cid) -> Option<Self> {
         let digest: [u8; 32] = id.hash().digest().try_into().ok()?;
         let function = match id.hash().code() {
@@ -75,9 +80,12 @@ impl Key {
         let mut digest = [0; 32];
         digest.copy_from_slice(&self.bytes[..32]);
         let Some(kind) = self.bytes[32].checked_sub(1) else { return cid::v0(&digest) };
-        let other = usize::from(kind / 2).checked_sub(1).and_then(|n| OTHER_256_BIT_CODES.get(n));
-        let hash = multihash::Multihash::wrap(other.copied().unwrap_or(cid::SHA2_256), &digest);
-        Cid::new_v1(if kind % 2 == 0 { cid::RAW } else { cid::DAG_PB }, hash.unwrap_or_default())
+        let function = usize::from(kind / 2);
+        let other_code = function.checked_sub(1).and_then(|index| OTHER_256_BIT_CODES.get(index));
+        let hash =
+            multihash::Multihash::wrap(other_code.copied().unwrap_or(cid::SHA2_256), &digest);
+        let codec = if kind % 2 == 0 { cid::RAW } else { cid::DAG_PB };
+        Cid::new_v1(codec, hash.unwrap_or_default())
     }
 }
 
@@ -101,18 +109,16 @@ impl Entry {
         out.extend_from_slice(&self.len.to_le_bytes());
     }
 
-    fn decode(row: &[u8; ROW]) -> Self {
-        let mut key = [0; 33];
-        key.copy_from_slice(&row[..33]);
-        let number = |offset: usize| {
-            u32::from_le_bytes([row[offset], row[offset + 1], row[offset + 2], row[offset + 3]])
-        };
+    fn decode(row: &[u8; ROW_BYTES]) -> Self {
+        let mut fields = &row[..];
+        let mut key = [0; Key::LEN];
+        fields.copy_to_slice(&mut key);
         Self {
             key: Key { bytes: key },
-            pack: number(33),
-            position: u16::from_le_bytes([row[37], row[38]]),
-            offset: number(39),
-            len: number(43),
+            pack: fields.get_u32_le(),
+            position: fields.get_u16_le(),
+            offset: fields.get_u32_le(),
+            len: fields.get_u32_le(),
         }
     }
 }
@@ -124,8 +130,8 @@ fn damaged(path: &Path) -> std::io::Error {
 
 /// Completes a `page` of encoded rows with its padding and tail, writes it, and clears it.
 fn write_page(page: &mut Vec<u8>, out: &mut impl Write) -> std::io::Result<()> {
-    let rows = (page.len() / ROW) as u16;
-    page.resize(PAGE - TAIL, 0);
+    let rows = (page.len() / ROW_BYTES) as u16;
+    page.resize(PAGE_BYTES - PAGE_TAIL_BYTES, 0);
     page.extend_from_slice(&rows.to_le_bytes());
     let hash = xxh3_64(page);
     page.extend_from_slice(&hash.to_le_bytes());
@@ -157,7 +163,7 @@ impl Run {
         let mut out = BufWriter::with_capacity(1 << 20, temporary.as_file());
         let mut first_keys = Vec::new();
         let mut count = 0u64;
-        let mut page = Vec::with_capacity(PAGE);
+        let mut page = Vec::with_capacity(PAGE_BYTES);
 
         let mut last = None;
         let mut newest_pack = 0;
@@ -173,7 +179,7 @@ impl Run {
 
             row.encode(&mut page);
             count += 1;
-            if page.len() == ROWS * ROW {
+            if page.len() == ROWS_PER_PAGE * ROW_BYTES {
                 write_page(&mut page, &mut out)?;
             }
         }
@@ -195,13 +201,13 @@ impl Run {
     pub fn open(path: &Path) -> std::io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
-        if !len.is_multiple_of(PAGE as u64) {
+        if !len.is_multiple_of(PAGE_BYTES as u64) {
             return Err(damaged(path));
         }
 
         let mut run =
             Self { path: path.to_owned(), file, first_keys: Vec::new(), rows: 0, newest_pack: 0 };
-        for number in reporting(0..(len / PAGE as u64) as usize) {
+        for number in reporting(0..(len / PAGE_BYTES as u64) as usize) {
             let page = run.page(number)?;
             let first = page.first().ok_or_else(|| damaged(path))?;
             run.first_keys.push(first.key);
@@ -217,19 +223,22 @@ impl Run {
 
     /// Reads and verifies one page.
     fn page(&self, number: usize) -> std::io::Result<Vec<Entry>> {
-        let mut bytes = [0; PAGE];
-        self.file.read_exact_at(&mut bytes, number as u64 * PAGE as u64)?;
-        let (body, hash) = bytes.split_at(PAGE - 8);
+        let mut bytes = [0; PAGE_BYTES];
+        self.file.read_exact_at(&mut bytes, number as u64 * PAGE_BYTES as u64)?;
+        let (body, hash) = bytes.split_at(PAGE_BYTES - 8);
         if hash != xxh3_64(body).to_le_bytes() {
             return Err(damaged(&self.path));
         }
 
-        let count = u16::from_le_bytes([body[PAGE - TAIL], body[PAGE - TAIL + 1]]);
-        if usize::from(count) > ROWS {
+        let count = u16::from_le_bytes([
+            body[PAGE_BYTES - PAGE_TAIL_BYTES],
+            body[PAGE_BYTES - PAGE_TAIL_BYTES + 1],
+        ]);
+        if usize::from(count) > ROWS_PER_PAGE {
             return Err(damaged(&self.path));
         }
 
-        let (rows, _) = body.as_chunks::<ROW>();
+        let (rows, _) = body.as_chunks::<ROW_BYTES>();
         Ok(rows[..usize::from(count)].iter().map(Entry::decode).collect())
     }
 
@@ -252,7 +261,7 @@ impl Run {
 
     /// Iterates in order over the rows from `key` onwards.
     pub fn from(&self, key: Key) -> Rows<'_> {
-        Rows { run: self, from: key, next: self.page_of(&key), page: Vec::new().into_iter() }
+        Rows { run: self, from: key, next_page: self.page_of(&key), page: Vec::new().into_iter() }
     }
 }
 
@@ -260,7 +269,7 @@ impl Run {
 pub(super) struct Rows<'r> {
     run: &'r Run,
     from: Key,
-    next: usize,
+    next_page: usize,
     page: std::vec::IntoIter<Entry>,
 }
 
@@ -276,18 +285,18 @@ impl Iterator for Rows<'_> {
                 return Some(Ok(row));
             }
 
-            if self.next >= self.run.first_keys.len() {
+            if self.next_page >= self.run.first_keys.len() {
                 return None;
             }
 
-            match self.run.page(self.next) {
+            match self.run.page(self.next_page) {
                 Ok(page) => self.page = page.into_iter(),
                 Err(error) => {
-                    self.next = self.run.first_keys.len();
+                    self.next_page = self.run.first_keys.len();
                     return Some(Err(error));
                 }
             }
-            self.next += 1;
+            self.next_page += 1;
         }
     }
 }

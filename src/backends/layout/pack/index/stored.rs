@@ -1,9 +1,10 @@
-//! Keeps a copy of the index on the backend, so that a new machine need not read every label. See
-//! `src/docs/design/storage.md`.
+//! Keeps a copy of the pack index on the backend, so that a new machine need not read the label
+//! (the table of contents) of every pack. See `src/docs/design/storage.md`.
 //!
-//! The copy consists of immutable *index objects*, which the head lists. Each is encoded like a pack
-//! of one block, so it is compressed and encrypted as the packs are. It is only a cache: an entry
-//! counts if the listing has a pack of that name and length, and any other pack's label is read.
+//! The copy consists of immutable *index objects*, which the head lists. Each is encoded like a
+//! pack of one block, so it is compressed and encrypted as the packs are. It is only a cache: an
+//! entry counts if the listing has a pack of that name and length, and any other pack's label is
+//! read.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -60,20 +61,21 @@ impl Plan {
             members(object).packs * 2 > object.packs && !is_outdated(&object.name)
         });
         let ids: HashSet<u64> = kept.iter().map(|object| object.id()).collect();
-        let mut new = PackCount::default();
+        // Count the packs that no kept object describes.
+        let mut unstored = PackCount::default();
         for (_, count) in membership.iter().filter(|(id, _)| !ids.contains(id)) {
-            new.packs += count.packs;
-            new.rows += count.rows;
+            unstored.packs += count.packs;
+            unstored.rows += count.rows;
         }
 
-        let has_new_packs = new.packs >= MIN_NEW_PACKS;
-        while has_new_packs
-            && let Some(last) = kept.pop_if(|last| {
-                let rows = members(last).rows;
-                rows <= 2 * new.rows && rows + new.rows <= MERGED_ROWS
-            })
-        {
-            new.rows += members(last).rows;
+        let has_new_packs = unstored.packs >= MIN_NEW_PACKS;
+        while has_new_packs && let Some(&last) = kept.last() {
+            let rows = members(last).rows;
+            if rows > 2 * unstored.rows || rows + unstored.rows > MERGED_ROWS {
+                break;
+            }
+            unstored.rows += rows;
+            kept.pop();
             dropped.push(last);
         }
 
@@ -150,6 +152,7 @@ impl PackBackend {
         Ok(())
     }
 
+    /// Returns whether [`Self::store_index`] has work to do.
     pub(in crate::backends::layout::pack) fn is_stored_index_due(&self, head: &Head) -> bool {
         !Plan::new(head, &self.index.membership(), self.encoding.outdated()).is_empty()
     }
@@ -203,7 +206,8 @@ impl PackBackend {
         let new = IndexObject { name: index_name(&name), bytes, cid, packs: packs.len() as u64 };
         self.pack_store.refuse_beyond_capacity(bytes).await?;
 
-        // As for a compaction's packs, this lets a later pass delete what a crash leaves.
+        // Record the object as retired before uploading it, so that it is deleted later if a crash
+        // prevents its activation.
         self.edit_head(|head| {
             head.retired.insert(new.name.clone(), now().seconds);
         })

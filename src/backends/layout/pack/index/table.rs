@@ -1,6 +1,9 @@
 //! The summaries of the indexed packs, by name and by number.
 //!
-//! A backend may have a million packs, so each summary is stored once, and found through its slot.
+//! A pack is an object that stores many blocks. The index has one *row* for each of them, and keeps
+//! its rows in sorted files (*runs*). This table holds what is known about each pack as a whole. A
+//! backend may have a million packs, so each summary is stored only once, in a vector, and both
+//! lookups refer to its position there.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +15,9 @@ use serde::{Deserialize, Serialize};
 pub(super) struct IndexedPack {
     #[serde(serialize_with = "serialize_name", deserialize_with = "deserialize_name")]
     pub name: Arc<str>,
+    /// The number by which rows refer to the pack.
     pub number: u32,
+    /// The stored length of the pack.
     pub bytes: u64,
     /// Total uncompressed block bytes, which may exceed `bytes`. Zero for packs indexed by older
     /// versions.
@@ -45,18 +50,19 @@ pub(super) struct PackTable {
 }
 
 impl PackTable {
-    /// Returns `None` if two packs have the same name or number.
+    /// Builds a table of the given packs. Returns `None` if two have the same name or number.
     pub fn of(mut slots: Vec<IndexedPack>) -> Option<Self> {
         slots.sort_unstable_by(|pack, other| pack.name.cmp(&other.name));
         let numbers = slots.iter().enumerate().map(|(slot, pack)| (pack.number, slot as u32));
         let by_number: HashMap<u32, u32> = numbers.collect();
-        let is_distinct = slots.is_sorted_by(|pack, next| pack.name < next.name);
+
+        let has_distinct_names = slots.is_sorted_by(|pack, next| pack.name < next.name);
+        let has_distinct_numbers = by_number.len() == slots.len();
+        if !has_distinct_names || !has_distinct_numbers {
+            return None;
+        }
         let by_name = (0..slots.len() as u32).collect();
-        (is_distinct && by_number.len() == slots.len()).then_some(Self {
-            slots,
-            by_name,
-            by_number,
-        })
+        Some(Self { slots, by_name, by_number })
     }
 
     fn pack_in(&self, slot: u32) -> &IndexedPack {
@@ -87,7 +93,10 @@ impl PackTable {
 
     /// Iterates over the packs whose names sort after `name`.
     pub fn after(&self, name: &str) -> impl Iterator<Item = &IndexedPack> {
-        let first = self.rank(name).map_or_else(|next| next, |same| same + 1);
+        let first = match self.rank(name) {
+            Ok(rank) => rank + 1,
+            Err(next_rank) => next_rank,
+        };
         self.by_name[first..].iter().map(|slot| self.pack_in(*slot))
     }
 
@@ -101,7 +110,8 @@ impl PackTable {
         self.slots.push(pack);
     }
 
-    /// Notes the index object that has a pack, unless the pack has another length.
+    /// Records that the index object `object` has the rows of a pack. Does nothing unless the pack
+    /// is `bytes` long.
     pub fn set_stored(&mut self, name: &str, bytes: u64, object: u64) {
         let Ok(rank) = self.rank(name) else { return };
         let pack = &mut self.slots[self.by_name[rank] as usize];

@@ -31,6 +31,7 @@ use crate::backends::error::ErrorKind;
 use crate::backends::{MemoryBackend, conformance};
 use crate::types::{Block, Cid, cid};
 
+/// Limits that pack blocks of up to 1 KiB into packs of 16 KiB.
 const SMALL: Limits =
     Limits { block: Some(1 << 10), pack: 1 << 14, form: PackFormat::Car, min_blocks: 1 };
 const FORMS: [PackFormat; 2] = [PackFormat::Car, PackFormat::Parquet];
@@ -267,6 +268,9 @@ async fn interruption_neither_loses_nor_resurrects_blocks() {
     }
 }
 
+/// Fails a put, a deletion and a compaction at each of their requests in turn, both before and
+/// after that request takes effect. Each time, a new handle must see every block in an allowed
+/// state.
 async fn check_interruptions(form: PackFormat) {
     let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
     let deleted: Vec<Cid> = blocks[..120].iter().map(|block| block.cid).collect();

@@ -8,17 +8,21 @@ use crate::backends::layout::pack::name::is_pack;
 use crate::types::Block;
 
 const PACKS: u64 = 50;
+const MS_PER_DAY: u64 = 86_400_000;
 
 /// Stores a block in a pack that was written `day` days after the epoch.
 async fn put_on_day(fixture: &Fixture, block: &Block, day: u64) {
     let other = Fixture::new();
     other.open().1.put(block).await.unwrap();
     for (name, bytes) in other.objects.lock().by_name.iter().filter(|(name, _)| is_pack(name)) {
-        let name = format!("{:015}{}", day * 86_400_000, &name[15..]);
+        // A pack's name starts with its creation time, as 15 digits of milliseconds.
+        let name = format!("{:015}{}", day * MS_PER_DAY, &name[15..]);
         fixture.objects.lock().by_name.insert(name, bytes.clone());
     }
 }
 
+/// Returns a fixture with [`PACKS`] packs, whose index is saved in `dir`. Its listing pages are
+/// short enough for that index to count as large.
 async fn with_saved_index(dir: &tempfile::TempDir) -> Fixture {
     let fixture = Fixture { page: 4, index_dir: Some(dir.path().to_owned()), ..Fixture::new() };
     for day in 1..=PACKS {

@@ -43,6 +43,7 @@ async fn upload(backend: &PackBackend, files: &[Vec<Block>]) {
 
 #[tokio::test]
 async fn root_lies_right_behind_the_leaves_of_its_file() {
+    // Each case gives the sizes of the files that are uploaded together.
     let one_pack = vec![MIB + 300_000, MIB + 500, 100, 2 * MIB];
     let several_packs = [one_pack.repeat(4), vec![9 * MIB, 200_000, 3 * MIB]].concat();
 
