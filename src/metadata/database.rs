@@ -6,7 +6,9 @@
 //!
 //! Every commit takes one short lock, under which the counters and the dirty marks of the changed
 //! rows are added to the same transaction. Counters are therefore exact after a crash, and no
-//! change can fall between a checkpoint's snapshot and its marks.
+//! change can fall between a checkpoint's snapshot and its marks. (A *dirty mark* is a row that
+//! tells the next checkpoint to include a changed row. Marks are grouped into *epochs*, and each
+//! checkpoint starts a new one.)
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -233,8 +235,8 @@ impl Database {
         *self.voters.write() = voters;
     }
 
-    /// Returns whether a content would outlive this machine: a backend has it, and so has a majority
-    /// of the voters if there are any.
+    /// Returns whether a content would outlive this machine. Normally, one backend must have it. In
+    /// a cluster whose nodes have voting stores, a majority of those stores must.
     pub fn is_settled(&self, record: &ContentRecord) -> bool {
         let voters = self.voters.read();
         if voters.is_empty() {
@@ -396,13 +398,15 @@ impl Database {
     ) -> Result<Commit> {
         let OpenTransaction { mut inner, generation, points } = transaction;
         let SideEffects { delta, charges, marked, journal } = effects;
+        // The body was run against the restore points and quotas of its beginning. If those have
+        // changed, it may have kept the wrong versions or charged the wrong quotas.
         let has_stale_points = !marked.is_empty() && !Arc::ptr_eq(&points, &self.points.read());
         if has_stale_points || self.quotas.is_stale(generation, charges) {
             return Ok(Commit::Conflict);
         }
 
         commit_state.put_marks(inner.as_mut(), marked);
-        let pending = self.quotas.prepare(charges, &mut |key, row| inner.put(key, row))?;
+        let pending_usage = self.quotas.prepare(charges, &mut |key, row| inner.put(key, row))?;
 
         // The counters row is written but never read in the transaction, so that updates to it do
         // not conflict.
@@ -411,6 +415,8 @@ impl Database {
             inner.put(keys::STATS, &encode(stats));
         }
 
+        // After a change to a file, the last journal record or checkpoint no longer has every
+        // change.
         if self.journal.lock().is_covered() && journal.changes_files(marked) {
             inner.delete(keys::COVERED);
         }
@@ -427,8 +433,8 @@ impl Database {
                 commit_state.coverage.apply(&delta.coverage, &delta.distrusted);
             }
 
-            if let Some(pending) = pending {
-                pending.apply(charges);
+            if let Some(pending_usage) = pending_usage {
+                pending_usage.apply(charges);
             }
             self.commits.fetch_add(1, Ordering::Release);
         }
@@ -456,12 +462,11 @@ impl Database {
         let mut reserved_inos = self.reserved_inos.lock();
         if reserved_inos.is_empty() {
             let end = reserved_inos.end + INO_BATCH;
+            // The highest numbers are set apart for the frozen inodes of snapshots.
             if Ino(end).is_frozen() {
                 return Err(MetadataError::Invalid("inode numbers are exhausted"));
             }
-            let mut inner = self.engine.begin()?;
-            inner.put(keys::NEXT_INO, &encode(&end));
-            inner.commit()?.require()?;
+            self.store_reservation_end(end)?;
             *reserved_inos = reserved_inos.end..end;
         }
 
@@ -481,11 +486,16 @@ impl Database {
         }
 
         let end = reserved_inos.end.max(ino.0 + 1);
-        let mut inner = self.engine.begin()?;
-        inner.put(keys::NEXT_INO, &encode(&end));
-        inner.commit()?.require()?;
+        self.store_reservation_end(end)?;
         *reserved_inos = ino.0 + 1..end;
         Ok(())
+    }
+
+    /// Stores that the inode numbers below `end` may be in use. The caller locks `reserved_inos`.
+    fn store_reservation_end(&self, end: u64) -> Result<()> {
+        let mut transaction = self.engine.begin()?;
+        transaction.put(keys::NEXT_INO, &encode(&end));
+        transaction.commit()?.require()
     }
 
     /// Sets the function that prunes a pin's policy set when it grows too large. Only the first
@@ -506,6 +516,7 @@ impl Database {
         }
     }
 
+    /// Returns whether transactions must account for quotas.
     pub fn has_quotas(&self) -> bool {
         self.quotas.generation() > 0
     }

@@ -13,7 +13,7 @@
 //! | `X` 0:8 `c` … | the mounts that forward their calls to a cluster's leader (`catalog::clients`) |
 //! | `O` ino:8 | orphan: an inode that is unlinked or not yet linked |
 //! | `U` ino:8 | quota usage of a directory |
-//! | `T` ino:8 | staged bytes that are durable and not sealed |
+//! | `T` ino:8 | staged bytes that are durable and not yet in blocks |
 //! | `T` ino:8 leaf:8 | their valid 4 KiB pages in one leaf (32 bytes, a bitmap), or a run of whole leaves |
 //! | `C` cid | content record |
 //! | `Q` cid | replication queue entry |
@@ -56,6 +56,8 @@ use crate::types::{Cid, Ino};
 pub(crate) const TABLE_LEN: usize = 1;
 /// The length of a big-endian `u64` in a key.
 pub(crate) const NUMBER_LEN: usize = size_of::<u64>();
+/// Enough bytes for a table byte and a CID with a 32-byte hash.
+const CID_KEY_CAPACITY: usize = 40;
 /// The length of a table byte and the number that follows it.
 const NUMBERED_PREFIX_LEN: usize = TABLE_LEN + NUMBER_LEN;
 
@@ -122,7 +124,7 @@ pub(crate) fn under(table: u8, ino: Ino, rest: &[u8]) -> Vec<u8> {
 
 /// Builds a key from a table byte and the binary form of a CID.
 pub(crate) fn of_cid(table: u8, cid: &Cid) -> Vec<u8> {
-    let mut key = Vec::with_capacity(40);
+    let mut key = Vec::with_capacity(CID_KEY_CAPACITY);
     key.push(table);
     crate::types::cid::append(cid, &mut key);
     key

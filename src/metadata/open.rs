@@ -50,6 +50,8 @@ use super::restore_points::sweep::Versions;
 use super::restore_points::whole::WholeRows;
 use crate::types::{FileKind, Ino, Timestamp};
 
+/// The format number of an engine that has no rows yet.
+const EMPTY_ENGINE: u32 = 0;
 /// The first format whose counters include the pins with a corrupt or lost replica.
 const FORMAT_WITH_DAMAGE_COUNTERS: u32 = 5;
 /// The first format whose counters include each backend's trusted replicas and latest check.
@@ -104,12 +106,13 @@ impl Namespace {
     /// # Errors
     /// Fails with `TooNew` for a newer format, or with `Damaged` or `Storage`.
     pub fn open(engine: Arc<dyn Engine>, now: Timestamp) -> Result<Self, MetadataError> {
-        let format: u32 = read_row(engine.as_ref(), keys::FORMAT)?.unwrap_or(0);
+        let format: u32 = read_row(engine.as_ref(), keys::FORMAT)?.unwrap_or(EMPTY_ENGINE);
         if format > FORMAT_WITH_RESTORE_POINTS {
             let supported = FORMAT_WITH_RESTORE_POINTS;
             return Err(MetadataError::TooNew { found: format, supported });
         }
 
+        // Rows that change from now on are marked for the next checkpoint in an epoch of their own.
         let epoch = dirty_marks::last_epoch(engine.as_ref())? + 1;
         let db = Database::open(engine, epoch, |tx, points| {
             add_pending_receipt(tx)?;
@@ -119,7 +122,7 @@ impl Namespace {
         let events_sealed = events.event_numbers().start;
         let namespace = Self::assemble(db, events)?;
 
-        if format == 0 {
+        if format == EMPTY_ENGINE {
             namespace.initialise(now)?;
         } else if format < FORMAT {
             namespace.upgrade(format, events_sealed)?;

@@ -1,7 +1,11 @@
 //! The record types stored in the metadata engine.
 //!
 //! Each record is stored as a version byte followed by its postcard encoding. The golden files
-//! under `tests/fixtures/golden` pin every version permanently.
+//! under `tests/fixtures/golden` fix every version permanently.
+//!
+//! A *content* is one version of a file's bytes, named by the CID of its root block. Written bytes
+//! are first *staged* in a local file, and then *sealed*: hashed into the blocks of a content. A
+//! *pin* is a content to which at least one file refers, and a *replica* is its copy in one place.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -67,8 +71,10 @@ pub struct InodeRecord {
 }
 
 impl InodeRecord {
-    /// Returns the ctime once data with this `mtime` is committed. If the record has that mtime
-    /// already, a call has set it, to any value. Any other mtime is the time of a later write.
+    /// Returns the ctime that the file gets when data with this `mtime` is committed.
+    ///
+    /// If the record already has that mtime, a call such as utimensat(2) has set it, possibly to a
+    /// time in the future, and the ctime stays. Any other mtime is the time of a later write.
     pub(crate) fn ctime_with(&self, mtime: Timestamp) -> Timestamp {
         if mtime == self.mtime { self.ctime } else { self.ctime.max(mtime) }
     }
@@ -472,11 +478,14 @@ impl Stored for StagedRecord {}
 impl Stored for u32 {}
 impl Stored for u64 {}
 
+/// The initial capacity for an encoded record.
+const TYPICAL_RECORD_BYTES: usize = 128;
+
 /// Encodes a record as a version byte followed by postcard.
 pub(crate) fn encode<T: Stored>(record: &T) -> Vec<u8> {
     // Postcard fails only on sequences of unknown length and on formatted text, which no record
     // contains. If it did fail, the empty value would be rejected on decode.
-    let mut bytes = Vec::with_capacity(128);
+    let mut bytes = Vec::with_capacity(TYPICAL_RECORD_BYTES);
     bytes.push(T::VERSION);
     postcard::to_extend(record, bytes).unwrap_or_default()
 }
@@ -512,6 +521,7 @@ fn add_missing_fields<T: Stored>(
     version: u8,
     bytes: &[u8],
 ) -> Result<Vec<u8>, MetadataError> {
+    // Versions start at 1, so `ADDED[0]` upgrades version 1 to version 2.
     let missing_fields = usize::from(version).checked_sub(1).and_then(|n| T::ADDED.get(n..));
     let Some(missing_fields @ [_, ..]) = missing_fields else {
         return Err(damaged(key, format!("unknown record version {version}")));

@@ -3,6 +3,9 @@
 //! Each backend has a [`BackendRecord`], and each migration job a [`MoveRecord`]. Two flags of the
 //! whole volume are kept here too: whether the replication queue is paused, and whether the local
 //! store is a cache.
+//!
+//! A replica is *trusted* only if it was checked at or after its backend's `trusted_since` time.
+//! Raising that time therefore makes all of a backend's replicas suspect with a single write.
 
 use std::sync::Arc;
 
@@ -114,8 +117,9 @@ impl BackendRows {
     pub fn set_backend_record(&self, id: &BackendId, record: Option<&BackendRecord>) -> Result<()> {
         self.db.run(|tx| {
             let before: Option<BackendRecord> = tx.get(&backend_key(id))?;
-            let since = |record: Option<&BackendRecord>| record.map(|record| record.trusted_since);
-            if since(before.as_ref()).unwrap_or_default() != since(record).unwrap_or_default() {
+            let old_since = before.map(|record| record.trusted_since).unwrap_or_default();
+            let new_since = record.map(|record| record.trusted_since).unwrap_or_default();
+            if old_since != new_since {
                 tx.delta.distrusted.push(id.clone());
                 tx.delta.touched = true;
             }

@@ -46,7 +46,8 @@ pub(crate) struct ClientRecord {
     pub epoch: u64,
 }
 
-/// The proof that a call has taken effect, from which a leader answers a repetition of the call.
+/// The record that a call has taken effect. If the client repeats the call, the leader responds
+/// from this record, and does not run the call again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
     /// The serial number of the call.
@@ -91,7 +92,8 @@ fn row_key(kind: u8, numbers: &[u64]) -> Vec<u8> {
 
 /// Returns the number at `index` among those that [`row_key`] was given.
 fn number_in(key: &[u8], index: usize) -> Option<u64> {
-    let bytes = key.get(PREFIX.len() + 1 + 8 * index..)?.first_chunk()?;
+    let after_kind = PREFIX.len() + 1;
+    let bytes = key.get(after_kind + keys::NUMBER_LEN * index..)?.first_chunk()?;
     Some(u64::from_be_bytes(*bytes))
 }
 
@@ -109,7 +111,8 @@ pub(crate) struct PendingReceipt {
 }
 
 thread_local! {
-    static PENDING_RECEIPT: RefCell<Option<PendingReceipt>> = const { RefCell::new(None) };
+    /// The receipt of the call that this thread is running; see [`PendingReceipt::during`].
+static PENDING_RECEIPT: RefCell<Option<PendingReceipt>> = const { RefCell::new(None) };
 }
 
 impl PendingReceipt {

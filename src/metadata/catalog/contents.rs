@@ -87,9 +87,9 @@ impl Catalog {
         })
     }
 
-    /// Prevents recovery from falling back on an empty file's earlier content. Call this before
-    /// acknowledging the file at a durability level above the local disk. Has no effect on a file
-    /// with content.
+    /// Marks an empty file as deliberately empty, so that a recovery does not fall back on its
+    /// earlier content. Call this before acknowledging the file at a durability level above the
+    /// local disk. It has no effect on a file with content.
     pub fn settle_empty(&self, ino: Ino) -> Result<()> {
         self.inodes.update_inode(ino, &mut |inode| {
             if inode.content.is_none() {
@@ -215,10 +215,11 @@ impl Catalog {
         })
     }
 
-    /// Like `DeltaRows::is_stored`, but does not count a version that must first be rebuilt from
-    /// deltas.
+    /// Returns whether the blocks of `root` are stored anywhere. Unlike `DeltaRows::is_stored`, it
+    /// does not count a version that must first be rebuilt from deltas.
     pub fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool> {
         let Some(record) = self.content(root)? else { return Ok(false) };
+        // An identity CID contains its data, and needs no block.
         if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
             return Ok(true);
         }

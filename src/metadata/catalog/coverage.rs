@@ -4,6 +4,9 @@
 //! copy, without a scan. Both follow from this table, which has one row per distinct set of
 //! holders. Every commit updates it in memory. It is saved at a clean shutdown and recounted
 //! after a crash, so it adds no write to a transaction.
+//!
+//! A *location* is a backend or the local store. A *pin* is a content to which at least one file
+//! refers; identical files share one pin.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
@@ -53,9 +56,27 @@ impl Holders {
 /// File, pin and hole counts. Signed, so that it can also describe one transaction's change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tally {
+    /// The references to the pins: one per file, and another for each snapshot that has the file.
     files: i64,
     pins: i64,
+    /// The bytes of the pins that are holes of sparse files. They are part of a content's size, but
+    /// occupy no space.
     pub(super) hole_bytes: i64,
+}
+
+impl Tally {
+    /// Returns what one referenced content contributes.
+    fn of(record: &ContentRecord) -> Self {
+        Self {
+            files: record.refs.cast_signed(),
+            pins: 1,
+            hole_bytes: record.holes.min(record.size).cast_signed(),
+        }
+    }
+
+    fn negated(self) -> Self {
+        Self { files: -self.files, pins: -self.pins, hole_bytes: -self.hole_bytes }
+    }
 }
 
 impl AddAssign for Tally {
@@ -74,17 +95,17 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    /// Adds (`sign` 1) or removes (`sign` -1) a referenced content record.
-    pub(crate) fn count(&mut self, record: &ContentRecord, since: &TrustedSince, sign: i64) {
-        debug_assert!(sign == 1 || sign == -1, "a record is counted once, or removed once");
-        let tally = Tally {
-            files: sign * record.refs.cast_signed(),
-            pins: sign,
-            hole_bytes: sign * record.holes.min(record.size).cast_signed(),
-        };
-        *self.rows.entry(Holders::of(record, since)).or_default() += tally;
+    /// Counts a referenced content record.
+    pub(crate) fn add_record(&mut self, record: &ContentRecord, since: &TrustedSince) {
+        *self.rows.entry(Holders::of(record, since)).or_default() += Tally::of(record);
     }
 
+    /// Reverses [`Self::add_record`].
+    pub(crate) fn remove_record(&mut self, record: &ContentRecord, since: &TrustedSince) {
+        *self.rows.entry(Holders::of(record, since)).or_default() += Tally::of(record).negated();
+    }
+
+    /// Adds `change` to the row of `holders`. A row whose counts are all zero is not kept.
     fn add(&mut self, holders: &Holders, change: Tally) {
         let Some(row) = self.rows.get_mut(holders) else {
             if change != Tally::default() {
@@ -136,15 +157,26 @@ pub(crate) struct FileCoverage {
 impl FileCoverage {
     /// Returns the number of files whose holders match, which is 0 only if there is none.
     ///
-    /// Each snapshot refers to its files again. Where that would inflate the number, files with
-    /// equal content count as one.
+    /// The number is exact unless snapshots exist. Each snapshot refers to its files again, which
+    /// would inflate the number, so files with equal content then count as one.
     pub fn files(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
-        if self.table.sum(|_| true, |tally| tally.files) <= self.current_files {
-            return self.table.sum(matches, |tally| tally.files);
+        let references = self.table.sum(|_| true, |tally| tally.files);
+        if references <= self.current_files {
+            self.table.sum(matches, |tally| tally.files)
+        } else {
+            self.deduplicated_files(matches)
         }
-        let pins = self.table.sum(matches, |tally| tally.pins);
-        let matches_every_pin = pins == self.table.sum(|_| true, |tally| tally.pins);
-        if matches_every_pin { pins.max(self.current_files) } else { pins }
+    }
+
+    /// Counts each matching pin as one file. If every pin matches, then so does every file, and
+    /// the result is at least the number of current files.
+    fn deduplicated_files(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
+        let matching_pins = self.table.pins(matches);
+        if matching_pins == self.table.pins(|_| true) {
+            matching_pins.max(self.current_files)
+        } else {
+            matching_pins
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Loads, saves and queries the coverage table of a volume.
 //!
-//! The table (see `coverage`) is maintained in memory. It is saved as a note at a clean shutdown,
-//! so that the next open need not scan every content record.
+//! The table counts files by the set of locations that hold them (see `coverage`), and is
+//! maintained in memory. It is saved at a clean shutdown, so that the next open need not scan every
+//! content record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +108,7 @@ impl Holdings {
             if let Ok(record) = decode::<ContentRecord>(key, value)
                 && record.refs > 0
             {
-                coverage.count(&record, &since, 1);
+                coverage.add_record(&record, &since);
             }
         })?;
 

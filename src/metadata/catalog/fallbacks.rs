@@ -77,6 +77,8 @@ pub(in crate::metadata) fn keep_displaced(
     let Some(displaced) = earlier.former else { return Ok(()) };
     let FallbackRow(listed) = tx.get(&fallback_key(earlier_ino))?.unwrap_or_default();
 
+    // Going from the newest to the oldest, keep a content only if it is on a backend that has none
+    // of the newer ones.
     let mut served = backends_with(tx, former)?;
     let mut kept = Vec::new();
     for root in [displaced].iter().chain(&listed) {
@@ -87,10 +89,12 @@ pub(in crate::metadata) fn keep_displaced(
         }
     }
 
-    if !listed.is_empty() && (ino != earlier_ino || kept.is_empty()) {
+    // After a rename, the row moves to the new inode. Otherwise, it is written only if it differs.
+    let is_rename = ino != earlier_ino;
+    if !listed.is_empty() && (is_rename || kept.is_empty()) {
         tx.remove(fallback_key(earlier_ino));
     }
-    if !kept.is_empty() && (ino != earlier_ino || kept != listed) {
+    if !kept.is_empty() && (is_rename || kept != listed) {
         tx.put(fallback_key(ino), &FallbackRow(kept));
     }
     Ok(())
@@ -117,7 +121,8 @@ impl Fallbacks {
         Ok(roots)
     }
 
-    /// Deletes the rows of the files that are gone, or for whose content `is_waiting` is false.
+    /// Deletes the rows that are no longer needed. `is_waiting` says whether a content is still
+    /// waiting to be replicated; only a file with such a content needs its row.
     pub fn sweep(&self, is_waiting: &dyn Fn(&Cid) -> Result<bool>) -> Result<()> {
         let end = keys::end_of(FALLBACKS);
         let mut start = FALLBACKS.to_vec();
@@ -127,33 +132,44 @@ impl Fallbacks {
             start = keys::successor(last);
 
             // `is_waiting` belongs to another layer, so it does not run inside the transaction.
-            let mut obsolete = Vec::new();
-            for key in page {
-                let inode_key = [&[keys::INODE], &key[FALLBACKS.len()..]].concat();
-                let inode = self.db.row::<InodeRecord>(&inode_key)?;
-                let content = inode.and_then(|inode| inode.content);
-                let is_needed = match &content {
-                    Some(root) => is_waiting(root)?,
-                    None => false,
-                };
-                if !is_needed {
-                    obsolete.push(ObsoleteRow { key, inode_key, content });
-                }
+            let obsolete = self.find_obsolete(page, is_waiting)?;
+            if !obsolete.is_empty() {
+                self.delete_obsolete(&obsolete)?;
             }
-            if obsolete.is_empty() {
-                continue;
-            }
-
-            self.db.run(|tx| {
-                for ObsoleteRow { key, inode_key, content } in &obsolete {
-                    // A file whose content has changed meanwhile may need its row again.
-                    let inode = tx.get::<InodeRecord>(inode_key)?;
-                    if inode.and_then(|inode| inode.content) == *content {
-                        tx.remove(key.clone());
-                    }
-                }
-                Ok(())
-            })?;
         }
+    }
+
+    fn find_obsolete(
+        &self,
+        row_keys: Vec<Vec<u8>>,
+        is_waiting: &dyn Fn(&Cid) -> Result<bool>,
+    ) -> Result<Vec<ObsoleteRow>> {
+        let mut obsolete = Vec::new();
+        for key in row_keys {
+            let inode_key = [&[keys::INODE], &key[FALLBACKS.len()..]].concat();
+            let inode = self.db.row::<InodeRecord>(&inode_key)?;
+            let content = inode.and_then(|inode| inode.content);
+            let is_needed = match &content {
+                Some(root) => is_waiting(root)?,
+                None => false,
+            };
+            if !is_needed {
+                obsolete.push(ObsoleteRow { key, inode_key, content });
+            }
+        }
+        Ok(obsolete)
+    }
+
+    fn delete_obsolete(&self, obsolete: &[ObsoleteRow]) -> Result<()> {
+        self.db.run(|tx| {
+            for ObsoleteRow { key, inode_key, content } in obsolete {
+                // A file whose content has changed meanwhile may need its row again.
+                let inode = tx.get::<InodeRecord>(inode_key)?;
+                if inode.and_then(|inode| inode.content) == *content {
+                    tx.remove(key.clone());
+                }
+            }
+            Ok(())
+        })
     }
 }

@@ -1,5 +1,7 @@
-//! Small JSON values that upper layers keep beside the tree. They share the tree's write-ahead
-//! log, so they are exactly as old as the tree, but they are not part of checkpoints.
+//! *Notes* are small JSON values that upper layers keep beside the *tree*, which is the volume's
+//! inodes and directory entries. Notes share the tree's write-ahead log, so after a crash they are
+//! exactly as old as the tree. They describe this machine's volume directory, and are not part of
+//! checkpoints.
 
 use std::sync::Arc;
 
@@ -20,13 +22,13 @@ pub(crate) enum Note<'a> {
     Lineage,
     /// The last checkpoint that changed files or directories.
     LastChange,
-    /// The last writer session that this folder started.
+    /// The last writer session that this volume directory started.
     LastSession,
     /// A backend's state at its last check.
     Backend(&'a BackendId),
     /// File counts by the set of locations that hold them.
     Coverage,
-    /// The last journal record that this folder wrote.
+    /// The last journal record that this volume directory wrote.
     LastRecord,
     /// The journal record or checkpoint that contains every file change so far. The next change
     /// removes this note.

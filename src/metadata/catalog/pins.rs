@@ -75,6 +75,7 @@ impl Risk {
     /// Returns the risk of a content record and its queue row.
     #[must_use]
     pub fn of(record: &ContentRecord, row: Option<&QueueRecord>) -> Self {
+        // The queue row has the count of distinct replicas, once replication has evaluated it.
         let counted = row.map(|row| row.verified).filter(|n| *n != QueueRecord::NOT_COUNTED);
         let verified = counted.unwrap_or_else(|| {
             let verified = record.copies.iter().filter(|copy| copy.state == CopyState::Verified);
@@ -96,7 +97,8 @@ impl Risk {
 
 /// Maps Unix seconds, which may be negative, to an unsigned number with the same order.
 fn time_rank(seconds: i64) -> u64 {
-    seconds.cast_unsigned() ^ (1 << 63)
+    const SIGN_BIT: u64 = 1 << 63;
+    seconds.cast_unsigned() ^ SIGN_BIT
 }
 
 /// Selects which pins to list and in what order.
@@ -169,6 +171,7 @@ impl PinOrder {
             Self::Damaged(state, Some(id)) => vec![prefix_range(&damage_prefix(*state, id))],
             Self::At(id) => vec![prefix_range(&held_prefix(id))],
             Self::BySize(sizes) => {
+                // The rank of a size is inverted, so that the largest pin sorts first.
                 vec![sorted_range(BY_SIZE, u64::MAX - sizes.end(), u64::MAX - sizes.start())]
             }
             Self::ByAge(times) => {
@@ -369,6 +372,20 @@ pub(crate) fn index_pin(
     }
 }
 
+/// Adds the content records with these keys to the indexes, and returns the records.
+fn index_contents(tx: &mut Tx<'_>, content_keys: &[Vec<u8>]) -> Vec<ContentRecord> {
+    let mut records = Vec::new();
+    for key in content_keys {
+        // A damaged row must not prevent startup: `fsck` reports it.
+        let Ok(Some(record)) = tx.get::<ContentRecord>(key) else { continue };
+        let Ok(root) = Cid::try_from(keys::without_table(key)) else { continue };
+        let queue_row = tx.get(&keys::of_cid(keys::QUEUE, &root)).ok().flatten();
+        index_pin(tx, &root, IndexedRows::ABSENT, IndexedRows::new(&record, queue_row.as_ref()));
+        records.push(record);
+    }
+    records
+}
+
 /// Returns the pin to which a row in the key ranges of `order` refers. Returns `None` if its content
 /// record is missing or unreferenced.
 fn read_pin(
@@ -484,24 +501,7 @@ impl PinIndexes {
         loop {
             let page = self.db.snapshot()?.key_page(&start, &[keys::CONTENT + 1], PAGE)?;
             let Some(last) = page.last() else { return Ok(counted) };
-            let records = self.db.run(|tx| {
-                let mut records = Vec::new();
-                for key in &page {
-                    // A damaged row must not prevent startup: `fsck` reports it.
-                    let Ok(Some(record)) = tx.get::<ContentRecord>(key) else { continue };
-                    let Ok(root) = Cid::try_from(keys::without_table(key)) else { continue };
-                    let row = tx.get(&keys::of_cid(keys::QUEUE, &root)).ok().flatten();
-                    index_pin(
-                        tx,
-                        &root,
-                        IndexedRows::ABSENT,
-                        IndexedRows::new(&record, row.as_ref()),
-                    );
-                    records.push(record);
-                }
-
-                Ok(records)
-            })?;
+            let records = self.db.run(|tx| Ok(index_contents(tx, &page)))?;
             for record in &records {
                 counted.content(None, Some(record), &since);
             }

@@ -100,16 +100,16 @@ impl PolicyRows {
         })
     }
 
-    /// Returns the mark that was last passed to [`Self::note_policies`].
+    /// Returns the fingerprint that was last passed to [`Self::note_policies`].
     pub fn noted_policies(&self) -> Result<Option<u64>> {
         self.db.row(keys::POLICIES)
     }
 
-    /// Records that the configured policies identified by `mark` have been applied to all pins.
+    /// Records that the configured policies with this `fingerprint` have been applied everywhere.
     /// This makes a checkpoint due, because the manifest includes the policies.
-    pub fn note_policies(&self, mark: u64) -> Result<()> {
+    pub fn note_policies(&self, fingerprint: u64) -> Result<()> {
         self.db.run(|tx| {
-            tx.inner.put(keys::POLICIES, &encode(&mark));
+            tx.inner.put(keys::POLICIES, &encode(&fingerprint));
             tx.marked.push(keys::inode(Ino::ROOT));
             Ok(())
         })

@@ -2,6 +2,10 @@
 //!
 //! The pin indexes and the volume's counters are updated in the same transaction. A content whose
 //! last reference is dropped keeps its record until garbage collection removes it.
+//!
+//! A *content* is one version of a file's bytes, named by its root CID, and it is a *pin* while it
+//! has references. It is *settled* once it is replicated well enough for a recovery to rely on it.
+//! A file's last settled content is its *fallback*, which a recovery uses if a newer one is lost.
 
 use super::backends::count_content;
 use super::fallbacks::keep_displaced;
@@ -105,8 +109,8 @@ fn set_queue(
     }
 }
 
-/// Drops one reference to `root` at approximately `released_s`, and returns whether a backend holds a
-/// replica. At zero references the record stays for garbage collection but is no longer a pin.
+/// Drops one reference to `root` at approximately `released_s`, and returns whether the content is
+/// settled. At zero references the record stays for garbage collection but is no longer a pin.
 pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, released_s: i64) -> Result<bool> {
     let Some(before) = tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
         return Ok(false);
@@ -328,18 +332,19 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
         Err(error) => return Err(error),
     };
 
-    let changed = before.content != commit.root;
+    let is_new_content = before.content != commit.root;
     if let Some(root) = &commit.root {
-        if changed && commit.shared {
+        if is_new_content && commit.shared {
             let shared: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
             if shared.is_none_or(|record| record.refs == 0) {
                 return Ok(false);
             }
         }
-        let reference = if changed { Reference::New } else { Reference::Existing };
+        let reference = if is_new_content { Reference::New } else { Reference::Existing };
         take_content(tx, root, commit, reference)?;
     }
 
+    // If the journal's patches already have every change, the commit adds nothing new to journal.
     let has_every_change =
         |chain: Chain| !chain.is_sealed(&before) && chain.ends_at(commit.size, commit.mtime);
     if chain_of(tx, commit.ino)?.is_some_and(has_every_change) {
@@ -347,12 +352,13 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
     }
 
     let mut inode = commit.applied_to(&before);
-    if changed
-        && let Some(root) = &before.content
-        && release_content(tx, root, inode.ctime.seconds)?
-    {
-        keep_displaced(tx, commit.ino, root, commit.ino, &before)?;
-        inode.former = Some(*root);
+    if is_new_content && let Some(old_root) = &before.content {
+        let is_settled = release_content(tx, old_root, inode.ctime.seconds)?;
+        if is_settled {
+            // The replaced content becomes the file's fallback.
+            keep_displaced(tx, commit.ino, old_root, commit.ino, &before)?;
+            inode.former = Some(*old_root);
+        }
     }
 
     tx.delta.inode(Some(&before), Some(&inode));

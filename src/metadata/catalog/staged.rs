@@ -1,8 +1,9 @@
-//! Records the *staged* data of files: bytes that were written but are not yet sealed into blocks.
+//! Records the *staged* data of files: bytes that were written but are not yet stored in blocks.
 //!
 //! The bytes are normally in a staging file. These rows say which of them are durable, so that
-//! synced writes survive a crash. Each file has one [`StagedRecord`], followed by rows that
-//! describe the valid pages of its leaves.
+//! synced writes survive a crash. Each file has one [`StagedRecord`]. It is followed by one row for
+//! each *leaf* (a fixed-size range of the file) with staged data, which says which of the leaf's
+//! pages are valid.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,7 +94,7 @@ impl StagedRows {
         })
     }
 
-    /// Deletes a staged record after its bytes were sealed or discarded.
+    /// Deletes a staged record after its bytes were committed or discarded.
     pub fn delete_staged(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| remove_staged(tx, ino))
     }

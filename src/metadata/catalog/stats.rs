@@ -2,6 +2,9 @@
 //!
 //! A transaction collects its changes in a [`StatsDelta`]. The commit adds that to [`Stats`] and
 //! stores the result with the changed rows, so reading the counters needs no scan.
+//!
+//! A *pin* is a content to which at least one file refers. A change to a row is counted by
+//! subtracting the old row and adding the new one.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +66,22 @@ struct TrustedDelta {
     claimed: i64,
 }
 
+/// Whether a row's contribution is added to the counters or subtracted from them.
+#[derive(Debug, Clone, Copy)]
+enum Direction {
+    Add,
+    Subtract,
+}
+
+impl Direction {
+    fn sign(self) -> i64 {
+        match self {
+            Self::Add => 1,
+            Self::Subtract => -1,
+        }
+    }
+}
+
 /// One transaction's change to the counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StatsDelta {
@@ -108,8 +127,9 @@ impl StatsDelta {
 
     /// Counts a change to an inode record.
     pub fn inode(&mut self, before: Option<&InodeRecord>, after: Option<&InodeRecord>) {
-        for (record, sign) in [(before, -1), (after, 1)] {
+        for (record, direction) in [(before, Direction::Subtract), (after, Direction::Add)] {
             let Some(record) = record else { continue };
+            let sign = direction.sign();
             match record.kind {
                 FileKind::File => {
                     self.files += sign;
@@ -136,23 +156,37 @@ impl StatsDelta {
             self.released += before.tsize;
         }
 
-        for (record, sign) in [(before, -1), (after, 1)] {
-            let Some(record) = record.filter(|record| record.refs > 0) else { continue };
-            self.touched = true;
-            self.coverage.count(record, since, sign);
-            self.pins += sign;
-            self.pins_by_state[record.pin as usize] += sign;
-            self.unverified += sign * i64::from(record.is_unverified());
-            self.corrupt += sign * i64::from(record.has_copy(CopyState::Corrupt));
-            self.lost += sign * i64::from(record.has_copy(CopyState::Lost));
-
-            self.count_replicas(record, since, sign);
+        let is_pin = |record: &&ContentRecord| record.refs > 0;
+        if let Some(before) = before.filter(is_pin) {
+            self.coverage.remove_record(before, since);
+            self.count_pin(before, since, Direction::Subtract);
+        }
+        if let Some(after) = after.filter(is_pin) {
+            self.coverage.add_record(after, since);
+            self.count_pin(after, since, Direction::Add);
         }
     }
 
-    /// Adds the good replicas of `record` to the counters of their backends, or subtracts them if
-    /// `sign` is -1.
-    fn count_replicas(&mut self, record: &ContentRecord, since: &TrustedSince, sign: i64) {
+    fn count_pin(&mut self, record: &ContentRecord, since: &TrustedSince, direction: Direction) {
+        let sign = direction.sign();
+        self.touched = true;
+        self.pins += sign;
+        self.pins_by_state[record.pin as usize] += sign;
+        self.unverified += sign * i64::from(record.is_unverified());
+        self.corrupt += sign * i64::from(record.has_copy(CopyState::Corrupt));
+        self.lost += sign * i64::from(record.has_copy(CopyState::Lost));
+
+        self.count_replicas(record, since, direction);
+    }
+
+    /// Counts the good replicas of `record` in the counters of their backends.
+    fn count_replicas(
+        &mut self,
+        record: &ContentRecord,
+        since: &TrustedSince,
+        direction: Direction,
+    ) {
+        let sign = direction.sign();
         for copy in record.good_copies() {
             let usage = self.backends.entry(copy.backend.clone()).or_default();
             usage.copies += sign;
@@ -174,8 +208,9 @@ impl StatsDelta {
 
     /// Counts a change to a queue row.
     pub fn queue(&mut self, before: Option<&QueueRecord>, after: Option<&QueueRecord>) {
-        for (record, sign) in [(before, -1), (after, 1)] {
+        for (record, direction) in [(before, Direction::Subtract), (after, Direction::Add)] {
             let Some(record) = record else { continue };
+            let sign = direction.sign();
             self.touched = true;
             self.queued += sign;
             self.failed += sign * i64::from(!record.last_error.is_empty());

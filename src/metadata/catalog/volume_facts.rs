@@ -1,7 +1,8 @@
 //! Facts about the volume as a whole that a recovery needs.
 //!
-//! Like restore points, these rows are extended attributes of inode 0, so checkpoints and the
-//! journal include them.
+//! Each fact is stored as an extended attribute of inode 0, which no file uses, so that checkpoints
+//! and the journal include it. A key is therefore `X`, eight zero bytes for the inode number, and a
+//! short name.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ const DRAINING: &[u8] = b"X\0\0\0\0\0\0\0\0l";
 /// The key of a Unix time after which no write was acknowledged without its replicas.
 const UNREPLICATED_UNTIL: &[u8] = b"X\0\0\0\0\0\0\0\0u";
 /// How many seconds ahead [`UNREPLICATED_UNTIL`] is set, so that most writes need not change it.
-const LEAD_S: u64 = 10;
+const UNREPLICATED_MARGIN_S: u64 = 10;
 
 fn draining_key(id: &BackendId) -> Vec<u8> {
     [DRAINING, id.as_str().as_bytes()].concat()
@@ -122,7 +123,10 @@ impl VolumeFacts {
             return Ok(());
         }
         self.db.run(|tx| {
-            tx.put(UNREPLICATED_UNTIL.to_vec(), &(now.seconds.unsigned_abs() + LEAD_S));
+            tx.put(
+                UNREPLICATED_UNTIL.to_vec(),
+                &(now.seconds.unsigned_abs() + UNREPLICATED_MARGIN_S),
+            );
             Ok(())
         })
     }

@@ -27,6 +27,7 @@ use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::journal::chain::Chain;
 use crate::metadata::keys;
 use crate::metadata::namespace::quota::manage::QuotaManager;
+use crate::metadata::namespace::quota::records::orphan_row;
 use crate::metadata::records::{
     ContentRecord, DentryRecord, InodeRecord, OrderRecord, QueueRecord, encode,
 };
@@ -207,16 +208,20 @@ impl RowWriter<'_, '_> {
 
     fn write_inode(&mut self, key: &[u8], ino: Ino, new: Option<&InodeRecord>) -> Result<()> {
         let old: Option<InodeRecord> = self.tx.get(key)?;
+        // A frozen inode belongs to a snapshot, and is not counted in the live tree.
         if !ino.is_frozen() {
             self.tx.delta.inode(old.as_ref(), new);
             self.highest_ino = self.highest_ino.max(ino.0);
         }
 
-        let is_linked = |row: &InodeRecord| row.kind != FileKind::Directory && row.nlink > 1;
-        self.changes_links |= old.iter().chain(new).any(is_linked);
+        let has_hard_links = |row: &InodeRecord| row.kind != FileKind::Directory && row.nlink > 1;
+        self.changes_links |= old.iter().chain(new).any(has_hard_links);
+
+        // An inode without links has a row in the orphan table.
         if old.iter().chain(new).any(|row| row.nlink == 0) {
             let is_orphan = new.is_some_and(|row| row.nlink == 0);
-            self.set(&keys::number(keys::ORPHAN, ino.0), is_orphan.then_some(&[1u8][..]));
+            let orphan = is_orphan.then(|| orphan_row(&[]));
+            self.set(&keys::number(keys::ORPHAN, ino.0), orphan.as_deref());
         }
 
         self.set(key, new.map(encode).as_deref());
@@ -247,6 +252,8 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
+    /// Writes an extended attribute. Those of inode 0 ([`OWNER`]) are Cairn's own rows, such as
+    /// patch chains and restore points, whose copies in memory must be updated too.
     fn write_xattr(&mut self, key: &[u8], ino: Ino, new: Option<&[u8]>) -> Result<()> {
         if let Some(file) = Chain::ino_of(key) {
             let chain = new.map(|value| Chain::decode(key, value)).transpose()?;
@@ -262,6 +269,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
+    /// Writes a content record. A follower does not replicate, so any queue row of it is removed.
     fn write_content(&mut self, key: &[u8], root: &Cid, new: Option<&ContentRecord>) -> Result<()> {
         let old: Option<ContentRecord> = self.tx.get(key)?;
         let new = new.map(|new| localized(new, old.as_ref()));
@@ -340,6 +348,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
+    /// Writes the whole update: the base, then the newer rows, then the notes.
     fn apply(&mut self, update: &TreeUpdate<'_>) -> Result<()> {
         if let Some(base) = update.base {
             self.match_base(base, &update.rows)?;

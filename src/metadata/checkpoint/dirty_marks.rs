@@ -3,6 +3,8 @@
 //! A transaction writes a dirty mark for each row it changes, keyed by the current epoch. Taking a
 //! checkpoint snapshot starts a new epoch. Once the checkpoint is durable, the marks of earlier
 //! epochs are cleared; later changes keep theirs.
+//!
+//! The marked rows make up a *delta*. A *base* has every row, and replaces all earlier deltas.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -188,6 +190,7 @@ impl DirtyMarks {
         let snapshot = self.db.snapshot()?;
         let mut proceed = true;
         for prefix in prefixes {
+            // The attributes of inode 0 are Cairn's own rows, such as restore points. Skip them.
             let start = if prefix == keys::XATTR {
                 keys::number(prefix, OWNER.0 + 1)
             } else {
@@ -320,6 +323,7 @@ impl DirtyMarks {
             return Ok(());
         }
 
+        // Rewriting both counters with their present values puts them into the engine's log.
         let anchored = self.db.run(|tx| {
             for key in [keys::CHECKPOINT, keys::MARKS_TAKEN] {
                 let value = tx.get::<u64>(key)?.unwrap_or(0);
@@ -344,7 +348,8 @@ impl DirtyMarks {
     pub fn clear_marks(&self, token: &MarkToken) -> Result<()> {
         let checkpointed = self.checkpointed.lock().epoch;
         let end = keys::number(keys::MARK, token.epoch);
-        if !self.db.engine().expire(&[keys::MARK], &end) {
+        let is_dropped_by_engine = self.db.engine().expire(&[keys::MARK], &end);
+        if !is_dropped_by_engine {
             self.delete_marks(keys::number(keys::MARK, checkpointed), &end)?;
         }
 
@@ -400,6 +405,8 @@ impl DirtyMarks {
             }
 
             for table in [keys::INODE, keys::DENTRY, keys::XATTR] {
+                // A mark's key is its epoch followed by the row's key. The range omits inode 0,
+                // whose rows are not files.
                 let marks = keys::number(keys::MARK, epoch);
                 let start = [marks.as_slice(), &keys::number(table, OWNER.0 + 1)].concat();
                 if snapshot.first(&start, &[marks.as_slice(), &[table + 1]].concat())?.is_some() {

@@ -12,8 +12,13 @@ use super::*;
 use crate::content::{Profile, import_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
 
+/// The sequence numbers of the base and of its deltas.
 const BASE: u64 = 41;
 const DELTAS: [u64; 2] = [42, 44];
+/// The file that uses the optional fields: two links, attributes, a profile and a former content.
+const RICH_FILE: u64 = 10;
+/// The file that has no content.
+const EMPTY_FILE: u64 = 13;
 
 fn golden(version: u64) -> PathBuf {
     let folder = format!("tests/fixtures/golden/checkpoint-{version}");
@@ -59,7 +64,8 @@ fn timestamp(seconds: i64, nanoseconds: u32) -> Timestamp {
 }
 
 fn inode(ino: u64, kind: FileKind) -> Change {
-    let content = (kind == FileKind::File && ino != 13).then(|| cid::of_raw(&ino.to_le_bytes()));
+    let content =
+        (kind == FileKind::File && ino != EMPTY_FILE).then(|| cid::of_raw(&ino.to_le_bytes()));
     let directory = kind == FileKind::Directory;
     let record = InodeRecord {
         kind,
@@ -67,23 +73,23 @@ fn inode(ino: u64, kind: FileKind) -> Change {
         uid: 1000,
         gid: u32::MAX,
         rdev: if kind == FileKind::BlockDevice { 0x0803 } else { 0 },
-        nlink: if ino == 10 { 2 } else { 1 },
+        nlink: if ino == RICH_FILE { 2 } else { 1 },
         size: if content.is_some() { 5 << 40 } else { 0 },
         atime: timestamp(1_700_000_000, 1),
         mtime: timestamp(-1, 999_999_999),
         ctime: timestamp(i64::MAX, 0),
         btime: timestamp(i64::MIN, 2),
         content,
-        profile: if ino == 10 { "unixfs-v0-2015".into() } else { String::new() },
+        profile: if ino == RICH_FILE { "unixfs-v0-2015".into() } else { String::new() },
         target: if kind == FileKind::Symlink { b"../\xff target".to_vec() } else { Vec::new() },
         parent: Ino(1),
-        has_xattrs: ino == 10,
+        has_xattrs: ino == RICH_FILE,
         policy: if directory { "min=1,target=2".into() } else { String::new() },
         entries: if directory { 8 } else { 0 },
         next_cookie: if directory { 24 } else { 0 },
         version: ino,
         holes: if content.is_some() { 3 << 40 } else { 0 },
-        former: (ino == 10).then(|| cid::of_raw(b"former")),
+        former: (ino == RICH_FILE).then(|| cid::of_raw(b"former")),
     };
     Change::Inode(Ino(ino), Some(record))
 }
@@ -94,7 +100,7 @@ fn dentry(name: &[u8], row: Option<(u64, FileKind)>) -> Change {
 }
 
 fn xattr(name: &[u8], value: Option<&[u8]>) -> Change {
-    Change::Xattr(Ino(10), name.to_vec(), value.map(<[u8]>::to_vec))
+    Change::Xattr(Ino(RICH_FILE), name.to_vec(), value.map(<[u8]>::to_vec))
 }
 
 fn copy(backend: &str, state: CopyState, method: VerifyMethod) -> CopyRecord {

@@ -71,6 +71,7 @@ pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
             continue;
         }
 
+        // The replicas of a content directly follow its own row.
         let (root, copy) = copy_of(row)?;
         match changes.last_mut() {
             Some(Change::Content(content_root, Some(record))) if *content_root == root => {
@@ -83,6 +84,7 @@ pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
     Ok(changes)
 }
 
+/// Converts a JSON value to a cell of type `kind`. Returns `None` if it has another type.
 fn cell(value: &Value, kind: Kind) -> Option<Cell<'_>> {
     Some(match kind {
         _ if value.is_null() => Cell::Null,

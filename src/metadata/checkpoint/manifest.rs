@@ -14,6 +14,9 @@ use crate::types::{Cid, Timestamp, VolumeId, WriterId};
 /// whose inode numbers an older reader would continue allocating. Format 4 marks one with restore
 /// points, which an older writer would not maintain. The lowest sufficient format is written.
 const FORMAT: u32 = 4;
+const ORIGINAL_FORMAT: u32 = 1;
+const FORMAT_WITH_POLICIES: u32 = 2;
+const FORMAT_WITH_SNAPSHOTS: u32 = 3;
 
 /// A file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,10 +88,12 @@ impl Manifest {
     /// Returns the lowest format that can represent these features.
     #[must_use]
     pub fn format_for(policies: &BTreeMap<String, String>, snapshots: bool) -> u32 {
-        match (snapshots, policies.is_empty()) {
-            (true, _) => 3,
-            (false, false) => 2,
-            (false, true) => 1,
+        if snapshots {
+            FORMAT_WITH_SNAPSHOTS
+        } else if policies.is_empty() {
+            ORIGINAL_FORMAT
+        } else {
+            FORMAT_WITH_POLICIES
         }
     }
 
@@ -125,6 +130,7 @@ impl Manifest {
     /// Returns whether the base was written by a different writer than the manifest.
     #[must_use]
     pub fn has_inherited_base(&self) -> bool {
+        // A writer appears in `versions` under its own id, and under that of its journal stream.
         let own_ids = [self.writer, self.writer.stream()].map(|id| id.to_string());
         self.versions
             .iter()

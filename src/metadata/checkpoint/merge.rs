@@ -35,16 +35,21 @@ impl MergedDeltas {
         })
     }
 
-    /// Writes these rows, and the newer ones that `newer` visits, each once and events in order.
+    /// Writes the merged delta, and returns the result of `newer`.
+    ///
+    /// `newer` passes the changes of the new checkpoint to the callback that it is given. Each key
+    /// is written once, with its latest row. Events have no key; all are kept, oldest first.
     pub fn write_with<T>(
         mut self,
         writer: &mut DeltaWriter,
         newer: impl FnOnce(&mut dyn FnMut(Change) -> Result<()>) -> Result<T>,
     ) -> Result<T> {
+        // The old events must precede those that `newer` supplies.
         for path in &self.paths {
             visit_delta(path, &[Table::Events], &mut |event| writer.push(&event))?;
         }
 
+        // A new row supersedes every old row with its key.
         let result = newer(&mut |change| {
             if !self.occurrences.is_empty()
                 && let Some(key) = key_of(&change)
@@ -54,6 +59,12 @@ impl MergedDeltas {
             writer.push(&change)
         })?;
 
+        self.write_latest_old_rows(writer)?;
+        Ok(result)
+    }
+
+    /// Writes the last row of each key that is still in `occurrences`.
+    fn write_latest_old_rows(&mut self, writer: &mut DeltaWriter) -> Result<()> {
         for path in &self.paths {
             visit_delta(path, &Table::ALL, &mut |change| {
                 let remaining = key_of(&change).and_then(|key| self.occurrences.get_mut(&*key));
@@ -62,7 +73,6 @@ impl MergedDeltas {
                 if *remaining == 0 { writer.push(&change) } else { Ok(()) }
             })?;
         }
-
-        Ok(result)
+        Ok(())
     }
 }

@@ -1,7 +1,9 @@
 //! Reads the Parquet files of a base and its deltas.
 //!
-//! Each file can be read alone. [`load_checkpoint`] combines them into the state that a manifest
-//! describes, in which a row of a later delta replaces or deletes the earlier row with its key.
+//! A *base* has every row, in one file per table. A *delta* has the rows that changed afterwards,
+//! in one file with a struct column per table. Each file can be read alone. [`load_checkpoint`]
+//! combines them into the state that a manifest describes, in which a row of a later delta replaces
+//! or deletes the earlier row with its key.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -187,11 +189,12 @@ pub(super) fn visit_delta(
     tables: &[Table],
     visit: &mut dyn FnMut(Change) -> Result<()>,
 ) -> Result<()> {
+    // Replicas are part of their content record, so they are read if the contents are.
     let wants =
         |table| tables.contains(&if table == Table::Copies { Table::Contents } else { table });
 
     // A row is held back until the next begins, because a content's copies follow it.
-    let mut last = None;
+    let mut pending = None;
     for batch in open(path, &|column| Table::from_name(column).is_none_or(wants), BATCH_ROWS)? {
         let batch = batch.map_err(|e| damaged(path, e))?;
         let text_column = |name: &str| {
@@ -202,7 +205,7 @@ pub(super) fn visit_delta(
         let table_names = text_column("table")?;
         let ops = text_column("op")?;
 
-        let parts = Table::ALL.map(|table| {
+        let columns_by_table = Table::ALL.map(|table| {
             let part = batch.column_by_name(table.name())?.as_struct_opt()?;
             Some(columns_of(table, |name| part.column_by_name(name)))
         });
@@ -213,13 +216,13 @@ pub(super) fn visit_delta(
                 continue;
             }
 
-            let columns = parts[table as usize].as_ref();
+            let columns = columns_by_table[table as usize].as_ref();
             let columns = columns.ok_or_else(|| damaged(path, "a table's column is missing"))?;
             let row = row_of(table, columns, index)
                 .ok_or_else(|| damaged(path, "a column is missing"))?;
             if table == Table::Copies {
                 let (root, copy) = copy_of(row)?;
-                match &mut last {
+                match &mut pending {
                     Some(Change::Content(cid, Some(record))) if *cid == root => {
                         record.copies.push(copy);
                     }
@@ -229,13 +232,13 @@ pub(super) fn visit_delta(
             }
 
             let change = change_of(table, Operation::from_name(ops.value(index)), row)?;
-            if let Some(complete) = last.replace(change) {
+            if let Some(complete) = pending.replace(change) {
                 visit(complete)?;
             }
         }
     }
 
-    if let Some(complete) = last {
+    if let Some(complete) = pending {
         visit(complete)?;
     }
     Ok(())

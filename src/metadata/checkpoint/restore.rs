@@ -17,6 +17,7 @@ use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::journal::chains::Chains;
 use crate::metadata::keys;
 use crate::metadata::namespace::quota::manage::QuotaManager;
+use crate::metadata::namespace::quota::records::orphan_row;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::metadata::restore_points::manage::RestorePoints;
 use crate::types::macros::component;
@@ -48,7 +49,7 @@ impl Loader {
     /// order, parents, orphans, counters, next inode number).
     ///
     /// `rows` must yield each row once, in its latest state. Rows are not marked dirty, because the
-    /// checkpoint already contains them.
+    /// checkpoint already contains them. Returns the number of rows.
     pub fn load_rows(&self, rows: &mut dyn Iterator<Item = Result<Change>>) -> Result<u64> {
         let mut highest_ino = Ino::ROOT.0;
         let mut has_hard_links = false;
@@ -65,25 +66,33 @@ impl Loader {
 
         self.points.load()?;
         self.chains.open_journal()?;
-        let points = self.db.restore_points();
-
-        // Versions may exist of inodes that have no row any more.
-        let highest_ino = highest_ino.max(points.newest().map_or(0, |point| point.first_new_ino));
-        let next = highest_ino.saturating_add(RECOVERY_INO_GAP);
-        self.db.run(|tx| {
-            if points.last_number > 0 {
-                tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
-            }
-            tx.inner.put(keys::NEXT_INO, &encode(&next));
-            Ok(())
-        })?;
-        self.db.restart_numbers(next);
+        self.skip_used_inode_numbers(highest_ino)?;
 
         if has_hard_links {
             self.count_links()?;
         }
         self.quota.recount_quotas()?;
         Ok(count)
+    }
+
+    /// Makes new inode numbers start well above all that the volume may have used. Also raises the
+    /// metadata format if the volume has ever had a restore point.
+    fn skip_used_inode_numbers(&self, highest_loaded: u64) -> Result<()> {
+        // A restore point may have versions of inodes that no longer have a row.
+        let points = self.db.restore_points();
+        let highest_ino =
+            highest_loaded.max(points.newest().map_or(0, |point| point.first_new_ino));
+        let next_ino = highest_ino.saturating_add(RECOVERY_INO_GAP);
+
+        self.db.run(|tx| {
+            if points.last_number > 0 {
+                tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
+            }
+            tx.inner.put(keys::NEXT_INO, &encode(&next_ino));
+            Ok(())
+        })?;
+        self.db.restart_numbers(next_ino);
+        Ok(())
     }
 
     /// Performs the bulk-insert step of [`Self::load_rows`]. Content records need no other
@@ -165,7 +174,7 @@ fn load_row(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
                 tx.delta.inode(before.as_ref(), Some(inode));
             }
             if inode.nlink == 0 {
-                tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &[1]);
+                tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&[]));
             }
             tx.put_inode(*ino, inode);
         }

@@ -34,6 +34,8 @@ use crate::metadata::tabular::value_text;
 pub const QUESTION_BYTES: i32 = 64 << 10;
 /// Approximate limit on the text in a result, in bytes. Further rows are omitted.
 const MAX_RESULT_BYTES: usize = 8 << 20;
+/// What each value counts toward [`MAX_RESULT_BYTES`], apart from its text.
+const CELL_OVERHEAD_BYTES: usize = 8;
 /// Maximum size of one value or row, in bytes.
 const MAX_VALUE_BYTES: i32 = 4 << 20;
 /// Page cache size in KiB. The rest of the database spills to a file.
@@ -315,27 +317,7 @@ fn copy_columns(
     let mut count = 0;
     let mut outcome = Ok(());
     namespace.each_row(&tables, &mut |change| {
-        let mut copies = match &change {
-            Change::Content(_, Some(record)) => record.copies.iter(),
-            _ => [].iter(),
-        };
-        each_row(&change, &mut |table, _, row| {
-            if outcome.is_err() {
-                return;
-            }
-
-            // The rows of `copies` come in the order of the record's replicas.
-            let copy = if table == Table::Copies { copies.next() } else { None };
-            outcome = match copy {
-                Some(copy) => {
-                    let mut row = row.to_vec();
-                    row[STATE_COLUMN] = Cell::Text(state_of(copy).into());
-                    put(table, &row)
-                }
-                None => put(table, row),
-            };
-        });
-
+        outcome = insert_change(&change, state_of, &mut put);
         count += 1;
         if outcome.is_ok() && count % STEPS_PER_CANCEL_CHECK == 0 && is_over() {
             outcome = Err(SqlError::TooLong);
@@ -345,6 +327,38 @@ fn copy_columns(
 
     outcome?;
     Ok(database.execute_batch("COMMIT")?)
+}
+
+/// Passes the rows of `change` to `insert`, until it fails. In the rows of `copies`, the recorded
+/// state is replaced by the one that `state_of` returns.
+fn insert_change(
+    change: &Change,
+    state_of: StateOf<'_>,
+    insert: &mut impl FnMut(Table, &[Cell<'_>]) -> Result<(), SqlError>,
+) -> Result<(), SqlError> {
+    let mut copies = match change {
+        Change::Content(_, Some(record)) => record.copies.iter(),
+        _ => [].iter(),
+    };
+
+    let mut outcome = Ok(());
+    each_row(change, &mut |table, _, row| {
+        if outcome.is_err() {
+            return;
+        }
+
+        // The rows of `copies` come in the order of the record's replicas.
+        let copy = if table == Table::Copies { copies.next() } else { None };
+        outcome = match copy {
+            Some(copy) => {
+                let mut row = row.to_vec();
+                row[STATE_COLUMN] = Cell::Text(state_of(copy).into());
+                insert(table, &row)
+            }
+            None => insert(table, row),
+        };
+    });
+    outcome
 }
 
 fn create_index(database: &Connection, table: &str, column: &str) -> Result<(), SqlError> {
@@ -442,7 +456,7 @@ impl<'q> LoadedQuery<'q> {
             let mut cells = Vec::with_capacity(answer.columns.len());
             for index in 0..answer.columns.len() {
                 let cell = json_value(row.get_ref(index)?);
-                bytes += 8 + cell.as_str().map_or(0, str::len);
+                bytes += CELL_OVERHEAD_BYTES + cell.as_str().map_or(0, str::len);
                 cells.push(cell);
             }
             answer.rows.push(cells);

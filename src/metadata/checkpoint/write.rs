@@ -1,5 +1,8 @@
 //! Writes bases and deltas as Parquet files.
 //!
+//! A *base* has every row of the metadata, in one file per table. A *delta* has the rows that
+//! changed since the previous checkpoint, in one file for all tables.
+//!
 //! [`BaseWriter`] and [`DeltaWriter`] take rows one at a time and encode them in batches, so their
 //! memory does not grow with the volume. A file gets its final name only once it is durable.
 
@@ -55,7 +58,7 @@ pub struct WrittenFile {
     pub bytes: u64,
 }
 
-fn failed(error: impl std::fmt::Display) -> MetadataError {
+fn write_error(error: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!("write failed: {error}"))
 }
 
@@ -239,21 +242,21 @@ impl OutputFile {
         let file = File::create(&temporary)?;
         let writer =
             ArrowWriter::try_new(file, Arc::new(schema), Some(properties(table, sequence)))
-                .map_err(failed)?;
+                .map_err(write_error)?;
         Ok(Self { temporary, path, writer })
     }
 
     fn write(&mut self, batch: &RecordBatch) -> Result<()> {
-        self.writer.write(batch).map_err(failed)?;
+        self.writer.write(batch).map_err(write_error)?;
         if self.writer.memory_size() > GROUP_BYTES {
-            self.writer.flush().map_err(failed)?;
+            self.writer.flush().map_err(write_error)?;
         }
         Ok(())
     }
 
     /// Makes the file durable under its final name. `table` and `rows` describe its content.
     fn finish(self, table: &str, rows: u64) -> Result<WrittenFile> {
-        let file = self.writer.into_inner().map_err(failed)?;
+        let file = self.writer.into_inner().map_err(write_error)?;
         failpoint::reach("checkpoint.table.written");
         file.sync_all()?;
         let bytes = file.metadata()?.len();
@@ -302,7 +305,7 @@ impl Encoder {
         }
         // The channel closes when the thread fails. Join it to get the error.
         self.join()?;
-        Err(failed("the encoder has stopped"))
+        Err(write_error("the encoder has stopped"))
     }
 
     /// Waits until the queued batches are written, and returns the output files.
@@ -310,7 +313,7 @@ impl Encoder {
         self.batches = None;
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(outcome)) => outcome,
-            Some(Err(_)) | None => Err(failed("the encoder has stopped")),
+            Some(Err(_)) | None => Err(write_error("the encoder has stopped")),
         }
     }
 }
@@ -350,7 +353,7 @@ impl BaseTable {
 
     fn flush(&mut self, encoder: &mut Encoder) -> Result<()> {
         let schema = Arc::new(Schema::new(fields(self.buffer.table)));
-        let batch = RecordBatch::try_new(schema, self.buffer.take()).map_err(failed)?;
+        let batch = RecordBatch::try_new(schema, self.buffer.take()).map_err(write_error)?;
         encoder.send(self.buffer.table as usize, batch)
     }
 }
@@ -435,7 +438,8 @@ impl DeltaColumn {
 
     fn take(&mut self) -> Result<StructArray> {
         let fields = fields(self.buffer.table);
-        StructArray::try_new(fields, self.buffer.take(), self.validity.finish()).map_err(failed)
+        StructArray::try_new(fields, self.buffer.take(), self.validity.finish())
+            .map_err(write_error)
     }
 }
 
@@ -445,7 +449,9 @@ pub struct DeltaWriter {
     /// The output file, until an encoder thread takes it over.
     target: Option<OutputFile>,
     encoder: Option<Encoder>,
-    names: StringBuilder,
+    /// The `table` column.
+    table_names: StringBuilder,
+    /// The `op` column.
     ops: StringBuilder,
     tables: Vec<DeltaColumn>,
     /// The number of rows in the current batch.
@@ -471,10 +477,18 @@ impl DeltaWriter {
     /// Fails with `Io` or `Checkpoint`.
     pub fn create(path: PathBuf, sequence: u64) -> Result<Self> {
         let target = OutputFile::create(path, delta_schema(), None, sequence)?;
-        let names = StringBuilder::new();
+        let table_names = StringBuilder::new();
         let ops = StringBuilder::new();
         let tables = Table::ALL.map(DeltaColumn::new).into();
-        Ok(Self { target: Some(target), encoder: None, names, ops, tables, buffered: 0, rows: 0 })
+        Ok(Self {
+            target: Some(target),
+            encoder: None,
+            table_names,
+            ops,
+            tables,
+            buffered: 0,
+            rows: 0,
+        })
     }
 
     /// Notes that this delta, which accompanies a base, also has every change since `checkpoint`.
@@ -496,7 +510,7 @@ impl DeltaWriter {
     /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<()> {
         each_row(change, &mut |table, operation, row| {
-            self.names.append_value(table.name());
+            self.table_names.append_value(table.name());
             self.ops.append_value(operation.as_str());
             let column = &mut self.tables[table as usize];
             column.pad_to(self.buffered);
@@ -518,7 +532,7 @@ impl DeltaWriter {
 
     fn flush(&mut self) -> Result<()> {
         let mut arrays: Vec<ArrayRef> =
-            vec![Arc::new(self.names.finish()), Arc::new(self.ops.finish())];
+            vec![Arc::new(self.table_names.finish()), Arc::new(self.ops.finish())];
         for column in &mut self.tables {
             debug_assert!(
                 column.buffer.rows <= self.buffered,
@@ -529,11 +543,11 @@ impl DeltaWriter {
         }
 
         self.buffered = 0;
-        let batch = RecordBatch::try_new(Arc::new(delta_schema()), arrays).map_err(failed)?;
+        let batch = RecordBatch::try_new(Arc::new(delta_schema()), arrays).map_err(write_error)?;
         match (&mut self.encoder, &mut self.target) {
             (Some(encoder), _) => encoder.send(0, batch),
             (None, Some(target)) => target.write(&batch),
-            (None, None) => Err(failed("the encoder did not start")),
+            (None, None) => Err(write_error("the encoder did not start")),
         }
     }
 
@@ -547,6 +561,6 @@ impl DeltaWriter {
             Some(encoder) => encoder.join()?.pop(),
             None => self.target,
         };
-        target.ok_or_else(|| failed("the encoder has stopped"))?.finish("delta", self.rows)
+        target.ok_or_else(|| write_error("the encoder has stopped"))?.finish("delta", self.rows)
     }
 }

@@ -164,6 +164,7 @@ impl EmbeddedEngine {
         if is_large && self.space.admit(CommitKind::Adding).is_ok() {
             return self.tree.flush_all();
         }
+        // Otherwise the log stays. It needs a closing record only if this session has added to it.
         if logged.end > self.log_end_at_open {
             self.tree.log.close()?;
         }
@@ -210,7 +211,7 @@ impl Engine for EmbeddedEngine {
     }
 
     fn reclaiming(&self) -> Box<dyn Send> {
-        Box::new(Arc::clone(&self.space.reclaimers))
+        Box::new(self.space.reclaim_guard())
     }
 
     fn damage(&self) -> Option<String> {
@@ -294,11 +295,11 @@ impl Transaction for EmbeddedTransaction<'_> {
         let deletes_rows = writes.iter().any(|(_, value)| value.is_none());
         engine.space.admit(if deletes_rows { CommitKind::Deleting } else { CommitKind::Adding })?;
         let write = |writes: &VersionedRows| engine.tree.commit(writes);
-        if running.commit(&reads.into_inner(), writes, write)?.is_none() {
+        let outcome = running.commit(&reads.into_inner(), writes, write)?;
+        if outcome == Commit::Conflict {
             metrics().metadata_conflicts.inc();
-            return Ok(Commit::Conflict);
         }
-        Ok(Commit::Done)
+        Ok(outcome)
     }
 }
 

@@ -89,6 +89,7 @@ impl Reader for View {
     }
 }
 
+/// Returns the entries in `start..end`. A reversed range is empty, where `BTreeMap` would panic.
 fn range<'m, V>(
     map: &'m BTreeMap<Vec<u8>, V>,
     start: &[u8],
@@ -157,6 +158,7 @@ impl Transaction for MemoryTransaction<'_> {
 
     fn commit(self: Box<Self>) -> Result<Commit> {
         let mut rows = self.engine.rows.write();
+        // The map is copied on write, so an equal pointer means that nothing was committed since.
         if !Arc::ptr_eq(&rows, &self.base) {
             let reads = self.reads.into_inner();
             let same_keys = reads.keys.iter().all(|key| rows.get(key) == self.base.get(key));
@@ -167,6 +169,7 @@ impl Transaction for MemoryTransaction<'_> {
                 return Ok(Commit::Conflict);
             }
         }
+        // Release the snapshot first, so that `make_mut` need not copy the map.
         drop(self.base);
         if self.writes.is_empty() {
             return Ok(Commit::Done);

@@ -1,13 +1,15 @@
 //! A packed buffer of rows that avoids one allocation per row, and a batched scan that uses it.
 
 use std::ops::ControlFlow;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{SyncSender, sync_channel};
 
 use super::traits::Engine;
 use crate::metadata::error::MetadataError;
 
 /// Bytes that [`scan_in_batches`] reads from each snapshot.
 const SCAN_BATCH_BYTES: usize = if cfg!(test) { 400 } else { 1 << 20 };
+/// Batches that may wait for the visitor.
+const READ_AHEAD_BATCHES: usize = 2;
 /// The value length that marks a deletion.
 const TOMBSTONE: u32 = u32::MAX;
 
@@ -67,30 +69,8 @@ pub(crate) fn scan_in_batches(
     tables: &[u8],
     visit: &mut dyn FnMut(&[u8], &[u8]) -> Result<(), MetadataError>,
 ) -> Result<(), MetadataError> {
-    let (sender, batches) = sync_channel(2);
-    let read = move || {
-        for table in tables {
-            let mut start = Some(vec![*table]);
-            while let Some(from) = start.take() {
-                let mut batch = RowBuffer::default();
-                engine.snapshot()?.scan(&from, &[table + 1], &mut |key, value| {
-                    if batch.bytes.len() >= SCAN_BATCH_BYTES {
-                        start = Some(key.to_vec());
-                        return ControlFlow::Break(());
-                    }
-                    batch.push((key, Some(value)));
-                    ControlFlow::Continue(())
-                })?;
-
-                if sender.send(batch).is_err() {
-                    return Ok(());
-                }
-            }
-        }
-
-        Ok(())
-    };
-
+    let (sender, batches) = sync_channel(READ_AHEAD_BATCHES);
+    let read = move || read_batches(engine, tables, &sender);
     let consume = move || {
         for batch in batches {
             rows_in(&batch.bytes)
@@ -100,4 +80,32 @@ pub(crate) fn scan_in_batches(
     };
     let (visited, read) = crate::runtime::side_by_side(consume, read)?;
     visited.and(read)
+}
+
+/// Sends all rows of `tables` in batches. Stops early if the receiver is dropped.
+fn read_batches(
+    engine: &dyn Engine,
+    tables: &[u8],
+    sender: &SyncSender<RowBuffer>,
+) -> Result<(), MetadataError> {
+    for table in tables {
+        let mut next_key = Some(vec![*table]);
+        while let Some(start) = next_key.take() {
+            let mut batch = RowBuffer::default();
+            engine.snapshot()?.scan(&start, &[table + 1], &mut |key, value| {
+                if batch.bytes.len() >= SCAN_BATCH_BYTES {
+                    next_key = Some(key.to_vec());
+                    return ControlFlow::Break(());
+                }
+                batch.push((key, Some(value)));
+                ControlFlow::Continue(())
+            })?;
+
+            if sender.send(batch).is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    Ok(())
 }

@@ -4,6 +4,9 @@ use std::ops::ControlFlow;
 
 use crate::metadata::error::{MetadataError, Result};
 
+/// How often `transact` tries a transaction that keeps conflicting.
+const MAX_ATTEMPTS: usize = 64;
+
 /// An ordered key-value store. Keys are compared as bytes.
 pub trait Engine: Send + Sync + 'static {
     /// Returns the latest committed value of `key`.
@@ -132,7 +135,7 @@ pub fn transact<T>(
     engine: &dyn Engine,
     mut body: impl FnMut(&mut dyn Transaction) -> Result<T>,
 ) -> Result<T> {
-    for _ in 0..64 {
+    for _ in 0..MAX_ATTEMPTS {
         engine.admit()?;
         let mut transaction = engine.begin()?;
         let value = body(transaction.as_mut())?;

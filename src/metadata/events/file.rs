@@ -1,5 +1,7 @@
-//! Sealed event files. Each is an immutable Parquet file named `events-<first>-<last>.parquet`,
-//! with 20-digit numbers. The columns are described in `src/docs/reference/formats.md`, "Event files".
+//! Reads and writes event files, into which the event log moves its older events.
+//!
+//! Each is an immutable Parquet file named `events-<first>-<last>.parquet`, with 20-digit event
+//! numbers. The columns are described in `src/docs/reference/formats.md`, "Event files".
 //!
 //! The footer of a file holds a [`Summary`] of its events, so that a query can skip the file without
 //! decoding any row.
@@ -82,7 +84,7 @@ impl EventFile {
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> MetadataError {
+fn write_error(error: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!("cannot write an event file: {error}"))
 }
 
@@ -164,7 +166,7 @@ fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
         Arc::new(counts.finish()),
         texts(&|event| &event.detail),
     ];
-    RecordBatch::try_new(schema(), columns).map_err(failed)
+    RecordBatch::try_new(schema(), columns).map_err(write_error)
 }
 
 /// Durably writes `events`, which must be sorted by number, to a new file in `dir`. Returns `None`
@@ -177,9 +179,10 @@ pub(super) fn write(dir: &Path, events: &[NumberedEvent]) -> Result<Option<Event
 
     let path = dir.join(file.name());
     replace_file_with(&path, FILE_MODE, |out| {
-        let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
-        writer.write(&batch_of(events)?).map_err(failed)?;
-        file.bytes = writer.into_inner().map_err(failed)?.metadata()?.len();
+        let mut writer =
+            ArrowWriter::try_new(out, schema(), Some(properties)).map_err(write_error)?;
+        writer.write(&batch_of(events)?).map_err(write_error)?;
+        file.bytes = writer.into_inner().map_err(write_error)?.metadata()?.len();
         Ok(Some(file))
     })
 }

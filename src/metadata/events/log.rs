@@ -107,18 +107,24 @@ impl EventLog {
     /// # Errors
     /// Same as [`EventLog::seal`].
     pub fn seal_if_due(&self, now: Timestamp) -> Result<bool> {
-        let rows = self.namespace.event_numbers();
-        let mut is_due = self.namespace.event_rows() >= SEAL_ROWS;
-        if !is_due && !rows.is_empty() {
-            let mut oldest = None;
-            self.namespace.visit_events(rows.start, &mut |_, event| {
-                oldest = Some(event.at);
-                ControlFlow::Break(())
-            })?;
-            is_due = oldest.is_some_and(|time| is_older(time, now, SEAL_AGE));
+        if self.is_seal_due(now)? { self.seal() } else { Ok(false) }
+    }
+
+    fn is_seal_due(&self, now: Timestamp) -> Result<bool> {
+        let numbers = self.namespace.event_numbers();
+        if self.namespace.event_rows() >= SEAL_ROWS {
+            return Ok(true);
+        }
+        if numbers.is_empty() {
+            return Ok(false);
         }
 
-        if is_due { self.seal() } else { Ok(false) }
+        let mut oldest = None;
+        self.namespace.visit_events(numbers.start, &mut |_, event| {
+            oldest = Some(event.at);
+            ControlFlow::Break(())
+        })?;
+        Ok(oldest.is_some_and(|time| is_older(time, now, SEAL_AGE)))
     }
 
     /// Moves unsealed events into a new file, or returns false if there are none. Events appended
@@ -224,6 +230,8 @@ impl EventLog {
             }
         }
 
+        // A full page resumes after its last event. Otherwise the cursor skips all that was
+        // examined.
         let last_examined = end.checked_sub(1).max(query.after).unwrap_or(0);
         let more = page.more;
         let events: Vec<NumberedEvent> = page.events.into();
@@ -267,6 +275,7 @@ impl EventLog {
             if !query.wants(&event) {
                 return ControlFlow::Continue(());
             }
+            // Paging forward keeps the first matches, and paging backward the last ones.
             if matches.len() == max_rows {
                 if forward {
                     return ControlFlow::Break(());

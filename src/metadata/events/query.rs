@@ -81,9 +81,11 @@ impl EventQuery {
 
 /// Collects the first or last matching events, up to the page limit.
 pub(super) struct PageBuilder {
+    /// Whether the page holds the first matching events. Otherwise, it holds the last ones.
     from_start: bool,
     limit: usize,
     pub events: VecDeque<NumberedEvent>,
+    /// Whether a matching event did not fit.
     pub more: bool,
 }
 
@@ -100,9 +102,9 @@ impl PageBuilder {
 
     /// Adds events that are sorted by number. They are appended when paging forward, and prepended
     /// otherwise.
-    pub fn add(&mut self, run: Vec<NumberedEvent>) {
+    pub fn add(&mut self, events: Vec<NumberedEvent>) {
         if self.from_start {
-            for event in run {
+            for event in events {
                 if self.is_full() {
                     self.more = true;
                     return;
@@ -112,7 +114,7 @@ impl PageBuilder {
             return;
         }
 
-        for event in run.into_iter().rev() {
+        for event in events.into_iter().rev() {
             if self.is_full() {
                 self.more = true;
                 return;

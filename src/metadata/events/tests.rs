@@ -10,6 +10,10 @@ use super::*;
 use crate::metadata::{EventRecord, MemoryEngine, Namespace};
 use crate::types::Timestamp;
 
+const DAY_S: i64 = 86_400;
+/// The number of unsealed events at which sealing is due.
+const SEAL_ROWS: u64 = 8192;
+
 fn at(seconds: i64) -> Timestamp {
     Timestamp { seconds, nanoseconds: 5000 }
 }
@@ -114,10 +118,10 @@ fn events_are_sealed_by_count_or_age() {
     assert!(!log.seal_if_due(at(0)).unwrap());
 
     append(&namespace, 0..10);
-    assert!(!log.seal_if_due(at(86_400)).unwrap());
-    assert!(log.seal_if_due(at(86_401)).unwrap());
+    assert!(!log.seal_if_due(at(DAY_S)).unwrap());
+    assert!(log.seal_if_due(at(DAY_S + 1)).unwrap());
 
-    append(&namespace, 0..8191);
+    append(&namespace, 0..SEAL_ROWS - 1);
     assert!(!log.seal_if_due(at(0)).unwrap());
     append(&namespace, 0..1);
     assert!(log.seal_if_due(at(0)).unwrap());
@@ -136,12 +140,11 @@ fn retention_by_age_and_size_keeps_newest_file() {
         log.seal().unwrap();
     }
 
-    let day = 86_400;
     let keep = |days, bytes| Retention { days, bytes };
     let first_number = |log: &EventLog| log.files()[0].first;
 
-    assert_eq!(log.retain(keep(1, u64::MAX), at(day)).unwrap(), 0);
-    assert_eq!(log.retain(keep(1, u64::MAX), at(day + 300)).unwrap(), 3);
+    assert_eq!(log.retain(keep(1, u64::MAX), at(DAY_S)).unwrap(), 0);
+    assert_eq!(log.retain(keep(1, u64::MAX), at(DAY_S + 300)).unwrap(), 3);
     assert_eq!(first_number(&log), 301);
 
     let total_bytes: u64 = log.files().iter().map(|file| file.bytes).sum();
@@ -286,9 +289,9 @@ fn first_page_reads_one_file() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = open_log(dir.path());
     let count: u64 = crate::runtime::test_size(16, 128);
-    let newest = count * 8192;
+    let newest = count * SEAL_ROWS;
     for file in 0..count {
-        append(&namespace, file * 8192..file * 8192 + 8192);
+        append(&namespace, file * SEAL_ROWS..(file + 1) * SEAL_ROWS);
         log.seal().unwrap();
     }
 

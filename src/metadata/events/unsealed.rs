@@ -1,4 +1,5 @@
-//! Stores recent events as rows in the engine, until they are sealed into a file.
+//! Stores recent events as rows in the engine, until they are *sealed*: moved into an immutable
+//! Parquet file.
 //!
 //! Each event gets the next number of a rising sequence. Checkpoints include these rows, so a
 //! recovery restores the events that no file has yet.
@@ -72,6 +73,7 @@ impl EventRows {
     pub fn open(db: &Arc<Database>, format: u32) -> Result<Arc<Self>> {
         let checkpointed: u64 = db.row(keys::EVENTS_TAKEN)?.unwrap_or(0);
         let legacy_sealed = if format < FORMAT_WITH_SEALED_EVENTS { checkpointed } else { 0 };
+        // Event numbers start at 1.
         let sealed = db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(legacy_sealed).max(1);
         let mut next = checkpointed.max(sealed);
         let mut rows = 0;
@@ -106,6 +108,8 @@ impl EventRows {
             next += 1;
         }
 
+        // Drop the oldest events beyond the limit. They then count as sealed, although no file has
+        // them.
         let rows = counters.rows + events.len() as u64;
         let excess = rows.saturating_sub(MAX_UNSEALED).min(counters.rows);
         let dropped = oldest_keys(self.db.snapshot()?.as_ref(), counters.sealed, excess)?;
@@ -188,7 +192,7 @@ impl EventRows {
     }
 
     /// Loads the unsealed events of a recovered checkpoint. `sealed` is the first number after the
-    /// sealed files. Subsequent events get unused numbers.
+    /// sealed files. Subsequent events get unused numbers. Returns the number of events loaded.
     pub fn load_events(
         &self,
         sealed: u64,

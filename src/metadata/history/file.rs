@@ -1,5 +1,8 @@
-//! Reads and writes `history.parquet`. The columns are described in
-//! `src/docs/reference/formats.md`, "Volume folder".
+//! Reads and writes `history.parquet`, which holds the volume's metrics over time.
+//!
+//! A *series* is one metric, for one backend or for the whole volume, kept at several resolutions.
+//! Each row of the file is one *point* of a series: the mean of the samples in `step_s` seconds.
+//! The columns are described in `src/docs/reference/formats.md`, "Volume folder".
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,7 +32,9 @@ const FORMAT: u32 = 1;
 /// The footer key that holds the format version.
 const FORMAT_KEY: &str = "cairn.format";
 
-fn failed(error: impl std::fmt::Display) -> MetadataError {
+const MICROS_PER_SECOND: i64 = 1_000_000;
+
+fn file_error(error: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!("history.parquet: {error}"))
 }
 
@@ -45,7 +50,8 @@ fn schema() -> Arc<Schema> {
     ]))
 }
 
-fn batch((metric, backend): &SeriesKey, step: i64, points: &[Point]) -> Result<RecordBatch> {
+/// Encodes the points of one series at one resolution, whose intervals last `step` seconds.
+fn encode_batch((metric, backend): &SeriesKey, step: i64, points: &[Point]) -> Result<RecordBatch> {
     let mut metrics = StringBuilder::new();
     let mut backends = StringBuilder::new();
     let mut steps = UInt32Builder::new();
@@ -56,7 +62,7 @@ fn batch((metric, backend): &SeriesKey, step: i64, points: &[Point]) -> Result<R
         metrics.append_value(metric.as_str());
         backends.append_option(Some(backend).filter(|backend| !backend.is_empty()));
         steps.append_value(u32::try_from(step).unwrap_or(u32::MAX));
-        times.append_value(point.start.saturating_mul(1_000_000));
+        times.append_value(point.start.saturating_mul(MICROS_PER_SECOND));
         values.append_value(point.mean());
         samples.append_value(point.count);
     }
@@ -69,7 +75,7 @@ fn batch((metric, backend): &SeriesKey, step: i64, points: &[Point]) -> Result<R
         Arc::new(values.finish()),
         Arc::new(samples.finish()),
     ];
-    RecordBatch::try_new(schema(), columns).map_err(failed)
+    RecordBatch::try_new(schema(), columns).map_err(file_error)
 }
 
 /// Atomically replaces the file.
@@ -81,14 +87,15 @@ pub(super) fn write(path: &Path, series_by_key: &BTreeMap<SeriesKey, Series>) ->
         .build();
 
     replace_file_with(path, 0o666, |out| {
-        let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
-        for (name, series) in series_by_key {
+        let mut writer =
+            ArrowWriter::try_new(out, schema(), Some(properties)).map_err(file_error)?;
+        for (key, series) in series_by_key {
             for (points, Resolution { step, .. }) in series.iter().zip(RESOLUTIONS) {
                 let points: Vec<Point> = points.iter().copied().collect();
-                writer.write(&batch(name, step, &points)?).map_err(failed)?;
+                writer.write(&encode_batch(key, step, &points)?).map_err(file_error)?;
             }
         }
-        writer.close().map(drop).map_err(failed)
+        writer.close().map(drop).map_err(file_error)
     })
 }
 
@@ -96,20 +103,20 @@ pub(super) fn write(path: &Path, series_by_key: &BTreeMap<SeriesKey, Series>) ->
 /// skipped.
 pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>> {
     let Some(file) = if_exists(File::open(path))? else { return Ok(BTreeMap::new()) };
-    let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(failed)?;
+    let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(file_error)?;
     let pairs = builder.metadata().file_metadata().key_value_metadata();
     let format = pairs.into_iter().flatten().find(|pair| pair.key == FORMAT_KEY);
     let format: u32 = format
         .and_then(|pair| pair.value.as_deref()?.parse().ok())
-        .ok_or_else(|| failed("the format version is missing"))?;
+        .ok_or_else(|| file_error("the format version is missing"))?;
     if format > FORMAT {
         return Err(MetadataError::TooNew { found: format, supported: FORMAT });
     }
 
     let mut series_by_key = BTreeMap::new();
-    for batch in builder.build().map_err(failed)? {
-        add_batch(&batch.map_err(failed)?, &mut series_by_key)
-            .ok_or_else(|| failed("a column is missing"))?;
+    for batch in builder.build().map_err(file_error)? {
+        add_batch(&batch.map_err(file_error)?, &mut series_by_key)
+            .ok_or_else(|| file_error("a column is missing"))?;
     }
     Ok(series_by_key)
 }
@@ -131,7 +138,7 @@ fn add_batch(batch: &RecordBatch, series_by_key: &mut BTreeMap<SeriesKey, Series
         let backend = if backends.is_null(row) { "" } else { backends.value(row) };
         let count = samples.value(row);
         let sum = values.value(row) * f64::from(count);
-        let start = times.value(row).div_euclid(1_000_000);
+        let start = times.value(row).div_euclid(MICROS_PER_SECOND);
         let series: &mut Series = series_by_key.entry((metric, backend.to_owned())).or_default();
         series[level].push_back(Point { start, sum, count });
     }

@@ -103,8 +103,8 @@ fn finest_level(series_by_key: &BTreeMap<SeriesKey, Series>, query: &HistoryQuer
     let newest_points = series_by_key.values().filter_map(|series| series[FINEST].back());
     let now = newest_points.map(|point| point.start).max().unwrap_or(query.to);
     let covers_range = |resolution: &Resolution| {
-        let kept = i64::try_from(resolution.max_points).unwrap_or(i64::MAX);
-        query.from >= now - resolution.step * kept
+        let max_points = i64::try_from(resolution.max_points).unwrap_or(i64::MAX);
+        query.from >= now - resolution.step * max_points
     };
     RESOLUTIONS.iter().position(covers_range).unwrap_or(RESOLUTIONS.len() - 1)
 }
@@ -123,6 +123,7 @@ fn merged_step(
 
     let step = RESOLUTIONS[level].step;
     let max_points = i64::try_from(query.points.max(1)).unwrap_or(i64::MAX);
+    // At the level's own interval, `max_points` points cover `step * max_points` seconds.
     let merge_factor = span.max(1) / step.saturating_mul(max_points) + 1;
     step * merge_factor
 }

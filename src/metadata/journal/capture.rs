@@ -2,6 +2,9 @@
 //!
 //! Changed rows reach the backends in a journal record sooner than in the next checkpoint. This
 //! module supplies the rows, and the replication layer builds and uploads the record.
+//!
+//! The records of one writer form a *stream*, in which each record names its predecessor. Records
+//! and checkpoints take their sequence numbers from one counter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,9 +70,11 @@ impl RecordSource {
         self.db.journal().lag(replicated)
     }
 
-    /// Captures the next record, without the rows that `checkpoint` contains. Unless `force` is
-    /// set, changes to replica records alone need no record. Persist the engine before sending the
-    /// record, and allow one caller at a time.
+    /// Captures the next record, omitting the rows that the checkpoint with the sequence
+    /// `checkpoint` already contains.
+    ///
+    /// If only the locations of replicas have changed, no record is made unless `force` is set. The
+    /// caller must persist the engine before it uploads the record, and calls must not overlap.
     pub fn capture_record(&self, checkpoint: u64, force: bool) -> Result<Capture, MetadataError> {
         self.db.engine().admit()?;
         let commit_state = self.db.lock();
@@ -84,13 +89,9 @@ impl RecordSource {
         debug_assert!(sequence > previous, "the journal's sequence went backwards");
 
         // From here on, a failure leaves a gap in the stream, which readers and writers detect.
-        let version = serde_json::json!({ "writer": journal.stream(), "sequence": sequence });
-        let note = encode(&NoteRecord { json: version.to_string().into_bytes() });
-        let mut tx = self.db.engine().begin()?;
-        tx.put(&Note::LastRecord.key(), &note);
-        tx.put(&Note::Covered.key(), &note);
-        tx.commit()?.require()?;
+        self.store_last_record(journal.stream(), sequence)?;
         journal.note_covered();
+        // Commits are still locked out, so the snapshot has exactly the changes that `keys` lists.
         let snapshot = self.db.snapshot()?;
         drop((journal, commit_state));
 
@@ -107,7 +108,23 @@ impl RecordSource {
         Ok(capture)
     }
 
-    /// Notes that `version` contains every file change of a tree that is not in use yet.
+    /// Stores that `sequence` is the last record of `stream`, and that it contains every file
+    /// change so far. The caller holds the commit lock.
+    fn store_last_record(
+        &self,
+        stream: impl serde::Serialize,
+        sequence: u64,
+    ) -> Result<(), MetadataError> {
+        let version = serde_json::json!({ "writer": stream, "sequence": sequence });
+        let note = encode(&NoteRecord { json: version.to_string().into_bytes() });
+        let mut tx = self.db.engine().begin()?;
+        tx.put(&Note::LastRecord.key(), &note);
+        tx.put(&Note::Covered.key(), &note);
+        tx.commit()?.require()
+    }
+
+    /// Records that the checkpoint or journal record `version` contains every file change so far.
+    /// Call this only before the metadata is in use, because a concurrent change would be missed.
     pub fn note_covered(&self, version: &impl serde::Serialize) -> Result<(), MetadataError> {
         self.notes.write(&Note::Covered, version)?;
         self.db.journal().note_covered();

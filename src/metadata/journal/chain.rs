@@ -1,7 +1,8 @@
 //! The row that ties a file to its *patches*: the acknowledged writes that are stored in journal
 //! records and not yet in replicated blocks. A recovery replays them onto the file's base content.
 //!
-//! Like restore points, these rows are extended attributes of inode 0, so checkpoints include them.
+//! A file's patches, in order, form its *chain*. The rows are stored as extended attributes of
+//! inode 0, which no file uses, so that checkpoints include them.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,8 +28,8 @@ pub(crate) struct Chain {
     /// The content to which the first patch applies, or `None` for an empty file.
     #[serde(with = "cid_text")]
     pub base: Option<Cid>,
-    /// The inode's version while `base` is its content. `None` if the chain is that of a file that
-    /// this one replaced by rename.
+    /// The version that the inode has while `base` is its content. It is `None` if the file
+    /// inherited the chain from another file, which it replaced by a rename.
     pub version: Option<u64>,
     /// The file's size after the last patch.
     pub size: u64,
@@ -61,6 +62,7 @@ impl Chain {
     }
 }
 
+/// Serializes an optional CID as a string.
 mod cid_text {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -1,7 +1,11 @@
 //! Reads and writes the rows of patch chains within a transaction.
 //!
-//! A [`Chain`] tells a recovery which journal patches to replay onto a file. These functions also
-//! record each change in the transaction, so that the commit updates the copy in memory.
+//! A *patch* is an acknowledged write that is stored in a journal record. A file's [`Chain`] lists
+//! the patches that a recovery must replay onto it. The journal mirrors these rows in memory, so
+//! each change is also noted in the transaction, whose commit updates the mirror.
+//!
+//! If a recovery cannot find a file's content, it uses the file's *fallback*: the earlier content
+//! in [`InodeRecord::former`].
 
 use super::chain::Chain;
 use crate::metadata::catalog::references::settled_content;
@@ -24,8 +28,11 @@ pub(crate) fn chain_of(tx: &Tx<'_>, ino: Ino) -> Result<Option<Chain>> {
 /// Stores the chain of a file, or deletes it if `chain` is `None`.
 pub(super) fn set_chain(tx: &mut Tx<'_>, ino: Ino, chain: Option<Chain>) -> Result<()> {
     let key = Chain::key(ino);
-    match chain.as_ref().map(serde_json::to_vec) {
-        Some(json) => tx.inner.put(&key, &json.map_err(|e| damaged(&key, e.to_string()))?),
+    match &chain {
+        Some(chain) => {
+            let json = serde_json::to_vec(chain).map_err(|e| damaged(&key, e.to_string()))?;
+            tx.inner.put(&key, &json);
+        }
         None => tx.inner.delete(&key),
     }
     tx.marked.push(key);
@@ -33,7 +40,9 @@ pub(super) fn set_chain(tx: &mut Tx<'_>, ino: Ino, chain: Option<Chain>) -> Resu
     Ok(())
 }
 
-/// Lets recovery fall back on the chain of a file that `ino` replaces by rename.
+/// Gives the file `ino` the chain of the file that it replaces by a rename, so that a recovery can
+/// still rebuild the old data under that name. This is needed only if `ino` has nothing of its own
+/// to recover from: no chain, no replicated content and no fallback.
 pub(crate) fn inherit_chain(tx: &mut Tx<'_>, ino: Ino, replaced: Ino) -> Result<()> {
     let Some(chain) = chain_of(tx, replaced)? else { return Ok(()) };
     let inode = tx.inode(ino)?;
@@ -53,6 +62,7 @@ pub(super) fn supersede_chain(tx: &mut Tx<'_>, ino: Ino, chain: &Chain) -> Resul
     let Some(inode) = tx.get::<InodeRecord>(&keys::inode(ino))? else { return Ok(()) };
     if inode.content.is_none() && chain.is_sealed(&inode) {
         tx.put_inode(ino, &InodeRecord { former: Some(cid::of_nothing()), ..inode });
+        // Only the fallback differs, which does not count as a change to the file.
         tx.journal.unchanged.insert(ino.0);
     }
     Ok(())

@@ -2,6 +2,9 @@
 //!
 //! A [`Chain`] describes the acknowledged writes to a file that are in journal records and not yet
 //! in replicated blocks. The rows are mirrored in memory, so most lookups need no engine read.
+//!
+//! On the machine that wrote them, the same bytes are *staged*: kept in a local staging file until
+//! the file is committed. Once the file has been committed, its chain is *sealed*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +43,8 @@ pub(crate) struct StagedChain {
 }
 
 impl Chains {
-    /// Loads the chain rows, and whether the note `Covered` exists, into the tracker.
+    /// Initializes the journal's state in memory: the chains, and whether a record or checkpoint
+    /// already contains every file change ([`Note::Covered`]).
     pub fn open_journal(&self) -> Result<()> {
         let mut rows = Vec::new();
         self.db.snapshot()?.each(CHAINS, |key, value| {
@@ -67,8 +71,9 @@ impl Chains {
         self.db.journal().chains().len()
     }
 
-    /// Returns the journal record after which this session's patches are needed by a copy of the
-    /// tree as of the record or checkpoint `copied`. Returns `None` if that copy needs none.
+    /// Returns the journal record after which this session's patches must be kept, for a backend
+    /// whose metadata ends at the record or checkpoint `copied`. Returns `None` if a recovery from
+    /// that metadata needs no patches.
     pub fn oldest_in(&self, copied: u64) -> Option<u64> {
         self.db.journal().oldest_chain_in(copied)
     }
@@ -78,7 +83,8 @@ impl Chains {
         let own_stream = self.db.journal().stream();
         let mut found = BTreeMap::new();
         for (ino, chain) in self.all() {
-            // In this order, a concurrent commit is seen by one of the two lookups.
+            // A commit removes the staged record and seals the chain in one transaction. The staged
+            // record is read first, so that one of the two lookups sees a concurrent commit.
             if Some(chain.stream) != own_stream
                 && self.db.engine().get(&keys::number(keys::STAGED, ino.0))?.is_none()
                 && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))

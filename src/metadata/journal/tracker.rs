@@ -1,7 +1,12 @@
 //! The in-memory state from which journal records are captured.
 //!
-//! Checkpoints and records share one series of sequence numbers. A checkpoint with a higher number
-//! than a record contains that record's rows.
+//! A journal *record* carries the rows that changed since the previous record, so that they reach
+//! the backends before the next checkpoint. It can be applied to any checkpoint from its *anchor*
+//! on. Checkpoints and records share one series of sequence numbers, and a checkpoint with a higher
+//! number than a record contains that record's rows.
+//!
+//! Records also carry *patches*, which are acknowledged writes to files. A file's patches form its
+//! [`Chain`], and a record must be kept for as long as any chain needs it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,7 +20,9 @@ use crate::types::{Ino, WriterId};
 /// The most changed rows that are tracked. Beyond that, the next record omits its rows and a
 /// checkpoint carries them instead.
 const MAX_KEYS: usize = 8192;
+/// The limit on the length of [`Tracker::first_changes`]. Further changes share the newest entry.
 const MAX_FIRST_CHANGES: usize = 1024;
+/// The limit on the length of [`Tracker::ended_chains`]. Beyond it, the oldest entries are merged.
 const MAX_ENDED_CHAINS: usize = 256;
 
 /// How much of the journal a checkpoint makes obsolete.
@@ -68,7 +75,8 @@ pub(crate) struct Tracker {
     keys: Option<HashMap<Vec<u8>, u64>>,
     /// The first file change after each reading of the tree, oldest first.
     first_changes: VecDeque<FirstChange>,
-    /// Whether the note `Covered` exists.
+    /// Whether a record or checkpoint contains every file change so far. It mirrors the note
+    /// `Covered`.
     is_covered: bool,
     /// A copy of the chain rows.
     chains: BTreeMap<Ino, Chain>,
@@ -155,8 +163,10 @@ impl Tracker {
         let anchor = if self.keys.is_some() { self.anchor.max(base_checkpoint) } else { sequence };
         self.anchor = anchor;
         if let Some(changed) = &mut self.keys {
+            // A row that changed before `base_checkpoint` was started is in that checkpoint.
             changed.retain(|_, checkpoint| *checkpoint >= base_checkpoint);
-            if !force && changed.keys().all(|key| key.first() == Some(&keys::CONTENT)) {
+            let has_only_contents = changed.keys().all(|key| key.first() == Some(&keys::CONTENT));
+            if !force && has_only_contents {
                 return NextRecord { sequence: previous, previous, anchor, keys: Vec::new() };
             }
         }
@@ -253,7 +263,8 @@ impl Tracker {
         self.first_changes.front().map_or(Duration::ZERO, |oldest| self.age_of(oldest))
     }
 
-    /// Returns the lowest `after` of this session's chains.
+    /// Returns the record after which this session's chains have their patches, or `None` if there
+    /// is no such chain.
     pub fn oldest_chain(&self) -> Option<u64> {
         let own = self.chains.values().filter(|chain| Some(chain.stream) == self.stream);
         own.map(|chain| chain.after).min()
@@ -283,6 +294,7 @@ pub(crate) struct JournalEffects {
 impl JournalEffects {
     /// Returns whether a user could see the difference that the transaction makes.
     pub fn changes_files(&self, marked: &[Vec<u8>]) -> bool {
+        // Inode 0 is not a file. It owns Cairn's own rows, such as restore points.
         let is_file = |key: &Vec<u8>| {
             key.first() != Some(&keys::CONTENT)
                 && keys::number_in(key)

@@ -7,6 +7,9 @@ use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
 use crate::types::{Acl, FileKind, Ino, acl};
 
+/// The read, write and execute bits of a mode, without setuid, setgid and sticky.
+pub(super) const PERMISSION_BITS: u32 = 0o777;
+
 fn read_acl(tx: &Tx<'_>, ino: Ino, name: &[u8]) -> Result<Option<Acl>> {
     let key = keys::under(keys::XATTR, ino, name);
     let value = tx.inner.get(&key)?;
@@ -32,11 +35,12 @@ pub(super) fn inherit(
 ) -> Result<()> {
     let default = if directory.has_xattrs { read_acl(tx, parent, acl::DEFAULT)? } else { None };
     let Some(default) = default else {
-        inode.mode &= !(umask & 0o777);
+        inode.mode &= !(umask & PERMISSION_BITS);
         return Ok(());
     };
     let access = default.inherited(inode.mode);
-    inode.mode = inode.mode & !0o777 | access.mode();
+    inode.mode = inode.mode & !PERMISSION_BITS | access.mode();
+    // A minimal ACL says no more than the permission bits, so it is not stored.
     if !access.is_minimal() {
         put(tx, ino, acl::ACCESS, &access);
         inode.has_xattrs = true;

@@ -87,6 +87,7 @@ struct Entries {
     directory: Option<Ino>,
     /// The rest of the current page, last name first.
     page: Vec<(Name, Ino)>,
+    /// The last name of the current page, after which the next page starts.
     after: Option<Name>,
 }
 
@@ -123,10 +124,11 @@ struct OpenDirectory {
 pub(crate) struct Comparison<'v> {
     old: &'v TreeView<'v>,
     new: &'v TreeView<'v>,
-    /// The two tops, until the first step has returned them.
+    /// The two starting inodes, until the first step has returned them.
     first: Option<Pair>,
     /// The directories that were entered and not yet left, outermost first.
     open: Vec<OpenDirectory>,
+    /// The path of the last step, relative to the inodes at which the walk started.
     names: Vec<Name>,
 }
 

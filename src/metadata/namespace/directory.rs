@@ -49,6 +49,7 @@ pub(super) fn page(
     let end = keys::end_of(&keys::number(keys::ORDER, ino.0));
     let mut page = DirectoryPage { entries: Vec::new(), last: true };
     reader.try_scan::<MetadataError>(&start, &end, |key, value| {
+        // A row beyond the limit is read only to learn that another page follows.
         page.last = page.entries.len() < limit;
         if page.last {
             let cookie = keys::second_number_in(key);
@@ -63,7 +64,7 @@ pub(super) fn page(
 }
 
 /// Scans the directory `parent` for a name of `child`. Each other entry costs one unit of `budget`,
-/// and the scan gives up once that is spent.
+/// and the scan stops once that is spent.
 fn find_name(
     reader: &dyn Reader,
     parent: Ino,
@@ -174,11 +175,7 @@ impl Tree {
         top: Ino,
         visit: &mut dyn FnMut(Ino, &Cid) -> ControlFlow<()>,
     ) -> Result<bool> {
-        let inode = |ino: Ino| match self.inode(ino) {
-            Err(MetadataError::NotFound) => Ok(None),
-            other => other.map(Some),
-        };
-        match inode(top)? {
+        match self.inode_if_exists(top)? {
             Some(record) if record.kind == FileKind::Directory => {}
             Some(InodeRecord { content: Some(root), .. }) => {
                 return Ok(visit(top, &root).is_continue());
@@ -190,7 +187,7 @@ impl Tree {
             if dentry.kind == FileKind::Directory {
                 return Ok(ControlFlow::Continue(()));
             }
-            let root = inode(dentry.ino)?.and_then(|inode| inode.content);
+            let root = self.inode_if_exists(dentry.ino)?.and_then(|inode| inode.content);
             Ok(root.map_or(ControlFlow::Continue(()), |root| visit(dentry.ino, &root)))
         })
     }
@@ -228,10 +225,14 @@ impl Tree {
 
     /// Returns a file's inode, unless it has no name.
     pub fn linked_inode(&self, ino: Ino) -> Result<Option<InodeRecord>> {
+        Ok(self.inode_if_exists(ino)?.filter(|inode| inode.nlink > 0))
+    }
+
+    fn inode_if_exists(&self, ino: Ino) -> Result<Option<InodeRecord>> {
         match self.inode(ino) {
+            Ok(inode) => Ok(Some(inode)),
             Err(MetadataError::NotFound) => Ok(None),
             Err(error) => Err(error),
-            Ok(inode) => Ok((inode.nlink > 0).then_some(inode)),
         }
     }
 

@@ -64,20 +64,22 @@ pub struct Removed {
     pub inode: InodeRecord,
 }
 
+/// A directory is linked by its name and by `.`. Each subdirectory adds its `..`.
+pub(super) const EMPTY_DIRECTORY_LINKS: u32 = 2;
 pub(super) const SETGID: u32 = 0o2000;
 /// The bits of a mode that an inode stores: all but the file type.
-const PERMISSION_BITS: u32 = 0o7777;
+const MODE_BITS: u32 = 0o7777;
 
 /// Builds the record of an inode with the attributes of `node`.
 pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
     let is_directory = node.kind == FileKind::Directory;
     InodeRecord {
         kind: node.kind,
-        mode: node.mode & PERMISSION_BITS,
+        mode: node.mode & MODE_BITS,
         uid: node.uid,
         gid: node.gid,
         rdev: node.rdev,
-        nlink: if is_directory { 2 } else { 1 },
+        nlink: if is_directory { EMPTY_DIRECTORY_LINKS } else { 1 },
         size: node.target.len() as u64,
         atime: node.now,
         mtime: node.now,
@@ -177,7 +179,7 @@ pub(super) fn remove_entry(
 ) {
     directory.entries = directory.entries.saturating_sub(1);
     directory.size = directory.size.saturating_sub(name.as_bytes().len() as u64);
-    if dentry.kind == FileKind::Directory && directory.nlink > 2 {
+    if dentry.kind == FileKind::Directory && directory.nlink > EMPTY_DIRECTORY_LINKS {
         directory.nlink -= 1;
     }
     directory.mtime = now;
@@ -214,20 +216,7 @@ pub(super) fn unlink_inode(
         inode.nlink = 0;
         charge_orphan(tx, ino, &stored)?;
     } else {
-        inode.nlink -= 1;
-        let links_in_parent = count_link(tx, ino, parent, -1)?;
-
-        // The recorded parent must be a directory that still has a link. An inode with a single
-        // link has no rows of parents.
-        let first_parent = tx.first_key_with_prefix(&keys::number(keys::PARENT, ino.0))?;
-        if let Some(key) = first_parent
-            && (links_in_parent == 0 || inode.nlink == 1)
-        {
-            inode.parent = keys::second_number_in(&key).map_or(inode.parent, Ino);
-            if inode.nlink == 1 {
-                tx.inner.delete(&key);
-            }
-        }
+        remove_hard_link(tx, ino, &mut inode, parent)?;
     }
 
     if inode.parent != stored.parent && tx.db.has_quotas() {
@@ -237,6 +226,25 @@ pub(super) fn unlink_inode(
     }
     tx.put_inode(ino, &inode);
     Ok(Removed { ino, inode })
+}
+
+/// Removes one of an inode's several links, which is in `parent`. The caller stores `inode`.
+fn remove_hard_link(tx: &mut Tx<'_>, ino: Ino, inode: &mut InodeRecord, parent: Ino) -> Result<()> {
+    inode.nlink -= 1;
+    let links_in_parent = count_link(tx, ino, parent, -1)?;
+
+    // The recorded parent must be a directory that still has a link. An inode with a single link
+    // has no rows of parents.
+    let first_parent = tx.first_key_with_prefix(&keys::number(keys::PARENT, ino.0))?;
+    if let Some(key) = first_parent
+        && (links_in_parent == 0 || inode.nlink == 1)
+    {
+        inode.parent = keys::second_number_in(&key).map_or(inode.parent, Ino);
+        if inode.nlink == 1 {
+            tx.inner.delete(&key);
+        }
+    }
+    Ok(())
 }
 
 component! {
@@ -277,7 +285,7 @@ impl Entries {
         let ino = self.db.next_ino()?;
         self.db.run(|tx| {
             let inode = InodeRecord { nlink: 0, ..new_inode(node) };
-            tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &[1]);
+            tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&[]));
             tx.put_inode(ino, &inode);
             tx.delta.inode(None, Some(&inode));
             Ok(Created { ino, inode, directory: None })
@@ -312,6 +320,7 @@ impl Entries {
                 tx.inner.delete(&keys::number(keys::ORPHAN, ino.0));
                 inode.parent = parent;
             } else {
+                // Links are counted per parent only from the second one on, so count the first too.
                 if inode.nlink == 1 {
                     count_link(tx, ino, inode.parent, 1)?;
                 }

@@ -1,7 +1,8 @@
 //! The immutable and append-only flags of chattr(1), and the rules for names that follow from them.
 //!
 //! The flags are an extended attribute, so checkpoints, the journal, snapshots and backups carry
-//! them, and an inode without attributes needs no lookup. The kernel does not enforce them for FUSE.
+//! them, and an inode without attributes needs no lookup. The kernel does not enforce them for
+//! FUSE, so Cairn checks them itself.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -17,7 +18,8 @@ use crate::metadata::records::InodeRecord;
 use crate::types::Ino;
 
 thread_local! {
-    static OVERRIDDEN: Cell<bool> = const { Cell::new(false) };
+    /// Whether this thread is inside [`overriding_flags`].
+static OVERRIDDEN: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `work`, in which this thread may change names regardless of flags. It is for repairs, and
@@ -96,7 +98,8 @@ impl InodeFlags {
         Self { append_only: false, ..self }.permit_change()
     }
 
-    /// Checks a change that is not an addition, which either flag forbids.
+    /// Checks a change that is not an addition, which either flag forbids. A change that is being
+    /// replayed is always permitted.
     pub fn permit_change(self) -> Result<()> {
         if self.is_empty() || is_replaying() {
             return Ok(());

@@ -15,6 +15,9 @@ use crate::metadata::records::{InodeRecord, encode};
 use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Timestamp};
 
+/// The bits that chmod(2) sets: the permissions, setuid, setgid and sticky.
+const MODE_BITS: u32 = 0o7777;
+
 /// Attributes to change. A `None` field is left unchanged.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SetAttributes {
@@ -45,7 +48,7 @@ impl InodeEditor {
     /// Applies `attributes` to an inode, and returns the updated record.
     pub fn set_attributes(&self, ino: Ino, attributes: &SetAttributes) -> Result<InodeRecord> {
         self.update_inode(ino, &mut |inode| {
-            inode.mode = attributes.mode.map_or(inode.mode, |mode| mode & 0o7777);
+            inode.mode = attributes.mode.map_or(inode.mode, |mode| mode & MODE_BITS);
             inode.uid = attributes.uid.unwrap_or(inode.uid);
             inode.gid = attributes.gid.unwrap_or(inode.gid);
             inode.atime = attributes.atime.unwrap_or(inode.atime);

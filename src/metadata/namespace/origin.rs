@@ -62,8 +62,10 @@ impl EntriesDigest {
         }
     }
 
+    /// Returns the digest in the form of [`Origin::state`].
     pub fn state(&self) -> String {
-        format!("{:032x}{:032x}", self.0[0], self.0[1])
+        let Self([first_half, second_half]) = self;
+        format!("{first_half:032x}{second_half:032x}")
     }
 }
 

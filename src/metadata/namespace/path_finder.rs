@@ -64,27 +64,7 @@ impl PathFinder {
     /// Returns a printable path from the volume root for each of `roots`. Roots without a named
     /// file are omitted.
     pub fn paths(&self, roots: impl IntoIterator<Item = Cid>) -> Result<HashMap<Cid, String>> {
-        let mut entries = Vec::new();
-        let mut wanted = HashMap::new();
-        for root in roots {
-            match self.cache.get(&root) {
-                Some(Cached::Found { directory, name })
-                    if self.content_of(directory, &name)? == Some(root) =>
-                {
-                    entries.push(Entry { root, directory, name });
-                }
-                Some(Cached::Missed(missed_at)) if missed_at.elapsed() < RETRY_MISS => {}
-                _ if self.namespace.content(&root)?.is_some_and(|record| record.refs > 0) => {
-                    self.cache.insert(root, Cached::Missed(Instant::now()));
-                    wanted.insert(root, 1);
-                }
-                _ => {}
-            }
-        }
-
-        for (directory, files) in self.scan(wanted, SCAN_LIMIT)? {
-            entries.extend(self.names_in(directory, files)?);
-        }
+        let entries = self.find_entries(roots)?;
 
         let mut directories = HashMap::new();
         let mut paths = HashMap::new();
@@ -102,6 +82,34 @@ impl PathFinder {
         }
 
         Ok(paths)
+    }
+
+    /// Finds one directory entry for each of `roots`, in the cache or else by a scan.
+    fn find_entries(&self, roots: impl IntoIterator<Item = Cid>) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        let mut wanted = HashMap::new();
+        for root in roots {
+            match self.cache.get(&root) {
+                Some(Cached::Found { directory, name })
+                    if self.content_of(directory, &name)? == Some(root) =>
+                {
+                    entries.push(Entry { root, directory, name });
+                }
+                Some(Cached::Missed(missed_at)) if missed_at.elapsed() < RETRY_MISS => {}
+                _ if self.namespace.content(&root)?.is_some_and(|record| record.refs > 0) => {
+                    // Cache a miss in advance. The caller replaces it if the scan finds a file.
+                    self.cache.insert(root, Cached::Missed(Instant::now()));
+                    wanted.insert(root, 1);
+                }
+                // No file has this content, so a scan would find nothing.
+                _ => {}
+            }
+        }
+
+        for (directory, files) in self.scan(wanted, SCAN_LIMIT)? {
+            entries.extend(self.names_in(directory, files)?);
+        }
+        Ok(entries)
     }
 
     /// Returns up to `limit` sorted paths for each root, given with its number of files. Paths in
@@ -161,7 +169,8 @@ impl PathFinder {
         Ok(inode.and_then(|inode| inode.content))
     }
 
-    /// Finds the wanted number of inodes for each root, grouped by parent directory.
+    /// Reads up to `limit` inodes to find the `wanted` number of files for each root. Returns the
+    /// root of each file that was found, grouped by parent directory.
     fn scan(
         &self,
         mut wanted: HashMap<Cid, u64>,

@@ -38,6 +38,12 @@ impl Principal {
     pub const WRITE: u32 = 0o2;
     pub const SEARCH: u32 = 0o1;
 
+    /// Returns the user `uid`. A user without an account is in no group.
+    fn with_uid(uid: u32) -> Self {
+        let user = User::find(&uid.to_string());
+        Self::User(user.unwrap_or_else(|_| Arc::new(User { uid, groups: Vec::new() })))
+    }
+
     /// Returns whether the inode itself grants all of `wanted`. Its ancestors are not examined.
     pub fn may(&self, tree: &Tree, ino: Ino, record: &InodeRecord, wanted: u32) -> Result<bool> {
         Ok(match self {
@@ -72,6 +78,7 @@ struct PendingListing {
 
 /// [`Principal::may_read_all`] in short steps, for callers that must stay interruptible.
 pub(crate) struct TreeCheck {
+    /// The inodes that were listed, and whose permissions are still to be checked.
     unchecked: Vec<Ino>,
     unlisted: Vec<PendingListing>,
 }
@@ -81,7 +88,8 @@ impl TreeCheck {
         Self { unchecked: vec![top], unlisted: Vec::new() }
     }
 
-    /// Returns the verdict, or `None` if another step is needed.
+    /// Checks one page of entries. Returns whether `principal` may read the whole tree, or `None`
+    /// if that takes another step.
     pub fn step(&mut self, tree: &Tree, principal: &Principal) -> Result<Option<bool>> {
         if matches!(principal, Principal::Owner) {
             return Ok(Some(true));
@@ -123,6 +131,17 @@ impl TreeCheck {
     }
 }
 
+/// Makes the access ACL among `xattrs`, if there is one, agree with `mode`.
+fn apply_mode_to_acl(mode: u32, xattrs: &mut [(Vec<u8>, Vec<u8>)]) {
+    let stored = xattrs.iter_mut().find(|(name, _)| name == acl::ACCESS);
+    if let Some((_, value)) = stored
+        && let Some(mut list) = Acl::parse(value)
+    {
+        list.set_mode(mode);
+        *value = list.to_bytes();
+    }
+}
+
 impl Tree {
     /// Returns the inode's access ACL, or the equivalent of its mode.
     fn access_list(&self, ino: Ino, record: &InodeRecord) -> Result<Acl> {
@@ -152,29 +171,24 @@ impl Tree {
         let has_named_entries = !self.access_list(top, &original)?.is_minimal();
         let mut ancestor_ino = original.parent;
         for _ in 0..MAX_DEPTH {
-            // The root is on the path to the snapshot too.
+            // The root is on the path to the snapshot too, so it needs no check.
             if top == Ino::ROOT || ancestor_ino == Ino::ROOT {
-                let stored = xattrs.iter_mut().find(|(name, _)| name == acl::ACCESS);
-                if let Some((_, value)) = stored
-                    && let Some(mut list) = Acl::parse(value)
-                {
-                    list.set_mode(copy.mode);
-                    *value = list.to_bytes();
-                }
+                apply_mode_to_acl(copy.mode, xattrs);
                 return Ok(());
             }
 
             let ancestor = self.inode(ancestor_ino)?;
             let list = self.access_list(ancestor_ino, &ancestor)?;
             if !list.allows_anyone(Principal::SEARCH) {
+                // Others always lose access. The group keeps it only if the same group can enter
+                // the ancestor, and no ACL makes the group bits apply to further users.
                 let same_group = ancestor.gid == copy.gid && !has_named_entries;
                 let group_enters =
                     same_group && list.is_minimal() && ancestor.mode & GROUP_SEARCH != 0;
                 copy.mode &= if group_enters { !OTHER_BITS } else { !(GROUP_BITS | OTHER_BITS) };
-                // An owner without an account is in no group.
-                let owner = User::find(&copy.uid.to_string())
-                    .unwrap_or_else(|_| Arc::new(User { uid: copy.uid, groups: Vec::new() }));
-                if !Principal::User(owner).may(self, ancestor_ino, &ancestor, Principal::SEARCH)? {
+
+                let owner = Principal::with_uid(copy.uid);
+                if !owner.may(self, ancestor_ino, &ancestor, Principal::SEARCH)? {
                     copy.mode &= !OWNER_BITS;
                 }
             }

@@ -2,7 +2,8 @@
 //!
 //! A rename is one transaction with the semantics of renameat2(2). It checks the flags, the kinds
 //! of both inodes and that no directory becomes its own ancestor. It also moves the quota charges,
-//! and lets a file inherit the recovery fallback of the file that it replaces.
+//! and lets a file inherit the recovery fallback of the file that it replaces. The *fallback* is
+//! the earlier content that a recovery uses if the newest one did not reach a backend.
 
 use std::sync::Arc;
 
@@ -263,8 +264,9 @@ impl<'n> Rename<'n> {
     fn move_entry(&mut self, tx: &mut Tx<'_>) {
         let Self { from, to, source, target, now, .. } = *self;
 
-        // A replaced name, or an inode that stays in its directory, keeps its cookie. A concurrent
-        // readdir then sees each once, and a loop that renames the entries it reads terminates.
+        // A replaced name, or an inode that stays in its directory, keeps its cookie: its position
+        // in a listing. A concurrent readdir then sees each once, and a loop that renames the
+        // entries it reads terminates.
         let kept_cookie = match target {
             Some(target) => Some(target.cookie),
             None if self.is_within_directory() => Some(source.cookie),
@@ -384,8 +386,10 @@ fn move_inode(
         if inode.kind == FileKind::Directory || inode.nlink <= 1 {
             inode.parent = to;
         } else {
+            // The recorded parent of a hard-linked inode changes only if it has lost its last link.
             count_link(tx, ino, to, 1)?;
-            if count_link(tx, ino, from, -1)? == 0 && inode.parent == from {
+            let links_in_old_parent = count_link(tx, ino, from, -1)?;
+            if links_in_old_parent == 0 && inode.parent == from {
                 inode.parent = to;
             }
         }

@@ -2,7 +2,8 @@
 //!
 //! A snapshot consists of ordinary rows in its own range of inode numbers, so its files hold
 //! content references like any other file. Snapshots are entries of the unlisted directory
-//! [`Ino::SNAPSHOTS`]. A snapshot's number is its cookie in that directory and is never reused.
+//! [`Ino::SNAPSHOTS`]. A snapshot's number is its cookie in that directory (its position in a
+//! listing), and is never reused.
 //!
 //! While a snapshot is being created or removed, its name starts with a dot. Such leftovers from a
 //! crash are deleted before the next snapshot is created or removed.
@@ -286,7 +287,18 @@ impl SnapshotTrees {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<(Ino, TreeCounts)> {
-        let cookie = self.db.run(|tx| {
+        let cookie = self.reserve_entry(parent, name, now)?;
+
+        let numbering = InodeNumbering::Live { below: parent, restoration };
+        let slot = EntrySlot { parent, name: name.clone(), cookie };
+        let copied =
+            TreeCopier::new(self.copy_rows(), view, numbering, now, progress).copy(top, slot)?;
+        Ok((copied.top, copied.counts))
+    }
+
+    /// Checks that `name` can be added to the live directory `parent`, and allocates its cookie.
+    fn reserve_entry(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<u64> {
+        self.db.run(|tx| {
             let mut directory = directory_without(tx, parent, name)?;
             flags_of(tx, parent, &directory)?.permit_addition()?;
             let cookie = directory.next_cookie.max(FIRST_COOKIE);
@@ -295,13 +307,7 @@ impl SnapshotTrees {
             directory.ctime = now;
             tx.put_inode(parent, &directory);
             Ok(cookie)
-        })?;
-
-        let numbering = InodeNumbering::Live { below: parent, restoration };
-        let slot = EntrySlot { parent, name: name.clone(), cookie };
-        let copied =
-            TreeCopier::new(self.copy_rows(), view, numbering, now, progress).copy(top, slot)?;
-        Ok((copied.top, copied.counts))
+        })
     }
 
     fn copy_rows(&self) -> CopyRows<'_> {
@@ -375,9 +381,9 @@ impl SnapshotTrees {
 
     /// Deletes a snapshot's rows from one table.
     fn clear_rows(&self, table: u8, snapshot: u64, now: Timestamp) -> Result<()> {
-        let first = |snapshot| keys::number(table, Ino(0).in_snapshot(snapshot).0);
-        let mut start = first(snapshot);
-        let end = first(snapshot + 1);
+        let first_key = |snapshot| keys::number(table, Ino(0).in_snapshot(snapshot).0);
+        let mut start = first_key(snapshot);
+        let end = first_key(snapshot + 1);
         loop {
             let page = self.db.snapshot()?.page(&start, &end, PAGE)?;
             self.db.run(|tx| {

@@ -1,5 +1,6 @@
 //! Copies a subtree from a view of the tree: entries, attributes and content references. No file
-//! data is read or written.
+//! data is read or written. This creates snapshots, and restores files into the live tree. The
+//! inode at which a copy starts is its *top*.
 //!
 //! An interrupted copy leaves a consistent tree, because each directory record counts only the
 //! entries copied so far.
@@ -8,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::directory::Tree;
-use super::entries::{count_link, dentry_key, order_key};
+use super::entries::{EMPTY_DIRECTORY_LINKS, count_link, dentry_key, order_key};
 use super::limits::FIRST_COOKIE;
 use super::origin::ATTRIBUTE as ORIGIN;
 use super::quota::charge::charge_new;
@@ -143,6 +144,7 @@ pub(crate) struct TreeCopier<'c, 'p> {
     source: &'c TreeView<'c>,
     numbering: InodeNumbering<'c>,
     now: Timestamp,
+    /// The copies that are queued for the next transaction.
     entries: Vec<Entry>,
     stack: Vec<PendingDirectory>,
     counts: TreeCounts,
@@ -228,11 +230,11 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 if let Some(copied) = restoration.links.get(&ino) {
                     return Ok(*copied);
                 }
-                let new = self.rows.db.next_ino()?;
+                let copy = self.rows.db.next_ino()?;
                 if is_hard_linked {
-                    restoration.links.insert(ino, new);
+                    restoration.links.insert(ino, copy);
                 }
-                Ok(new)
+                Ok(copy)
             }
         }
     }
@@ -241,7 +243,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     fn add(&mut self, ino: Ino, mut row: InodeRecord, slot: EntrySlot) -> Result<Ino> {
         let is_directory = row.kind == FileKind::Directory;
         let is_hard_linked = !is_directory && row.nlink > 1;
-        let new = self.number_of(ino, is_hard_linked)?;
+        let copy = self.number_of(ino, is_hard_linked)?;
         let mut xattrs = Vec::new();
         if row.has_xattrs {
             xattrs = self.source.xattrs(ino)?;
@@ -249,6 +251,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             xattrs.extend(origin.map(|value| (ORIGIN.to_vec(), value)));
         }
 
+        // A directory has content only if it was imported from an archive, whose blocks it keeps.
         if is_directory
             && let Some(root) = row.content
             && !self.rows.deltas.is_stored(&root)?
@@ -260,7 +263,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 
         let mut inode = InodeRecord {
             parent: slot.parent,
-            nlink: if is_directory { 2 } else { 1 },
+            nlink: if is_directory { EMPTY_DIRECTORY_LINKS } else { 1 },
             has_xattrs: !xattrs.is_empty(),
             ..row
         };
@@ -268,18 +271,18 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             inode.entries = 0;
             inode.size = 0;
             inode.next_cookie = FIRST_COOKIE;
-            self.stack.push(PendingDirectory { source: ino, copy: new });
+            self.stack.push(PendingDirectory { source: ino, copy });
         }
 
         if matches!(self.numbering, InodeNumbering::Live { .. }) {
             inode.ctime = self.now;
         }
 
-        self.entries.push(Entry { slot, ino: new, is_hard_linked, inode, xattrs });
+        self.entries.push(Entry { slot, ino: copy, is_hard_linked, inode, xattrs });
         if self.entries.len() == PAGE {
             self.write()?;
         }
-        Ok(new)
+        Ok(copy)
     }
 
     /// Writes the queued entries in one transaction, and reports the progress.

@@ -164,6 +164,7 @@ impl<'n> TreeView<'n> {
         after: Option<&Name>,
     ) -> Result<Vec<(Name, DentryRecord)>> {
         let prefix = keys::number(keys::DENTRY, directory.0);
+        // The trailing zero byte gives the smallest key after that of the name `after`.
         let start = [prefix.as_slice(), after.map_or(&[][..], Name::as_bytes), &[0]].concat();
         let rows = self.rows.page(&start, &keys::end_of(&prefix), PAGE)?;
         let mut entries = Vec::with_capacity(rows.len());

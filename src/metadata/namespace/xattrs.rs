@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use super::acl::PERMISSION_BITS;
 use super::entries::SETGID;
 use super::origin::Origin;
 use crate::metadata::database::{Database, Tx};
@@ -134,7 +135,7 @@ impl XattrEditor {
             let mut inode = tx.inode(ino)?;
             let is_access_acl = name == acl::ACCESS;
             if is_access_acl && !list.is_empty() {
-                inode.mode = inode.mode & !0o777 | list.mode();
+                inode.mode = inode.mode & !PERMISSION_BITS | list.mode();
                 if drop_setgid {
                     inode.mode &= !SETGID;
                 }

@@ -2,7 +2,10 @@
 //!
 //! The components of a namespace are private to the crate. Each `forward!` block exposes the methods
 //! of one component under the same names, and documents their contracts. A method whose public
-//! signature differs from its component's is written out at the end.
+//! signature differs from its component's is written out in an `impl` block.
+//!
+//! An entry's *cookie* is its position in a directory listing. An *orphan* is an inode without a
+//! name, which is *reaped* (deleted) once nobody has it open.
 
 use std::ops::ControlFlow;
 

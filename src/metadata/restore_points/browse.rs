@@ -214,6 +214,7 @@ impl Views {
         Ok(InodeRecord { parent, nlink: 1, ..folder })
     }
 
+    /// Returns the entry of the point `number` in `folder`, and assigns a slot if it has none.
     fn entry_at(&self, folder: Ino, number: u64, points: &Points) -> DentryRecord {
         let slot = self.browsing.lock().slot_of(ShownPoint { folder, number }, points);
         let ino = Ino::ROOT.in_point(slot);
@@ -261,16 +262,17 @@ impl Views {
             return Ok(self.page_of_points(ino, after, limit));
         }
 
+        // Positions must be counted, so start from the nearest one that an earlier call remembered.
         let cursor = self.browsing.lock().cursor_before(ino, after);
         let mut cookie = cursor.as_ref().map_or(FIRST_COOKIE, |cursor| cursor.cookie);
-        let mut name = cursor.map(|cursor| cursor.name);
+        let mut last_name = cursor.map(|cursor| cursor.name);
 
         let view = self.now()?;
         let mut page = DirectoryPage { entries: Vec::new(), last: true };
         while page.last {
-            let batch = view.dentries_after(ino, name.as_ref())?;
-            name = batch.last().map(|(name, _)| name.clone());
-            if name.is_none() {
+            let batch = view.dentries_after(ino, last_name.as_ref())?;
+            last_name = batch.last().map(|(name, _)| name.clone());
+            if last_name.is_none() {
                 break;
             }
 
@@ -295,7 +297,8 @@ impl Views {
         Ok(page)
     }
 
-    /// Returns the committed tree. No transaction commits between `at_cut` and the view.
+    /// Calls `at_cut`, and then returns the committed tree. No transaction commits in between, so
+    /// whatever `at_cut` captures belongs to the same moment as the view.
     pub fn at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>> {
         let _commit_lock = self.db.lock();
         at_cut();

@@ -15,6 +15,8 @@ pub(crate) const RESTORE_POINTS_FOLDER: &[u8] = b".restore-points";
 pub(super) const BY_TIME_FOLDER: &[u8] = b"by-time";
 /// Number of listings that can resume without starting over.
 const MAX_CURSORS: usize = 256;
+/// With more slots than this for each existing point, those of removed points are freed.
+const MAX_SLOTS_PER_POINT: usize = 4;
 
 /// A point in one of the directories that list it. Each has its own slot, because the kernel
 /// allows a directory only one name.
@@ -44,10 +46,11 @@ pub(crate) struct Browsing {
 impl Browsing {
     /// Returns the slot of a point, and assigns one if it has none.
     pub(super) fn slot_of(&mut self, shown: ShownPoint, points: &Points) -> u64 {
-        if self.slots.len() > 4 * points.all.len() {
+        if self.slots.len() > MAX_SLOTS_PER_POINT * points.all.len() {
             self.slots.retain(|_, shown| points.get(shown.number).is_some());
         }
 
+        // The two directories start half the slots apart, so that their points rarely collide.
         let first = if shown.folder == Ino::POINTS_BY_TIME { Ino::POINT_SLOTS / 2 } else { 0 };
         let mut slot = (first + shown.number) % Ino::POINT_SLOTS;
         // Probe linearly for a slot that has this point or is free.

@@ -1,5 +1,9 @@
 //! Stores the previous value of each row that a transaction is the first to change since the newest
 //! restore point.
+//!
+//! Such a value is a *version*, and is numbered with the newest point. Each point *sees* the first
+//! version of a row that has its own number or a higher one. If a *pinned* point sees the version
+//! of a file, that version holds a reference to the file's content, which is therefore kept.
 
 use super::records::{Points, RestorePoint, Version, VersionKey, versioned_ino};
 use crate::metadata::catalog::references::{
@@ -38,7 +42,8 @@ pub(crate) fn capture_versions(tx: &mut Tx<'_>, points: &Points) -> Result<(), M
         if let Some(root) = version.content(row)
             && is_pinned(tx, points, key)?
         {
-            // If the content is unreferenced, this transaction has released it, so it needs no new check.
+            // If the content is unreferenced, this very transaction has released it, so its
+            // replicas need no new check.
             let requeue_at = None;
             version.has_reference = retain_content(tx, &root, requeue_at)?;
         }
@@ -57,9 +62,10 @@ pub(super) fn is_pinned(
     points: &Points,
     key: VersionKey<'_>,
 ) -> Result<bool, MetadataError> {
-    let Some(pinned) = points.seeing(key, 0).filter(|point| point.is_pinned()).last() else {
+    let Some(pinned) = points.that_see(key, 0).filter(|point| point.is_pinned()).last() else {
         return Ok(false);
     };
+    // The point sees `key` only if the row has no earlier version from the point's number on.
     let RestorePoint { number, .. } = *pinned;
     Ok(tx.inner.first(&VersionKey { number, ..key }.encode(), &key.encode())?.is_none())
 }
@@ -91,8 +97,9 @@ pub(super) fn replace_version(
 
     let earlier = VersionKey { row, number: point.number - 1 };
     // Earlier points that saw the replaced version need it under the previous number.
-    let is_seen = points.seeing(earlier, 0).next().is_some();
+    let is_seen = points.that_see(earlier, 0).next().is_some();
     let is_kept = is_seen && tx.inner.get(&earlier.encode())?.is_none();
+    // The old version needs its reference exactly if it is kept, and a pinned point sees it.
     if let Some(root) = &inode.content {
         let needs_reference = is_kept && is_pinned(tx, points, earlier)?;
         if needs_reference && !old.has_reference {
@@ -114,7 +121,7 @@ pub(super) fn replace_version(
         Some(root) if has_reference => take_content(tx, root, commit, Reference::New)?,
         _ => put_unreferenced(tx, commit)?,
     }
-    let new = encode(&commit.applied_to(&inode));
-    put_version(tx, key, Version { row: Some(&new), has_reference });
+    let new_row = encode(&commit.applied_to(&inode));
+    put_version(tx, key, Version { row: Some(&new_row), has_reference });
     Ok(inode.size)
 }

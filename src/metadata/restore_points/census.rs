@@ -1,6 +1,8 @@
 //! Counts the lost or unreadable files of all restore points in one pass.
 //!
 //! The points share most of their rows, so this is much cheaper than walking the tree of each one.
+//! When a row changes, its earlier value is stored as a *version*. A point *sees* either one
+//! version of a file's inode or the present row, so it is enough to visit each of those once.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,6 +14,7 @@ use super::sources::{Availability, Sources};
 use super::sweep::Versions;
 use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
+use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode};
@@ -25,7 +28,14 @@ fn is_linked_file(inode: &InodeRecord) -> bool {
     inode.kind == FileKind::File && inode.nlink > 0
 }
 
-fn add(counts: &mut FileCounts, point: &RestorePoint) {
+/// Returns the number of the newest version of the row with the key `row`, or 0 if it has none.
+fn last_version_number(reader: &dyn Reader, row: &[u8]) -> Result<u64> {
+    let versions = reader.below(&[VERSIONS, row, &[0]].concat())?;
+    let Some((key, _)) = versions.last() else { return Ok(0) };
+    Ok(VersionKey::decode(key)?.number)
+}
+
+fn count_file(counts: &mut FileCounts, point: &RestorePoint) {
     *counts.entry(point.number).or_default() += 1;
 }
 
@@ -60,15 +70,15 @@ impl PointCensus {
                 return Ok(());
             }
 
-            let points = version.seeing.iter().filter(|point| is_counted(&version.inode, point));
-            points.for_each(|point| add(&mut lost, point));
+            let points = version.seen_by.iter().filter(|point| is_counted(&version.inode, point));
+            points.for_each(|point| count_file(&mut lost, point));
             Ok(())
         })?;
         Ok(lost)
     }
 
-    /// Counts the files of each point that `sources` cannot supply, and visits those of the present
-    /// tree. It reads every inode.
+    /// Counts the files of each point that `sources` cannot supply. `visit` is called for each such
+    /// file in the present tree. This reads every inode.
     pub fn unreadable_files(
         &self,
         sources: &dyn Sources,
@@ -81,7 +91,7 @@ impl PointCensus {
         let mut unreadable = FileCounts::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
             if is_linked_file(&version.inode) && is_unreadable(&version.root)? {
-                version.seeing.iter().for_each(|point| add(&mut unreadable, point));
+                version.seen_by.iter().for_each(|point| count_file(&mut unreadable, point));
             }
             Ok(())
         })?;
@@ -97,12 +107,11 @@ impl PointCensus {
             {
                 visit(&inode)?;
 
-                // The points after the file's last version see its present row.
-                let versions = rows.below(&[VERSIONS, row, &[0]].concat())?;
-                let last = versions.last().map(|(key, _)| VersionKey::decode(key)).transpose()?;
                 let present = VersionKey { row, number: u64::MAX };
-                let seeing = points.seeing(present, last.map_or(0, |key| key.number));
-                seeing.for_each(|point| add(&mut unreadable, point));
+                // The points after the file's last version see its present row.
+                for point in points.that_see(present, last_version_number(rows.as_ref(), row)?) {
+                    count_file(&mut unreadable, point);
+                }
             }
 
             Ok(ControlFlow::Continue(()))

@@ -1,9 +1,12 @@
 //! The rows of versions whose content is stored as a delta. See `src/docs/design/history.md`.
 //!
-//! A delta holds the bytes in which an open file differs from its state at the previous restore
-//! point, or from its committed content, the *base*. Its row is keyed by the root that it rebuilds,
-//! and holds a reference to the delta's own content. The first row of a chain also holds one to the
-//! base, until a backend has that, and again while a pinned point depends on it.
+//! A *delta* holds the bytes in which an open file differs from its state at the previous restore
+//! point, or from its committed content, the *base*. The successive deltas on one base form a
+//! *chain*.
+//!
+//! A delta's row is keyed by the root CID that it rebuilds, and holds a reference to the content in
+//! which the delta itself is stored. The first row of a chain also holds one to the base, until a
+//! backend has that, and again while a *pinned* point (a held or scheduled one) depends on it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -216,8 +219,8 @@ impl DeltaRows {
     /// Deletes the deltas that no point needs, and those that were lost with the local disk before
     /// their upload. `is_local` tells whether the local store has a block.
     ///
-    /// It changes nothing while a point is unfinished, which may thus rely on the rows that it finds.
-    /// Returns false if a point has interrupted it.
+    /// It changes nothing while a point is being created, since that point may rely on any row.
+    /// Returns whether the sweep is complete, which it is not if such a point has interrupted it.
     pub fn sweep_deltas(
         &self,
         now: Timestamp,
@@ -272,8 +275,9 @@ impl DeltaRows {
         let mut needed = NeededDeltas::default();
         let rows = self.db.snapshot()?;
         each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
-            let seeing = points.seeing(key, predecessor.advance(key));
-            if let Some(is_pinned) = seeing.map(RestorePoint::is_pinned).max() {
+            let seen_by = points.that_see(key, predecessor.advance(key));
+            // This is `None` if no point sees the version, and true if any pinned point does.
+            if let Some(is_pinned) = seen_by.map(RestorePoint::is_pinned).max() {
                 let root = version.content(key.row);
                 add_chain(&mut needed.by_any, root, deltas);
                 if is_pinned {
@@ -313,6 +317,8 @@ impl DeltaRows {
         }
         let Some(ingredients) = self.ingredients(root)? else { return Ok(in_blocks) };
 
+        // Availability is ordered from best to worst. The deltas are as available as their worst
+        // part, and the content as the better of its two forms.
         let mut as_deltas = Availability::Readable;
         for content in &ingredients {
             as_deltas = as_deltas.max(self.block_availability(content, sources)?);

@@ -1,8 +1,12 @@
 //! Creates, holds and removes restore points.
 //!
+//! A *restore point* is an earlier state of the whole tree. It is not a copy: when a row changes
+//! after a point, its earlier value is stored as a *version*. Users see the *listed* points. An
+//! *unlisted* one exists only to record how far a backend has caught up.
+//!
 //! A point is created in two steps. The first fixes its moment in constant time: changes store
 //! versions from then on. The second adds the files that had uncommitted data at that moment, and
-//! makes the point visible. A crash in between leaves only versions that no point sees.
+//! makes the point visible. A crash in between leaves only versions that no point needs.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -33,8 +37,8 @@ pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the unlisted points that no backend needs, apart from the newest point, which may be
-/// about to get its marks.
+/// Deletes the unlisted points that no backend needs. The newest point stays, since it may be about
+/// to be assigned to a backend.
 pub(super) fn remove_unused(tx: &mut Tx<'_>, points: &mut Points) {
     let newest = points.newest_finished().map(|point| point.number);
     let is_unused =
@@ -157,7 +161,7 @@ impl RestorePoints {
         let mut numbers = BTreeSet::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
             if lost.contains(&version.root) {
-                let listed = version.seeing.iter().filter(|point| !point.is_unlisted);
+                let listed = version.seen_by.iter().filter(|point| !point.is_unlisted);
                 numbers.extend(listed.map(|point| point.number));
             }
             Ok(())
@@ -195,8 +199,8 @@ impl RestorePoints {
         })
     }
 
-    /// Sets or ends a hold, and lists the point if it was unlisted. The references of existing
-    /// versions follow in the next sweep.
+    /// Protects a point from expiry and removal, or ends that. An unlisted point becomes listed.
+    /// The next sweep makes the point's versions take or release references to their contents.
     pub fn hold(&self, number: u64, held: bool) -> Result<()> {
         self.db.edit_points(|tx, points, _| {
             if let Some(position) = points.unlisted.iter().position(|point| point.number == number)

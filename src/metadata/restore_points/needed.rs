@@ -42,19 +42,19 @@ pub(crate) enum Need<'n> {
 /// Receives a content with its reasons. It may be called several times for one content.
 pub(crate) type VisitNeed<'v, E> = &'v mut dyn FnMut(&Cid, &[Need<'_>]) -> Result<(), E>;
 
-/// Returns the reasons to keep a version that the points `seeing` contain, at the mounted time
+/// Returns the reasons to keep a version that the points `seen_by` contain, at the mounted time
 /// `now_s`.
-fn needs_of<'p>(seeing: &[&'p RestorePoint], now_s: u64) -> Vec<Need<'p>> {
+fn needs_of<'p>(seen_by: &[&'p RestorePoint], now_s: u64) -> Vec<Need<'p>> {
     let mut needs = Vec::new();
-    if seeing.iter().any(|point| !point.is_unlisted) {
+    if seen_by.iter().any(|point| !point.is_unlisted) {
         needs.push(Need::Listed);
     }
 
-    if seeing.iter().any(|point| point.is_held(now_s)) {
+    if seen_by.iter().any(|point| point.is_held(now_s)) {
         needs.push(Need::Held);
     }
 
-    for point in seeing {
+    for point in seen_by {
         needs.extend(point.whole_on.iter().map(|mark| Need::Whole(&mark.backend)));
         needs.extend(point.goal_of.iter().map(Need::Goal));
     }
@@ -90,13 +90,14 @@ impl NeededContents {
     pub fn each_in_points<E: From<MetadataError>>(&self, visit: VisitNeed<'_, E>) -> Result<(), E> {
         let now_s = self.db.restore_points().clock.seconds();
         self.versions.each_seen_version(&mut |version| {
-            let needs = needs_of(version.seeing, now_s);
+            let needs = needs_of(version.seen_by, now_s);
             if needs.is_empty() {
                 return Ok(());
             }
             visit(&version.root, &needs)?;
 
-            // The rows of the deltas hold references to their own contents.
+            // A version that is stored as deltas also needs the content to which they apply. The
+            // deltas themselves are referenced by their rows, so they need not be listed.
             match self.deltas.version_delta(&version.root)?.and_then(|delta| delta.base) {
                 Some(base) => visit(&base, &needs),
                 None => Ok(()),

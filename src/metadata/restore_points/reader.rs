@@ -29,20 +29,57 @@ pub(crate) struct PointReader<R> {
 
 impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
     /// Returns up to [`PAGE`] of the rows in `start..end` that have changed since the point.
-    fn earlier(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>> {
+    fn earlier_rows(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>> {
         let mut page = Vec::<EarlierRow>::new();
         let from = [VERSIONS, start].concat();
         let to = [VERSIONS, end].concat();
         self.rows.try_scan::<MetadataError>(&from, &to, |encoded, value| {
             let key = VersionKey::decode(encoded)?;
-            let is_known = page.last().is_some_and(|(row, _)| row == key.row);
-            if key.number >= self.number && key.row >= start && !is_known {
+            let has_row = page.last().is_some_and(|(row, _)| row == key.row);
+            if key.number >= self.number && key.row >= start && !has_row {
                 let row = Version::decode(encoded, value)?.row;
                 page.push((key.row.to_vec(), row.map(<[u8]>::to_vec)));
             }
             Ok(continue_if(page.len() < PAGE))
         })?;
         Ok(page)
+    }
+
+    /// Visits the current rows in `start..end`, merged in key order with `page`, which has the
+    /// earlier values of the changed rows in that range. An earlier value replaces the current one.
+    /// Returns `Break` if `visit` has stopped the scan.
+    fn visit_merged(
+        &self,
+        page: &[EarlierRow],
+        start: &[u8],
+        end: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>> {
+        let mut earlier = page.iter().peekable();
+        let mut emit = |key: &[u8], value: Option<&[u8]>| match value {
+            Some(value) => visit(key, value),
+            None => ControlFlow::Continue(()),
+        };
+
+        // The engine does not report why a scan has ended, so the flag stays set if `visit` breaks.
+        let mut is_stopped = false;
+        self.rows.scan(start, end, &mut |key, current| {
+            is_stopped = true;
+            while let Some((row, value)) = earlier.next_if(|(row, _)| row.as_slice() < key) {
+                emit(row, value.as_deref())?;
+            }
+            let changed = earlier.next_if(|(row, _)| row == key);
+            emit(key, changed.map_or(Some(current), |(_, value)| value.as_deref()))?;
+            is_stopped = false;
+            ControlFlow::Continue(())
+        })?;
+        if is_stopped {
+            return Ok(ControlFlow::Break(()));
+        }
+
+        // The remaining rows sort after every current one, so they have been deleted since the
+        // point.
+        Ok(earlier.try_for_each(|(row, value)| emit(row, value.as_deref())))
     }
 }
 
@@ -71,46 +108,19 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
 
         let mut start = start.to_vec();
         loop {
-            let page = self.earlier(&start, end)?;
+            let page = self.earlier_rows(&start, end)?;
             // A full page covers the range only up to its last row.
             let is_full = page.len() == PAGE;
-            let until = match page.last() {
+            let page_end = match page.last() {
                 Some((row, _)) if is_full => [row, &[0][..]].concat(),
                 _ => end.to_vec(),
             };
 
-            let mut earlier = page.iter().peekable();
-            let mut emit = |key: &[u8], value: Option<&[u8]>| match value {
-                Some(value) => visit(key, value),
-                None => ControlFlow::Continue(()),
-            };
-
-            // Merge the page with the current rows. The flag stays set if `visit` breaks.
-            let mut is_stopped = false;
-            self.rows.scan(&start, &until, &mut |key, current| {
-                is_stopped = true;
-                while let Some((row, value)) = earlier.next_if(|(row, _)| row.as_slice() < key) {
-                    emit(row, value.as_deref())?;
-                }
-                let changed = earlier.next_if(|(row, _)| row == key);
-                emit(key, changed.map_or(Some(current), |(_, value)| value.as_deref()))?;
-                is_stopped = false;
-                ControlFlow::Continue(())
-            })?;
-
-            if is_stopped {
+            let flow = self.visit_merged(&page, &start, &page_end, visit)?;
+            if flow.is_break() || !is_full {
                 return Ok(());
             }
-            for (row, value) in earlier {
-                if emit(row, value.as_deref()).is_break() {
-                    return Ok(());
-                }
-            }
-
-            if !is_full {
-                return Ok(());
-            }
-            start = until;
+            start = page_end;
         }
     }
 }

@@ -1,10 +1,19 @@
 //! The rows of restore points and versions.
 //!
-//! A [`RestorePoint`] is an earlier state of the whole tree, and a [`Version`] is the value that a row
-//! had at such a point, before it changed. [`Points`] keeps all points of a volume in memory.
+//! A [`RestorePoint`] is an earlier state of the whole tree, and a [`Version`] is the value that a
+//! row had at such a point, before it changed. A point *sees* the version that was the row's value
+//! when the point was created. [`Points`] keeps all points of a volume in memory.
 //!
-//! Both are stored as extended attributes of inode 0, which does not exist, so that checkpoints
-//! include them without a new table.
+//! A point can be protected in three ways:
+//!
+//! - It is *kept* for a limited time if a mass change followed it, in which many files were
+//!   overwritten or deleted.
+//! - It is *held* if the user has protected it, or while it is kept. A held point does not expire.
+//! - It is *pinned* if the user holds it or a schedule created it. A pinned point has references
+//!   to its contents, like a snapshot.
+//!
+//! Points and versions are stored as extended attributes of inode 0, which no file uses, so that
+//! checkpoints include them without a new table.
 
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +47,8 @@ pub(crate) enum PointKind<'s> {
     BeforeBurst,
     /// The schedule with this name is due.
     Scheduled(&'s str),
-    /// Some backends need a new whole point (see `whole`). Users do not see this point.
+    /// Some backends need a new *whole point*, a restore point of which they have all data. Users
+    /// do not see this point.
     Unlisted,
 }
 
@@ -53,6 +63,7 @@ impl<'s> PointKind<'s> {
 pub(crate) struct PointEnd {
     /// Seconds for which the point was the newest.
     pub lasted_s: u64,
+    /// The reading of the [`MountedClock`] at that moment.
     pub mounted_s: u64,
 }
 
@@ -62,7 +73,8 @@ pub(crate) struct WholeMark {
     pub backend: BackendId,
     /// Every checkpoint with a higher sequence has this mark.
     pub after_checkpoint: u64,
-    /// The backend's `trusted_since` at the time. If that has risen, the mark proves nothing.
+    /// The backend's `trusted_since` at the time. If that has risen since, the backend may have
+    /// lost data, and the mark is void.
     pub trusted_since: Timestamp,
 }
 
@@ -75,7 +87,8 @@ pub(crate) struct RestorePoint {
     pub created: Timestamp,
     /// Inodes from this number on were created later, and need no versions for this point.
     pub first_new_ino: u64,
-    /// The number of the first point that had the same tree.
+    /// Identifies the state of the tree: the number of the first point that had this same tree.
+    /// Points with an equal `state` have identical files.
     pub state: u64,
     /// The schedule that created it, or `None` for an automatic point.
     pub schedule: Option<String>,
@@ -164,7 +177,7 @@ pub(crate) fn point_key(number: u64) -> Vec<u8> {
 /// All restore points of a volume.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Points {
-    /// The listed points, oldest first.
+    /// All *listed* points, which are the ones that users see, oldest first.
     pub all: Vec<RestorePoint>,
     /// The points that exist only for backends, oldest first. Each backend has at most four.
     pub unlisted: Vec<RestorePoint>,
@@ -178,30 +191,17 @@ pub(crate) struct Points {
 impl Points {
     pub fn load(reader: &dyn Reader) -> Result<Self> {
         let last = reader.get(LAST_NUMBER)?.map(|value| decode(LAST_NUMBER, &value)).transpose()?;
-        let mut all = Vec::new();
-        reader.each(POINTS, |key, value| {
-            all.push(serde_json::from_slice(value).map_err(|e| damaged(key, e.to_string())));
-        })?;
+        let mut listed = read_points(reader)?;
+        let newest_mounted_s = listed.last().map(|point| point.mounted_s);
+        let unlisted = listed.extract_if(.., |point| point.is_unlisted).collect();
+        fill_missing_ends(&mut listed);
 
-        let mut all: Vec<RestorePoint> = all.into_iter().collect::<Result<_, _>>()?;
-        let newest_mounted_s = all.last().map(|point| point.mounted_s);
-        let unlisted = all.extract_if(.., |point| point.is_unlisted).collect();
-
-        // Release 00105881 records no ends.
-        for position in 1..all.len() {
-            if let ([.., point], [next, ..]) = all.split_at_mut(position)
-                && point.end.is_none()
-            {
-                point.end_at(next);
-            }
-        }
-
-        // A recovered volume has no such row, so its clock resumes at the newest point.
+        // A recovered volume has no saved clock, so its clock resumes at the newest point.
         let key = keys::MOUNTED_SECONDS;
         let saved: Option<u64> = reader.get(key)?.map(|value| decode(key, &value)).transpose()?;
         let mounted_s = saved.max(newest_mounted_s).unwrap_or(0);
         let clock = MountedClock::starting_at(mounted_s);
-        Ok(Self { all, unlisted, last_number: last.unwrap_or(0), unfinished: None, clock })
+        Ok(Self { all: listed, unlisted, last_number: last.unwrap_or(0), unfinished: None, clock })
     }
 
     /// Returns the listed point with this number.
@@ -243,9 +243,13 @@ impl Points {
         list.insert(position, point);
     }
 
-    /// Returns the points that see `version`, given the number of the row's previous version. The
-    /// unlisted ones come first, and the others from the oldest on.
-    pub fn seeing(
+    /// Returns the points that see `version`. `previous` is the number of the same row's previous
+    /// version, or 0 if it has none.
+    ///
+    /// Those are the points numbered after `previous` and up to the version's own number, except
+    /// the ones that are older than the inode. The unlisted points come first, and then the others
+    /// from the oldest on.
+    pub fn that_see(
         &self,
         version: VersionKey<'_>,
         previous: u64,
@@ -260,6 +264,27 @@ impl Points {
         let listed = later.iter().take_while(is_between);
         let unfinished = self.unfinished.iter().filter(is_between);
         unlisted.chain(listed).chain(unfinished).filter(move |point| ino < point.first_new_ino)
+    }
+}
+
+/// Reads the listed and the unlisted points, oldest first.
+fn read_points(reader: &dyn Reader) -> Result<Vec<RestorePoint>> {
+    let mut points = Vec::new();
+    reader.each(POINTS, |key, value| {
+        points.push(serde_json::from_slice(value).map_err(|e| damaged(key, e.to_string())));
+    })?;
+    points.into_iter().collect()
+}
+
+/// Ends each point that has a successor but no [`RestorePoint::end`]. Points that were stored by a
+/// release without that field lack it.
+fn fill_missing_ends(points: &mut [RestorePoint]) {
+    for position in 1..points.len() {
+        if let ([.., point], [next, ..]) = points.split_at_mut(position)
+            && point.end.is_none()
+        {
+            point.end_at(next);
+        }
     }
 }
 

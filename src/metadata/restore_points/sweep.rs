@@ -1,7 +1,12 @@
 //! Deletes the versions that no restore point sees, and reports the content that versions keep.
 //!
-//! Also finds the directory entries that were removed or replaced after a restore point. It reads only
-//! their versions, so the cost follows the changes and not the size of the tree.
+//! A *version* is a value that a row had before a change, and a point *sees* it if that was the
+//! row's value at the point. After a point has been removed or held, a *sweep* goes through all
+//! versions. It deletes the unseen ones, and gives a reference to the content of exactly those that
+//! a *pinned* (held or scheduled) point sees.
+//!
+//! This module also finds the directory entries that were removed or replaced after a point. It
+//! reads only their versions, so the cost follows the changes and not the size of the tree.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::records::{Points, RestorePoint, VERSIONS, Version, VersionKey, each_inode_version};
 use crate::metadata::catalog::references::{release_content, retain_content};
 use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
+use crate::metadata::engine::scan::{Row, Scan};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
@@ -50,8 +55,8 @@ enum SeenBy {
     Pinned,
 }
 
-fn seen_by(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
-    match points.seeing(key, previous).map(RestorePoint::is_pinned).max() {
+fn classify(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
+    match points.that_see(key, previous).map(RestorePoint::is_pinned).max() {
         None => SeenBy::None,
         Some(false) => SeenBy::Unpinned,
         Some(true) => SeenBy::Pinned,
@@ -62,6 +67,28 @@ fn seen_by(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
 struct OutdatedVersion<'k> {
     key: &'k [u8],
     seen: SeenBy,
+}
+
+/// Returns the versions in `page` that do not match the points that see them.
+fn find_outdated<'k>(
+    page: &'k [Row],
+    points: &Points,
+    predecessor: &mut Predecessor,
+) -> Result<Vec<OutdatedVersion<'k>>> {
+    let mut outdated = Vec::new();
+    for (encoded, value) in page {
+        let key = VersionKey::decode(encoded)?;
+        let version = Version::decode(encoded, value)?;
+        let seen = classify(points, key, predecessor.advance(key));
+        let needs_reference = seen == SeenBy::Pinned && version.content(key.row).is_some();
+        // A higher number belongs to a point that was created during the sweep.
+        if key.number <= points.last_number
+            && (seen == SeenBy::None || version.has_reference != needs_reference)
+        {
+            outdated.push(OutdatedVersion { key: encoded, seen });
+        }
+    }
+    Ok(outdated)
 }
 
 /// Deletes a version, or makes its reference match the points that see it.
@@ -117,6 +144,7 @@ impl Versions {
             return Ok(());
         }
         let swept = self.sweep_pages(now, is_cancelled);
+        // A sweep that failed or was cancelled stays due.
         if !matches!(swept, Ok(true)) {
             self.is_sweep_due.store(true, Ordering::Release);
         }
@@ -132,20 +160,7 @@ impl Versions {
         let mut predecessor = Predecessor::default();
         while !is_cancelled() {
             let page = self.db.snapshot()?.page(&start, &end, PAGE)?;
-            let mut outdated = Vec::new();
-            for (encoded, value) in &page {
-                let key = VersionKey::decode(encoded)?;
-                let version = Version::decode(encoded, value)?;
-                let seen = seen_by(&points, key, predecessor.advance(key));
-                let needs_reference = seen == SeenBy::Pinned && version.content(key.row).is_some();
-                // A higher number belongs to a point that was created during the sweep.
-                if key.number <= points.last_number
-                    && (seen == SeenBy::None || version.has_reference != needs_reference)
-                {
-                    outdated.push(OutdatedVersion { key: encoded, seen });
-                }
-            }
-
+            let outdated = find_outdated(&page, &points, &mut predecessor)?;
             if !outdated.is_empty() {
                 self.db.run(|tx| {
                     for version in &outdated {
@@ -163,7 +178,7 @@ impl Versions {
     }
 
     /// Visits each earlier state of an inode that has content, with the points that see it, in the
-    /// order of [`Points::seeing`].
+    /// order of [`Points::that_see`].
     pub(in crate::metadata) fn each_seen_version<E: From<MetadataError>>(
         &self,
         visit: &mut dyn FnMut(SeenVersion<'_>) -> Result<(), E>,
@@ -171,25 +186,25 @@ impl Versions {
         if self.db.restore_points().newest().is_none() {
             return Ok(());
         }
-        // The lock makes the points as old as the rows.
+        // Commits are locked out, so that the points and the snapshot describe the same moment.
         let commit_lock = self.db.lock();
         let rows = self.db.snapshot()?;
         let points = self.db.restore_points();
         drop(commit_lock);
 
         let mut predecessor = Predecessor::default();
-        let mut seeing = Vec::new();
+        let mut seen_by = Vec::new();
         each_inode_version(rows.as_ref(), &mut |key, version| {
-            seeing.clear();
-            seeing.extend(points.seeing(key, predecessor.advance(key)));
+            seen_by.clear();
+            seen_by.extend(points.that_see(key, predecessor.advance(key)));
             let Ok(Some(inode)) = version.inode(key.row) else { return Ok(()) };
             let Some(root) = inode.content else { return Ok(()) };
-            if seeing.is_empty() {
+            if seen_by.is_empty() {
                 return Ok(());
             }
 
             let ino = Ino(keys::number_in(key.row).unwrap_or(0));
-            visit(SeenVersion { ino, root, inode, seeing: &seeing })
+            visit(SeenVersion { ino, root, inode, seen_by: &seen_by })
         })
     }
 
@@ -198,8 +213,8 @@ impl Versions {
         &self,
         visit: &mut dyn FnMut(FileVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.each_seen_version(&mut |SeenVersion { ino, root, inode, seeing }| {
-            let listed = seeing.iter().filter(|point| !point.is_unlisted);
+        self.each_seen_version(&mut |SeenVersion { ino, root, inode, seen_by }| {
+            let listed = seen_by.iter().filter(|point| !point.is_unlisted);
             let Some((index, newest)) = listed.enumerate().last() else { return Ok(()) };
             visit(FileVersion { ino, root, inode, newest, points: index + 1 })
         })
@@ -247,7 +262,7 @@ pub(in crate::metadata) struct SeenVersion<'p> {
     pub ino: Ino,
     pub root: Cid,
     pub inode: InodeRecord,
-    pub seeing: &'p [&'p RestorePoint],
+    pub seen_by: &'p [&'p RestorePoint],
 }
 
 /// An earlier state of a file with content.

@@ -40,17 +40,18 @@ impl WholeRows {
     /// been removed.
     fn edit(&self, required: Option<u64>, change: impl Fn(&mut RestorePoint, u64)) -> Result<()> {
         self.db.edit_points(|tx, points, _| {
-            if required.is_some_and(|number| points.finished().all(|point| point.number != number))
+            if let Some(number) = required
+                && !points.finished().any(|point| point.number == number)
             {
                 return Err(MetadataError::NotFound);
             }
 
             let checkpoint = tx.get::<u64>(keys::CHECKPOINT)?.unwrap_or(0);
             for point in points.unlisted.iter_mut().chain(&mut points.all) {
-                let marks = point.whole_on.clone();
-                let goals = point.goal_of.clone();
+                let marks_before = point.whole_on.clone();
+                let goals_before = point.goal_of.clone();
                 change(point, checkpoint);
-                if point.whole_on != marks || point.goal_of != goals {
+                if point.whole_on != marks_before || point.goal_of != goals_before {
                     put_point(tx, point)?;
                 }
             }
@@ -123,7 +124,7 @@ impl WholeRows {
     /// Returns every referenced content of which a backend has no trusted copy. Returns `None` if
     /// there are more than `limit`, or if one of them is not queued. It reads only the queue.
     pub fn lacking_contents(&self, backend: &BackendId, limit: u64) -> Result<Option<Vec<Cid>>> {
-        // The lock makes the count as old as the rows.
+        // Commits are locked out, so that the counters and the snapshot describe the same moment.
         let commits = self.db.lock();
         let count = commits.coverage().pins(|holders| !holders.has_trusted(backend));
         let queued = commits.stats().queued;
@@ -133,6 +134,7 @@ impl WholeRows {
         if count == 0 {
             return Ok(Some(Vec::new()));
         }
+        // With more lacking contents than queue rows, some of them cannot be queued.
         if count > limit.min(queued) {
             return Ok(None);
         }
@@ -164,8 +166,8 @@ impl WholeRows {
         visit: &mut dyn FnMut(&Cid) -> Result<()>,
     ) -> Result<()> {
         self.versions.each_seen_version(&mut |version| {
-            if version.inode.nlink == 0 || version.seeing.iter().all(|point| point.number != number)
-            {
+            let is_in_point = version.seen_by.iter().any(|point| point.number == number);
+            if version.inode.nlink == 0 || !is_in_point {
                 return Ok(());
             }
             match self.deltas.ingredients(&version.root)? {

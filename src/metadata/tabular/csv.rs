@@ -15,11 +15,16 @@ const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠
 /// program restores any text by removing one.
 const GUARD: char = '\'';
 
-pub(super) struct CsvWriter<W: Write>(BufWriter<W>);
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Writes a header line with the column names, and then one line per row.
+pub(super) struct CsvWriter<W: Write> {
+    out: BufWriter<W>,
+}
 
 impl<W: Write> CsvWriter<W> {
     pub fn new(out: W, columns: &[(&str, ColumnType)]) -> io::Result<Self> {
-        let mut writer = Self(BufWriter::with_capacity(1 << 18, out));
+        let mut writer = Self { out: BufWriter::with_capacity(BUFFER_BYTES, out) };
         let names: Vec<_> = columns.iter().map(|(name, _)| Field::Text((*name).into())).collect();
         writer.push(&names)?;
         Ok(writer)
@@ -31,30 +36,30 @@ impl<W: Write> CsvWriter<W> {
         let needs_guard = text.trim_start_matches(is_blank).starts_with(FORMULA_STARTS)
             || text.starts_with([GUARD, '\t', '\r']);
 
-        self.0.write_all(b"\"")?;
+        self.out.write_all(b"\"")?;
         if needs_guard {
-            write!(self.0, "{GUARD}")?;
+            write!(self.out, "{GUARD}")?;
         }
         for (index, part) in text.split('"').enumerate() {
             if index > 0 {
-                self.0.write_all(b"\"\"")?;
+                self.out.write_all(b"\"\"")?;
             }
-            self.0.write_all(part.as_bytes())?;
+            self.out.write_all(part.as_bytes())?;
         }
-        self.0.write_all(b"\"")
+        self.out.write_all(b"\"")
     }
 
     fn write_field(&mut self, field: &Field<'_>) -> io::Result<()> {
         match field {
             Field::Null => Ok(()),
-            Field::Integer(number) => write!(self.0, "{number}"),
-            Field::Real(number) => write!(self.0, "{number:?}"),
+            Field::Integer(number) => write!(self.out, "{number}"),
+            Field::Real(number) => write!(self.out, "{number:?}"),
             Field::Text(text) => self.write_text(text),
             Field::Bytes(bytes) => self.write_text(&value_text(bytes)),
             Field::Time(microseconds) => {
                 let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
                 let time = epoch.checked_add(jiff::SignedDuration::from_micros(*microseconds));
-                write!(self.0, "{:.6}Z", time.map_err(io::Error::other)?)
+                write!(self.out, "{:.6}Z", time.map_err(io::Error::other)?)
             }
             Field::Copies(copies) => {
                 let pairs = copies.iter().map(|(backend, state)| format!("{backend}:{state}"));
@@ -68,15 +73,15 @@ impl<W: Write> TableWriter for CsvWriter<W> {
     fn push(&mut self, row: &[Field<'_>]) -> io::Result<()> {
         for (index, field) in row.iter().enumerate() {
             if index > 0 {
-                self.0.write_all(b",")?;
+                self.out.write_all(b",")?;
             }
             self.write_field(field)?;
         }
-        self.0.write_all(b"\n")
+        self.out.write_all(b"\n")
     }
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
-        self.0.flush()
+        self.out.flush()
     }
 }
 
@@ -86,9 +91,9 @@ mod tests {
     use crate::types::Timestamp;
 
     fn line_of(row: &[Field<'_>]) -> String {
-        let mut writer = CsvWriter(BufWriter::new(Vec::new()));
+        let mut writer = CsvWriter { out: BufWriter::new(Vec::new()) };
         writer.push(row).unwrap();
-        String::from_utf8(writer.0.into_inner().unwrap()).unwrap()
+        String::from_utf8(writer.out.into_inner().unwrap()).unwrap()
     }
 
     #[test]

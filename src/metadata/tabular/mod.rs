@@ -46,6 +46,7 @@ pub(crate) enum Field<'f> {
     Bytes(&'f [u8]),
     /// Microseconds since the Unix epoch.
     Time(i64),
+    /// The backend and the state of each replica.
     Copies(&'f [(&'f str, &'f str)]),
 }
 
@@ -59,8 +60,10 @@ impl Field<'_> {
     }
 }
 
-/// Returns a name as every table spells it. It gets backslash escapes if it is not UTF-8, or could be
-/// taken for the escaped form of such a name, so no two names have one spelling.
+/// Returns a file name as text, such that no two names have the same text.
+///
+/// A name that is not UTF-8 gets backslash escapes. So does a name that contains something like
+/// `\xe9`, since it could otherwise be taken for the escaped form of another name.
 pub(crate) fn name_text(bytes: &[u8]) -> Cow<'_, str> {
     let is_escape = |part: &[u8]| matches!(part, [b'\\', b'x', b'8' | b'9' | b'a'..=b'f']);
     if bytes.windows(3).any(is_escape) {

@@ -107,13 +107,13 @@ impl Column {
 }
 
 fn approximate_size(field: &Field<'_>) -> usize {
-    let variable = match field {
+    let variable_bytes = match field {
         Field::Text(text) => text.len(),
         Field::Bytes(bytes) => bytes.len(),
         Field::Copies(copies) => copies.iter().map(|(id, state)| id.len() + state.len()).sum(),
         _ => 0,
     };
-    size_of::<u64>() + variable
+    size_of::<u64>() + variable_bytes
 }
 
 /// Encodes and compresses batches on a thread of its own, while the caller produces the next.
@@ -185,6 +185,7 @@ pub(super) struct ParquetWriter {
 impl ParquetWriter {
     pub fn new(out: File, definitions: &[(&str, ColumnType)]) -> io::Result<Self> {
         let mut columns: Vec<_> = definitions.iter().map(|(_, kind)| Column::new(*kind)).collect();
+        // Each column's Arrow type is read from the empty array that its builder produces.
         let fields = definitions.iter().zip(&mut columns).map(|((name, _), column)| {
             arrow_schema::Field::new(*name, column.take().data_type().clone(), NULLABLE)
         });

@@ -1,5 +1,6 @@
 //! Tests that `fsck` finds and repairs rows that were corrupted directly in the engine.
 
+use super::super::namespace::limits::FIRST_COOKIE;
 use super::super::records::{Stored, decode, encode};
 use super::super::{
     ContentCommit, ContentRecord, DentryRecord, InodeRecord, Namespace, PinState, QueueRecord,
@@ -145,17 +146,19 @@ fn unreferenced_inode_is_relinked_with_content() {
 #[test]
 fn directory_order_index_is_rebuilt() {
     let order = |parent, cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());
-    assert_repaired("missing", |tree, sample| set_row(tree, &order(sample.directory, 16), None));
+    assert_repaired("missing", |tree, sample| {
+        set_row(tree, &order(sample.directory, FIRST_COOKIE), None);
+    });
     assert_repaired("wrong", |tree, sample| {
-        set_row(tree, &order(sample.directory, 16), Some(b"\x01junk"));
+        set_row(tree, &order(sample.directory, FIRST_COOKIE), Some(b"\x01junk"));
     });
     assert_repaired("stale", |tree, sample| {
-        let row = tree.engine().get(&order(sample.directory, 16)).unwrap().unwrap();
+        let row = tree.engine().get(&order(sample.directory, FIRST_COOKIE)).unwrap().unwrap();
         set_row(tree, &order(sample.directory, 99), Some(&row));
     });
     assert_repaired("next readdir cookie", |tree, sample| {
         edit_row(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| {
-            row.next_cookie = 16;
+            row.next_cookie = FIRST_COOKIE;
         });
     });
 }

@@ -9,6 +9,15 @@ use super::super::{EmbeddedEngine, Engine};
 use super::{assert_sound, at, copy_folder, embedded, name, node, tree_over};
 use crate::types::{FileKind, Ino};
 
+const CACHE_BYTES: u64 = 1 << 20;
+
+/// The state of the log after one persist.
+#[derive(Clone, Copy)]
+struct Persisted {
+    log_len: u64,
+    commits: usize,
+}
+
 /// Returns the path of the only log file.
 fn log_path(dir: &Path) -> PathBuf {
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
@@ -25,7 +34,7 @@ fn written_len(log_path: &Path) -> u64 {
 
 /// Returns the number of surviving transactions, and asserts that they form a complete prefix.
 fn surviving_commits(dir: &Path) -> usize {
-    let engine = EmbeddedEngine::open(dir, 1 << 20).unwrap();
+    let engine = EmbeddedEngine::open(dir, CACHE_BYTES).unwrap();
     let mut rows = Vec::new();
     let snapshot = engine.snapshot().unwrap();
     snapshot
@@ -43,6 +52,7 @@ fn surviving_commits(dir: &Path) -> usize {
     rows.len()
 }
 
+/// Commits one transaction with two rows of equal value, one of which is in the block index.
 fn commit_numbered(engine: &EmbeddedEngine, number: u32) {
     let value = vec![number as u8 | 1; 20 + (number as usize * 37) % 300];
     let mut tx = engine.begin().unwrap();
@@ -55,22 +65,22 @@ fn commit_numbered(engine: &EmbeddedEngine, number: u32) {
 fn truncated_wal_keeps_persisted_prefix() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
-    let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
+    let engine = EmbeddedEngine::open(&live, CACHE_BYTES).unwrap();
 
-    // Log length and transaction count at each persist.
-    let mut persisted = vec![(0, 0)];
+    let mut persisted = vec![Persisted { log_len: 0, commits: 0 }];
     for number in 0..60u32 {
         commit_numbered(&engine, number);
         if number % 7 == 3 {
             engine.persist().unwrap();
-            persisted.push((written_len(&log_path(&live)), number as usize + 1));
+            let log_len = written_len(&log_path(&live));
+            persisted.push(Persisted { log_len, commits: number as usize + 1 });
         }
     }
 
     let frozen = dir.path().join("still");
     copy_folder(&live, &frozen);
     let length = written_len(&log_path(&frozen));
-    let first_persist_len = persisted[1].0;
+    let first_persist_len = persisted[1].log_len;
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
 
@@ -88,14 +98,15 @@ fn truncated_wal_keeps_persisted_prefix() {
         drop(file);
 
         let kept = surviving_commits(&crashed);
-        let durable_commits = persisted.iter().rfind(|(len, _)| *len <= cut).unwrap().1;
+        let durable_commits =
+            persisted.iter().rfind(|persist| persist.log_len <= cut).unwrap().commits;
         assert!(
             kept >= durable_commits,
             "cut at {cut} of {length}: {kept} of {durable_commits} persisted"
         );
 
         // Commits made after the crash survive too.
-        let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
+        let engine = EmbeddedEngine::open(&crashed, CACHE_BYTES).unwrap();
         commit_numbered(&engine, kept as u32);
         drop(engine);
         assert_eq!(surviving_commits(&crashed), kept + 1);
@@ -172,7 +183,7 @@ fn truncated_wal_leaves_consistent_namespace() {
 fn torn_last_commit_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
-    let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
+    let engine = EmbeddedEngine::open(&live, CACHE_BYTES).unwrap();
     for number in 0..10 {
         commit_numbered(&engine, number);
     }
@@ -203,15 +214,16 @@ fn torn_last_commit_is_dropped() {
 
 /// Creates the folder of a running engine with occasional persists. Returns the durable log length
 /// and transaction count after each.
-fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<(u64, usize)> {
+fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<Persisted> {
     let dir = tempfile::tempdir().unwrap();
-    let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    let engine = EmbeddedEngine::open(dir.path(), CACHE_BYTES).unwrap();
     let mut persisted = Vec::new();
     for number in 0..80u32 {
         commit_numbered(&engine, number);
         if random.u8(0..6) == 0 || number == 5 {
             engine.persist().unwrap();
-            persisted.push((written_len(&log_path(dir.path())), number as usize + 1));
+            let log_len = written_len(&log_path(dir.path()));
+            persisted.push(Persisted { log_len, commits: number as usize + 1 });
         }
     }
 
@@ -229,7 +241,7 @@ fn corruption_is_distinguished_from_torn_tail() {
     let persisted = live_with_persists(&live, &mut random);
 
     // A later commit records that this persist completed.
-    let synced_len = persisted[persisted.len() - 2].0;
+    let synced_len = persisted[persisted.len() - 2].log_len;
     let intact = fs::read(log_path(&live)).unwrap();
     for round in 0..24 {
         let damaged = dir.path().join(format!("damaged{round}"));
@@ -240,7 +252,7 @@ fn corruption_is_distinguished_from_torn_tail() {
         bytes[offset] ^= 1 << random.u8(0..8);
         fs::write(&path, &bytes).unwrap();
 
-        let error = EmbeddedEngine::open(&damaged, 1 << 20).err().unwrap().to_string();
+        let error = EmbeddedEngine::open(&damaged, CACHE_BYTES).err().unwrap().to_string();
         assert!(
             error.contains("is damaged at byte"),
             "a flip at {offset} of {synced_len}: {error}"
@@ -253,7 +265,7 @@ fn corruption_is_distinguished_from_torn_tail() {
 #[test]
 fn corrupt_last_commit_is_detected_after_clean_close() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    let engine = EmbeddedEngine::open(dir.path(), CACHE_BYTES).unwrap();
     commit_numbered(&engine, 0);
     let path = log_path(dir.path());
     let last = written_len(&path) as usize - 1;
@@ -263,7 +275,7 @@ fn corrupt_last_commit_is_detected_after_clean_close() {
     bytes[last] ^= 1;
     fs::write(&path, bytes).unwrap();
 
-    let error = EmbeddedEngine::open(dir.path(), 1 << 20).err().unwrap().to_string();
+    let error = EmbeddedEngine::open(dir.path(), CACHE_BYTES).err().unwrap().to_string();
     assert!(error.contains("is damaged at byte 0"), "{error}");
 }
 
@@ -285,8 +297,8 @@ fn partial_unsynced_writes_keep_persisted_data() {
         // Power fails between this persist and the end of the next. Later sectors may be present in
         // any order, or torn.
         let index = random.usize(0..persisted.len());
-        let (durable_len, durable_commits) = persisted[index];
-        let stop = persisted.get(index + 1).map_or(end, |(next, _)| *next as usize);
+        let Persisted { log_len: durable_len, commits: durable_commits } = persisted[index];
+        let stop = persisted.get(index + 1).map_or(end, |next| next.log_len as usize);
         let stop = random.usize(durable_len as usize..=stop);
         let mut bytes = intact.clone();
         bytes[stop..].fill(0);
@@ -310,7 +322,7 @@ fn partial_unsynced_writes_keep_persisted_data() {
             "only {kept} of {durable_commits} persisted commits survived"
         );
 
-        let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
+        let engine = EmbeddedEngine::open(&crashed, CACHE_BYTES).unwrap();
         commit_numbered(&engine, kept as u32);
         engine.persist().unwrap();
         drop(engine);

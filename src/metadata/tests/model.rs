@@ -14,6 +14,7 @@ use self::operations::{Op, apply, op};
 use self::posix::Model;
 use self::rows::Rows;
 use super::{assert_sound, embedded, tree_over};
+use crate::metadata::namespace::limits::FIRST_COOKIE;
 use crate::metadata::{MemoryEngine, MetadataError, Namespace};
 use crate::types::{FileKind, Ino, Name, cid};
 
@@ -55,7 +56,15 @@ fn check_against_model(tree: &Namespace, ops: &[Op]) {
     assert_eq!(original_stats, recovered_stats);
 }
 
+/// Compares a tree with the model. `is_live` is false for a tree that was loaded from a checkpoint.
 fn assert_matches_model(tree: &Namespace, model: &Model, is_live: bool) {
+    assert_quotas_match(tree, model, is_live);
+    assert_inodes_match(tree, model);
+    assert_references_match(tree, model);
+    assert_counters_match(tree, model);
+}
+
+fn assert_quotas_match(tree: &Namespace, model: &Model, is_live: bool) {
     for (ino, limits) in model.quotas.iter().filter(|(ino, _)| !model.is_gone(**ino)) {
         let stored = tree.quotas_at(*ino).unwrap();
         let stored = stored.iter().find(|quota| quota.ino == *ino).unwrap();
@@ -63,8 +72,9 @@ fn assert_matches_model(tree: &Namespace, model: &Model, is_live: bool) {
         let found = (stored.limits, stored.bytes.cast_signed(), stored.inodes.cast_signed());
         assert_eq!(found, (*limits, bytes.max(0), inodes), "quota of {ino}");
     }
+}
 
-    let mut refs: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+fn assert_inodes_match(tree: &Namespace, model: &Model) {
     for ino in &model.known {
         let Some(node) = model.nodes.get(ino) else {
             assert!(matches!(tree.inode(*ino), Err(MetadataError::NotFound)));
@@ -73,10 +83,6 @@ fn assert_matches_model(tree: &Namespace, model: &Model, is_live: bool) {
         let row = tree.inode(*ino).unwrap();
         assert_eq!((row.kind, row.nlink), (node.kind, model.links(*ino)), "inode {ino}");
         assert_eq!((row.content, row.version), (node.content, node.version));
-
-        if let Some(root) = node.content {
-            *refs.entry(root.to_bytes()).or_default() += 1;
-        }
 
         let xattrs: Vec<Vec<u8>> = node.xattrs.keys().cloned().collect();
         assert_eq!(tree.list_xattrs(*ino).unwrap(), xattrs);
@@ -103,12 +109,21 @@ fn assert_matches_model(tree: &Namespace, model: &Model, is_live: bool) {
 
     let orphans: Vec<Ino> = model.nodes.keys().copied().filter(|i| model.is_gone(*i)).collect();
     assert_eq!(tree.orphans().unwrap(), orphans);
+}
+
+fn assert_references_match(tree: &Namespace, model: &Model) {
+    let mut refs: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+    for root in model.nodes.values().filter_map(|node| node.content) {
+        *refs.entry(root.to_bytes()).or_default() += 1;
+    }
     for n in 1..4u8 {
         let root = cid::of_raw(&[n]);
         let stored = tree.content(&root).unwrap().map_or(0, |record| record.refs);
         assert_eq!(stored, refs.get(&root.to_bytes()).copied().unwrap_or(0), "refs of content {n}");
     }
+}
 
+fn assert_counters_match(tree: &Namespace, model: &Model) {
     let files = model.nodes.values().filter(|node| node.kind == FileKind::File);
     let bytes: u64 = files.clone().map(|node| node.size).sum();
     let stats = tree.stats();
@@ -163,7 +178,7 @@ fn listing(tree: &Namespace, ino: Ino, limit: usize) -> BTreeMap<Name, Ino> {
     loop {
         let page = tree.read_directory(ino, after, limit).unwrap();
         for (name, dentry) in page.entries {
-            assert!(dentry.cookie > after && dentry.cookie >= 16);
+            assert!(dentry.cookie > after && dentry.cookie >= FIRST_COOKIE);
             after = dentry.cookie;
             assert_eq!(tree.lookup(ino, &name).unwrap(), dentry);
             assert!(found.insert(name, dentry.ino).is_none(), "duplicate directory entry");

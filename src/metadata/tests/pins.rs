@@ -1,4 +1,6 @@
 //! Tests of the pin indexes: listings, their cost, and upgrades of older formats.
+//!
+//! A *pin* is a content to which at least one file refers.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -11,7 +13,7 @@ use super::super::{
     MemoryEngine, MetadataError, Namespace, PinOrder, PinState, QueueRecord, VerifyMethod, keys,
 };
 use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
-use crate::types::{BackendId, Cid, FileKind, Ino, cid};
+use crate::types::{BackendId, Cid, FileKind, Ino, Timestamp, cid};
 
 fn copy(backend: &str, state: CopyState) -> CopyRecord {
     CopyRecord { backend: backend.parse().unwrap(), state, at: at(9), method: VerifyMethod::None }
@@ -309,7 +311,8 @@ fn queue_is_ordered_by_verified_copies_then_age() {
                 target: 4,
                 ..record(PinState::BelowTarget, copies)
             };
-            roots.push(add_file(tree, &n.to_string(), record, true).1);
+            let (_, root) = add_file(tree, &n.to_string(), record, true);
+            roots.push(root);
         }
 
         let waiting =
@@ -328,6 +331,28 @@ fn queue_is_ordered_by_verified_copies_then_age() {
         assert_eq!(waiting(tree), [roots[3], roots[0], roots[2], roots[1]]);
         assert_sound(tree);
     });
+}
+
+/// Counts the verified and the claimed copies that each location has since it became trusted.
+/// `trust_times[n]` is that time for the backend `b{n}`.
+fn count_trusted(tree: &Namespace, trust_times: &[Timestamp]) -> BTreeMap<BackendId, (u64, u64)> {
+    let mut counted: BTreeMap<BackendId, (u64, u64)> = BTreeMap::new();
+    tree.each_content(&mut |_, record| {
+        for copy in record.good_copies().filter(|_| record.refs > 0) {
+            let n: usize = copy.backend.as_str()[1..].parse().unwrap_or(usize::MAX);
+            if copy.at >= trust_times.get(n).copied().unwrap_or_default() {
+                let (verified, claimed) = counted.entry(copy.backend.clone()).or_default();
+                if copy.state == CopyState::Verified {
+                    *verified += 1;
+                } else {
+                    *claimed += 1;
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    })
+    .unwrap();
+    counted
 }
 
 #[test]
@@ -358,15 +383,9 @@ fn copy_counts_match_full_scan() {
                 0..=3 => {
                     let copies =
                         vec![random_copy(&mut random, now), copy("local", CopyState::Verified)];
-                    files.push(
-                        add_file(
-                            tree,
-                            &step.to_string(),
-                            record(PinState::BelowTarget, copies),
-                            true,
-                        )
-                        .1,
-                    );
+                    let record = record(PinState::BelowTarget, copies);
+                    let (_, root) = add_file(tree, &step.to_string(), record, true);
+                    files.push(root);
                 }
                 4..=7 if !files.is_empty() => {
                     let new = random_copy(&mut random, now);
@@ -398,24 +417,7 @@ fn copy_counts_match_full_scan() {
             }
         }
 
-        let mut counted: BTreeMap<BackendId, (u64, u64)> = BTreeMap::new();
-        tree.each_content(&mut |_, record| {
-            for copy in record.good_copies().filter(|_| record.refs > 0) {
-                let n: usize = copy.backend.as_str()[1..].parse().unwrap_or(usize::MAX);
-                if copy.at >= trust_times.get(n).copied().unwrap_or_default() {
-                    let (verified, claimed) = counted.entry(copy.backend.clone()).or_default();
-                    if copy.state == CopyState::Verified {
-                        *verified += 1;
-                    } else {
-                        *claimed += 1;
-                    }
-                }
-            }
-            ControlFlow::Continue(())
-        })
-        .unwrap();
-
-        assert_eq!(tree.stats().trusted, counted, "seed {seed}");
+        assert_eq!(tree.stats().trusted, count_trusted(tree, &trust_times), "seed {seed}");
         assert_sound(tree);
 
         let reopened = Namespace::open(Arc::clone(tree.engine()), at(now)).unwrap();
@@ -463,6 +465,7 @@ fn page_respects_scan_limit() {
 
 #[test]
 fn fsck_repairs_pin_indexes() {
+    // Each closure deletes an index row, or adds one that belongs to no pin.
     let damages: [fn(&Namespace); 6] = [
         |tree: &Namespace| {
             let mut key = keys_of(tree, keys::SORTED)[0].clone();

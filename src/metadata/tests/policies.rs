@@ -18,11 +18,13 @@ fn setting_policy_schedules_walk_atomically() {
 
         // A request made during a walk keeps it pending.
         tree.request_walk(dir).unwrap();
-        tree.walk_done(dir, due[0].1).unwrap();
+        let (_, first_token) = due[0];
+        tree.walk_done(dir, first_token).unwrap();
         let still_due = tree.walks_due().unwrap();
-        assert!(still_due.len() == 1 && still_due[0].1 != due[0].1, "{still_due:?}");
+        let [(_, second_token)] = still_due[..] else { panic!("{still_due:?}") };
+        assert_ne!(second_token, first_token);
 
-        tree.walk_done(dir, still_due[0].1).unwrap();
+        tree.walk_done(dir, second_token).unwrap();
         assert_eq!(tree.walks_due().unwrap(), []);
 
         let mut policies = Vec::new();

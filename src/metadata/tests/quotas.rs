@@ -26,6 +26,11 @@ pub fn quota_usage(tree: &Namespace, ino: Ino) -> (u64, u64) {
     (quota.bytes, quota.inodes)
 }
 
+fn inodes_used(tree: &Namespace, ino: Ino) -> u64 {
+    let (_, inodes) = quota_usage(tree, ino);
+    inodes
+}
+
 pub fn create(tree: &Namespace, parent: Ino, text: &str, kind: FileKind) -> Ino {
     tree.create(parent, &name(text), &node(kind)).unwrap().ino
 }
@@ -74,7 +79,7 @@ fn concurrent_threads_fill_quota_exactly() {
         });
 
         assert_eq!(quota_usage(tree, top), (1000 / 17 * 17, 104));
-        assert!(quota_usage(tree, dirs[0]).1 <= 10);
+        assert!(inodes_used(tree, dirs[0]) <= 10);
         assert_sound(tree);
     });
 }
@@ -113,7 +118,7 @@ fn quota_set_during_changes_counts_exactly() {
             });
         });
 
-        assert_eq!((quota_usage(tree, top).1, quota_usage(tree, inner).1), (601, 600));
+        assert_eq!((inodes_used(tree, top), inodes_used(tree, inner)), (601, 600));
         assert_sound(tree);
     });
 }
@@ -164,14 +169,14 @@ fn usage_survives_reopen_and_reaping_frees_it() {
 
     let tree = tree_over(engine);
     assert_eq!(
-        (quota_usage(&tree, Ino::ROOT).1, quota_usage(&tree, top).1),
+        (inodes_used(&tree, Ino::ROOT), inodes_used(&tree, top)),
         (2, 1),
         "the orphan counts toward the quota"
     );
     assert_sound(&tree);
 
     tree.reap(file).unwrap();
-    assert_eq!((quota_usage(&tree, Ino::ROOT).1, quota_usage(&tree, top).1), (1, 0));
+    assert_eq!((inodes_used(&tree, Ino::ROOT), inodes_used(&tree, top)), (1, 0));
     assert_sound(&tree);
 }
 

@@ -9,12 +9,20 @@ use super::super::{
 };
 use super::rows::commit;
 use super::{assert_sound, at, name, node, on_both_engines, tree_over};
+use crate::metadata::restore_points::records::VERSIONS;
 use crate::metadata::{MetadataError, keys};
 use crate::runtime::test_seed;
 use crate::types::{Cid, FileKind, Ino, cid};
 
-/// The mode, content and extended attributes of each path.
-type Listing = BTreeMap<String, (u32, Option<Cid>, Vec<(Vec<u8>, Vec<u8>)>)>;
+/// What the tests compare of one path.
+#[derive(Debug, PartialEq)]
+struct ListedNode {
+    mode: u32,
+    content: Option<Cid>,
+    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+type Listing = BTreeMap<String, ListedNode>;
 
 fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
     let mut walk = Comparison::new(view, Some(top), view, None).unwrap();
@@ -27,7 +35,9 @@ fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
         if node.is_directory() {
             walk.enter(pair);
         }
-        entries.insert(names.join("/"), (node.inode.mode, node.inode.content, node.xattrs));
+        let listed =
+            ListedNode { mode: node.inode.mode, content: node.inode.content, xattrs: node.xattrs };
+        entries.insert(names.join("/"), listed);
     }
 
     entries
@@ -69,7 +79,7 @@ fn remove(tree: &Namespace, parent: Ino, text: &str) -> Result<(), MetadataError
 }
 
 fn version_count(tree: &Namespace) -> usize {
-    let start = b"X\0\0\0\0\0\0\0\0v";
+    let start = VERSIONS;
     let mut count = 0;
     let mut visit = |_: &[u8], _: &[u8]| {
         count += 1;
@@ -153,7 +163,7 @@ fn assert_references(tree: &Namespace, expected: &BTreeMap<u64, Listing>) {
     let pinned =
         points.all.iter().filter(|point| point.is_pinned()).map(|point| &expected[&point.number]);
     let expected_roots: BTreeSet<Cid> =
-        pinned.chain([&live]).flat_map(Listing::values).filter_map(|row| row.1).collect();
+        pinned.chain([&live]).flat_map(Listing::values).filter_map(|node| node.content).collect();
 
     let contents = tree.contents_page(None, 100).unwrap().into_iter();
     let referenced = contents.filter(|(_, record)| record.refs > 0).map(|(root, _)| root);
@@ -266,7 +276,7 @@ fn large_directory_is_restored_in_order_without_lost_files() {
                 .unwrap()
                 .entries
                 .into_iter()
-                .map(|entry| entry.0)
+                .map(|(name, _)| name)
                 .collect()
         };
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use super::super::{
-    Change, ContentCommit, ContentRecord, CopyRecord, CopyState, EventKind, EventRecord,
+    Change, ContentCommit, ContentRecord, CopyRecord, CopyState, EventKind, EventRecord, MarkToken,
     MemoryEngine, MetadataError, Namespace, PinState, StagedRecord, VerifyMethod,
 };
 use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
@@ -59,8 +59,15 @@ fn event(n: i64) -> EventRecord {
     EventRecord::new(at(n), EventKind::Mount, n.to_string())
 }
 
-/// Returns the rows and event numbers of the next delta, and its token.
-fn delta(tree: &Namespace) -> (Vec<Change>, Vec<u64>, super::super::MarkToken) {
+/// The changes that the next checkpoint would write.
+struct Delta {
+    rows: Vec<Change>,
+    /// The numbers of the events.
+    events: Vec<u64>,
+    token: MarkToken,
+}
+
+fn delta(tree: &Namespace) -> Delta {
     let mut rows = Vec::new();
     let mut events = Vec::new();
     let token = tree.snapshot_rows(true, &mut |change| {
@@ -70,7 +77,7 @@ fn delta(tree: &Namespace) -> (Vec<Change>, Vec<u64>, super::super::MarkToken) {
         }
         Ok(())
     });
-    (rows, events, token.unwrap())
+    Delta { rows, events, token: token.unwrap() }
 }
 
 #[test]
@@ -187,13 +194,13 @@ fn staged_pages_are_updated_and_cleared_on_commit() {
 fn row_changed_during_checkpoint_is_in_next_one() {
     on_both_engines(|tree| {
         let a = create_file(tree, "a");
-        let (rows, _, token) = delta(tree);
+        let Delta { rows, token, .. } = delta(tree);
         assert_eq!(rows.len(), 3, "root, name, inode: {rows:?}");
 
         tree.set_xattr(a, b"user.x", b"1", (false, false), at(7)).unwrap();
         tree.clear_marks(&token).unwrap();
 
-        let (rows, ..) = delta(tree);
+        let Delta { rows, .. } = delta(tree);
         assert_eq!(rows.len(), 2, "{rows:?}");
         assert!(rows.contains(&Change::Xattr(a, b"user.x".to_vec(), Some(b"1".to_vec()))));
     });
@@ -209,7 +216,7 @@ fn failed_checkpoint_carries_rows_over_once() {
             tree.set_xattr(a, b"user.x", b"1", (false, false), at(7)).unwrap();
         }
 
-        let (rows, ..) = delta(tree);
+        let Delta { rows, .. } = delta(tree);
         assert_eq!(rows.len(), 4, "root, name, inode, xattr: {rows:?}");
     });
 }
@@ -239,7 +246,7 @@ fn dirty_marks_survive_restart_and_clock_change() {
 
     let early = Namespace::open(embedded(dir.path()), at(-1_000_000)).unwrap();
     create_file(&early, "b");
-    let (rows, _, token) = delta(&early);
+    let Delta { rows, token, .. } = delta(&early);
     assert_eq!(rows.len(), 5);
     early.clear_marks(&token).unwrap();
     drop(early);
@@ -257,11 +264,11 @@ fn events_are_taken_once_and_numbers_not_reused() {
     for session in 0..3 {
         let tree = tree_over(embedded(dir.path()));
         tree.append_event(&event(session)).unwrap();
-        let (_, events, token) = delta(&tree);
+        let Delta { events, token, .. } = delta(&tree);
 
         tree.append_event(&event(100 + session)).unwrap();
         tree.clear_marks(&token).unwrap();
-        let (_, later, token) = delta(&tree);
+        let Delta { events: later, token, .. } = delta(&tree);
         assert_eq!((events.len(), later.len()), (1, 1));
 
         numbers.extend(events.into_iter().chain(later));
@@ -278,11 +285,11 @@ fn untaken_events_are_bounded_keeping_newest() {
     let dropped: u64 = (0..10).map(|_| tree.append_events(&batch).unwrap()).sum();
     assert_eq!(dropped, 70_000 - 65_536);
 
-    let (_, events, token) = delta(&tree);
+    let Delta { events, token, .. } = delta(&tree);
     assert_eq!((events.len(), events.last()), (65_536, Some(&70_000)));
 
     tree.clear_marks(&token).unwrap();
-    assert!(delta(&tree).1.is_empty());
+    assert!(delta(&tree).events.is_empty());
 }
 
 #[test]
@@ -299,7 +306,7 @@ fn writes_cannot_starve_mark_clearing() {
             });
 
             for _ in 0..10 {
-                let (_, _, token) = delta(tree);
+                let Delta { token, .. } = delta(tree);
                 tree.clear_marks(&token).unwrap();
             }
             stop.store(true, Ordering::Relaxed);

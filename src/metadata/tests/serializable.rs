@@ -1,4 +1,8 @@
 //! Tests that concurrent transactions are serializable.
+//!
+//! One test interleaves transactions on a single thread, and replays them against a map in commit
+//! order. Another lets threads append their transaction ids to lists, derives from those lists
+//! which transaction must precede which, and checks that this order has no cycle.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -12,6 +16,7 @@ type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Key prefixes that cover both keyspaces of the embedded engine.
 const PREFIXES: [u8; 2] = [b'k', b'B'];
+/// The number of keys with each prefix.
 const NUMBERS: u8 = 5;
 
 fn on_embedded_engine(test: impl Fn(&dyn Engine)) {
@@ -34,10 +39,11 @@ fn scan(reader: &dyn Reader, start: Key, end: Key, limit: usize) -> Rows {
     rows
 }
 
+/// One operation of a transaction, with the result that it read or the value that it wrote.
 #[derive(Debug, Clone)]
 enum Step {
     Get(Key, Option<Vec<u8>>),
-    Scan((Key, Key, usize), Rows),
+    Scan { start: Key, end: Key, limit: usize, read: Rows },
     Write(Key, Option<Vec<u8>>),
 }
 
@@ -56,7 +62,7 @@ fn replay(map: &mut Map, steps: &[Step]) -> Result<(), String> {
     for step in steps {
         let agrees = match step {
             Step::Get(key, read) => map.get(key) == read.as_ref(),
-            Step::Scan((start, end, limit), read) => {
+            Step::Scan { start, end, limit, read } => {
                 let rows = map.iter().filter(|(key, _)| *key >= start && *key < end).take(*limit);
                 rows.map(|(key, value)| (key.to_vec(), value.clone())).eq(read.iter().cloned())
             }
@@ -89,7 +95,8 @@ impl OpenTransaction<'_> {
             4..6 => {
                 let end = [key[0], random.u8(..=NUMBERS)];
                 let limit = random.usize(1..4);
-                Step::Scan((key, end, limit), scan(self.tx.as_ref(), key, end, limit))
+                let read = scan(self.tx.as_ref(), key, end, limit);
+                Step::Scan { start: key, end, limit, read }
             }
             6..9 => {
                 self.tx.put(&key, &value.to_be_bytes());
@@ -113,7 +120,7 @@ impl OpenTransaction<'_> {
         for step in &self.steps {
             match step {
                 Step::Get(key, _) if *key == changed && !has_written => return true,
-                Step::Scan((start, end, _), _) if *start <= changed && changed < *end => {
+                Step::Scan { start, end, .. } if *start <= changed && changed < *end => {
                     return true;
                 }
                 Step::Write(key, _) if *key == changed => has_written = true,
@@ -125,7 +132,7 @@ impl OpenTransaction<'_> {
 }
 
 /// Interleaves transactions step by step, with commit order as the serial order. With `exact`, also
-/// asserts that every conflict is justified.
+/// asserts that every conflict is justified. Returns the numbers of commits and of conflicts.
 fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut model = Map::new();

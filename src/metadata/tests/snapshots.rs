@@ -14,7 +14,8 @@ fn refs(tree: &Namespace, n: u8) -> u64 {
     tree.content(&cid::of_raw(&[n])).unwrap().map_or(0, |record| record.refs)
 }
 
-/// Creates `d/one`, hard-linked as `/two`, `d/deep/plain` and a file in the root.
+/// Creates `d/one`, hard-linked as `/two`, `d/deep/plain` and a file in the root. Returns the
+/// inodes of `d` and `plain`.
 fn sample(tree: &Namespace) -> (Ino, Ino) {
     let create = |parent, text, kind| tree.create(parent, &name(text), &node(kind)).unwrap().ino;
     let directory = create(Ino::ROOT, "d", FileKind::Directory);
@@ -27,6 +28,12 @@ fn sample(tree: &Namespace) -> (Ino, Ino) {
     let commits = [commit(one, 0, 1), commit(plain, 0, 2), commit(other, 0, 2)];
     assert_eq!(tree.commit_contents(&commits).unwrap(), [true; 3]);
     (directory, plain)
+}
+
+/// Returns the top directory of the oldest snapshot.
+fn first_snapshot_top(tree: &Namespace) -> Ino {
+    let (_, top, _) = tree.snapshots().unwrap().remove(0);
+    top
 }
 
 fn rows(tree: &Namespace) -> Vec<Change> {
@@ -105,7 +112,7 @@ fn snapshot_holds_contents_until_removed() {
         // A snapshot's inode numbers are never reused.
         tree.create_snapshot(&name("s"), (directory, "/d"), at(9), &mut { IGNORE_PROGRESS })
             .unwrap();
-        assert!(tree.snapshots().unwrap()[0].1 > *top);
+        assert!(first_snapshot_top(tree) > *top);
     });
 }
 
@@ -115,7 +122,7 @@ fn partial_snapshot_restore_is_charged_to_quotas() {
         let (directory, _) = sample(tree);
         tree.create_snapshot(&name("s"), (directory, "/d"), at(4), &mut { IGNORE_PROGRESS })
             .unwrap();
-        let top = tree.snapshots().unwrap()[0].1;
+        let top = first_snapshot_top(tree);
         let limits: QuotaLimits = "bytes=60".parse().unwrap();
         tree.set_quota(directory, limits, at(5), &mut || Ok(())).unwrap();
 

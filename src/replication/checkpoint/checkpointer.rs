@@ -1,9 +1,13 @@
 //! Writes metadata checkpoints and replicates them to the backends.
 //!
+//! A *checkpoint* is the metadata at one moment: a *base* with every row, *deltas* with the later
+//! changes, and a *manifest* that lists these files. A backend's *head* is its newest manifest.
+//!
 //! One writer at a time collects all changes into a delta or a base, makes it and its manifest
-//! durable locally, and then clears the change marks. Callers of [`Checkpointer::acknowledge`] that
-//! arrive meanwhile share the next write (group commit). One `publisher` thread per backend uploads
-//! the newest manifest.
+//! durable locally, and then clears the marks of the changed rows. Callers of
+//! [`Checkpointer::acknowledge`] that arrive meanwhile share the next write (group commit). One
+//! `publisher` thread per backend uploads the newest manifest. It does so only while this session
+//! holds the backend's *claim*, which makes it the only writer there.
 //!
 //! The `state` lock is never held across file or backend I/O.
 
@@ -129,7 +133,7 @@ enum CheckpointKind {
 
 /// A checkpoint write that failed.
 struct FailedWrite {
-    /// The value of [`State::begun`] during the write.
+    /// The value of [`State::writes_begun`] during the write.
     number: u64,
     reason: String,
 }
@@ -163,11 +167,11 @@ struct State {
     /// Backends that have a publisher thread.
     publishers: BTreeSet<BackendId>,
     /// The number of writes that have begun, which also numbers them.
-    begun: u64,
+    writes_begun: u64,
     /// The number of the last write that succeeded.
-    ended: u64,
+    last_good_write: u64,
     /// Whether a write is in progress.
-    running: bool,
+    is_writing: bool,
     policy: Policy,
     definitions: BTreeMap<String, String>,
     /// Sequence numbers up to this one are in use, locally or on a backend.
@@ -175,7 +179,7 @@ struct State {
     /// The last failed write, for the callers that shared it.
     failed: Option<FailedWrite>,
     /// The last damaged local file that was replaced by a new base.
-    mended: Option<PathBuf>,
+    last_damaged_file: Option<PathBuf>,
     /// The newest checkpoint of this session.
     cover: Option<CheckpointCover>,
     /// No more checkpoints are written, because the tree is a follower's or another session's.
@@ -356,7 +360,8 @@ impl Checkpointer {
         }
     }
 
-    /// Ends the batching delay of a checkpoint.
+    /// Notes that a caller waits for the checkpoint `sequence`, so that no backend delays its
+    /// upload in order to save requests.
     pub(in crate::replication) fn note_awaited(&self, sequence: u64) {
         let mut state = self.state.lock();
         if state.awaited < sequence {
@@ -435,7 +440,7 @@ impl Checkpointer {
         tracing::error!(path = %path.display(), "a local checkpoint is damaged; writing a new base");
         let is_replaced = {
             let mut state = self.state.lock();
-            state.mended = Some(path);
+            state.last_damaged_file = Some(path);
             state.manifest.as_ref().is_some_and(|newest| newest.base.sequence > manifest.sequence)
         };
         if !is_replaced {
@@ -475,7 +480,8 @@ impl Checkpointer {
         self.diverged_heads().into_iter().filter(|conflict| !conflict.is_leftover).collect()
     }
 
-    /// Returns the conflicts and the leftovers, oldest first.
+    /// Returns the heads that the local history does not contain, oldest first. Unlike
+    /// [`Self::conflicts`], it includes those marked [`Conflict::is_leftover`].
     pub(crate) fn diverged_heads(&self) -> Vec<Conflict> {
         // A follower's folder may still have the conflicts of its time as the writer.
         if self.registry.is_following() { Vec::new() } else { self.conflicts.list() }
@@ -485,7 +491,7 @@ impl Checkpointer {
     pub(crate) fn suspend(&self) {
         let mut state = self.state.lock();
         state.suspended = true;
-        self.changed.wait_while(&mut state, |state| state.running);
+        self.changed.wait_while(&mut state, |state| state.is_writing);
     }
 
     /// Sets the checkpoint that a follower's status shows.
@@ -523,7 +529,7 @@ impl Checkpointer {
 
     /// Returns the last damaged file that was replaced by a new base since the volume was opened.
     pub fn mended(&self) -> Option<PathBuf> {
-        self.state.lock().mended.clone()
+        self.state.lock().last_damaged_file.clone()
     }
 
     /// Writes a delta, or a new base if `base` is set, and waits for the reachable backends to
@@ -581,8 +587,10 @@ impl Checkpointer {
     pub fn wait_for_regular(&self, deadline: Duration) -> Result<Option<CheckpointStatus>> {
         let start = Instant::now();
         let mut state = self.state.lock();
-        let next_write = state.begun + 1;
-        while state.ended < next_write && (state.running || self.namespace.has_marks()?) {
+        let next_write = state.writes_begun + 1;
+        while state.last_good_write < next_write
+            && (state.is_writing || self.namespace.has_marks()?)
+        {
             if start.elapsed() >= deadline || self.shutdown.is_triggered() {
                 return Ok(None);
             }
@@ -641,6 +649,8 @@ impl Checkpointer {
 
         let age = self.clock.now().seconds.saturating_sub(manifest.created.seconds);
         let local = (!self.registry.is_local_cache()).then(BackendId::local);
+        // A writer knows what it has uploaded. A follower got the checkpoint from the reachable
+        // backends, and another reader relies on what was last seen on each backend.
         let holders = state.peers.iter().filter(|(id, peer)| match self.registry.access() {
             BackendAccess::Write => state.complete.get(*id) >= Some(&manifest.sequence),
             BackendAccess::Read if state.suspended => self.registry.get(id).is_some(),
@@ -670,17 +680,19 @@ impl Checkpointer {
     /// covers every change made before the call.
     fn write_shared(&self, kind: CheckpointKind) -> Result<u64> {
         let mut state = self.state.lock();
-        let next_write = state.begun + 1;
+        let next_write = state.writes_begun + 1;
         loop {
             if let Some(failed) = &state.failed
                 && failed.number >= next_write
             {
                 return Err(ReplicationError::Io(std::io::Error::other(failed.reason.clone())));
             }
-            if state.suspended || (state.ended >= next_write && kind == CheckpointKind::Delta) {
+            if state.suspended
+                || (state.last_good_write >= next_write && kind == CheckpointKind::Delta)
+            {
                 return Ok(state.sequence());
             }
-            if !state.running {
+            if !state.is_writing {
                 return self.lead_write(state, kind);
             }
             self.changed.wait(&mut state);
@@ -690,9 +702,9 @@ impl Checkpointer {
     /// Performs the next write on behalf of all waiting callers, and returns the newest sequence. No
     /// write may be running. The lock is released while the files are written.
     fn lead_write(&self, mut state: MutexGuard<'_, State>, kind: CheckpointKind) -> Result<u64> {
-        state.running = true;
-        state.begun += 1;
-        let number = state.begun;
+        state.is_writing = true;
+        state.writes_begun += 1;
+        let number = state.writes_begun;
         let previous = state.manifest.clone();
         let kind = match kind {
             CheckpointKind::Delta if self.needs_base(&state) => CheckpointKind::Base,
@@ -708,16 +720,16 @@ impl Checkpointer {
 
         let mut state = self.state.lock();
         debug_assert!(
-            state.running && state.begun == number,
+            state.is_writing && state.writes_begun == number,
             "two checkpoints were written at once"
         );
-        state.running = false;
+        state.is_writing = false;
         self.notify();
         let written = result.inspect_err(|error| {
             state.failed = Some(FailedWrite { number, reason: error.to_string() });
         })?;
 
-        state.ended = number;
+        state.last_good_write = number;
         if local_syncs > state.local_syncs_written {
             state.require_last_change();
             state.local_syncs_written = local_syncs;

@@ -1,8 +1,8 @@
 //! Replicates sealed event files to the backends, and restores them.
 //!
-//! Each file is stored as a DAG under the name `volumes/<volume>/events-<first>-<last>`. Files are
-//! uploaded one at a time after they are sealed, so roughly the last day of events reaches a
-//! backend only through the checkpoint.
+//! The event log *seals* its older events by moving them into immutable files. On a backend, each
+//! such file is stored as a DAG under the name `volumes/<volume>/events-<first>-<last>`. The events
+//! that are not sealed yet, roughly the last day's, reach a backend only through the checkpoint.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -121,6 +121,7 @@ impl EventFiles {
     /// Uploads those of `files` that the backend lacks, and deletes the names of expired files.
     fn upload_to(&self, backend: &Arc<dyn Backend>, dir: &Path, files: &[EventFile]) -> Result<()> {
         let names = self.call(backend.names(&prefix(&self.volume)))?;
+        // A name that cannot be read is listed with the CID of nothing. Its file is uploaded again.
         let intact = names.iter().filter(|(_, root)| *root != cid::of_nothing());
         let uploaded: BTreeSet<&str> = intact.map(|(name, _)| name.as_str()).collect();
         for file in files {
@@ -169,7 +170,7 @@ pub fn recover_events(
 ) -> Result<()> {
     fs::create_dir_all(dir)?;
     let source = Source { backend, bridge };
-    let mut sealed = 0;
+    let mut first_unsealed = 0;
     let names = source.call(backend.names(&prefix(&manifest.volume)));
     let names = names.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot list the backend's event files; recovering without them");
@@ -179,35 +180,35 @@ pub fn recover_events(
     for (name, root) in names {
         let Some(file) = file_of(&manifest.volume, &name) else { continue };
         match download(&source, &root, dir, &file) {
-            Ok(()) => sealed = sealed.max(file.last.saturating_add(1)),
+            Ok(()) => first_unsealed = first_unsealed.max(file.last.saturating_add(1)),
             Err(error) => {
                 tracing::warn!(name, %error, "cannot download an event file; skipping it");
             }
         }
     }
 
-    load_checkpoint_events(manifest, checkpoints, sealed, namespace)
+    load_checkpoint_events(manifest, checkpoints, first_unsealed, namespace)
 }
 
-/// Loads the events of a checkpoint from number `sealed` on; event files hold the earlier ones.
+/// Loads the events of a checkpoint from number `first_unsealed` on. Event files hold the rest.
 pub(crate) fn load_checkpoint_events(
     manifest: &Manifest,
     checkpoints: &Path,
-    sealed: u64,
+    first_unsealed: u64,
     namespace: &Namespace,
 ) -> Result<()> {
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let table = manifest.base.files.iter().find(|file| file.table == Table::Events.name());
     if table.is_some_and(|file| !checkpoints.join(Manifest::local_name(file)).exists()) {
-        // The recovery has skipped it.
-        namespace.load_events(sealed, &mut std::iter::empty())?;
+        // The recovery has skipped the base's table of events, so there are none to load.
+        namespace.load_events(first_unsealed, &mut std::iter::empty())?;
         return Ok(());
     }
 
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
     // A base may contain events that are already in a file; those rows are skipped.
-    namespace.load_events(sealed, &mut load_events(&base, deltas)?)?;
+    namespace.load_events(first_unsealed, &mut load_events(&base, deltas)?)?;
     Ok(())
 }
 

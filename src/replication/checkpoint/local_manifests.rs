@@ -17,6 +17,8 @@ use crate::types::{Cid, cid};
 
 /// Number of manifests and deltas that stay after a merge. The trash finds paths in them.
 const KEPT_FILES: usize = 256;
+/// The number of digits of the sequence in a file name.
+const SEQUENCE_DIGITS: usize = 12;
 
 /// Returns the newest local manifest and its CID.
 ///
@@ -24,12 +26,12 @@ const KEPT_FILES: usize = 256;
 /// This forces the next write to be a base, so no row recorded only in the damaged checkpoint is
 /// lost.
 pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
-    let mut damaged: Option<u64> = None;
+    let mut newest_damaged: Option<u64> = None;
     for path in list_manifests(dir)? {
         let bytes = fs::read(&path)?;
         match Manifest::decode(&bytes) {
             Ok(manifest) => {
-                if damaged.is_none() && has_all_files(dir, &manifest) {
+                if newest_damaged.is_none() && has_all_files(dir, &manifest) {
                     return Ok(Some((manifest, cid::of_raw(&bytes))));
                 }
 
@@ -38,7 +40,7 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
                     "a local checkpoint is incomplete; the next one will be a full base"
                 );
                 let without_files = Manifest {
-                    sequence: manifest.sequence.max(damaged.unwrap_or(0)),
+                    sequence: manifest.sequence.max(newest_damaged.unwrap_or(0)),
                     deltas: Vec::new(),
                     base: BaseEntry { sequence: 0, files: Vec::new() },
                     ..manifest
@@ -51,7 +53,7 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
                     %error, path = %path.display(),
                     "a manifest is damaged; the next checkpoint will be a full base"
                 );
-                damaged = damaged.max(sequence_of(&path));
+                newest_damaged = newest_damaged.max(sequence_of(&path));
             }
         }
     }
@@ -84,6 +86,7 @@ pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf
     let mut skipped = Vec::new();
     for path in list_manifests(dir)? {
         let bytes = match fs::read(&path) {
+            // An unreadable manifest is treated like an empty one, which fails to decode.
             Err(error) if error.raw_os_error() == Some(libc::EIO) => Vec::new(),
             read => read?,
         };
@@ -106,7 +109,7 @@ fn has_all_files(dir: &Path, manifest: &Manifest) -> bool {
 /// Parses the sequence from a `base-`, `delta-` or `manifest-` file name.
 fn sequence_of(path: &Path) -> Option<u64> {
     let (_, rest) = path.file_name()?.to_str()?.split_once('-')?;
-    rest.get(..12)?.parse().ok()
+    rest.get(..SEQUENCE_DIGITS)?.parse().ok()
 }
 
 /// Returns the sequence of the newest manifest, intact or not, or 0 if there is none.

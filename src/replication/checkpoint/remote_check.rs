@@ -57,16 +57,16 @@ pub(crate) struct RemoteChecks {
 impl RemoteChecks {
     /// Schedules an immediate check of a backend that was unreachable or has been recovered.
     pub fn check_soon(&self, id: &BackendId) {
-        let first = CheckTimes { last_check: None, next_read_back: Timestamp::default() };
-        self.schedules.lock().entry(id.clone()).or_insert(first).last_check = None;
+        let initial = CheckTimes { last_check: None, next_read_back: Timestamp::default() };
+        self.schedules.lock().entry(id.clone()).or_insert(initial).last_check = None;
     }
 
     /// Returns the check that is due, if any. For a backend seen for the first time, the upload counts
     /// as its last check.
     fn due(&self, id: &BackendId, now: Timestamp) -> Option<Check> {
-        let first =
+        let initial =
             || CheckTimes { last_check: Some(now), next_read_back: plus(now, CHECK_INTERVAL) };
-        let times = *self.schedules.lock().entry(id.clone()).or_insert_with(first);
+        let times = *self.schedules.lock().entry(id.clone()).or_insert_with(initial);
 
         // A time that is too far ahead means that the clock was set back.
         if now >= times.next_read_back || apart(now, times.next_read_back) > READ_BACK_INTERVAL {
@@ -168,7 +168,8 @@ fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>> {
     Ok(roots)
 }
 
-/// Returns whether a manifest that should have two names lacks one, and is still the newest.
+/// Returns whether the newest manifest has lost one of its names, on a backend that stores a second
+/// copy of the metadata and so has two names for it.
 fn lacks_a_name(source: &Source<'_>, manifest: &Manifest, manifest_cid: &Cid) -> Result<bool> {
     if source.backend.second_copies().is_none() {
         return Ok(false);

@@ -3,6 +3,9 @@
 //! An upload splits a local file into blocks and stores them in batches, children before their
 //! parents, so a root on a backend implies a complete upload. A download goes through a [`Source`],
 //! which verifies each block against its CID. All calls block, and fail if the backend stalls.
+//!
+//! Some backends can store metadata blocks twice, so that one bad sector does not lose a
+//! checkpoint. Those are the *second copies*. A *marker* is the object that identifies a backend.
 
 use std::fs::File;
 use std::io::Write;
@@ -12,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::backends::{Backend, BackendError, Condition, ErrorKind, Presence};
+use crate::backends::{Backend, BackendError, Condition, ErrorKind, Presence, kind_named};
 use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
 use crate::metadata::MetadataError;
 use crate::replication::error::{ReplicationError, Result};
@@ -133,7 +136,7 @@ fn upload_with(
 
     let profile = &Profile::UNIXFS_V1_2025;
     let imported = import_file(profile, &mut File::open(path)?, &mut |id, data| {
-        // A node's children must be durable before it is sent.
+        // A node's children must be durable before it is uploaded.
         if id.codec() == cid::DAG_PB && !batch.is_empty() {
             flush(&mut batch)?;
         }
@@ -178,6 +181,15 @@ pub(crate) fn is_damage(error: &ReplicationError) -> bool {
 
 pub(crate) fn is_full(error: &ReplicationError) -> bool {
     matches!(error, ReplicationError::Backend(error) if error.kind == ErrorKind::Full)
+}
+
+/// Returns whether the error means that a local file does not exist.
+pub(super) fn is_missing(error: &ReplicationError) -> bool {
+    matches!(error, ReplicationError::Io(error) if error.kind() == std::io::ErrorKind::NotFound)
+}
+
+pub(super) fn charges_per_write(source: &Source<'_>) -> bool {
+    kind_named(source.backend.kind()).is_some_and(|kind| kind.fees.is_some())
 }
 
 /// Turns a refused deletion into a success, where the objects that remain only take space.
@@ -260,6 +272,8 @@ impl Source<'_> {
     /// Downloads a file of known size to `path`.
     pub fn file(&self, root: Cid, size: u64, path: &Path) -> Result<()> {
         let link = Link { cid: root, size, tsize: 0 };
+        // The walk of the DAG can only fail with a `ContentError`, so a read's own error is kept
+        // here.
         let failure = std::cell::Cell::new(None);
         let block = |id: &Cid| {
             self.block(id).map_err(|error| {

@@ -1,7 +1,8 @@
 //! Writes the whole result of a query to a file.
 //!
 //! In `SQLite` each value has a type of its own, but in Parquet each column has one. The rows are
-//! therefore spooled until the last one is known.
+//! therefore written to a temporary file, the *spool*, until the last one has settled the column
+//! types. In the spool, each row is a 32-bit length followed by its values in postcard encoding.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -30,7 +31,7 @@ enum Spooled<'v> {
 }
 
 impl<'v> Spooled<'v> {
-    fn of(value: ValueRef<'v>) -> Self {
+    fn from_sqlite(value: ValueRef<'v>) -> Self {
         match value {
             ValueRef::Null => Self::Null,
             ValueRef::Integer(number) => Self::Integer(number),
@@ -49,10 +50,12 @@ impl<'v> Spooled<'v> {
             (Self::Integer(_), None | Some(Integer)) => Integer,
             (Self::Integer(_) | Self::Real(_), None | Some(Integer | Real)) => Real,
             (Self::Bytes(_), None | Some(Bytes)) => Bytes,
+            // Text can represent every other mixture of types.
             _ => Text,
         })
     }
 
+    /// Converts the value to the type that [`Self::widen`] chose for its column.
     #[expect(clippy::cast_precision_loss, reason = "SQL converts a mixed column in the same way")]
     fn field(&self, kind: ColumnType) -> Field<'v> {
         match (self, kind) {
@@ -85,16 +88,17 @@ fn declared_type(column: &rusqlite::Column<'_>) -> ColumnType {
 /// Numbers the names that repeat an earlier one, since most readers refuse those.
 fn distinct_names<'n>(names: impl Iterator<Item = &'n str>) -> Vec<String> {
     let mut used_names = HashSet::new();
-    let mut distinct = |name: &str| {
+    let mut distinct = Vec::new();
+    for name in names {
         let mut candidate = name.to_owned();
         let mut number = 1;
         while !used_names.insert(candidate.to_lowercase()) {
             number += 1;
             candidate = format!("{name}_{number}");
         }
-        candidate
-    };
-    names.map(&mut distinct).collect()
+        distinct.push(candidate);
+    }
+    distinct
 }
 
 impl LoadedQuery<'_> {
@@ -104,16 +108,16 @@ impl LoadedQuery<'_> {
         let mut statement = self.database.prepare(self.query)?;
         let names = distinct_names(statement.column_names());
         let declared: Vec<_> = statement.columns().map(|column| declared_type(&column)).collect();
-        let mut kinds = vec![None; names.len()];
+        let mut column_types = vec![None; names.len()];
         let mut spool = BufWriter::new(tempfile::tempfile_in(spool_dir).map_err(cannot_write)?);
         let mut count = 0;
         let mut spooled_bytes = 0;
 
         let mut rows = statement.query([])?;
         while let Some(row) = rows.next()? {
-            let values = (0..names.len()).map(|index| row.get_ref(index).map(Spooled::of));
+            let values = (0..names.len()).map(|index| row.get_ref(index).map(Spooled::from_sqlite));
             let values = values.collect::<Result<Vec<_>, _>>()?;
-            for (kind, value) in kinds.iter_mut().zip(&values) {
+            for (kind, value) in column_types.iter_mut().zip(&values) {
                 *kind = value.widen(*kind);
             }
 
@@ -128,9 +132,11 @@ impl LoadedQuery<'_> {
             count += 1;
         }
 
-        let kinds =
-            kinds.into_iter().zip(declared).map(|(found, declared)| found.unwrap_or(declared));
-        let columns: Vec<_> = names.iter().map(String::as_str).zip(kinds).collect();
+        let column_types = column_types
+            .into_iter()
+            .zip(declared)
+            .map(|(found, declared)| found.unwrap_or(declared));
+        let columns: Vec<_> = names.iter().map(String::as_str).zip(column_types).collect();
         let spool = spool.into_inner().map_err(|error| cannot_write(error.into_error()))?;
         copy_rows(spool, count, &columns, out, format).map_err(cannot_write)?;
         Ok(count)

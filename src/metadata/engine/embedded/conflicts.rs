@@ -20,6 +20,7 @@ use fjall::Slice;
 use parking_lot::Mutex;
 
 use super::versioned_rows::{LATEST, VersionedRows};
+use crate::metadata::engine::traits::Commit;
 
 /// Maximum bytes of retained write sets. A transaction slow enough to exceed this must retry.
 const MAX_RETAINED_BYTES: usize = 8 << 20;
@@ -114,6 +115,7 @@ impl ConflictDetector {
 }
 
 impl State {
+    /// Returns whether a commit after the first `snapshot_commits` may have changed any of `reads`.
     fn has_conflict(&self, snapshot_commits: u64, reads: &ReadSet) -> bool {
         let unseen = self.written.partition_point(|written| written.number <= snapshot_commits);
         snapshot_commits < self.evicted_through
@@ -142,6 +144,7 @@ impl State {
         }
     }
 
+    /// Forgets a transaction that began after `snapshot_commits` commits.
     fn end(&mut self, snapshot_commits: u64) {
         if let Some(count) = self.running.get_mut(&snapshot_commits) {
             *count -= 1;
@@ -162,26 +165,26 @@ impl State {
 }
 
 impl ActiveTransaction<'_> {
-    /// Applies `rows` with `write`, serialized with all other commits. Returns `None` if anything
-    /// in `reads` has changed since the transaction began.
+    /// Applies `rows` with `write`, serialized with all other commits. Returns a conflict, without
+    /// writing, if anything in `reads` has changed since the transaction began.
     pub fn commit<E>(
         self,
         reads: &ReadSet,
         rows: VersionedRows,
         write: impl FnOnce(&VersionedRows) -> Result<(), E>,
-    ) -> Result<Option<()>, E> {
+    ) -> Result<Commit, E> {
         let rows = Arc::new(rows);
         let mut state = self.conflicts.state.lock();
         if state.has_conflict(self.snapshot_commits, reads) {
             drop(state);
-            return Ok(None);
+            return Ok(Commit::Conflict);
         }
 
         // Record the commit first: a write that fails or panics may be partially applied.
         state.record_commit(&rows);
         write(&rows)?;
         drop(state);
-        Ok(Some(()))
+        Ok(Commit::Done)
     }
 }
 
@@ -203,7 +206,7 @@ mod tests {
 
     fn commit(running: ActiveTransaction<'_>, reads: &[&str], writes: &[&str]) -> bool {
         let reads = ReadSet { keys: rows(reads), ranges: Vec::new() };
-        running.commit(&reads, rows(writes), |_| Ok::<(), ()>(())).unwrap().is_some()
+        running.commit(&reads, rows(writes), |_| Ok::<(), ()>(())).unwrap() == Commit::Done
     }
 
     #[test]
@@ -227,8 +230,8 @@ mod tests {
             let reader = conflicts.begin(|| ()).0;
             let writer = conflicts.begin(|| ()).0;
             assert!(commit(writer, &[], &[written]));
-            let done = reader.commit(&reads, rows(&["x"]), |_| Ok::<(), ()>(())).unwrap();
-            assert_eq!(done.is_none(), overlaps, "{written}");
+            let outcome = reader.commit(&reads, rows(&["x"]), |_| Ok::<(), ()>(())).unwrap();
+            assert_eq!(outcome == Commit::Conflict, overlaps, "{written}");
         }
     }
 

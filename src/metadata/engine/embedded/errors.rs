@@ -13,6 +13,7 @@ pub(super) fn poisoned_error(reason: &str) -> MetadataError {
     ))
 }
 
+/// Converts an error from an open engine. A full disk has its own variant, since it maps to ENOSPC.
 pub(super) fn storage_error(error: &fjall::Error) -> MetadataError {
     if let fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) = error
         && io.kind() == std::io::ErrorKind::StorageFull
@@ -48,22 +49,21 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
 /// Converts an error from opening the engine. It counts as corruption unless it has an external
 /// cause.
 pub(super) fn open_error(error: &fjall::Error) -> MetadataError {
-    use std::io::ErrorKind as Kind;
-
     match error {
         fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::InvalidVersion(Some(_)) => {
             storage_error(error)
         }
-        fjall::Error::Io(io)
-            if !matches!(
-                io.kind(),
-                Kind::NotFound | Kind::AlreadyExists | Kind::UnexpectedEof | Kind::InvalidData
-            ) =>
-        {
-            storage_error(error)
-        }
+        fjall::Error::Io(io) if !indicates_damaged_files(io) => storage_error(error),
         other => MetadataError::Unopenable(other.to_string()),
     }
+}
+
+/// Returns whether an I/O error means that the engine's files are missing, unexpected, truncated
+/// or malformed. Other errors, such as a denied permission, say nothing about the files.
+fn indicates_damaged_files(error: &io::Error) -> bool {
+    use std::io::ErrorKind::{AlreadyExists, InvalidData, NotFound, UnexpectedEof};
+
+    matches!(error.kind(), NotFound | AlreadyExists | UnexpectedEof | InvalidData)
 }
 
 pub(super) fn io_error(error: io::Error) -> MetadataError {

@@ -19,6 +19,7 @@ pub(super) struct ExpiredRange {
 }
 
 impl ExpiredRange {
+    /// Lets later compactions drop `keys`, in place of any range that was set before.
     pub fn set(&self, keys: Range<Slice>) {
         *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(keys);
     }
@@ -47,6 +48,7 @@ impl Factory for ExpiredRange {
     }
 }
 
+/// The filter of one compaction, with the keys that were expired when the compaction began.
 struct Filter {
     keys: Option<Range<Slice>>,
     is_aborted: Arc<AtomicBool>,

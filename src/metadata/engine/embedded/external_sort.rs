@@ -31,7 +31,9 @@ struct Chunk {
 /// Accepts rows in any order, and returns them in key order.
 pub(super) struct ExternalSorter {
     file: File,
+    /// The length of `file`.
     written: u64,
+    /// The sorted runs in `file`, oldest first.
     runs: Vec<VecDeque<Chunk>>,
     buffered: RowBuffer,
     /// Offsets of the buffered rows, grouped by the first two key bytes. Rows of one table or index
@@ -102,23 +104,25 @@ impl ExternalSorter {
         let mut cursors: Vec<Cursor> = newest_first
             .map(|chunks| Cursor { chunks, rows: RowBuffer::default(), position: 0 })
             .collect();
+        // The heap has the next key of each run, smallest first, with the run's index in `cursors`.
         let mut heads = BinaryHeap::new();
-        for (age, cursor) in cursors.iter_mut().enumerate() {
-            heads.extend(cursor.key(&self.file)?.map(|key| Reverse((key.to_vec(), age))));
+        for (run_index, cursor) in cursors.iter_mut().enumerate() {
+            heads.extend(cursor.key(&self.file)?.map(|key| Reverse((key.to_vec(), run_index))));
         }
 
-        let mut last = Vec::new();
+        let mut previous_key = Vec::new();
         while let Some(mut head) = heads.peek_mut() {
-            let Reverse((key, age)) = &mut *head;
-            let cursor = &mut cursors[*age];
+            let Reverse((key, run_index)) = &mut *head;
+            let cursor = &mut cursors[*run_index];
             // Of equal keys, the heap yields the one from the newest run first.
             if let Some(row) = cursor.next_row()
-                && *key != last
+                && *key != previous_key
             {
                 visit(row)?;
             }
 
-            std::mem::swap(key, &mut last);
+            // Advance the run in place. Swapping the two buffers avoids an allocation per row.
+            std::mem::swap(key, &mut previous_key);
             match cursor.key(&self.file)? {
                 Some(next) => next.clone_into(key),
                 None => {

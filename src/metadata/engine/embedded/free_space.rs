@@ -37,10 +37,11 @@ pub(super) struct FreeSpace {
     pub(super) probe: Box<dyn Fn() -> std::io::Result<u64> + Send + Sync>,
     pub(super) commits: AtomicU64,
     pub(super) free: AtomicU64,
+    /// How many of the first commits may use the reserve; see [`STARTUP_COMMITS`].
     startup_commits: u64,
     /// Each running garbage collection holds a clone of this. While one exists, commits may add
     /// rows from the reserve.
-    pub(super) reclaimers: Arc<()>,
+    reclaimers: Arc<()>,
 }
 
 impl FreeSpace {
@@ -55,12 +56,18 @@ impl FreeSpace {
         }
     }
 
+    /// Returns a guard. Until it is dropped, any commit may use the reserve as a deletion may.
+    pub(super) fn reclaim_guard(&self) -> Arc<()> {
+        Arc::clone(&self.reclaimers)
+    }
+
     /// Fails with `NoSpace` if the disk is too full for a commit. Commits that delete rows may use
     /// part of the reserve.
     pub(super) fn admit(&self, kind: CommitKind) -> Result<(), MetadataError> {
         let last_free = self.free.load(Ordering::Relaxed);
-        let number = self.commits.fetch_add(1, Ordering::Relaxed);
-        let is_probe_due = number.is_multiple_of(COMMITS_PER_PROBE);
+        let commit_number = self.commits.fetch_add(1, Ordering::Relaxed);
+        let is_probe_due = commit_number.is_multiple_of(COMMITS_PER_PROBE);
+        // Within the reserve, every commit probes, so that freed space is noticed at once.
         let free = if is_probe_due || last_free < RESERVE_BYTES {
             // If the probe fails, assume there is space. The log write will report a full disk.
             let free = (self.probe)().unwrap_or(u64::MAX);
@@ -72,7 +79,7 @@ impl FreeSpace {
 
         let is_reclaiming = || Arc::strong_count(&self.reclaimers) > 1;
         let deletes_rows = kind == CommitKind::Deleting;
-        let reserve = if deletes_rows || number < self.startup_commits || is_reclaiming() {
+        let reserve = if deletes_rows || commit_number < self.startup_commits || is_reclaiming() {
             DELETE_RESERVE_BYTES
         } else {
             RESERVE_BYTES

@@ -169,7 +169,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     (&*file).take((tail.end - tail.start).min(MAX_SEARCH_BYTES)).read_to_end(&mut bytes)?;
 
     let mut offset = 0;
-    let mut first = None;
+    let mut first_mark_in_tail = None;
     while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
         let mut input = Input { reader: rest, offset: 0, length: rest.len() as u64 };
         let batch = if rest[0] == START { read_batch(&mut input)? } else { None };
@@ -180,13 +180,15 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
 
         offset += input.offset as usize;
         let Some(mark) = batch.mark else { continue };
-        // The preceding mark is beyond the bad byte and was synced.
+        // This mark proves that everything up to the preceding mark was synced. That one lies
+        // beyond the bad byte if it is newer than the last mark before the tail, or was found in
+        // the tail.
         if before.is_some_and(|before| mark >= before + 2)
-            || first.is_some_and(|first| mark > first)
+            || first_mark_in_tail.is_some_and(|first| mark > first)
         {
             return Ok(true);
         }
-        first.get_or_insert(mark);
+        first_mark_in_tail.get_or_insert(mark);
     }
 
     Ok(false)
@@ -224,6 +226,7 @@ impl<R: Read> Input<R> {
         Ok(self.fill(&mut bytes)?.then_some(bytes))
     }
 
+    /// Fills `bytes`, or returns false if too few remain.
     fn fill(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
         if self.length - self.offset < bytes.len() as u64 {
             return Ok(false);
@@ -303,6 +306,7 @@ fn read_item<R: Read>(
     let [.., k0, k1, _, _, _, _, v0, v1, v2, v3] = header;
     let key_len = u16::from_le_bytes([k0, k1]);
     let stored_len = u32::from_le_bytes([v0, v1, v2, v3]);
+    // A persist mark has a key and a value of 8 bytes each.
     let may_be_mark = key_len == 8 && stored_len == 8;
     if !may_be_mark {
         return input.hash(u64::from(key_len) + u64::from(stored_len), hasher);

@@ -1,8 +1,10 @@
 //! The log-structured merge tree: a write-ahead log and memtables on top of fjall's tables.
 //!
-//! Each memtable holds the contents of one log file. When it is full, both are sealed and a
-//! background thread flushes the memtable to tables. Tables never contain data that the log could
-//! still lose, and replaying data that is already in tables has no effect.
+//! Each memtable holds the contents of one log file. When it is full, both are *sealed*: they take
+//! no more commits, and a background thread flushes the memtable to tables. Tables never contain
+//! data that the log could still lose, and replaying data that is already in tables has no effect.
+//!
+//! A memtable only appends, so a snapshot of it is just its length at the time, the *watermark*.
 //!
 //! Lock order: `sealed`, `memtables`, a memtable's own lock, the log's lock.
 
@@ -91,6 +93,8 @@ impl Memtable {
     /// Seals this memtable at log position `end` and returns a successor with a capacity of
     /// `bytes`.
     fn seal(&self, end: u64, bytes: u64) -> Arc<Self> {
+        // The position reaches the tables together with the rows, and tells the next open where to
+        // start its replay.
         self.apply([(LOG_KEY, Some(&end.to_be_bytes()[..]))]);
         Self::new(bytes, Arc::clone(&self.total_bytes))
     }
@@ -167,6 +171,7 @@ impl LsmTree {
         if is_block_index_key(key) { &self.blocks } else { &self.rows }
     }
 
+    /// Converts the error of a read, and records it if it shows that a table is damaged.
     fn read_error(&self, error: &fjall::Error) -> MetadataError {
         if !is_damage(error) {
             return storage_error(error);
@@ -334,15 +339,17 @@ impl LsmTree {
             if let Some(tables) = tables {
                 tables.finish()?;
             }
-            // Delete the tables that compactions have replaced. Fjall does this only after flushing
-            // its own memtables.
-            let obsolete_below = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-            keyspace
-                .tree
-                .get_version_history_lock()
-                .maintenance(keyspace.path(), obsolete_below)?;
+            self.delete_replaced_tables(keyspace)?;
         }
 
+        Ok(())
+    }
+
+    /// Deletes the tables that compactions have replaced. Fjall itself does this only after
+    /// flushing its own memtables, which are not used.
+    fn delete_replaced_tables(&self, keyspace: &Keyspace) -> fjall::Result<()> {
+        let obsolete_below = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+        keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), obsolete_below)?;
         Ok(())
     }
 

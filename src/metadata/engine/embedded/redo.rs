@@ -1,9 +1,12 @@
 //! Applies the log of a damaged engine to a tree that was loaded from a checkpoint.
 //!
-//! Commits hold whole rows, so repeating one that the checkpoint already has is harmless. The result is
-//! a state that the tree once had, provided that an unbroken run of commits begins before the
-//! checkpoint's snapshot and ends after it. The log shows both: a checkpoint notes its number before
-//! the snapshot, and clears the marks after it.
+//! Damage leaves gaps in the log, and a *run* is a sequence of commits without a gap. Commits hold
+//! whole rows, so repeating one that the checkpoint already has is harmless. Repeating a run
+//! therefore gives a state that the tree once had, provided that the run begins before the
+//! checkpoint's snapshot and ends after it.
+//!
+//! The log shows both. Before its snapshot, a checkpoint writes its number to `keys::CHECKPOINT`.
+//! After it, the checkpoint clears the marks of changed rows, which writes `keys::MARKS_TAKEN`.
 
 use std::path::Path;
 

@@ -33,13 +33,20 @@ impl EmbeddedEngine {
     fn scan_part(&self, part: Part, visit: &mut Visit<'_>) -> Result<()> {
         let is_block_index = part == Part::BlockIndex;
         let view = self.view();
-        // Every key starts with a letter.
-        let mut kinds = (0..u8::MAX).filter(|kind| is_block_index_key(&[*kind]) == is_block_index);
-        kinds.try_for_each(|kind| view.scan(&[kind], &[kind + 1], visit))
+        // The first byte of a key is a letter that gives the kind of row, so no key starts with
+        // 0xff.
+        for kind in 0..u8::MAX {
+            if is_block_index_key(&[kind]) == is_block_index {
+                view.scan(&[kind], &[kind + 1], visit)?;
+            }
+        }
+        Ok(())
     }
 
     fn is_part_intact(&self, part: Part) -> Result<bool> {
         match self.scan_part(part, &mut |_, _| ControlFlow::Continue(())) {
+            // A read that meets a damaged table records that. Other errors are not the tables'
+            // fault.
             Err(_) if self.damage().is_some() => Ok(false),
             Err(error) => Err(error),
             Ok(()) => Ok(true),

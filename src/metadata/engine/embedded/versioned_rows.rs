@@ -24,6 +24,7 @@ const KEY_BYTES: usize = 96;
 const NO_VERSION: u32 = u32::MAX;
 /// Keys in the first page of a scan. It is small, because many scans need only one row.
 const FIRST_PAGE_KEYS: usize = 4;
+const PAGE_GROWTH_FACTOR: usize = 4;
 /// Later pages grow up to this many keys.
 const MAX_PAGE_KEYS: usize = 256;
 /// The watermark that sees all versions.
@@ -177,6 +178,7 @@ impl VersionedRows {
         let slot =
             self.newest.find(spread(hash), |slot| slot.matches_key(&self.versions, key, hash))?;
         let mut version = version_at(&self.versions, slot.offset as usize)?;
+        // The walk ends with `None` at `NO_VERSION`, which is beyond the buffer.
         while version.offset >= watermark {
             version = version_at(&self.versions, version.older as usize)?;
         }
@@ -260,6 +262,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
     fn read_page(&mut self, from: Bound<SortedKey>) {
         let rows = (self.rows)();
         let mut order = rows.order.lock();
+        // Sorting once per scan is enough, since keys that are added later are beyond the
+        // watermark.
         if self.page_keys == FIRST_PAGE_KEYS {
             rows.sort_new_keys(&mut order, self.range.start, self.range.end);
         }
@@ -277,7 +281,7 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
                 self.from = Some(Bound::Excluded(sorted.clone()));
             }
         }
-        self.page_keys = (self.page_keys * 4).min(MAX_PAGE_KEYS);
+        self.page_keys = (self.page_keys * PAGE_GROWTH_FACTOR).min(MAX_PAGE_KEYS);
     }
 
     /// Visits this layer's rows up to the lower layer's row `lower_row`, then `lower_row` itself unless

@@ -31,6 +31,7 @@ const HEADER_BYTES: usize = 13;
 /// The position in the header of the length of the rows.
 const LENGTH_FIELD: Range<usize> = 1..5;
 const CHECKSUM_BYTES: usize = 8;
+const CHECKSUM_TOP_BIT: u64 = 1 << 63;
 /// Zeros preallocated ahead of small syncs. Those syncs then change neither the block map nor the
 /// file length, which halves their latency. See `src/docs/design/metadata.md`.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
@@ -89,7 +90,7 @@ pub(super) enum Replayed<'r> {
 /// Returns a checksum seeded with `position`, so that a record is valid only there. The top bit is
 /// set, so that no record ends in a zero byte.
 fn checksum(bytes: &[u8], position: u64) -> [u8; CHECKSUM_BYTES] {
-    (xxh3_64_with_seed(bytes, position) | 1 << 63).to_le_bytes()
+    (xxh3_64_with_seed(bytes, position) | CHECKSUM_TOP_BIT).to_le_bytes()
 }
 
 /// Parses the record at the start of `bytes`. Returns `None` unless it is intact and its durable
@@ -296,6 +297,7 @@ impl Wal {
         let state = &mut *self.lock_unpoisoned()?;
         let mut record = std::mem::take(&mut state.record);
         record.bytes.clear();
+        // The length field is filled in once the rows are encoded.
         record.bytes.extend([VERSION, 0, 0, 0, 0]);
         record.bytes.extend(state.durable.to_le_bytes());
         rows.for_each(|row| record.push(row));
@@ -340,39 +342,44 @@ impl Wal {
             }
             if state.is_syncing {
                 self.synced.wait(&mut state);
-                continue;
+            } else {
+                self.sync_for_all(&mut state);
             }
-
-            state.is_syncing = true;
-            state.preallocate_zeros();
-            let end = state.end;
-            let start = state.start;
-            let is_name_durable = state.durable_name_start == state.start;
-            let mut files = std::mem::take(&mut state.unsynced);
-            files.push(Arc::clone(&state.file));
-
-            let result = MutexGuard::unlocked(&mut state, || {
-                failpoint::reach("metadata.persist.begun");
-                files.iter().try_for_each(|file| file.sync_data())?;
-                failpoint::reach("metadata.persist.ended");
-                if is_name_durable { Ok(()) } else { self.folder.sync_all() }
-            });
-            match result {
-                Ok(()) => {
-                    debug_assert!(end >= state.durable, "the durable position went backwards");
-                    state.durable = end;
-                    state.durable_name_start = start;
-                }
-                Err(error) => state.poison_reason = Some(format!("a sync failed: {error}")),
-            }
-
-            state.is_syncing = false;
-            self.synced.notify_all();
         }
     }
 
-    /// Syncs and appends an empty record that proves it, so that corruption of the last commits is
-    /// not mistaken for a torn tail.
+    /// Syncs everything that was appended so far, records the outcome in `state`, and wakes the
+    /// waiting callers. The lock is released during the I/O.
+    fn sync_for_all(&self, state: &mut MutexGuard<'_, State>) {
+        state.is_syncing = true;
+        state.preallocate_zeros();
+        let end = state.end;
+        let start = state.start;
+        let is_name_durable = state.durable_name_start == state.start;
+        let mut files = std::mem::take(&mut state.unsynced);
+        files.push(Arc::clone(&state.file));
+
+        let result = MutexGuard::unlocked(state, || {
+            failpoint::reach("metadata.persist.begun");
+            files.iter().try_for_each(|file| file.sync_data())?;
+            failpoint::reach("metadata.persist.ended");
+            if is_name_durable { Ok(()) } else { self.folder.sync_all() }
+        });
+        match result {
+            Ok(()) => {
+                debug_assert!(end >= state.durable, "the durable position went backwards");
+                state.durable = end;
+                state.durable_name_start = start;
+            }
+            Err(error) => state.poison_reason = Some(format!("a sync failed: {error}")),
+        }
+
+        state.is_syncing = false;
+        self.synced.notify_all();
+    }
+
+    /// Syncs, and then appends an empty record whose header shows that the last commits are
+    /// durable. Corruption of those commits is then not mistaken for a torn tail.
     pub fn close(&self) -> Result<()> {
         self.sync()?;
         self.append(std::iter::empty())?;
@@ -397,6 +404,7 @@ impl Wal {
 }
 
 impl State {
+    /// Extends the file with [`ZEROS`], if the coming sync is small and few zeros are left.
     fn preallocate_zeros(&mut self) {
         let is_small = self.end > self.start && self.end - self.durable <= SMALL_SYNC_BYTES;
         if !is_small || self.zeroed > self.end + SMALL_SYNC_BYTES {

@@ -18,10 +18,10 @@ use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
-use crate::metadata::namespace::entries::order_key;
+use crate::metadata::namespace::entries::{EMPTY_DIRECTORY_LINKS, order_key};
 use crate::metadata::namespace::limits::{FIRST_COOKIE, MAX_DEPTH};
 use crate::metadata::namespace::quota::manage::{self, UsageComparison};
-use crate::metadata::namespace::quota::records::UsageRecord;
+use crate::metadata::namespace::quota::records::{UsageRecord, orphan_row};
 use crate::metadata::namespace::snapshots::SnapshotTrees;
 use crate::metadata::records::{
     ContentRecord, CopyState, DentryRecord, InodeRecord, OrderRecord, QueueRecord, Stored, decode,
@@ -126,13 +126,15 @@ impl Fsck {
         let _snapshots = self.snapshots.lock();
         self.snapshots.clear_unfinished()?;
         let snapshots = self.snapshots.snapshots().unwrap_or_default().into_iter();
-        let frozen: u64 = snapshots.map(|(_, _, note)| note.files + note.directories).sum();
+        let snapshot_inodes: u64 =
+            snapshots.map(|(_, _, note)| note.files + note.directories).sum();
         let (snapshot, stats) = {
             let commit_state = self.db.lock();
             (self.db.snapshot()?, commit_state.stats().clone())
         };
 
-        let max_items = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
+        let max_items =
+            stats.pins.max(stats.files.saturating_add(stats.directories + snapshot_inodes));
         let mut checker = Checker {
             reader: snapshot.as_ref(),
             report,
@@ -235,20 +237,7 @@ impl Checker<'_> {
 
         let mut refs: HashMap<Cid, References> = HashMap::new();
         self.each_row(keys::INODE, &mut |checker, key, value| {
-            let Some(inode) = checker.row::<InodeRecord>(key, value) else { return Ok(()) };
-            let ino = Ino(keys::number_in(key).unwrap_or(0));
-            if checker.pass == 0 && !ino.is_frozen() {
-                checker.delta.inode(None, Some(&inode));
-            }
-
-            if let Some(root) = inode.content.filter(|root| checker.is_content_in_pass(root)) {
-                count_reference(&mut refs, root, ino);
-            }
-
-            if checker.is_in_pass(ino.0) {
-                checker.check_links(ino, &inode, &summaries.remove(&ino.0).unwrap_or_default())?;
-            }
-            Ok(())
+            checker.check_inode(key, value, &mut summaries, &mut refs)
         })?;
 
         self.check_version_references(&mut refs)?;
@@ -256,8 +245,34 @@ impl Checker<'_> {
             checker.check_content(key, value, &mut refs)
         })?;
 
+        // The references that are left have no content record.
         for (root, References { ino, .. }) in refs {
             self.report_problem(Problem::UnknownContent { ino, root });
+        }
+        Ok(())
+    }
+
+    /// Checks an inode against its link summary, and adds its content reference to `refs`.
+    fn check_inode(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        summaries: &mut HashMap<u64, LinkSummary>,
+        refs: &mut HashMap<Cid, References>,
+    ) -> Result<()> {
+        let Some(inode) = self.row::<InodeRecord>(key, value) else { return Ok(()) };
+        let ino = Ino(keys::number_in(key).unwrap_or(0));
+        // Every pass reads every inode, so only the first counts it. Snapshots are not counted.
+        if self.pass == 0 && !ino.is_frozen() {
+            self.delta.inode(None, Some(&inode));
+        }
+
+        if let Some(root) = inode.content.filter(|root| self.is_content_in_pass(root)) {
+            count_reference(refs, root, ino);
+        }
+
+        if self.is_in_pass(ino.0) {
+            self.check_links(ino, &inode, &summaries.remove(&ino.0).unwrap_or_default())?;
         }
         Ok(())
     }
@@ -536,7 +551,9 @@ impl Checker<'_> {
 
         let links = match names {
             0 => inode.nlink,
-            _ if inode.kind == FileKind::Directory => 2 + summary.subdirectories,
+            _ if inode.kind == FileKind::Directory => {
+                EMPTY_DIRECTORY_LINKS + summary.subdirectories
+            }
             _ => names,
         };
         if links != inode.nlink {
@@ -548,7 +565,7 @@ impl Checker<'_> {
             self.remove_stale(&orphan_key);
         } else if !has_orphan_row && links == 0 {
             self.report_index(&orphan_key, "missing");
-            self.fixes.put(&orphan_key, vec![1]);
+            self.fixes.put(&orphan_key, orphan_row(&[]));
         }
         Ok(())
     }
@@ -717,31 +734,32 @@ impl Checker<'_> {
                 rooted.clear();
             }
 
-            let mut ancestor = ino;
-            let mut path = vec![ino];
-            while ancestor != Ino::ROOT.0 && !rooted.contains(&ancestor) && path.len() <= MAX_DEPTH
-            {
-                match checker.inode(Ino(ancestor))? {
-                    Some(inode) => ancestor = inode.parent.0,
-                    // A missing parent is reported elsewhere, as a wrong parent or a missing name.
-                    None => return Ok(()),
-                }
-
-                if ancestor == ino {
-                    checker.report_problem(Problem::Directory {
-                        ino: Ino(ino),
-                        reason: "it is its own ancestor",
-                    });
-                    return Ok(());
-                }
-                path.push(ancestor);
-            }
-
-            if path.len() <= MAX_DEPTH {
-                rooted.extend(path);
-            }
-            Ok(())
+            checker.check_ancestors(ino, &mut rooted)
         })
+    }
+
+    /// Follows the parents of the directory `ino`, and reports it if they lead back to it. `rooted`
+    /// caches the directories that are known to reach the root.
+    fn check_ancestors(&mut self, ino: u64, rooted: &mut HashSet<u64>) -> Result<()> {
+        let mut ancestor = ino;
+        let mut path = vec![ino];
+        while ancestor != Ino::ROOT.0 && !rooted.contains(&ancestor) && path.len() <= MAX_DEPTH {
+            // A missing parent is reported elsewhere, as a wrong parent or a missing name.
+            let Some(inode) = self.inode(Ino(ancestor))? else { return Ok(()) };
+            ancestor = inode.parent.0;
+
+            if ancestor == ino {
+                let reason = "it is its own ancestor";
+                self.report_problem(Problem::Directory { ino: Ino(ino), reason });
+                return Ok(());
+            }
+            path.push(ancestor);
+        }
+
+        if path.len() <= MAX_DEPTH {
+            rooted.extend(path);
+        }
+        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@ use crate::metadata::catalog::backends;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
 use crate::metadata::database::Database;
 use crate::metadata::engine::scan::Scan;
+use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::directory::Tree;
@@ -102,8 +103,26 @@ component! {
 }
 
 impl Repairer {
+    /// Applies `fixes`, and then recounts the volume's counters and the quotas.
     pub(super) fn repair(&self, fixes: Fixes) -> Result<()> {
-        for page in fixes.rows.chunks(PAGE) {
+        self.write_rows(&fixes.rows)?;
+        self.relink(&fixes.relinks)?;
+        for ino in &fixes.rescues {
+            self.rescue(*ino)?;
+        }
+
+        // If a fix has raised the stored next inode number, the allocator must skip ahead too.
+        if let Some(next) = self.db.row::<u64>(keys::NEXT_INO)?
+            && self.db.numbers_end() < next
+        {
+            self.db.restart_numbers(next);
+        }
+        self.recount()?;
+        self.quota.recount_quotas()
+    }
+
+    fn write_rows(&self, rows: &[RowFix]) -> Result<()> {
+        for page in rows.chunks(PAGE) {
             self.db.run(|tx| {
                 tx.is_repair = true;
                 for RowFix { key, value } in page {
@@ -120,18 +139,7 @@ impl Repairer {
             })?;
         }
 
-        self.relink(&fixes.relinks)?;
-        for ino in &fixes.rescues {
-            self.rescue(*ino)?;
-        }
-
-        if let Some(next) = self.db.row::<u64>(keys::NEXT_INO)?
-            && self.db.numbers_end() < next
-        {
-            self.db.restart_numbers(next);
-        }
-        self.recount()?;
-        self.quota.recount_quotas()
+        Ok(())
     }
 
     /// Rebuilds the per-parent link counts of `inodes`.
@@ -224,25 +232,7 @@ impl Repairer {
         // Hold the commit lock, so that nothing changes between counting and storing.
         let mut commit_state = self.db.lock();
         let snapshot = self.db.snapshot()?;
-        let since = backends::trusted_since(snapshot.as_ref())?;
-        let mut delta = StatsDelta::default();
-        // Damaged rows are not counted; `check` reports them.
-        snapshot.each(&[keys::INODE], |key, value| {
-            let is_live = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
-            if is_live && let Ok(inode) = decode::<InodeRecord>(key, value) {
-                delta.inode(None, Some(&inode));
-            }
-        })?;
-        snapshot.each(&[keys::CONTENT], |key, value| {
-            if let Ok(record) = decode::<ContentRecord>(key, value) {
-                delta.content(None, Some(&record), &since);
-            }
-        })?;
-        snapshot.each(&[keys::QUEUE], |key, value| {
-            if let Ok(row) = decode::<QueueRecord>(key, value) {
-                delta.queue(None, Some(&row));
-            }
-        })?;
+        let delta = count_rows(snapshot.as_ref())?;
 
         let stats = Stats::default().plus(&delta).with_newest_from(commit_state.stats());
         let mut transaction = self.db.engine().begin()?;
@@ -251,4 +241,28 @@ impl Repairer {
         commit_state.reset(stats, delta.coverage);
         Ok(())
     }
+}
+
+/// Counts the live inodes, the content records and the queue rows. Damaged rows are not counted;
+/// `check` reports them.
+fn count_rows(reader: &dyn Reader) -> Result<StatsDelta> {
+    let since = backends::trusted_since(reader)?;
+    let mut delta = StatsDelta::default();
+    reader.each(&[keys::INODE], |key, value| {
+        let is_live = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
+        if is_live && let Ok(inode) = decode::<InodeRecord>(key, value) {
+            delta.inode(None, Some(&inode));
+        }
+    })?;
+    reader.each(&[keys::CONTENT], |key, value| {
+        if let Ok(record) = decode::<ContentRecord>(key, value) {
+            delta.content(None, Some(&record), &since);
+        }
+    })?;
+    reader.each(&[keys::QUEUE], |key, value| {
+        if let Ok(row) = decode::<QueueRecord>(key, value) {
+            delta.queue(None, Some(&row));
+        }
+    })?;
+    Ok(delta)
 }

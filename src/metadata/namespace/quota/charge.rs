@@ -1,7 +1,8 @@
 //! Charges the changes of a transaction to the quotas that they affect.
 //!
 //! Each function adds to the transaction's `Charges`, which the commit checks against the limits.
-//! An inode's *chain* is the list of the quotas at and above its directory.
+//! An inode's *chain* is the list of the quotas at and above its directory. A file's *staged
+//! growth* is the change in size from writes that are not committed yet.
 
 use std::sync::Arc;
 
@@ -12,10 +13,6 @@ use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
 use crate::types::{FileKind, Ino};
-
-fn has_quotas(tx: &Tx<'_>) -> bool {
-    tx.db.quotas().generation() > 0
-}
 
 /// Returns `chain`. If there is none, because `directory` has been deleted, the transaction is
 /// marked stale, so that it does not commit.
@@ -43,7 +40,7 @@ pub(crate) fn quotas_of(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Resul
 
 /// Charges a new inode to the quotas of `directory`.
 pub(crate) fn charge_new(tx: &mut Tx<'_>, directory: Ino, inode: &InodeRecord) -> Result<()> {
-    if has_quotas(tx) {
+    if tx.db.has_quotas() {
         let chain = quotas_in(tx, directory)?;
         tx.charges.charge(&chain, Amount::of(inode));
     }
@@ -57,7 +54,7 @@ pub(crate) fn charge_resize(
     before: &InodeRecord,
     after: &InodeRecord,
 ) -> Result<()> {
-    if has_quotas(tx) {
+    if tx.db.has_quotas() {
         let chain = quotas_of(tx, ino, before)?;
         let bytes = after.size.cast_signed() - before.size.cast_signed();
         tx.charges.charge(&chain, Amount { bytes, inodes: 0 });
@@ -95,14 +92,14 @@ pub(crate) fn charge_move(
 /// Writes the orphan row of an inode that lost its last link. The row records the quotas that
 /// it stays charged to.
 pub(crate) fn charge_orphan(tx: &mut Tx<'_>, ino: Ino, stored: &InodeRecord) -> Result<()> {
-    let chain = if has_quotas(tx) { quotas_of(tx, ino, stored)?.to_vec() } else { Vec::new() };
+    let chain = if tx.db.has_quotas() { quotas_of(tx, ino, stored)?.to_vec() } else { Vec::new() };
     tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
     Ok(())
 }
 
 /// Releases the charge of a reaped orphan, and removes its own quota if it is a directory.
 pub(crate) fn charge_reap(tx: &mut Tx<'_>, ino: Ino, stored: &InodeRecord) -> Result<()> {
-    if has_quotas(tx) {
+    if tx.db.has_quotas() {
         let chain = quotas_of(tx, ino, stored)?;
         tx.charges.refund(&chain, Amount::of(stored));
         tx.charges.unstaged.push(ino);

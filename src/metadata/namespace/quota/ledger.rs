@@ -3,6 +3,10 @@
 //! [`Quotas`] holds the limits and usage of every quota. A transaction collects its [`Charges`],
 //! and its commit applies them in two steps: [`Quotas::prepare`] checks them and writes the usage
 //! rows, and [`PendingCharges::apply`] updates the table once the commit has succeeded.
+//!
+//! An inode's *chain* is the list of the quotas at and above its directory; it is charged to all of
+//! them. A file's *staged growth* is the change in size from writes that are not committed yet. It
+//! counts against the limits, but exists only in memory.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::sync::Cache;
 
-use super::records::{QuotaLimits, QuotaUsage, UsageRecord, orphan_quotas};
+use super::records::{QuotaLimits, QuotaUsage, UsageRecord, orphan_quotas, orphan_row};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
@@ -67,7 +71,8 @@ impl Quota {
         encode(&UsageRecord { bytes, inodes, counted: self.counted })
     }
 
-    /// Returns whether adding `bytes` and `inodes` would exceed a limit. Only growth is refused.
+    /// Returns whether adding `bytes` and `inodes` would exceed a limit. Only growth is refused,
+    /// and never a change that is being replayed.
     fn would_exceed(&self, bytes: i64, inodes: i64) -> bool {
         let exceeds = |limit: Option<u64>, used: i64, added: i64| {
             added > 0
@@ -192,7 +197,7 @@ impl Quotas {
             return self.chain(reader, inode.parent);
         }
         let key = keys::number(keys::ORPHAN, ino.0);
-        let row = reader(&key)?.unwrap_or_else(|| vec![1]);
+        let row = reader(&key)?.unwrap_or_else(|| orphan_row(&[]));
         Ok(Some(orphan_quotas(&key, &row)?.into()))
     }
 }
@@ -310,18 +315,18 @@ impl Quotas {
             }
 
             let amount = charges.amounts.get(ino).copied().unwrap_or_default();
-            let moved = staged.get(ino).copied().unwrap_or_default();
-            if !charges.forced && quota.would_exceed(amount.bytes + moved, amount.inodes) {
+            let staged_change = staged.get(ino).copied().unwrap_or_default();
+            if !charges.forced && quota.would_exceed(amount.bytes + staged_change, amount.inodes) {
                 return Err(MetadataError::QuotaExceeded(*ino));
             }
 
-            let mut new = *quota;
-            new.used.add(amount);
-            new.staged += moved;
+            let mut updated = *quota;
+            updated.used.add(amount);
+            updated.staged += staged_change;
             if amount != Amount::default() {
-                put(&keys::number(keys::USAGE, ino.0), &new.row());
+                put(&keys::number(keys::USAGE, ino.0), &updated.row());
             }
-            after.insert(*ino, new);
+            after.insert(*ino, updated);
         }
 
         Ok(Some(PendingCharges { quotas: self, table, after }))

@@ -2,12 +2,16 @@
 //!
 //! A new quota starts with a count of everything below its directory. The count reads a snapshot
 //! while the volume stays in use, and changes made meanwhile are charged as usual.
+//!
+//! The limits are an extended attribute of the directory, and the usage is a separate row. A
+//! *chain* is the list of the quotas at and above a directory. *Staged growth* is the change in a
+//! file's size from writes that are not committed yet.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::ledger::{Amount, Getter, MAX_QUOTAS, Quota, QuotaChain, find_quota_chain, getter};
-use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
+use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas, orphan_row};
 use crate::metadata::database::{CommitState, Database};
 use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::Reader;
@@ -37,9 +41,10 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
             return Ok(());
         }
 
+        // An unlinked inode has no directory, so its orphan row lists its quotas.
         let chain = if inode.nlink == 0 {
             let key = keys::number(keys::ORPHAN, ino.0);
-            let row = get(&key)?.unwrap_or_else(|| vec![1]);
+            let row = get(&key)?.unwrap_or_else(|| orphan_row(&[]));
             Some(orphan_quotas(&key, &row)?.into())
         } else {
             cached_chain(&mut cached_chains, get, inode.parent, is_quota)?
@@ -83,7 +88,7 @@ fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>> {
     reader.scan(&[keys::XATTR], &[keys::XATTR + 1], &mut |key, value| {
         if keys::rest_of(key) == Some(XATTR)
             && let Some(ino) = keys::number_in(key)
-            && let Some(limits) = parse(key, value)
+            && let Some(limits) = parse_limits(key, value)
         {
             limits_by_ino.insert(Ino(ino), limits);
         }
@@ -107,7 +112,8 @@ pub(super) fn count_quotas(reader: &dyn Reader) -> Result<BTreeMap<Ino, Quota>> 
     Ok(quotas.collect())
 }
 
-fn parse(key: &[u8], value: &[u8]) -> Option<QuotaLimits> {
+/// Parses stored limits. Logs a warning and returns `None` if they are invalid.
+fn parse_limits(key: &[u8], value: &[u8]) -> Option<QuotaLimits> {
     let limits = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     if limits.is_none() {
         tracing::warn!(key = %key.escape_ascii(), "cannot decode a quota; it is not enforced");
@@ -139,8 +145,11 @@ impl QuotaManager {
         for (key, value) in &rows {
             let Some(ino) = keys::number_in(key).map(Ino) else { continue };
             let limits_key = limits_key(ino);
-            let limits =
-                self.db.engine().get(&limits_key)?.and_then(|text| parse(&limits_key, &text));
+            let limits = self
+                .db
+                .engine()
+                .get(&limits_key)?
+                .and_then(|text| parse_limits(&limits_key, &text));
             match (limits, decode::<UsageRecord>(key, value)) {
                 (Some(limits), Ok(usage)) if usage.counted => {
                     let used = Amount {
@@ -211,11 +220,11 @@ impl QuotaManager {
             // Hold the commit lock, so that nothing changes between creating the quota and taking
             // the snapshot to count.
             let mut commit_state = self.db.lock();
-            let (existing, quotas) = {
+            let (existing, quota_count) = {
                 let table = self.db.quotas().table();
                 (table.quotas.get(&ino).copied(), table.quotas.len())
             };
-            if existing.is_none() && quotas >= MAX_QUOTAS {
+            if existing.is_none() && quota_count >= MAX_QUOTAS {
                 return Err(MetadataError::TooManyQuotas(MAX_QUOTAS));
             }
             if let Some(counted) = existing.filter(|existing| existing.counted) {
@@ -259,14 +268,14 @@ impl QuotaManager {
         let mut table = self.db.quotas().table();
         // The directory may have been deleted.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
-        let mut new = *quota;
-        new.used.add(counted);
-        new.counted = true;
+        let mut updated = *quota;
+        updated.used.add(counted);
+        updated.counted = true;
 
         let mut transaction = self.db.engine().begin()?;
-        transaction.put(&usage_key(ino), &new.row());
+        transaction.put(&usage_key(ino), &updated.row());
         transaction.commit()?.require()?;
-        *quota = new;
+        *quota = updated;
         Ok(())
     }
 
@@ -323,6 +332,7 @@ impl QuotaManager {
             self.db.quotas().invalidate_chains(&mut table);
         }
 
+        // A new quota takes over the growth that is already staged below its directory.
         if !quota.counted {
             table.adopt_staged(ino, &|file| self.is_charged_to(file, ino))?;
         }

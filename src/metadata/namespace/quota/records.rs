@@ -82,11 +82,13 @@ impl Stored for UsageRecord {}
 
 impl Stored for OrphanRecord {}
 
-/// Encodes an [`OrphanRecord`]. An orphan that is not charged to any quota is stored as the single
-/// byte 1.
+/// The whole row of an orphan that is not charged to any quota is this single byte.
+const UNCHARGED_ORPHAN: u8 = 1;
+
+/// Encodes the row of an *orphan*, an inode that is unlinked but still open.
 pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
     match quotas {
-        [] => vec![1],
+        [] => vec![UNCHARGED_ORPHAN],
         quotas => encode(&OrphanRecord { quotas: quotas.to_vec() }),
     }
 }
@@ -94,7 +96,7 @@ pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
 /// Decodes the output of [`orphan_row`].
 pub(super) fn orphan_quotas(key: &[u8], row: &[u8]) -> Result<Vec<Ino>, MetadataError> {
     match row {
-        [1] => Ok(Vec::new()),
+        [UNCHARGED_ORPHAN] => Ok(Vec::new()),
         row => Ok(decode::<OrphanRecord>(key, row)?.quotas),
     }
 }

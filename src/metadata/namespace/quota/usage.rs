@@ -2,6 +2,9 @@
 //!
 //! A write must fail at once if it exceeds a quota, but its file is committed only later. Its
 //! growth is therefore *staged*: counted in memory until the commit turns it into stored usage.
+//!
+//! A quota is set on a directory. An inode's *chain* is the list of its ancestors that have one,
+//! nearest first, and its growth is charged to all of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,12 +37,14 @@ impl QuotaMeter {
         }
 
         loop {
-            let moves = {
+            // A file that already has staged growth has its chain in the table. For any other file,
+            // the chain is looked up without the lock, and the count of moves validates it.
+            let moves_before = {
                 let mut table = self.db.quotas().table();
                 if let Some(entry) = table.staged.get(&ino) {
                     let chain = Arc::clone(&entry.chain);
-                    let old = entry.growth;
-                    return table.stage(ino, chain, growth - old, growth, forced);
+                    let increase = growth - entry.growth;
+                    return table.stage(ino, chain, increase, growth, forced);
                 }
                 table.moves
             };
@@ -61,7 +66,7 @@ impl QuotaMeter {
 
             let mut table = self.db.quotas().table();
             // If any inode has moved, the chain may be outdated, so retry.
-            if table.moves == moves {
+            if table.moves == moves_before {
                 return table.stage(ino, chain, growth, growth, forced);
             }
         }
@@ -98,12 +103,13 @@ impl QuotaMeter {
         Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
     }
 
-    /// Like [`Self::quotas_at`], for a follower, which does not track quotas.
+    /// Like [`Self::quotas_at`], for a read-only follower. It does not track usage, so this counts
+    /// it from the tree.
     pub fn count_quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         let quotas = self.count_all()?;
-        let path =
-            find_quota_chain(&|key| self.db.engine().get(key), ino, &|_| true)?.unwrap_or_default();
-        Ok(path
+        let get: Getter<'_> = &|key| self.db.engine().get(key);
+        let ancestors = find_quota_chain(get, ino, &|_| true)?.unwrap_or_default();
+        Ok(ancestors
             .iter()
             .filter_map(|directory| quotas.get(directory).map(|quota| quota.usage(*directory)))
             .collect())
@@ -135,6 +141,7 @@ impl QuotaMeter {
         self.keep_below(ino, quotas)
     }
 
+    /// Returns those of `quotas` whose directory is `ino` or a descendant of it.
     fn keep_below(&self, ino: Ino, quotas: Vec<QuotaUsage>) -> Result<Vec<QuotaUsage>> {
         let mut below = Vec::new();
         for quota in quotas {

@@ -4,7 +4,7 @@ use std::mem::discriminant;
 
 use proptest::prelude::*;
 
-use super::posix::{Model, ModelResult};
+use super::posix::{Charge, Model, ModelResult, Move};
 use super::rows::Rows;
 use crate::metadata::tests::{at, name, node};
 use crate::metadata::{
@@ -16,44 +16,96 @@ use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
 /// One random operation. Its numbers select among the known inodes, names and values.
 #[derive(Debug, Clone)]
 pub(super) enum Op {
-    Create(u8, u8, u8),
+    Create {
+        dir: u8,
+        name: u8,
+        kind: u8,
+    },
     Orphan,
-    Link(u8, u8, u8),
-    Unlink(u8, u8),
-    Rmdir(u8, u8),
-    Rename((u8, u8), (u8, u8), u8),
-    SetXattr(u8, u8, u8),
-    RemoveXattr(u8, u8),
-    Commit(u8, u8, u8),
-    Copy(u8, u8),
-    Quota(u8, u8, u8),
-    Unquota(u8),
-    Stage(u8, i8, bool),
-    Reap(u8),
+    Link {
+        ino: u8,
+        dir: u8,
+        name: u8,
+    },
+    Unlink {
+        dir: u8,
+        name: u8,
+    },
+    Rmdir {
+        dir: u8,
+        name: u8,
+    },
+    Rename {
+        from: u8,
+        old: u8,
+        to: u8,
+        new: u8,
+        mode: u8,
+    },
+    SetXattr {
+        ino: u8,
+        key: u8,
+        value: u8,
+    },
+    RemoveXattr {
+        ino: u8,
+        key: u8,
+    },
+    Commit {
+        ino: u8,
+        content: u8,
+        version: u8,
+    },
+    Copy {
+        content: u8,
+        backend: u8,
+    },
+    Quota {
+        dir: u8,
+        bytes: u8,
+        inodes: u8,
+    },
+    Unquota {
+        dir: u8,
+    },
+    Stage {
+        ino: u8,
+        growth: i8,
+        forced: bool,
+    },
+    Reap {
+        ino: u8,
+    },
+    /// Takes the changed rows, as a checkpoint does.
     Delta,
 }
 
 pub(super) fn op() -> impl Strategy<Value = Op> {
     let n = any::<u8>;
     prop_oneof![
-        6 => (n(), n(), n()).prop_map(|(d, m, k)| Op::Create(d, m, k)),
+        6 => (n(), n(), n()).prop_map(|(dir, name, kind)| Op::Create { dir, name, kind }),
         1 => Just(Op::Orphan),
-        3 => (n(), n(), n()).prop_map(|(i, d, m)| Op::Link(i, d, m)),
-        3 => (n(), n()).prop_map(|(d, m)| Op::Unlink(d, m)),
-        2 => (n(), n()).prop_map(|(d, m)| Op::Rmdir(d, m)),
-        6 => ((n(), n()), (n(), n()), n()).prop_map(|(a, b, m)| Op::Rename(a, b, m)),
-        1 => (n(), n(), n()).prop_map(|(i, x, v)| Op::SetXattr(i, x, v)),
-        1 => (n(), n()).prop_map(|(i, x)| Op::RemoveXattr(i, x)),
-        3 => (n(), n(), n()).prop_map(|(i, c, v)| Op::Commit(i, c, v)),
-        1 => (n(), n()).prop_map(|(c, b)| Op::Copy(c, b)),
-        2 => (n(), n(), n()).prop_map(|(d, b, i)| Op::Quota(d, b, i)),
-        1 => n().prop_map(Op::Unquota),
-        2 => (n(), -4i8..8, any::<bool>()).prop_map(|(i, g, f)| Op::Stage(i, g, f)),
-        2 => n().prop_map(Op::Reap),
+        3 => (n(), n(), n()).prop_map(|(ino, dir, name)| Op::Link { ino, dir, name }),
+        3 => (n(), n()).prop_map(|(dir, name)| Op::Unlink { dir, name }),
+        2 => (n(), n()).prop_map(|(dir, name)| Op::Rmdir { dir, name }),
+        6 => ((n(), n()), (n(), n()), n())
+            .prop_map(|((from, old), (to, new), mode)| Op::Rename { from, old, to, new, mode }),
+        1 => (n(), n(), n()).prop_map(|(ino, key, value)| Op::SetXattr { ino, key, value }),
+        1 => (n(), n()).prop_map(|(ino, key)| Op::RemoveXattr { ino, key }),
+        3 => (n(), n(), n())
+            .prop_map(|(ino, content, version)| Op::Commit { ino, content, version }),
+        1 => (n(), n()).prop_map(|(content, backend)| Op::Copy { content, backend }),
+        2 => (n(), n(), n()).prop_map(|(dir, bytes, inodes)| Op::Quota { dir, bytes, inodes }),
+        1 => n().prop_map(|dir| Op::Unquota { dir }),
+        2 => (n(), -4i8..8, any::<bool>())
+            .prop_map(|(ino, growth, forced)| Op::Stage { ino, growth, forced }),
+        2 => n().prop_map(|ino| Op::Reap { ino }),
         1 => Just(Op::Delta),
     ]
 }
 
+/// Asserts that both succeed, or both fail with the same kind of error. Returns the two values if
+/// they succeed.
 #[track_caller]
 fn assert_same_outcome<T, U>(
     actual: ModelResult<T>,
@@ -109,24 +161,26 @@ pub(super) fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op:
 
     let context = Context { tree, model, op, now: at(step) };
     match *op {
-        Op::Create(dir, name, kind) => context.create(pick_inode(dir), pick_name(name), kind),
+        Op::Create { dir, name, kind } => context.create(pick_inode(dir), pick_name(name), kind),
         Op::Orphan => context.create_orphan(),
-        Op::Link(ino, dir, name) => context.link(pick_inode(ino), pick_inode(dir), pick_name(name)),
-        Op::Unlink(dir, name) => context.unlink(pick_inode(dir), &pick_name(name)),
-        Op::Rmdir(dir, name) => context.rmdir(pick_inode(dir), &pick_name(name)),
-        Op::Rename((from, old), (to, new), mode) => {
+        Op::Link { ino, dir, name } => {
+            context.link(pick_inode(ino), pick_inode(dir), pick_name(name));
+        }
+        Op::Unlink { dir, name } => context.unlink(pick_inode(dir), &pick_name(name)),
+        Op::Rmdir { dir, name } => context.rmdir(pick_inode(dir), &pick_name(name)),
+        Op::Rename { from, old, to, new, mode } => {
             context.rename(pick_inode(from), pick_name(old), pick_inode(to), pick_name(new), mode);
         }
-        Op::SetXattr(ino, key, value) => context.set_xattr(pick_inode(ino), key, value),
-        Op::RemoveXattr(ino, key) => context.remove_xattr(pick_inode(ino), key),
-        Op::Commit(ino, content, version) => {
+        Op::SetXattr { ino, key, value } => context.set_xattr(pick_inode(ino), key, value),
+        Op::RemoveXattr { ino, key } => context.remove_xattr(pick_inode(ino), key),
+        Op::Commit { ino, content, version } => {
             context.commit_content(pick_inode(ino), content, version);
         }
-        Op::Copy(content, backend) => context.record_copy(content, backend),
-        Op::Quota(dir, bytes, inodes) => context.set_quota(pick_inode(dir), bytes, inodes),
-        Op::Unquota(dir) => context.remove_quota(pick_inode(dir)),
-        Op::Stage(ino, growth, forced) => context.stage_growth(pick_inode(ino), growth, forced),
-        Op::Reap(ino) => context.reap(pick_inode(ino)),
+        Op::Copy { content, backend } => context.record_copy(content, backend),
+        Op::Quota { dir, bytes, inodes } => context.set_quota(pick_inode(dir), bytes, inodes),
+        Op::Unquota { dir } => context.remove_quota(pick_inode(dir)),
+        Op::Stage { ino, growth, forced } => context.stage_growth(pick_inode(ino), growth, forced),
+        Op::Reap { ino } => context.reap(pick_inode(ino)),
         Op::Delta => replica.take(tree, true),
     }
 }
@@ -147,7 +201,7 @@ impl Context<'_> {
         let expected =
             model.check_linked_directory(dir).and_then(|()| match model.find(dir, &entry_name) {
                 Some(_) => Err(MetadataError::Exists),
-                None => model.check_limits(tree, &[(model.quota_chain(dir), 0, 1)]),
+                None => model.check_limits(tree, &[Charge::new_inode(model.quota_chain(dir))]),
             });
 
         if let Some((created, ())) =
@@ -179,7 +233,7 @@ impl Context<'_> {
                 let bytes = node.size.cast_signed() + node.staged;
                 match (model.is_gone(ino), old == new) {
                     (_, true) => Ok(()),
-                    (true, _) => model.check_limits(tree, &[(old, -bytes, -1), (new, bytes, 1)]),
+                    (true, _) => model.check_limits(tree, &Charge::transfer(old, new, bytes)),
                     (false, _) => Err(MetadataError::CrossesQuota(ino)),
                 }
             }),
@@ -251,11 +305,11 @@ impl Context<'_> {
         let new_entry = EntryName { parent: to, name: &new };
         let expected = model.check_rename(old_entry, new_entry, mode).and_then(|moves| {
             if moves {
-                let mut moved = vec![(model.find(from, &old).unwrap(), from, to)];
+                let mut moved = vec![Move { ino: model.find(from, &old).unwrap(), from, to }];
                 if mode == RenameMode::Exchange
                     && let Some(existing) = target
                 {
-                    moved.push((existing, to, from));
+                    moved.push(Move { ino: existing, from: to, to: from });
                 }
                 model.check_quota_moves(tree, &moved, (mode == whiteout).then_some(from))?;
             }
@@ -329,7 +383,10 @@ impl Context<'_> {
             Some(_) if is_stale => Ok(()),
             Some(node) => {
                 let added_bytes = i64::from(n) - node.size.cast_signed() - node.staged;
-                model.check_limits(tree, &[(model.charged_quotas(tree, ino), added_bytes, 0)])
+                model.check_limits(
+                    tree,
+                    &[Charge::growth(model.charged_quotas(tree, ino), added_bytes)],
+                )
             }
         };
 
@@ -408,7 +465,7 @@ impl Context<'_> {
         let expected = if forced || !tree.has_quotas() {
             Ok(())
         } else {
-            model.check_limits(tree, &[(quota_chain, growth - node.staged, 0)])
+            model.check_limits(tree, &[Charge::growth(quota_chain, growth - node.staged)])
         };
 
         if assert_same_outcome(tree.stage_growth(ino, growth, forced), expected, op).is_some()

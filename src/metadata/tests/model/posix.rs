@@ -30,6 +30,35 @@ pub(super) struct Model {
 
 pub(super) type ModelResult<T> = Result<T, MetadataError>;
 
+/// An amount that an operation adds to each of `quotas`.
+pub(super) struct Charge {
+    quotas: Vec<Ino>,
+    bytes: i64,
+    inodes: i64,
+}
+
+impl Charge {
+    pub fn new_inode(quotas: Vec<Ino>) -> Self {
+        Self { quotas, bytes: 0, inodes: 1 }
+    }
+
+    pub fn growth(quotas: Vec<Ino>, bytes: i64) -> Self {
+        Self { quotas, bytes, inodes: 0 }
+    }
+
+    /// Returns the refund and the charge for a file that moves between quotas.
+    pub fn transfer(from: Vec<Ino>, to: Vec<Ino>, bytes: i64) -> [Self; 2] {
+        [Self { quotas: from, bytes: -bytes, inodes: -1 }, Self { quotas: to, bytes, inodes: 1 }]
+    }
+}
+
+/// An inode that a rename moves from one directory to another.
+pub(super) struct Move {
+    pub ino: Ino,
+    pub from: Ino,
+    pub to: Ino,
+}
+
 impl Model {
     pub fn new() -> Self {
         let mut model = Self { nodes: BTreeMap::new(), known: Vec::new(), quotas: BTreeMap::new() };
@@ -67,6 +96,7 @@ impl Model {
         self.nodes.iter().flat_map(named).collect()
     }
 
+    /// Returns whether the inode has no name, so that it is an orphan or was deleted.
     pub fn is_gone(&self, ino: Ino) -> bool {
         ino != Ino::ROOT && self.linking_directories(ino).is_empty()
     }
@@ -197,16 +227,13 @@ impl Model {
     }
 
     /// Checks the amounts added to each quota against its limits.
-    pub fn check_limits(
-        &self,
-        tree: &Namespace,
-        added: &[(Vec<Ino>, i64, i64)],
-    ) -> ModelResult<()> {
+    pub fn check_limits(&self, tree: &Namespace, added: &[Charge]) -> ModelResult<()> {
         let mut sums: BTreeMap<Ino, (i64, i64)> = BTreeMap::new();
-        for (quota_chain, bytes, inodes) in added {
-            for quota in quota_chain {
-                let sum = sums.entry(*quota).or_default();
-                *sum = (sum.0 + bytes, sum.1 + inodes);
+        for charge in added {
+            for quota in &charge.quotas {
+                let (bytes, inodes) = sums.entry(*quota).or_default();
+                *bytes += charge.bytes;
+                *inodes += charge.inodes;
             }
         }
 
@@ -226,17 +253,17 @@ impl Model {
         Ok(())
     }
 
-    /// Checks whether quotas allow `moves`, each an inode with its old and new directory.
+    /// Checks whether quotas allow `moves`.
     /// `whiteout_dir` is the directory in which the rename also creates a whiteout.
     pub fn check_quota_moves(
         &self,
         tree: &Namespace,
-        moves: &[(Ino, Ino, Ino)],
+        moves: &[Move],
         whiteout_dir: Option<Ino>,
     ) -> ModelResult<()> {
         let mut added: Vec<_> =
-            whiteout_dir.map(|dir| (self.quota_chain(dir), 0, 1)).into_iter().collect();
-        for (ino, from, to) in moves {
+            whiteout_dir.map(|dir| Charge::new_inode(self.quota_chain(dir))).into_iter().collect();
+        for Move { ino, from, to } in moves {
             let old = self.quota_chain(*from);
             let new = self.quota_chain(*to);
             if old == new {
@@ -247,7 +274,7 @@ impl Model {
             }
 
             let bytes = self.nodes[ino].size.cast_signed() + self.nodes[ino].staged;
-            added.extend([(old, -bytes, -1), (new, bytes, 1)]);
+            added.extend(Charge::transfer(old, new, bytes));
         }
 
         self.check_limits(tree, &added)

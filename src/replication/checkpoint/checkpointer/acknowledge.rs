@@ -1,4 +1,8 @@
 //! Acknowledges a write once its metadata has the replicas that the consistency level requires.
+//!
+//! This has two parts. The local part writes a checkpoint with the changes. The remote part waits
+//! until enough *locations* (backends and the local store) hold that checkpoint. Locations that
+//! fail together form a *failure domain*, and count as one.
 
 use std::sync::Arc;
 
@@ -10,9 +14,12 @@ use crate::replication::policy::{Domain, Level, Policy, WriteResult};
 use crate::replication::send::deadline::{LevelDeadline, Patience};
 use crate::replication::voting::wait::VoterWait;
 
+/// The smallest metadata quorum, if there are that many locations.
+const MIN_QUORUM: usize = 3;
+
 /// Returns the metadata quorum among this many locations.
 fn majority(locations: usize) -> usize {
-    3.max(locations / 2 + 1).min(locations)
+    MIN_QUORUM.max(locations / 2 + 1).min(locations)
 }
 
 impl Checkpointer {
@@ -66,6 +73,7 @@ impl Checkpointer {
         self.reached_with(sequence, policy, Patience::FromStart)
     }
 
+    /// Like [`Self::reached`]. `patience` selects the moment from which the deadline counts.
     fn reached_with(
         self: &Arc<Self>,
         sequence: u64,
@@ -86,11 +94,13 @@ impl Checkpointer {
             loop {
                 let [level, quorum] = this.requirements(sequence, &policy);
                 this.registry.refuse_if_fenced()?;
+                // Unless the local store is a cache, it is one of the copies that `quorum` counts.
                 let is_on_backend = quorum.have > usize::from(!this.registry.is_local_cache());
                 let is_late = deadline.has_expired(|| this.is_uploading(sequence))
                     || this.registry.write_refusal().is_some()
                     || this.shutdown.is_triggered();
                 let waiter = this.registry.waiter(&policy, WaitProgress { is_on_backend, is_late });
+                // In a cluster with voting stores, the in-sync ones must have the checkpoint too.
                 let is_in_sync = voters.is_met(|id| this.held_by(id) >= sequence, is_late)?;
                 let decision =
                     if is_in_sync { waiter.decide(&[level, quorum]) } else { Decision::Wait };
@@ -177,7 +187,7 @@ impl Checkpointer {
     /// counts towards N only if the file data needs it too.
     fn metadata_copies(&self, policy: &Policy) -> usize {
         if self.registry.voting.has_voters() {
-            // The in-sync set takes the place of this quorum.
+            // The write waits for the cluster's in-sync voting stores instead.
             return 0;
         }
 

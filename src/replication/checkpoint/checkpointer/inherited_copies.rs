@@ -1,8 +1,9 @@
 //! Checks the replica records that a leader has inherited against a backend that is behind.
 //!
-//! A new leader does not know which checkpoint its predecessor last stored on a backend, so it cannot
-//! tell one that lags from one that was restored from an image. Such an image has every replica that
-//! is older than its newest checkpoint, so only the later ones are checked.
+//! A cluster's new leader does not know which checkpoint its predecessor last stored on a backend.
+//! A backend with an old checkpoint may merely lag, or it may have been restored from a disk image
+//! and have lost replicas. Such an image has every replica that is older than its newest
+//! checkpoint, so only the replicas that were recorded later are checked.
 
 use crate::backends::Presence;
 use crate::content::is_self_contained;
@@ -13,6 +14,7 @@ use crate::replication::history::Heads;
 use crate::runtime::Shutdown;
 use crate::types::{BackendId, Cid};
 
+/// The number of content records that are read at a time.
 const PAGE: usize = 1000;
 /// The allowance for clock skew, in seconds. A checkpoint and a replica record may have been timed
 /// by different leaders.
@@ -26,9 +28,9 @@ pub(super) fn lacks_recorded_replica(
     heads: &Heads,
     shutdown: &Shutdown,
 ) -> Result<bool> {
-    let written = heads.newest.as_ref().map_or(i64::MIN, |head| head.manifest.created.seconds);
-    let since = written.saturating_sub(CLOCK_MARGIN_S);
-    let is_recent = |copy: &CopyRecord| copy.backend == *id && copy.at.seconds >= since;
+    let checkpoint_s = heads.newest.as_ref().map_or(i64::MIN, |head| head.manifest.created.seconds);
+    let since_s = checkpoint_s.saturating_sub(CLOCK_MARGIN_S);
+    let is_recent = |copy: &CopyRecord| copy.backend == *id && copy.at.seconds >= since_s;
 
     let mut after = None;
     while !shutdown.is_triggered() {
@@ -39,7 +41,7 @@ pub(super) fn lacks_recorded_replica(
         page.retain(|(root, record)| {
             record.refs > 0 && !is_self_contained(root) && record.good_copies().any(is_recent)
         });
-        // A root is stored after its descendants.
+        // A root is uploaded after its descendants, so checking the roots is enough.
         let roots: Vec<Cid> = page.into_iter().map(|(root, _)| root).collect();
         if !roots.is_empty()
             && source.call(source.backend.presence(&roots))?.contains(&Presence::Absent)

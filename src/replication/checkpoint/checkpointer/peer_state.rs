@@ -16,6 +16,7 @@ const MAX_UNFINISHED_UPLOADS: u32 = 3;
 #[derive(Clone)]
 pub(super) struct ReachablePeriod {
     pub(super) backend: Weak<dyn Backend>,
+    /// Cancelled when the backend becomes unreachable, which ends the period.
     pub(super) down: Cancel,
 }
 
@@ -58,7 +59,8 @@ pub(super) struct Peer {
     pub failed: bool,
     /// Whether the backend's head is newer than that of this read-only session.
     pub ahead: bool,
-    /// Requests a claim check unless one ran recently. The publisher clears this.
+    /// Requests a check that this session still owns the backend, unless one ran recently. The
+    /// publisher clears this.
     pub claim_wanted: bool,
     /// Refers to the token of [`Peer::begin_upload`], which lives as long as the upload does.
     pub upload: Weak<()>,

@@ -1,8 +1,11 @@
 //! Tracks the checkpoint state of each backend, and derives from it whether the metadata is safe.
 //!
-//! Each backend has a [`Peer`], which its publisher thread keeps current. The methods here read that
-//! state, leave requests for the publisher in it, and wait for the publisher to serve them. They also
-//! fence the session, and release its claims when it ends.
+//! Each backend has a [`Peer`], which its publisher thread keeps current. The methods here read
+//! that state, leave requests for the publisher in it, and wait for the publisher to serve them.
+//!
+//! A backend is *reconciled* once the publisher has checked its identity and its *head*, which is
+//! its newest manifest. A session writes to a backend only while it holds the *claim* there. It
+//! releases its claims when it ends, and is *fenced* (stops writing) if another session takes one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -81,6 +84,8 @@ impl Checkpointer {
         self.update_peer(id, |peer| peer.requested += 1);
     }
 
+    /// Returns whether the backend's last reconciliation still holds: no other has been requested,
+    /// and the backend has stayed open and reachable since.
     pub(crate) fn is_reconciled(&self, id: &BackendId) -> bool {
         let peer = self.peer(id);
         let Some(current) = self.registry.get(id) else { return false };
@@ -126,7 +131,8 @@ impl Checkpointer {
     /// Returns the part of the journal that is obsolete on a backend with checkpoint `sequence`.
     pub(super) fn trim_for(&self, sequence: u64) -> Option<Trim> {
         let cover = self.state.lock().cover.filter(|newest| newest.sequence == sequence)?.journal;
-        // Another history may need the other streams, as it may need blocks.
+        // The journals of other sessions may go only if no file needs their writes, and if nothing
+        // blocks garbage collection: a diverged history may need them, just as it may need blocks.
         let foreign = !cover.has_inherited && self.collection_blocker().is_none();
         Some(Trim { through: cover.obsolete, foreign, is_final: false })
     }
@@ -334,7 +340,8 @@ impl Checkpointer {
 
     /// Returns whether a backend has every change to the tree, also those that nobody has synced.
     pub(crate) fn has_every_change(&self, id: &BackendId) -> Result<bool> {
-        // In this order, because a checkpoint records the last change before it clears the marks.
+        // A checkpoint records the last change before it clears the marks of changed rows. The
+        // marks are therefore read first, so that a concurrent checkpoint cannot hide a change.
         if self.history().has_marked_changes(&self.namespace, None)? {
             return Ok(false);
         }

@@ -1,9 +1,13 @@
 //! Keeps one backend up to date with the newest checkpoint.
 //!
+//! A backend stores a *name* for each manifest, and the newest one is its *head*. The *tip* is the
+//! head with the journal records that follow it. Only the session that holds the backend's *claim*
+//! may write there.
+//!
 //! Nothing is published to a backend until it has been *reconciled*: its identity and its head
-//! are checked against what this folder last saw there, it is claimed, and a head that the local
-//! history does not contain is preserved as a conflict. A backend is reconciled again whenever it
-//! returns, and whenever its names are not what this session left.
+//! are checked against what this volume directory last saw there, it is claimed, and a head that
+//! the local history does not contain is preserved as a conflict. A backend is reconciled again
+//! whenever it returns, and whenever its names are not what this session left.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,13 +15,13 @@ use std::time::{Duration, Instant};
 use super::peer_state::{Peer, ReachablePeriod, Reconciliation, ReserveUse};
 use super::{Checkpointer, inherited_copies};
 use crate::backends::wrap::{Reserve, Wrapped};
-use crate::backends::{Backend, BackendSpec, Topic, kind_named};
+use crate::backends::{Backend, BackendSpec, Topic};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::checkpoint::transfer::{
-    Source, is_full, relist, repair_marker, unless_deletion_is_refused, upload, upload_missing,
-    upload_second_copies,
+    Source, charges_per_write, is_full, is_missing, relist, repair_marker,
+    unless_deletion_is_refused, upload, upload_missing, upload_second_copies,
 };
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
@@ -32,7 +36,7 @@ use crate::types::{BackendId, Block, Cid, cid};
 
 /// Number of manifest names kept on a backend.
 const KEPT_NAMES: usize = 8;
-/// Names that are deleted together where each request costs a fee.
+/// How many old names are deleted at once on a backend that charges for each request.
 const PAID_DELETIONS: usize = 16;
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -435,7 +439,7 @@ impl<'c> Publisher<'c> {
             )?)
     }
 
-    /// Lists the journal. An owner also fences the other streams, and audits its own.
+    /// Lists the journal. A writer also closes other sessions' streams, and checks its own.
     fn list_journal(&self, source: &Source<'_>, writable: bool) -> Result<Vec<Segment>> {
         let checkpointer = self.checkpointer;
         let own = self.checkpointer.segment_id(0);
@@ -447,7 +451,7 @@ impl<'c> Publisher<'c> {
         checkpointer.streams.audit(self.id, own.stream, fence)
     }
 
-    /// Returns a head with the journal records that follow it. An owner skips those that it knows.
+    /// Returns `head` extended by its journal records, unless the local history already has them.
     fn tip(&self, source: &Source<'_>, head: &Head, journal: &[Segment]) -> Result<Head> {
         let checkpointer = self.checkpointer;
         let stream = head.manifest.writer.stream();
@@ -603,6 +607,7 @@ impl<'c> Publisher<'c> {
         let backend = source.backend;
         let ownership = &checkpointer.session.ownership;
         let manifest = Arc::clone(&head.manifest);
+        // A name that cannot be read is listed with the CID of nothing.
         let newest = self.heads.names.last().copied().unwrap_or((0, cid::of_nothing()));
         let is_on_backend = newest == (manifest.sequence, head.cid);
         let replaces_damaged = newest == (manifest.sequence, cid::of_nothing());
@@ -780,15 +785,6 @@ fn fenced_by(source: &Source<'_>, claim: &Claim) -> ReplicationError {
     ReplicationError::Fenced { location: source.backend.location(), epoch: claim.epoch }
 }
 
-fn charges_per_write(source: &Source<'_>) -> bool {
-    kind_named(source.backend.kind()).is_some_and(|kind| kind.fees.is_some())
-}
-
 fn is_replaced(checkpointer: &Checkpointer, file: &FileEntry) -> bool {
     checkpointer.newest().is_some_and(|(newest, _)| newest.files().all(|listed| listed != file))
-}
-
-/// Returns whether the error means that a local file does not exist.
-fn is_missing(error: &ReplicationError) -> bool {
-    matches!(error, ReplicationError::Io(error) if error.kind() == std::io::ErrorKind::NotFound)
 }

@@ -39,6 +39,7 @@ impl Checkpointer {
                 return Ok(repaired);
             }
 
+            // Once the backend no longer counts as complete, the checkpointer uploads to it again.
             repaired += damaged;
             let mut state = self.state.lock();
             state.complete.remove(id);
@@ -54,6 +55,7 @@ impl Checkpointer {
         has_files(&Source { backend, bridge: &self.bridge }, &head.manifest, &head.cid)
     }
 
+    /// Waits until the backend has the whole newest checkpoint.
     fn wait_until_complete(&self, id: &BackendId) -> Result<()> {
         let mut deadline =
             LevelDeadline::new(Patience::WhileUploading, self.options.level_deadline, &self.clock);

@@ -52,8 +52,8 @@ struct CheckpointFiles {
 /// The optional parts of a delta.
 #[derive(Default)]
 struct DeltaOptions<'t> {
-    /// The snapshot of a base, since which the delta has the changes. By default it has those since
-    /// the last checkpoint.
+    /// If set, the delta has the changes since this snapshot of a base. Otherwise it has those
+    /// since the last checkpoint.
     since: Option<&'t MarkToken>,
     /// Earlier deltas whose rows it takes over.
     merged: MergedDeltas,
@@ -160,6 +160,7 @@ impl Checkpointer {
         failpoint::reach("checkpoint.base.written");
 
         let base = BaseEntry { sequence, files };
+        // Only a cluster's leader has a term, and its followers have applied its own checkpoints.
         let is_followed = |old: &&Manifest| {
             old.writer == self.options.writer && self.registry.term().get().is_some()
         };
@@ -188,7 +189,7 @@ impl Checkpointer {
         if kind == CheckpointKind::Delta
             && let Some(previous) = previous
         {
-            match EarlierDeltas::of(previous, &self.options.dir) {
+            match EarlierDeltas::load(previous, &self.options.dir) {
                 Ok(EarlierDeltas { mut kept, merged }) => {
                     let options = DeltaOptions { merged, ..DeltaOptions::default() };
                     let WrittenDelta { token, file } = self.write_delta(sequence, options)?;
@@ -238,7 +239,8 @@ impl Checkpointer {
         policy: Policy,
         policies: BTreeMap<String, String>,
     ) -> Result<Option<WrittenCheckpoint>> {
-        // Other nodes take the list of backends with the highest sequence, so a new list needs one.
+        // Other nodes use the list of backends from the newest manifest, so a changed list needs a
+        // checkpoint even if no row has changed.
         let has_same_backends = previous.is_none_or(|old| old.backends == self.listed_backends());
         if kind == CheckpointKind::Delta && has_same_backends && !self.has_changes()? {
             return Ok(None);
@@ -303,7 +305,8 @@ impl Checkpointer {
     /// changes, first records the manifest as the last one that changed files.
     fn clear_change_marks(&self, manifest: &Manifest, token: &MarkToken) -> Result<()> {
         if self.history().has_marked_changes(&self.namespace, Some(token))? {
-            // Stored before the marks are cleared: one of the two always shows the change.
+            // The note is stored before the marks are cleared, so that at any moment either the
+            // note or the marks show that files have changed.
             let change = Some(Version::of(manifest));
             self.namespace.notes.write(&Note::LastChange, &change)?;
             self.state.lock().history.last_change = change;

@@ -7,6 +7,12 @@ use crate::metadata::engine::embedded::errors::io_error;
 use crate::metadata::engine::row_buffer::rows_in;
 use crate::metadata::error::MetadataError;
 
+/// The low bits of a step's first byte select its kind. The kind that has no name here is garbage.
+const STEP_KINDS: u8 = 4;
+const VALID_RECORD: u8 = 0;
+const NEW_FILE: u8 = 2;
+const VERBATIM_REST: u8 = 3;
+
 /// Writes the log files that `input` describes into the empty `dir` and replays them.
 ///
 /// The input is a list of steps, each a kind, a length and that many bytes: a record with a valid
@@ -22,22 +28,23 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
     let mut file = Vec::new();
     let mut intact = Vec::new();
     let mut is_damaged = false;
-    while let [kind, len, rest @ ..] = input {
-        let len = if kind % 4 == 3 { rest.len() } else { rest.len().min(usize::from(*len)) };
+    while let [step, len, rest @ ..] = input {
+        let kind = step % STEP_KINDS;
+        let len =
+            if kind == VERBATIM_REST { rest.len() } else { rest.len().min(usize::from(*len)) };
         let bytes = &rest[..len];
         let position = start + file.len() as u64;
         input = &rest[len..];
-        match kind % 4 {
-            0 => {
-                let durable = position.saturating_sub(u64::from(kind / 4) * 8).to_le_bytes();
-                let len = (len as u32).to_le_bytes();
-                let record = [&[VERSION][..], &len, &durable, bytes].concat();
-                file.extend(record.iter().copied().chain(checksum(&record, position)));
+        match kind {
+            VALID_RECORD => {
+                let unsynced_bytes = u64::from(step / STEP_KINDS) * 8;
+                file.extend(valid_record(bytes, position, unsynced_bytes));
                 if !is_damaged {
                     intact.push(bytes.to_vec());
                 }
             }
-            2 if !file.is_empty() => {
+            // The new file starts after a gap of `len` bytes.
+            NEW_FILE if !file.is_empty() => {
                 std::fs::write(path_of(dir, start), std::mem::take(&mut file)).map_err(io_error)?;
                 start = position + len as u64;
                 is_damaged |= len > 0;
@@ -59,10 +66,23 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
     // Closing appends an empty commit.
     log.close()?;
     commits.push(Vec::new());
-    assert_eq!(replay(dir)?.1, commits);
+    let (_, replayed_again) = replay(dir)?;
+    assert_eq!(replayed_again, commits);
     Ok(())
 }
 
+/// Encodes `rows` as the record at `position`. Its header says that the log was durable up to
+/// `unsynced_bytes` before the record.
+fn valid_record(rows: &[u8], position: u64, unsynced_bytes: u64) -> Vec<u8> {
+    let durable = position.saturating_sub(unsynced_bytes).to_le_bytes();
+    let len = (rows.len() as u32).to_le_bytes();
+    let mut record = [&[VERSION][..], &len, &durable, rows].concat();
+    let record_checksum = checksum(&record, position);
+    record.extend(record_checksum);
+    record
+}
+
+/// Opens the log, and returns it with the encoded rows of each commit.
 fn replay(dir: &Path) -> Result<(Wal, Vec<Vec<u8>>), MetadataError> {
     let mut commits = Vec::new();
     let log = Wal::open(dir, Some(0), &mut |replayed| {

@@ -16,14 +16,16 @@ pub(in crate::metadata::engine::embedded) fn each_commit(
 ) -> Result<()> {
     let starts = if_exists(list_file_starts(dir)).map_err(io_error)?.unwrap_or_default();
     let mut gaps = 0;
-    let mut expected = None;
+    let mut previous_end = None;
     for start in starts {
         let bytes = match std::fs::read(path_of(dir, start)) {
+            // An unreadable file is skipped. It counts as a gap if records surround it.
             Err(error) if error.raw_os_error() == Some(libc::EIO) => continue,
             read => read.map_err(io_error)?,
         };
 
-        // A record is valid only at its own position, so the search cannot mistake data for one.
+        // After damage, search byte by byte for the next record. A record's checksum covers its
+        // position in the log, so row data that looks like a record is not mistaken for one.
         let mut offset = 0;
         while offset < bytes.len() {
             let position = start + offset as u64;
@@ -31,12 +33,12 @@ pub(in crate::metadata::engine::embedded) fn each_commit(
                 offset += 1;
                 continue;
             };
-            if expected.is_some_and(|expected| expected != position) {
+            if previous_end.is_some_and(|previous_end| previous_end != position) {
                 gaps += 1;
             }
             visit(gaps, record.rows)?;
             offset += record.len;
-            expected = Some(start + offset as u64);
+            previous_end = Some(start + offset as u64);
         }
     }
 
