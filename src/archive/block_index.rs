@@ -1,8 +1,11 @@
 //! An in-memory index of the blocks in an archive, using about 64 bytes per block.
 //!
 //! The [`BlockTable`] has one [`BlockEntry`] for each distinct block, in archive order, and a hash
-//! table of row numbers to find them by CID. An entry records where the block is in the spool, and
-//! what the scan has learned about it.
+//! table of row numbers to find them by CID. An entry records where the block is in the *spool*
+//! (the files from which the archive is reread), and what the scan has learned about it.
+//!
+//! A *long inline* CID is an identity CID whose block is too large for the [`Cid`] type. Its block
+//! is kept in memory here, under the sha2-256 CID that replaces it.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -115,7 +118,7 @@ impl BlockTable {
     }
 
     /// Adds `id` if the archive has its bytes under another version or codec. IPFS tools look
-    /// blocks up by hash alone.
+    /// blocks up by hash alone. Returns whether `id` was added.
     pub fn insert_alias(&mut self, id: &Cid) -> bool {
         let forms = cid::stored_forms(id).into_iter().filter(|form| self.inline(form).is_none());
         let Some(row) = forms.filter_map(|form| self.row_of(&form)).min() else { return false };
@@ -130,7 +133,10 @@ impl BlockTable {
 
     /// Returns the table's memory use, expressed as a number of ordinary blocks.
     pub fn weight(&self) -> u64 {
-        self.len() + 2 * self.long_inline.len() as u64
+        /// A long inline block costs this many more entries, because its data is in memory.
+        const INLINE_WEIGHT: u64 = 2;
+
+        self.len() + INLINE_WEIGHT * self.long_inline.len() as u64
     }
 
     fn row_of(&self, id: &Cid) -> Option<usize> {

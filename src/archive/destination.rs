@@ -122,15 +122,16 @@ pub(super) fn kind_of(metadata: &Metadata) -> FileKind {
 /// Returns whether an I/O error concerns only one name, so that the other names can still be
 /// written.
 pub(super) fn is_about_one_name(error: &io::Error) -> bool {
-    let is_general = matches!(
+    let affects_all_names = matches!(
         error.kind(),
         ErrorKind::StorageFull
             | ErrorKind::QuotaExceeded
             | ErrorKind::ReadOnlyFilesystem
             | ErrorKind::NotConnected
     );
-    // An error of the source has its path added, and so no error number.
-    !is_general && error.raw_os_error().is_some()
+    // Errors from reading the backup are wrapped with their path, which drops the OS error number.
+    // An error that still has a number therefore comes from the destination.
+    !affects_all_names && error.raw_os_error().is_some()
 }
 
 /// The error for a name at which another program has put something else meanwhile.
@@ -165,17 +166,18 @@ pub(crate) fn create_empty(
         _ => return File::options().write(true).create_new(true).mode(0o600).open(path),
     }
 
+    // Such an entry is opened by name afterwards, so check that nobody has replaced it in between.
     let created = File::from(open_entry(path)?);
     let metadata = created.metadata()?;
     let is_device = matches!(kind, FileKind::CharDevice | FileKind::BlockDevice);
-    let is_same = kind_of(&metadata) == kind
+    let is_created_entry = kind_of(&metadata) == kind
         && metadata.nlink() == 1
         && (!is_device || metadata.rdev() == u64::from(rdev));
-    if is_same { Ok(created) } else { Err(replaced()) }
+    if is_created_entry { Ok(created) } else { Err(replaced()) }
 }
 
-/// Opens a file that was written for its attributes, and closes it. Some filesystems set the
-/// modification time on that close.
+/// Closes a file that was written, and returns an `O_PATH` descriptor through which its attributes
+/// can be set. Some filesystems update the modification time on close, so that must come first.
 pub(super) fn close_written(file: File) -> io::Result<File> {
     let path = crate::runtime::descriptor_path(&file);
     File::options().read(true).custom_flags(libc::O_PATH).open(path)

@@ -74,16 +74,18 @@ fn list_blocks(
     };
 
     let mut seen = HashSet::new();
-    let mut inlined = HashSet::new();
+    let mut seen_inline = HashSet::new();
     let mut order = Vec::new();
     let mut stack: Vec<Child> = roots.iter().rev().map(|id| (*id).into()).collect();
     while let Some(Child { cid: id, inline, size }) = stack.pop() {
+        // The top of the stack is loaded next, so each pop brings one more block into prefetch
+        // range.
         if let Some(index) = stack.len().checked_sub(LOOKAHEAD_BLOCKS) {
             announce(&stack[index]);
         }
 
         if let Some(block) = inline {
-            if id.codec() != cid::RAW && inlined.insert(id) {
+            if id.codec() != cid::RAW && seen_inline.insert(id) {
                 stack.extend(children(&id, &block)?.into_iter().rev());
             }
             continue;
@@ -182,6 +184,7 @@ pub(crate) fn export_measured(
     let order = list_blocks(roots, indexed, load, prefetch)?;
     let header = encode_wide_header(roots)?;
     let mut data_offset = 0;
+    // The header of a `CARv2` declares the size of its payload, which needs every block's length.
     if indexed {
         let sections_len: u64 = order.iter().map(ListedBlock::section_len).sum();
         put_v2_header(out, header.len() as u64 + sections_len)?;
@@ -199,8 +202,8 @@ pub(crate) fn export_measured(
         ExportProgress { blocks: 0, total_blocks: order.len() as u64, bytes: 0, total_bytes };
     for (position, block) in order.iter().enumerate() {
         let id = block.key.cid();
-        if let Some(later) = order.get(position + LOOKAHEAD_BLOCKS) {
-            announce(later);
+        if let Some(upcoming) = order.get(position + LOOKAHEAD_BLOCKS) {
+            announce(upcoming);
         }
 
         let data = block.load(load)?;

@@ -37,6 +37,14 @@ const SCHEMA: &str = "
     CREATE TABLE names (node INTEGER PRIMARY KEY, path BLOB);
     CREATE TABLE directories (path BLOB, attributes BLOB);";
 
+/// The bits of a mode without the file type.
+const PERMISSION_BITS: u32 = 0o7777;
+/// The bits of a mode that give access to the owner, and to everyone else.
+const OWNER_BITS: u32 = 0o700;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+/// The bits of a mode that let the group and others enter a directory.
+const SEARCHABLE_BY_OTHERS: u32 = 0o011;
+
 /// The settings of an extraction.
 pub(crate) struct Options {
     pub destination: PathBuf,
@@ -111,7 +119,8 @@ impl Attributes {
         if let Some(mode) = self.mode
             && !fs::metadata(path)?.is_symlink()
         {
-            // A program would run as whoever extracted it.
+            // The owner is unknown, so a set-user-ID or set-group-ID program would run with the
+            // rights of whoever extracted it.
             fs::set_permissions(path, Permissions::from_mode(mode & !acl::SETUID_AND_SETGID))?;
         }
 
@@ -130,8 +139,8 @@ impl Attributes {
 /// Returns the mode to create a node with. A node with a saved mode stays private until that mode
 /// is set, and any other node follows the umask.
 fn initial_mode(node: &ImportNode) -> u32 {
-    let usual = if node.kind == FileKind::Directory { 0o777 } else { 0o666 };
-    if node.mode.is_some() { usual & 0o700 } else { usual }
+    let default_mode = if node.kind == FileKind::Directory { 0o777 } else { 0o666 };
+    if node.mode.is_some() { default_mode & OWNER_BITS } else { default_mode }
 }
 
 fn archive_failure(error: ArchiveError) -> BackupError {
@@ -142,7 +151,7 @@ fn archive_failure(error: ArchiveError) -> BackupError {
 /// The node that a name is created for.
 struct Entry {
     node: ImportNode,
-    /// See [`Step::Make`].
+    /// The root of a DAG that is not `UnixFS`, if the node is to become a CAR file of that DAG.
     dag: Option<Cid>,
     /// The node's number, which its hard links share.
     id: u64,
@@ -168,7 +177,7 @@ struct Extractor<'e, 'p> {
     /// Whether the archive has each of the requested paths.
     is_found: Vec<bool>,
     /// The number of nodes so far, which is also the ID of the last one.
-    nodes: u64,
+    node_count: u64,
     written_bytes: u64,
     report: Extracted,
     progress: Progress<'p>,
@@ -216,9 +225,9 @@ impl Extractor<'_, '_> {
     fn step(&mut self, step: Step) -> Result<u64> {
         match step {
             Step::Make { path, node, dag, .. } => {
-                self.nodes += 1;
+                self.node_count += 1;
                 let path = self.tree.file_path(&path, node.kind);
-                self.create(&path, &Entry { node, dag, id: self.nodes })?;
+                self.create(&path, &Entry { node, dag, id: self.node_count })?;
             }
             Step::Link { path, node, original, dag, .. } => {
                 self.create(&path.to_bytes(), &Entry { node: original, dag, id: node })?;
@@ -233,7 +242,7 @@ impl Extractor<'_, '_> {
             Step::Filled { .. } | Step::Origin { .. } => {}
         }
 
-        Ok(self.nodes)
+        Ok(self.node_count)
     }
 
     /// Creates a name, if it is selected.
@@ -304,9 +313,10 @@ impl Extractor<'_, '_> {
         let sets_attributes = attributes == DirectoryAttributes::Restore;
         if let Some(mode) = node.mode {
             let directory = self.destination.directory(path)?;
-            let present = directory.itself().metadata()?.mode() & 0o7777;
-            let private = Permissions::from_mode(present & !0o077);
-            if present & !mode & 0o011 != 0
+            let current_mode = directory.itself().metadata()?.mode() & PERMISSION_BITS;
+            let private = Permissions::from_mode(current_mode & !GROUP_AND_OTHER_BITS);
+            let is_too_open = current_mode & !mode & SEARCHABLE_BY_OTHERS != 0;
+            if is_too_open
                 && (!sets_attributes || fs::set_permissions(directory.itself(), private).is_err())
             {
                 let reason = format!(
@@ -326,7 +336,7 @@ impl Extractor<'_, '_> {
         Ok(())
     }
 
-    /// Creates a name that is no directory.
+    /// Creates a name other than a directory.
     fn create_name(&mut self, path: &[u8], entry: &Entry) -> Result<()> {
         let Entry { node, id, .. } = entry;
         let final_path = self.destination.resolve(path)?;
@@ -347,7 +357,8 @@ impl Extractor<'_, '_> {
             return Err(error);
         }
 
-        // Only the metadata has hard links, and owners.
+        // Hard links come only from the metadata tables, as owners do. So only a node with an owner
+        // can be the target of a later link.
         if node.uid.is_some() {
             let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO names VALUES (?, ?)")?;
             insert.execute(params![id.cast_signed(), path])?;
@@ -409,7 +420,7 @@ impl Extractor<'_, '_> {
     fn write_content(&mut self, file: &File, root: &Link) -> Result<()> {
         let archive = self.tree.archive();
         let mut writeback = Writeback::default();
-        let mut end = 0;
+        let mut written_end = 0;
         // A dag-pb leaf is loaded to recognise it, and its data is needed right after that.
         let last_loaded = std::cell::Cell::new(None::<Block>);
         let read = |id: &Cid| archive.load(id).map_err(archive_failure);
@@ -433,7 +444,7 @@ impl Extractor<'_, '_> {
             if data.iter().any(|byte| *byte != 0) {
                 file.write_all_at(&data, span.offset).map_err(ContentError::Io)?;
                 writeback.wrote(file, span.offset, data.len());
-                end = span.offset + span.len;
+                written_end = span.offset + span.len;
             }
             self.written_bytes += span.len;
             (self.progress)("bytes extracted", self.written_bytes, None)?;
@@ -444,7 +455,7 @@ impl Extractor<'_, '_> {
         let whole = 0..root.size;
         runs(root, &[whole], zeros, &mut load, &mut write)?;
 
-        if end < root.size {
+        if written_end < root.size {
             file.set_len(root.size)?;
         }
         Ok(())
@@ -505,7 +516,7 @@ pub(crate) fn extract(
         db,
         temporary_name: format!(".cairn-extract-{}", uuid::Uuid::new_v4().simple()),
         is_found: options.paths.iter().map(Vec::is_empty).collect(),
-        nodes: 0,
+        node_count: 0,
         written_bytes: 0,
         report: Extracted::default(),
         progress,

@@ -42,23 +42,24 @@ impl CarFolder {
     /// `Io`, or `Unusable` if the archives hold more than 2,097,152 blocks.
     pub fn open(folder: &Path, progress: &mut dyn FnMut(u64)) -> Result<Self, ArchiveError> {
         let mut car_folder = Self::default();
-        let mut names = Vec::new();
+        let mut archive_paths = Vec::new();
         for entry in std::fs::read_dir(folder)? {
             let path = entry?.path();
-            if path.extension().is_some_and(|end| end == "car") && path.is_file() {
-                names.push(path);
+            if path.extension().is_some_and(|extension| extension == "car") && path.is_file() {
+                archive_paths.push(path);
             }
         }
 
-        names.sort();
-        for path in names {
-            match car_folder.add(&path, progress) {
+        archive_paths.sort();
+        for path in archive_paths {
+            match car_folder.index_archive(&path, progress) {
                 Err(error @ (ArchiveError::Io(_) | ArchiveError::Unusable(_))) => {
                     return Err(error);
                 }
                 Err(error) if car_folder.damaged.len() < MAX_DAMAGED_REPORTED => {
                     car_folder.damaged.push(format!("{}: {error}", path.display()));
                 }
+                // Damage beyond the reporting limit is tolerated like the rest, but not listed.
                 Ok(()) | Err(_) => {}
             }
         }
@@ -66,7 +67,11 @@ impl CarFolder {
         Ok(car_folder)
     }
 
-    fn add(&mut self, path: &Path, progress: &mut dyn FnMut(u64)) -> Result<(), ArchiveError> {
+    fn index_archive(
+        &mut self,
+        path: &Path,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<(), ArchiveError> {
         let archive = self.files.len() as u32;
         self.files.push(path.to_owned());
         let mut reader = CarReader::new(File::open(path)?)?;
@@ -75,6 +80,7 @@ impl CarFolder {
                 continue;
             }
 
+            // A section is a length prefix and a body. The body is the CID followed by the data.
             let head_len = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
             let offset = section.offset + head_len;
             let len = section.data.len() as u32;

@@ -1,7 +1,8 @@
 //! Reads and validates a whole archive before any of it is used.
 //!
 //! An [`Archive`] exists only once its blocks have been checked against their hashes and its DAG
-//! has been walked. It then gives random access to the blocks.
+//! has been walked. It then gives random access to the blocks through its *spool*: the archive's
+//! own file if that can be reread, or else a temporary copy.
 
 use std::fs::File;
 use std::io::{Read, Seek};
@@ -138,7 +139,7 @@ impl Archive {
             || self.scanned.block_table.get(id).is_some_and(|stored| stored.reached)
     }
 
-    /// Returns the roots as the archive spells them.
+    /// Returns the roots as the archive encodes them, including inline CIDs too long for a [`Cid`].
     pub(crate) fn wide_roots(&self) -> &[WideCid] {
         &self.scanned.roots
     }

@@ -17,9 +17,9 @@ const MAX_FILE_SIZE: u64 = 1 << 50;
 /// Leaves headroom in the volume's 64-bit byte counters.
 const MAX_TOTAL_SIZE: u64 = 1 << 60;
 const MAX_ENTRIES: u64 = 1 << 28;
-/// Any archive may expand to this many entries, and to as many nodes and blocks of files...
+/// Any archive may expand to this many directory entries, and to as many file nodes and blocks.
 const BASE_EXPANSION: u64 = 1 << 22;
-/// ...plus this many for each link that it stores.
+/// Each link that an archive stores raises [`BASE_EXPANSION`] by this much.
 const EXPANSION_PER_LINK: u64 = 256;
 /// The corresponding base and per-link allowance for the blocks of one file.
 const BASE_FILE_BLOCKS: u64 = 1 << 20;
@@ -29,7 +29,7 @@ const TYPICAL_BLOCK_BYTES: u64 = 64 << 10;
 /// A file node with more links than this counts as several nodes.
 const TYPICAL_LINKS: usize = 1024;
 /// Directory bytes that count as one node, because a directory is decoded at every occurrence.
-const DIRECTORY_UNIT: usize = 4096;
+const DIRECTORY_BYTES_PER_NODE: usize = 4096;
 /// Maximum links queued by a traversal, at about 100 bytes of memory each.
 pub(super) const MAX_PENDING: u64 = 1 << 20;
 /// Memory budgeted per block. Its index row and totals take about 100 bytes.
@@ -40,7 +40,9 @@ const MAX_BLOCKS: u64 = 1 << 26;
 /// The block limit and cancellation check for reading one archive.
 #[derive(Clone)]
 pub(crate) struct Allowance {
+    /// The maximum number of distinct blocks.
     pub(super) blocks: u64,
+    /// Fails once the operation has been cancelled.
     proceed: Arc<dyn Fn() -> std::io::Result<()> + Send + Sync>,
 }
 
@@ -66,9 +68,10 @@ impl Allowance {
     }
 
     pub(super) fn too_many_blocks(&self) -> ArchiveError {
-        let raise = if self.blocks < MAX_BLOCKS { ", or raise mount.memory_bytes" } else { "" };
+        let memory_advice =
+            if self.blocks < MAX_BLOCKS { ", or raise mount.memory_bytes" } else { "" };
         ArchiveError::Unusable(format!(
-            "it has more than {} blocks (block limit); split it into several archives{raise}",
+            "it has more than {} blocks (block limit); split it into several archives{memory_advice}",
             grouped(self.blocks)
         ))
     }
@@ -142,7 +145,7 @@ impl Totals {
 
     /// Returns the totals of a directory or shard of `len` bytes, before its children are added.
     pub fn directory(len: usize) -> Self {
-        Self { nodes: (len / DIRECTORY_UNIT) as u32, ..Self::default() }
+        Self { nodes: (len / DIRECTORY_BYTES_PER_NODE) as u32, ..Self::default() }
     }
 
     /// Adds the totals of a child. The bytes of a file's part are not added, because the file's own
@@ -208,7 +211,8 @@ impl DagStats {
             Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {advice}")))
         };
         let Self { roots: totals, links, largest_file, max_small_blocks, .. } = self;
-        // The root and the innermost entry are not levels below the root.
+        // `depth` counts links. The link to the root and the link to the innermost entry add no
+        // directory level, hence the 2.
         if u64::from(totals.depth) > MAX_DEPTH + 2 {
             let cause = format!("directories nest too deep, over {} levels", grouped(MAX_DEPTH));
             return refuse(cause, "depth", "import its subtrees separately");

@@ -20,8 +20,8 @@ use crate::metadata::Change;
 use crate::metadata::checkpoint::BaseWriter;
 use crate::types::{Block, ByteSize, Cid};
 
-/// Bytes by which a table may exceed the total size of the archive's blocks. Parquet files barely
-/// deduplicate.
+/// Bytes by which a table may exceed the total size of the archive's blocks. A real Parquet file
+/// hardly repeats any block, so a much larger one can only be crafted to fill the disk.
 const TABLE_SLACK: u64 = 64 << 20;
 
 /// Encodes `rows` as Parquet files in a `UnixFS` directory, and returns the directory's CID and all
@@ -32,6 +32,7 @@ const TABLE_SLACK: u64 = 64 << 20;
 pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>), ArchiveError> {
     let dir = TableFiles::create(spool, "tables-out")?;
     let mut writer = BaseWriter::create(&dir.path, 0)?;
+    // Refuse attributes that an import would refuse, counting their memory in the same way.
     let mut xattr_bytes = std::collections::HashMap::new();
     for row in rows {
         if let Change::Xattr(ino, name, Some(value)) = row {
@@ -126,6 +127,7 @@ pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, Ar
     Ok(Some(Metadata { tables, _files: dir }))
 }
 
+/// Copies the table file under `root` from the archive to `path`.
 fn copy_out(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveError> {
     let load = &mut |id: &Cid| archive.load_node(id);
     let link = measure_file(root, load, &mut |id| archive.block_len(id))?.link;

@@ -27,6 +27,9 @@ pub(super) const MAX_INODE_XATTRS: u64 = 16 << 20;
 const BASE_XATTRS: u64 = 1 << 30;
 const XATTRS_PER_LINK: u64 = 64 << 10;
 
+/// The column `names.taken` is set once the walk has found that name in the tree. The table
+/// `created` has the node that the walk made for each inode, to which further hard links refer.
+///
 /// The file is discarded after the import, so nothing is journaled, synced or committed.
 const SCHEMA: &str = "
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
@@ -49,7 +52,7 @@ fn spool_error(error: impl std::fmt::Display) -> ArchiveError {
 }
 
 /// Reinterprets an inode number as signed, because `SQLite` has no unsigned integers.
-fn key(ino: Ino) -> i64 {
+fn sql_key(ino: Ino) -> i64 {
     ino.0.cast_signed()
 }
 
@@ -140,28 +143,30 @@ fn load_tables(
     let mut xattr_bytes = 0;
     for table in TABLES {
         let path = dir.join(file_name(table));
-        let batch = rows_per_batch(&path, max_rows)?;
-        for (count, change) in (0..).zip(read_table_in_batches(&path, table, batch)?) {
+        let batch_rows = rows_per_batch(&path, max_rows)?;
+        for (row_count, change) in (0..).zip(read_table_in_batches(&path, table, batch_rows)?) {
             allowance.proceed()?;
             // The pages may hold more rows than the footer declares.
-            if count >= max_rows {
+            if row_count >= max_rows {
                 return Err(too_large(&format!("a table of more than {} rows", grouped(max_rows))));
             }
 
             match change? {
                 Change::Inode(ino, Some(row)) => {
                     let attributes = Attributes::from_row(&row)?;
+                    // The root of the exported subtree is its own parent.
                     if row.parent == ino && top.replace(ino).is_some() {
                         return Err(unusable("more than one root inode"));
                     }
 
                     let attributes = postcard::to_stdvec(&attributes).map_err(spool_error)?;
-                    if inodes.execute(params![key(ino), attributes]).map_err(spool_error)? == 0 {
+                    if inodes.execute(params![sql_key(ino), attributes]).map_err(spool_error)? == 0
+                    {
                         return Err(unusable("an inode occurs twice"));
                     }
                 }
                 Change::Dentry(parent, name, Some(dentry)) => {
-                    let row = params![key(parent), name.as_bytes(), key(dentry.ino)];
+                    let row = params![sql_key(parent), name.as_bytes(), sql_key(dentry.ino)];
                     names.execute(row).map_err(spool_error)?;
                 }
                 Change::Xattr(ino, name, Some(value))
@@ -171,13 +176,13 @@ fn load_tables(
                     if xattr_bytes > max_xattrs {
                         return Err(too_large(&format!("over {} of xattrs", ByteSize(max_xattrs))));
                     }
-                    xattrs.execute(params![key(ino), name, value]).map_err(spool_error)?;
+                    xattrs.execute(params![sql_key(ino), name, value]).map_err(spool_error)?;
                 }
+                // Deletions, virtual attributes and other kinds of rows mean nothing to an import.
                 _ => {}
             }
         }
     }
-
     top.ok_or_else(|| unusable("no root inode"))
 }
 
@@ -206,8 +211,9 @@ impl Lookup<'_> {
         directory: Ino,
         name: &Name,
     ) -> Result<Option<Ino>, ArchiveError> {
-        let found =
-            self.match_entry.query_row(params![key(directory), name.as_bytes()], |row| row.get(0));
+        let found = self
+            .match_entry
+            .query_row(params![sql_key(directory), name.as_bytes()], |row| row.get(0));
         Ok(found.optional().map_err(spool_error)?.map(ino_from_key))
     }
 
@@ -217,7 +223,7 @@ impl Lookup<'_> {
         directory: Ino,
         after: Option<&Name>,
     ) -> Result<Option<(Name, Ino)>, ArchiveError> {
-        let from = params![key(directory), after.map_or(&[][..], Name::as_bytes)];
+        let from = params![sql_key(directory), after.map_or(&[][..], Name::as_bytes)];
         let found = self.next_unmatched.query_row(from, |row| Ok((row.get(0)?, row.get(1)?)));
         let Some((name, ino)): Option<(Vec<u8>, i64)> = found.optional().map_err(spool_error)?
         else {
@@ -228,7 +234,8 @@ impl Lookup<'_> {
 
     /// Returns the node that this walk has created for `ino`, if any.
     pub fn created_node(&mut self, ino: Ino) -> Result<Option<CreatedNode>, ArchiveError> {
-        let found = self.select_created.query_row([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
+        let found =
+            self.select_created.query_row([sql_key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let Some((node, cid)): Option<(i64, Option<Vec<u8>>)> =
             found.optional().map_err(spool_error)?
         else {
@@ -244,12 +251,12 @@ impl Lookup<'_> {
         created: &CreatedNode,
     ) -> Result<(), ArchiveError> {
         let row =
-            params![key(ino), created.node.cast_signed(), created.cid.map(|id| id.to_bytes())];
+            params![sql_key(ino), created.node.cast_signed(), created.cid.map(|id| id.to_bytes())];
         self.insert_created.execute(row).map(drop).map_err(spool_error)
     }
 
     fn attributes(&mut self, ino: Ino) -> Result<Option<Attributes>, ArchiveError> {
-        let found = self.inode.query_row([key(ino)], |row| row.get::<_, Vec<u8>>(0));
+        let found = self.inode.query_row([sql_key(ino)], |row| row.get::<_, Vec<u8>>(0));
         let found = found.optional().map_err(spool_error)?;
         found.map(|bytes| postcard::from_bytes(&bytes)).transpose().map_err(spool_error)
     }
@@ -273,7 +280,7 @@ impl Lookup<'_> {
         node.ctime = Some(ctime);
         node.btime = Some(btime);
 
-        let xattrs = self.xattrs.query_map([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
+        let xattrs = self.xattrs.query_map([sql_key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let mut bytes = 0;
         for xattr in xattrs.map_err(spool_error)? {
             let (name, value): (Vec<u8>, Vec<u8>) = xattr.map_err(spool_error)?;

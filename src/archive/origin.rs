@@ -1,8 +1,8 @@
 //! Collects what an import needs to keep the CIDs that a tree has in its archive.
 //!
 //! An *origin* records the CID that an inode was imported with. A *block file* is stored with a
-//! directory, and holds the nodes that are no file's content, so that they can be served again. See
-//! `src/docs/design/ipfs.md`.
+//! directory, and holds the nodes that belong to no file's content, such as the directory's own, so
+//! that they can be served again. See `src/docs/design/ipfs.md`.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -38,11 +38,12 @@ pub(super) fn of_file(archive: &Archive, id: &Cid, content: &Link) -> Origin {
     Origin { cid, tsize: content.tsize, state, block: None }
 }
 
-/// Stores the DAG under `root` as a file that is a CAR of it. Each block counts against `budget`.
+/// Stores the DAG under `root` as a file that is a CAR of it. Each block counts against
+/// `blocks_left`.
 pub(super) fn car_file(
     archive: &Archive,
     root: &Cid,
-    budget: &mut u64,
+    blocks_left: &mut u64,
     sink: &mut Sink<'_>,
 ) -> Result<ImportContent, ArchiveError> {
     if let Some(codec) = archive.dag_stats().unknown_codec
@@ -56,7 +57,7 @@ pub(super) fn car_file(
 
     let mut file = BlockFile::car(archive.original_cid(root), sink)?;
     each_block(archive, root, &mut |id, data| {
-        *budget = budget.checked_sub(1).ok_or_else(|| {
+        *blocks_left = blocks_left.checked_sub(1).ok_or_else(|| {
             let reason = "its DAGs repeat too many blocks (expansion limit); use --as-car";
             ArchiveError::Unusable(reason.into())
         })?;
@@ -117,7 +118,8 @@ pub(super) struct FinishedDirectory {
 #[derive(Default)]
 pub(super) struct DirectoryOrigin {
     digest: EntriesDigest,
-    /// The nodes of its symbolic links and empty files, which are no inode's content.
+    /// The nodes of its symbolic links and empty files. Their inodes store no content, so the
+    /// directory's block file has to keep these nodes.
     nodes: Vec<Key>,
 }
 
@@ -153,15 +155,16 @@ impl DirectoryOrigin {
             }
 
             let data = archive.load(&id)?;
-            let (entries, below) = match parse_node(&id, &data)? {
+            let (entries, child_links) = match parse_node(&id, &data)? {
                 Node::Directory { entries, .. } => (entries, Vec::new()),
                 Node::Shard { entries, shards, .. } => (entries, shards),
                 Node::File { links, .. } => (Vec::new(), links),
                 Node::Raw(_) | Node::Symlink { .. } => (Vec::new(), Vec::new()),
             };
-            stack.extend(below.iter().map(|link| Key::of(&link.cid)));
+            stack.extend(child_links.iter().map(|link| Key::of(&link.cid)));
+            // `tsize` is the size of a block plus that of everything that it links to.
             if id == *root {
-                let links = entries.iter().map(|entry| &entry.link).chain(&below);
+                let links = entries.iter().map(|entry| &entry.link).chain(&child_links);
                 tsize = links.fold(data.len() as u64, |sum, link| sum.saturating_add(link.tsize));
             }
 

@@ -15,13 +15,18 @@ use crate::metadata::MetadataError;
 use crate::types::{ByteSize, grouped};
 
 /// Memory limit for the decoded pages of all columns, and separately for a batch of rows.
-const MAX_DECODED: u64 = 96 << 20;
-const MAX_FOOTER: u64 = 16 << 20;
+const MAX_DECODED_BYTES: u64 = 96 << 20;
+const MAX_FOOTER_BYTES: u64 = 16 << 20;
 /// A decoder keeps about this many bytes for each value of a page.
-const VALUE_COST: u64 = 8;
+const BYTES_PER_VALUE: u64 = 8;
 /// Page headers may carry statistics, which writers keep short.
-const MAX_HEADER: usize = 16 << 10;
+const MAX_HEADER_BYTES: usize = 16 << 10;
 
+/// A Parquet file ends with the length of its footer and the magic `PAR1`, four bytes each.
+const TRAILER_BYTES: u64 = 8;
+const MAX_BATCH_ROWS: u64 = 1024;
+
+/// Returns the error for metadata that exceeds a limit, which `excess` describes.
 pub(super) fn too_large(excess: &str) -> ArchiveError {
     ArchiveError::Unusable(format!(
         "its metadata has {excess} (metadata limit); export it in parts, or without --metadata"
@@ -37,15 +42,15 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
 
     let file = File::open(path)?;
     let len = file.metadata()?.len();
-    let mut footer = [0; 4];
-    file.read_exact_at(
-        &mut footer,
-        len.checked_sub(8).ok_or_else(|| damaged(&"it is truncated"))?,
-    )?;
+    let trailer_offset =
+        len.checked_sub(TRAILER_BYTES).ok_or_else(|| damaged(&"it is truncated"))?;
+    let mut encoded_footer_len = [0; 4];
+    file.read_exact_at(&mut encoded_footer_len, trailer_offset)?;
 
-    let footer = u64::from(u32::from_le_bytes(footer));
-    if (MAX_FOOTER..len).contains(&footer) {
-        return Err(too_large(&format!("a footer of more than {}", ByteSize(MAX_FOOTER))));
+    // A footer that would not fit into the file is damage, which the parser reports below.
+    let footer_len = u64::from(u32::from_le_bytes(encoded_footer_len));
+    if (MAX_FOOTER_BYTES..len).contains(&footer_len) {
+        return Err(too_large(&format!("a footer of more than {}", ByteSize(MAX_FOOTER_BYTES))));
     }
 
     let metadata =
@@ -56,8 +61,9 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
     }
 
     let mut rows = 0u64;
-    let mut stored = 0u64;
-    let mut largest = 1;
+    let mut stored_bytes = 0u64;
+    // The decoder holds one page per column. This is the most that any row group needs for them.
+    let mut peak_decoded_bytes = 1;
     for group in metadata.row_groups() {
         rows = rows.saturating_add(group.num_rows().cast_unsigned());
         if rows > max_rows {
@@ -69,33 +75,36 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
             let start = column.dictionary_page_offset().unwrap_or(column.data_page_offset());
             let start = start.cast_unsigned();
             let size = column.compressed_size().cast_unsigned();
-            stored = stored.saturating_add(size);
-            if start.saturating_add(size) > len || stored > len {
+            stored_bytes = stored_bytes.saturating_add(size);
+            if start.saturating_add(size) > len || stored_bytes > len {
                 return Err(damaged(&"its columns exceed the file size").into());
             }
             let page = largest_page(&file, start, start + size)?;
             decoded = decoded.saturating_add(page.ok_or_else(|| damaged(&"a bad page header"))?);
         }
-        largest = largest.max(decoded);
+        peak_decoded_bytes = peak_decoded_bytes.max(decoded);
     }
 
-    if largest > MAX_DECODED {
-        return Err(too_large(&format!("pages that decode to over {}", ByteSize(MAX_DECODED))));
+    if peak_decoded_bytes > MAX_DECODED_BYTES {
+        return Err(too_large(&format!(
+            "pages that decode to over {}",
+            ByteSize(MAX_DECODED_BYTES)
+        )));
     }
 
     // With a dictionary, every row of a batch can be as large as a page.
-    Ok((MAX_DECODED / largest).min(1024) as usize)
+    Ok((MAX_DECODED_BYTES / peak_decoded_bytes).min(MAX_BATCH_ROWS) as usize)
 }
 
 /// Returns the decoded size of a column chunk's largest page, or `None` if a header is malformed.
 fn largest_page(file: &File, mut offset: u64, end: u64) -> std::io::Result<Option<u64>> {
     let mut largest = 0;
-    let mut buffer = vec![0; MAX_HEADER];
+    let mut buffer = vec![0; MAX_HEADER_BYTES];
     while offset < end {
-        let head = &mut buffer[..MAX_HEADER.min((end - offset) as usize)];
+        let head = &mut buffer[..MAX_HEADER_BYTES.min((end - offset) as usize)];
         file.read_exact_at(head, offset)?;
         let Some(header) = PageHeader::parse(head) else { return Ok(None) };
-        largest = largest.max(header.decoded + header.values * VALUE_COST);
+        largest = largest.max(header.decoded + header.values * BYTES_PER_VALUE);
         offset += header.len as u64 + header.stored;
     }
     Ok(Some(largest))

@@ -52,9 +52,9 @@ impl Archive {
         self.plan_with(Some(profile))
     }
 
-    fn plan_with(&self, own: Option<&Profile>) -> Result<ImportPlan, ArchiveError> {
+    fn plan_with(&self, volume_profile: Option<&Profile>) -> Result<ImportPlan, ArchiveError> {
         let mut plan = ImportPlan::default();
-        let notes = Tree::of(self)?.walk(own, None, &mut |step| {
+        let notes = Tree::of(self)?.walk(volume_profile, None, &mut |step| {
             let (parent_and_name, node) = match step {
                 Step::Make { place: parent_and_name, node, .. } => {
                     plan.nodes.push(node);

@@ -128,28 +128,35 @@ impl Tolerance {
     }
 }
 
+/// Describes the first few `examples` of a category, each after `prefix`. Adds the total if they
+/// are not all of its `findings`.
+fn describe_findings<'f>(
+    category: &str,
+    prefix: &str,
+    findings: &Findings,
+    examples: impl Iterator<Item = &'f Finding>,
+) -> Vec<String> {
+    /// Maximum findings of each category shown in a message.
+    const MAX_SHOWN: usize = 8;
+
+    let mut parts: Vec<String> =
+        examples.take(MAX_SHOWN).map(|finding| format!("{prefix}{finding}")).collect();
+    if findings.count > parts.len() as u64 {
+        parts.push(format!("{} blocks are {category} in total", findings.count));
+    }
+    parts
+}
+
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Maximum findings of each category shown in a message.
-        const MAX_SHOWN: usize = 8;
-
         let mut parts: Vec<String> = Vec::new();
         parts.extend(self.fault.iter().map(ToString::to_string));
-        for (category, findings) in [("damaged", &self.damaged), ("missing", &self.missing)] {
-            // The missing blocks of one file follow each other, and have the same note.
-            let groups = findings.listed.chunk_by(|a, b| category == "missing" && a.note == b.note);
-            let shown: Vec<_> = groups.filter_map(<[_]>::first).take(MAX_SHOWN).collect();
-            let is_partial = findings.count > shown.len() as u64;
-            let shown = shown.into_iter();
-            parts.extend(shown.map(|finding| match category {
-                "missing" => format!("missing: {finding}"),
-                _ => finding.to_string(),
-            }));
-
-            if is_partial {
-                parts.push(format!("{} blocks are {category} in total", findings.count));
-            }
-        }
+        parts.extend(describe_findings("damaged", "", &self.damaged, self.damaged.listed.iter()));
+        // The missing blocks of one file follow each other and have the same note, so only the
+        // first of them is shown.
+        let missing_by_file = self.missing.listed.chunk_by(|a, b| a.note == b.note);
+        let first_of_each_file = missing_by_file.filter_map(<[_]>::first);
+        parts.extend(describe_findings("missing", "missing: ", &self.missing, first_of_each_file));
 
         if let IndexState::Bad(reason) = &self.index {
             parts.push(format!("invalid index: {reason}"));

@@ -4,6 +4,11 @@
 //! [`Tree::walk`] turns the `UnixFS` nodes, and the metadata tables if the archive has them, into a
 //! series of [`Step`]s. An import executes these in a volume, and an extraction in a plain
 //! directory.
+//!
+//! The *top* is the root of the resulting tree. A node's *origin* records the CID that it had in
+//! the archive, and a directory's *block file* keeps the nodes that belong to no file's content, so
+//! that the volume can serve the same CIDs again. When *salvaging* a damaged archive, the walk
+//! reports unreadable entries as lost and continues. *Orphans* are subtrees whose parent is lost.
 
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
@@ -26,13 +31,18 @@ use crate::metadata::Origin;
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
 
 /// Longest target of a symbolic link (Linux `PATH_MAX`, its NUL not counted).
-const MAX_TARGET: usize = 4095;
+const MAX_TARGET_BYTES: usize = 4095;
 /// Maximum decoded nodes cached, for trees that repeat them.
 const CACHED_NODES: usize = 4096;
 /// The hint for a DAG that cannot become a directory tree.
-const AS_CAR: &str = "`--as-car` stores the DAG as one file, with its CID";
+const AS_CAR_HINT: &str = "`--as-car` stores the DAG as one file, with its CID";
 /// Maximum notes collected.
 const MAX_NOTES: usize = 100;
+/// The modes of nodes whose real permissions are unknown.
+const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
+const PRIVATE_FILE_MODE: u32 = 0o600;
+/// The bits of a mode without the file type.
+const PERMISSION_BITS: u32 = 0o7777;
 
 /// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
 pub(crate) enum Step {
@@ -147,12 +157,12 @@ impl<'a> Tree<'a> {
         let mut walk = Walk {
             archive: self.archive,
             own_profile: own_profile.map(|profile| profile.name),
-            rows: tables.map(MetadataDb::lookup).transpose()?,
+            metadata_rows: tables.map(MetadataDb::lookup).transpose()?,
             visit,
             sink,
             as_car: self.as_car,
             car_files: 0,
-            opaque_budget: self.archive.dag_stats().max_entries(),
+            car_blocks_left: self.archive.dag_stats().max_entries(),
             stack: Vec::new(),
             nodes: HashMap::new(),
             notes: Vec::new(),
@@ -232,7 +242,7 @@ enum TopAttributes {
 
 /// Returns a directory that only its owner can enter, for files whose permissions are unknown.
 fn private_directory() -> ImportNode {
-    ImportNode { mode: Some(0o700), ..ImportNode::of(FileKind::Directory) }
+    ImportNode { mode: Some(PRIVATE_DIRECTORY_MODE), ..ImportNode::of(FileKind::Directory) }
 }
 
 fn root_name(text: String) -> Result<Name, ArchiveError> {
@@ -247,13 +257,13 @@ struct Walk<'a, 'v, 's> {
     /// The name of the profile that the destination uses.
     own_profile: Option<&'static str>,
     /// The queries on the metadata tables, if the archive has them.
-    rows: Option<Lookup<'a>>,
+    metadata_rows: Option<Lookup<'a>>,
     visit: &'a mut Visit<'v>,
     sink: Option<&'a mut Sink<'s>>,
     as_car: bool,
     car_files: u64,
     /// The number of blocks that may still go into CAR files.
-    opaque_budget: u64,
+    car_blocks_left: u64,
     stack: Vec<PendingDirectory>,
     /// A cache of decoded nodes, with at most [`CACHED_NODES`] entries.
     nodes: HashMap<Cid, DecodedNode>,
@@ -356,16 +366,17 @@ impl Walk<'_, '_, '_> {
             TopAttributes::Inode(ino) => Some(ino),
             TopAttributes::UnixFs | TopAttributes::Lost => None,
         };
-        if let Some(rows) = &mut self.rows
+        if let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(ino) = ino
-            && !rows.copy_attributes(ino, &mut decoded.node)?
+            && !metadata_rows.copy_attributes(ino, &mut decoded.node)?
         {
             return Err(ArchiveError::Unusable("its metadata describes another tree".into()));
         }
 
         let is_directory = decoded.node.kind == FileKind::Directory;
         if attributes == TopAttributes::Lost {
-            decoded.node.mode = Some(if is_directory { 0o700 } else { 0o600 });
+            decoded.node.mode =
+                Some(if is_directory { PRIVATE_DIRECTORY_MODE } else { PRIVATE_FILE_MODE });
         }
         let parent_and_name = None;
         let top = self.create_node(parent_and_name, path, decoded, ino)?;
@@ -399,11 +410,14 @@ impl Walk<'_, '_, '_> {
             self.step(Step::Origin { node, origin, blocks: None })?;
         }
 
-        if let Some(rows) = &mut self.rows
+        if let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(ino) = ino
         {
             // Directories cannot be hard-linked, so store `None`, which matches no CID.
-            rows.set_created_node(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
+            metadata_rows.set_created_node(
+                ino,
+                &CreatedNode { node, cid: (!is_directory).then_some(cid) },
+            )?;
         }
 
         if is_directory {
@@ -415,7 +429,8 @@ impl Walk<'_, '_, '_> {
         Ok(node)
     }
 
-    /// Returns `cid` if the content of its node is a CAR file, whose root the archive lacks.
+    /// Returns `cid` if `node` is a CAR file that was built from the DAG under `cid`. Such a file
+    /// is recognised by having a content root that is not in the archive.
     fn car_root(&self, node: &ImportNode, cid: Cid) -> Option<Cid> {
         let root = node.content.as_ref()?.link.cid;
         (root != cid && !self.archive.has(&root)).then_some(cid)
@@ -480,7 +495,7 @@ impl Walk<'_, '_, '_> {
         let name = Name::new(unescape_name(&entry.name)).map_err(|error| {
             let shown: String = entry.name.chars().take(Name::MAX_LEN).collect();
             ArchiveError::Unusable(format!(
-                "cannot use the name `{}`: {error}; {AS_CAR}",
+                "cannot use the name `{}`: {error}; {AS_CAR_HINT}",
                 printable(&shown)
             ))
         })?;
@@ -491,7 +506,7 @@ impl Walk<'_, '_, '_> {
         let is_repeated = if within_budget { !names.insert(hash) } else { names.contains(&hash) };
         if is_repeated {
             return Err(ArchiveError::Unusable(format!(
-                "{name:?} occurs twice in a directory; {AS_CAR}"
+                "{name:?} occurs twice in a directory; {AS_CAR_HINT}"
             )));
         }
         Ok(name)
@@ -512,8 +527,10 @@ impl Walk<'_, '_, '_> {
             }
         };
         let path = dir.path.join(name.as_bytes());
-        let row = match (&mut self.rows, dir.ino) {
-            (Some(rows), Some(directory)) => rows.match_entry(directory, &name)?,
+        let row = match (&mut self.metadata_rows, dir.ino) {
+            (Some(metadata_rows), Some(directory)) => {
+                metadata_rows.match_entry(directory, &name)?
+            }
             _ => None,
         };
 
@@ -532,21 +549,22 @@ impl Walk<'_, '_, '_> {
         }
 
         let mut ino = None;
-        if let Some(rows) = &mut self.rows
+        if let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(row_ino) = row
         {
-            match rows.created_node(row_ino)? {
+            match metadata_rows.created_node(row_ino)? {
                 Some(created) if created.cid == Some(cid) => {
                     let mut original = decoded.node;
-                    rows.copy_attributes(row_ino, &mut original)?;
+                    metadata_rows.copy_attributes(row_ino, &mut original)?;
                     let parent = dir.node;
                     let dag = self.car_root(&original, cid);
                     let link = Step::Link { parent, name, path, node: created.node, original, dag };
                     return self.step(link).map(drop);
                 }
+                // The inode was created with other content, so this name cannot be a link to it.
                 Some(_) => {}
                 None => {
-                    if rows.copy_attributes(row_ino, &mut decoded.node)? {
+                    if metadata_rows.copy_attributes(row_ino, &mut decoded.node)? {
                         ino = Some(row_ino);
                     }
                 }
@@ -559,30 +577,32 @@ impl Walk<'_, '_, '_> {
         self.create_node(Some((dir.node, name)), path, decoded, ino).map(drop)
     }
 
-    /// Creates the entries that exist only in the metadata. With `lacks_names`, the others among them
-    /// were in a part of the directory that is lost.
+    /// Creates the FIFOs, sockets and devices of `dir`, which exist only in the metadata. Any other
+    /// name that the tree lacks is skipped, or reported as lost if `lacks_names` says that part of
+    /// the directory is damaged.
     fn create_special_files(
         &mut self,
         dir: &PendingDirectory,
         lacks_names: bool,
     ) -> Result<(), ArchiveError> {
         let parent = dir.node;
-        let mut last = None;
-        while let Some(rows) = &mut self.rows
+        let mut last_name = None;
+        while let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(directory) = dir.ino
-            && let Some((name, ino)) = rows.next_unmatched(directory, last.as_ref())?
+            && let Some((name, ino)) =
+                metadata_rows.next_unmatched(directory, last_name.as_ref())?
         {
             self.archive.allowance().proceed()?;
-            last = Some(name.clone());
+            last_name = Some(name.clone());
             let path = dir.path.join(name.as_bytes());
-            match (rows.created_node(ino)?, rows.special_node(ino)?) {
+            match (metadata_rows.created_node(ino)?, metadata_rows.special_node(ino)?) {
                 (Some(CreatedNode { node, cid: None }), Some(original)) => {
                     (self.visit)(Step::Link { parent, name, path, node, original, dag: None })?;
                 }
                 (None, Some(node)) => {
                     let place = Some((parent, name));
                     let node = (self.visit)(Step::Make { place, path, node, dag: None })?;
-                    rows.set_created_node(ino, &CreatedNode { node, cid: None })?;
+                    metadata_rows.set_created_node(ino, &CreatedNode { node, cid: None })?;
                 }
                 _ if lacks_names => {
                     let reason = "its directory entry is damaged or missing".to_owned();
@@ -613,7 +633,7 @@ impl Walk<'_, '_, '_> {
         let decoded = if self.as_car || !ipld::is_unixfs(id, &block) {
             let no_files = || ArchiveError::Unusable(format!("block {id} is not UnixFS"));
             let sink = self.sink.as_mut().ok_or_else(no_files)?;
-            let content = origin::car_file(archive, id, &mut self.opaque_budget, sink)?;
+            let content = origin::car_file(archive, id, &mut self.car_blocks_left, sink)?;
             let origin = origin::of_file(archive, id, &content.link);
             self.car_files += 1;
             let node = ImportNode { content: Some(content), ..file };
@@ -646,23 +666,23 @@ impl Walk<'_, '_, '_> {
     }
 
     fn unixfs_node(&self, id: &Cid, parsed: Node) -> Result<ImportNode, ArchiveError> {
-        let extra = parsed.metadata();
+        let unixfs_metadata = parsed.metadata();
         let mut node = match parsed {
             Node::Raw(_) | Node::File { .. } => {
                 ImportNode { content: self.content(id)?, ..ImportNode::of(FileKind::File) }
             }
             Node::Directory { .. } | Node::Shard { .. } => ImportNode::of(FileKind::Directory),
             Node::Symlink { target, .. } => {
-                if target.is_empty() || target.len() > MAX_TARGET || target.contains(&0) {
-                    let reason = format!("symlink {id} has an invalid target; {AS_CAR}");
+                if target.is_empty() || target.len() > MAX_TARGET_BYTES || target.contains(&0) {
+                    let reason = format!("symlink {id} has an invalid target; {AS_CAR_HINT}");
                     return Err(ArchiveError::Unusable(reason));
                 }
                 ImportNode { target: target.to_vec(), ..ImportNode::of(FileKind::Symlink) }
             }
         };
 
-        node.mode = extra.mode.map(|mode| mode & 0o7777);
-        node.mtime = extra.mtime;
+        node.mode = unixfs_metadata.mode.map(|mode| mode & PERMISSION_BITS);
+        node.mtime = unixfs_metadata.mtime;
         Ok(node)
     }
 

@@ -1,7 +1,8 @@
 //! Builds a *block file*: a `UnixFS` file whose leaves are the blocks of another DAG.
 //!
-//! Each block is a leaf under its raw alias. Replication, scrubbing and garbage collection then
-//! handle it like any file's data, and do not follow its own links. See `src/docs/design/ipfs.md`.
+//! Each block becomes a leaf under its *raw alias*: a CID with the same hash and the raw codec.
+//! Replication, scrubbing and garbage collection then handle it like any file's data, and do not
+//! follow its own links. See `src/docs/design/ipfs.md`.
 
 use bytes::Bytes;
 
@@ -19,6 +20,7 @@ const INLINE_LEAF_BYTES: usize = 64;
 /// Builds a block file from blocks that are pushed in order.
 pub(crate) struct BlockFile {
     builder: FileBuilder,
+    /// Whether each block is preceded by a CAR section head.
     is_car: bool,
 }
 

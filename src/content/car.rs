@@ -49,13 +49,13 @@ struct HeaderMap {
 fn limited_roots<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<WideCid>>, D::Error> {
-    deserializer.deserialize_option(Roots)
+    deserializer.deserialize_option(RootsVisitor)
 }
 
 /// The serde visitor of [`limited_roots`].
-struct Roots;
+struct RootsVisitor;
 
-impl<'de> Visitor<'de> for Roots {
+impl<'de> Visitor<'de> for RootsVisitor {
     type Value = Option<Vec<WideCid>>;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

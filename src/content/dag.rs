@@ -159,7 +159,9 @@ impl FileBuilder {
         loop {
             let is_top = level + 1 == self.levels.len();
             match self.levels[level].as_slice() {
+                // No leaf was pushed.
                 [] if is_top => return empty(&self.profile, sink).map(|link| (link, 1)),
+                // A single link at the top level is the root.
                 [only] if is_top => return Ok((*only, self.blocks)),
                 [] => {}
                 _ => self.flush(level, sink)?,

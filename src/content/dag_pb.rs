@@ -21,6 +21,10 @@ const WIRE_VARINT: u8 = 0;
 const WIRE_BYTES: u8 = 2;
 const WIRE_FIXED32: u8 = 5;
 
+/// A field's key has its wire type in these low bits, and its field number above them.
+const WIRE_TYPE_BITS: u32 = 3;
+const WIRE_TYPE_MASK: u64 = 0b111;
+
 /// Field numbers of `PBNode`.
 const NODE_DATA: u64 = 1;
 const NODE_LINKS: u64 = 2;
@@ -49,6 +53,7 @@ const TIME_NANOSECONDS: u64 = 2;
 pub(super) struct PbLink {
     pub cid: Cid,
     pub name: Vec<u8>,
+    /// The total size of the target's block and of all blocks below it.
     pub tsize: u64,
 }
 
@@ -99,6 +104,7 @@ pub(super) fn read_varint<E>(
         if byte == 0 && shift > 0 {
             return Err(malformed("an over-long varint".into()));
         }
+        // A clear top bit ends the varint. The tenth byte may only supply bit 63.
         if byte < 0x80 && (shift < 63 || byte == 1) {
             return Ok(value);
         }
@@ -109,12 +115,14 @@ pub(super) fn read_varint<E>(
 
 /// Returns the length of `value` encoded as a varint.
 pub(super) fn varint_len(value: u64) -> u64 {
-    u64::from((70 - (value | 1).leading_zeros()) / 7)
+    // Each byte holds seven bits, and zero needs one byte like any other small value.
+    let significant_bits = u64::BITS - (value | 1).leading_zeros();
+    u64::from(significant_bits.div_ceil(7))
 }
 
 /// Appends the key of a field. Every field number is below 16, so the key is one byte.
 fn put_key(out: &mut Vec<u8>, field: u64, wire_type: u8) {
-    out.push(((field as u8) << 3) | wire_type);
+    out.push(((field as u8) << WIRE_TYPE_BITS) | wire_type);
 }
 
 fn put_varint_field(out: &mut Vec<u8>, field: u64, value: u64) {
@@ -139,13 +147,17 @@ pub(super) fn put_link(out: &mut Vec<u8>, link: &PbLink) {
     put_varint_field(out, LINK_TSIZE, link.tsize);
 }
 
-fn link_body_len(cid: u64, name: u64, tsize: u64) -> u64 {
-    1 + varint_len(cid) + cid + 1 + varint_len(name) + name + 1 + varint_len(tsize)
+/// Returns the encoded length of a `PBLink`. Each of its three fields starts with a one-byte key.
+fn link_body_len(cid_len: u64, name_len: u64, tsize: u64) -> u64 {
+    let hash_field = 1 + varint_len(cid_len) + cid_len;
+    let name_field = 1 + varint_len(name_len) + name_len;
+    let tsize_field = 1 + varint_len(tsize);
+    hash_field + name_field + tsize_field
 }
 
 /// Returns the encoded length of a link field, including its tag.
-pub(super) fn link_field_len(cid: u64, name: u64, tsize: u64) -> u64 {
-    let body = link_body_len(cid, name, tsize);
+pub(super) fn link_field_len(cid_len: u64, name_len: u64, tsize: u64) -> u64 {
+    let body = link_body_len(cid_len, name_len, tsize);
     1 + varint_len(body) + body
 }
 
@@ -226,7 +238,7 @@ impl Fields {
         }
 
         let key = self.varint()?;
-        let value = match (key & 7) as u8 {
+        let value = match (key & WIRE_TYPE_MASK) as u8 {
             WIRE_VARINT => Value::Varint(self.varint()?),
             WIRE_BYTES => {
                 let len = usize::try_from(self.varint()?).map_err(damaged)?;
@@ -247,7 +259,7 @@ impl Fields {
             }
             wire => return Err(damaged(format!("wire type {wire}"))),
         };
-        Ok(Some((key >> 3, value)))
+        Ok(Some((key >> WIRE_TYPE_BITS, value)))
     }
 }
 
@@ -282,20 +294,21 @@ fn decode_link(bytes: Bytes, node: &mut PbNode) -> Result<()> {
     let mut cid = None;
     let mut name = Vec::new();
     let mut tsize = 0;
-    let mut last = 0;
+    let mut previous_field = 0;
     let mut inline = None;
     while let Some((field, value)) = fields.next_field()? {
-        if field <= last {
-            return Err(damaged(format!("field {field} after field {last} in PBLink")));
+        if field <= previous_field {
+            return Err(damaged(format!("field {field} after field {previous_field} in PBLink")));
         }
 
-        last = field;
+        previous_field = field;
         match (field, value) {
             (LINK_HASH, Value::Bytes(bytes)) => {
                 let mut rest = &bytes[..];
                 let id = if let Ok(id) = Cid::read_bytes(&mut rest) {
                     id
                 } else {
+                    // The link may inline a block that is too long for a `Cid`.
                     rest = &bytes[..];
                     let id =
                         WideCid::read(&mut rest).map_err(|e| damaged(format!("link CID: {e}")))?;

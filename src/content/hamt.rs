@@ -29,10 +29,11 @@ fn hash(name: &str) -> Result<[u8; 8], ContentError> {
 /// no bits left. `fanout` must be a power of two.
 #[must_use]
 pub fn bucket_of(name: &str, fanout: u64, level: u32) -> Option<usize> {
-    let bits = fanout.trailing_zeros();
-    let rest = 64u32.checked_sub(bits.checked_mul(level + 1)?)?;
+    // Each level consumes the next bits of the hash, starting with the most significant.
+    let bits_per_level = fanout.trailing_zeros();
+    let unused_bits = u64::BITS.checked_sub(bits_per_level.checked_mul(level + 1)?)?;
     let hash = u64::from_be_bytes(hash(name).ok()?);
-    usize::try_from((hash >> rest) & (fanout - 1)).ok()
+    usize::try_from((hash >> unused_bits) & (fanout - 1)).ok()
 }
 
 /// A directory entry with the hash of its name. Byte `n` of the hash is its bucket on level `n`.
@@ -79,6 +80,7 @@ fn build_shard(
         let byte_index = bitmap.len() - 1 - usize::from(bucket) / 8;
         bitmap[byte_index] |= 1 << (bucket % 8);
 
+        // A link's name starts with its bucket in hexadecimal. A child shard has no further name.
         links.push(if let [HashedEntry { entry: only, .. }] = group {
             PbLink {
                 cid: only.link.cid,
@@ -86,16 +88,16 @@ fn build_shard(
                 tsize: only.link.tsize,
             }
         } else {
-            let below = build_shard(profile, group, level + 1, sink)?;
+            let child_shard = build_shard(profile, group, level + 1, sink)?;
             let name = format!("{bucket:02X}").into_bytes();
-            PbLink { cid: below.cid, name, tsize: below.tsize }
+            PbLink { cid: child_shard.cid, name, tsize: child_shard.tsize }
         });
     }
 
-    let zeros = bitmap.iter().take_while(|b| **b == 0).count();
+    let leading_zero_bytes = bitmap.iter().take_while(|b| **b == 0).count();
     let unixfs = UnixFs {
         kind: TYPE_HAMT,
-        data: Some(Bytes::from(bitmap.split_off(zeros))),
+        data: Some(Bytes::from(bitmap.split_off(leading_zero_bytes))),
         hash_type: Some(MURMUR3_X64_64),
         fanout: Some(profile.hamt_fanout as u64),
         ..UnixFs::default()

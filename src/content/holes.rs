@@ -30,7 +30,8 @@ pub fn holes(
     zeros: &Zeros,
     load: &mut Load<'_>,
 ) -> Result<u64, ContentError> {
-    HoleCounter { ranges, zeros, load, loaded: 0, memoized: HashMap::new() }.count_below(root, 0, 0)
+    HoleCounter { ranges, zeros, load, loaded_nodes: 0, memoized: HashMap::new() }
+        .count_below(root, 0, 0)
 }
 
 /// Identifies a subtree whose holes have been counted.
@@ -45,7 +46,7 @@ struct HoleCounter<'a, 'l> {
     ranges: &'a [Range<u64>],
     zeros: &'a Zeros,
     load: &'a mut Load<'l>,
-    loaded: u64,
+    loaded_nodes: u64,
     /// Memoized hole sizes of whole subtrees.
     memoized: HashMap<SubtreeKey, u64>,
 }
@@ -64,8 +65,9 @@ impl HoleCounter<'_, '_> {
             return Ok(0);
         }
 
-        // Recognizing a short raw leaf as zeros requires a hash; a full leaf needs only a
-        // comparison.
+        // Memoize a subtree only if it lies wholly within the ranges and is costly to examine. Most
+        // raw leaves are not: a full one needs only a comparison of CIDs, and a root occurs once. A
+        // short raw leaf is, because recognizing it as zeros requires a hash.
         let is_raw = link.cid.codec() == cid::RAW;
         let is_cheap = is_raw && (depth == 0 || link.size >= self.zeros.profile.chunk_size.into());
         let key = (overlap == link.size && !is_cheap)
@@ -77,12 +79,12 @@ impl HoleCounter<'_, '_> {
         let mut total = 0;
         if self.zeros.covers(link) {
             total = overlap;
-        } else if !is_raw && self.loaded < MAX_NODES {
+        } else if !is_raw && self.loaded_nodes < MAX_NODES {
             if depth > MAX_FILE_DEPTH {
                 return Err(ContentError::TooDeep(link.cid));
             }
 
-            self.loaded += 1;
+            self.loaded_nodes += 1;
             let FileNode { inline_len, children } = file_node(link, self.load)?;
             let mut child_offset = offset.saturating_add(inline_len);
             for child in &children {
@@ -100,8 +102,9 @@ impl HoleCounter<'_, '_> {
     }
 }
 
-/// Returns the offset of the next data or hole at or after `offset`, or `None` if no data follows.
-/// The end of the file counts as a hole.
+/// Returns the offset of the next hole at or after `offset` if `hole` is set, and otherwise that of
+/// the next data. Returns `None` if `offset` is past the end, or if no data follows. The end of the
+/// file counts as a hole.
 ///
 /// # Errors
 /// Returns the error from `load`, or `Malformed` if `root` is not a file.
@@ -117,11 +120,11 @@ pub fn seek(
     }
 
     let mut found = None;
-    let mut reached = offset;
-    let mut loaded = 0;
+    let mut checked_end = offset;
+    let mut loaded_nodes = 0;
     let mut load = |id: &Cid| {
-        loaded += 1;
-        if loaded > MAX_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }
+        loaded_nodes += 1;
+        if loaded_nodes > MAX_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }
     };
 
     let rest = offset..root.size;
@@ -135,13 +138,13 @@ pub fn seek(
             found = Some(start.max(offset));
             return Ok(ControlFlow::Break(()));
         }
-        reached = end;
+        checked_end = end;
         Ok(ControlFlow::Continue(()))
     });
 
     match walked {
         // The node limit was reached, so treat the rest as data.
-        Err(_) if loaded > MAX_NODES => Ok(Some(if hole { root.size } else { reached })),
+        Err(_) if loaded_nodes > MAX_NODES => Ok(Some(if hole { root.size } else { checked_end })),
         Err(error) => Err(error),
         Ok(()) if hole => Ok(Some(found.unwrap_or(root.size))),
         Ok(()) => Ok(found),

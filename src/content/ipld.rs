@@ -30,6 +30,10 @@ const CBOR_ARRAY: u8 = 4;
 const CBOR_MAP: u8 = 5;
 const CBOR_TAG: u8 = 6;
 
+/// The first byte of a `UnixFS` type field: field number 1, as a varint. The value takes one more.
+const TYPE_FIELD_KEY: u8 = 0x08;
+const TYPE_FIELD_BYTES: usize = 2;
+
 /// The target of a link.
 #[derive(Debug, Clone)]
 pub(crate) struct Child {
@@ -78,7 +82,11 @@ fn unixfs_type(block: &Bytes) -> Option<u64> {
 
 /// Cuts a `UnixFS` message down to its type field, if it starts with one.
 fn type_field(message: Bytes) -> Bytes {
-    if message.len() > 2 && message[0] == 0x08 { message.slice(..2) } else { message }
+    if message.len() > TYPE_FIELD_BYTES && message[0] == TYPE_FIELD_KEY {
+        message.slice(..TYPE_FIELD_BYTES)
+    } else {
+        message
+    }
 }
 
 /// Returns the targets of a block's links, in stored order.
@@ -115,6 +123,9 @@ struct CborHead {
     argument: u64,
 }
 
+/// Reads the head of the next item. The top three bits of its first byte are the major type. The
+/// low five are the argument itself if below 24, and 24 to 27 announce one of 1, 2, 4 or 8 bytes.
+/// Larger values are reserved or mean an indefinite length, which dag-cbor forbids.
 fn read_cbor_head(rest: &mut &[u8]) -> Option<CborHead> {
     let first = *rest.split_off_first()?;
     let argument = match first & 0x1f {
@@ -128,12 +139,14 @@ fn read_cbor_head(rest: &mut &[u8]) -> Option<CborHead> {
     Some(CborHead { major: first >> 5, argument })
 }
 
-/// Scans the items without building them, so nesting costs no memory and any inline CID fits.
+/// Returns the links of a dag-cbor block. A link is tag 42 followed by a byte string, which holds a
+/// zero byte and the CID. The items are scanned without being built, so nesting costs no memory,
+/// and inline CIDs that are too long for a [`Cid`] can be read.
 fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
     let mut children = Vec::new();
-    let mut expected = 1u64;
+    let mut items_left = 1u64;
     let mut is_link = false;
-    while expected > 0 {
+    while items_left > 0 {
         let CborHead { major, argument } =
             read_cbor_head(&mut rest).ok_or_else(|| damaged("an invalid or truncated item"))?;
         let follows_tag = is_link;
@@ -157,12 +170,13 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
             CBOR_TAG => 1,
             _ => 0,
         };
-        expected = (expected - 1).saturating_add(nested);
+        items_left = (items_left - 1).saturating_add(nested);
     }
 
     if rest.is_empty() { Ok(children) } else { Err(damaged("trailing bytes")) }
 }
 
+/// Returns the target if `value` is a dag-json link: `{"/": "CID"}`.
 fn json_link(value: &Value) -> Option<WideCid> {
     WideCid::parse(value.as_object().filter(|map| map.len() == 1)?.get("/")?.as_str()?)
 }

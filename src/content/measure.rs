@@ -3,6 +3,10 @@
 //! The sizes that an imported DAG declares cannot be trusted, so each is compared with the actual
 //! size. The same pass finds out whether one of Cairn's profiles would have built this shape. If
 //! so, a later change can reuse the unchanged subtrees.
+//!
+//! A *profile* fixes the leaf size, the node width and the CID version. A sub-DAG *fits* a profile
+//! if it is balanced accordingly: all leaves are at one depth, and all but the last child of each
+//! node are full.
 
 use std::collections::HashMap;
 
@@ -52,13 +56,15 @@ pub(crate) trait FileVisitor {
         Ok(())
     }
 
-    /// Receives the beginning of the file, before the next part is visited. `prefix` leads to every
-    /// leaf that was visited, and to every node that was left.
+    /// Reports progress before the next child is visited. `prefix` is the list of completed
+    /// subtrees that together make up the beginning of the file. They cover every leaf that was
+    /// visited, and every node that was passed to [`FileVisitor::leave_node`].
     fn reach(&mut self, _prefix: &[Subtree]) -> Result<(), ContentError> {
         Ok(())
     }
 }
 
+/// Adapts the callbacks of [`measure_file`] to a [`FileVisitor`].
 struct Callbacks<'c, 'l> {
     load: &'c mut Load<'l>,
     raw_len: &'c mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
@@ -165,10 +171,14 @@ fn malformed(id: &Cid, reason: impl Into<String>) -> ContentError {
 
 /// Returns the shape of a leaf of `len` bytes, or `None` if `profile` would not build it.
 fn leaf_fit(profile: &Profile, id: &Cid, len: u64) -> Option<Fit> {
-    let chunk = u64::from(profile.chunk_size);
+    let chunk_size = u64::from(profile.chunk_size);
     let is_of_profile =
         matches_profile(profile, id) && (id.codec() == cid::RAW) == profile.raw_leaves;
-    (is_of_profile && len <= chunk).then_some(Fit { depth: 0, leaves: 1, full: len == chunk })
+    (is_of_profile && len <= chunk_size).then_some(Fit {
+        depth: 0,
+        leaves: 1,
+        full: len == chunk_size,
+    })
 }
 
 fn matches_profile(profile: &Profile, id: &Cid) -> bool {
@@ -177,18 +187,19 @@ fn matches_profile(profile: &Profile, id: &Cid) -> bool {
 
 /// Returns the shape of a node with these children, or `None` if `profile` would not build it.
 fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fit> {
-    let (last, before) = children.split_last()?;
+    let (last, earlier_children) = children.split_last()?;
     let last = (*last)?;
     let is_full_sibling =
         |child: &Option<Fit>| child.is_some_and(|fit| fit.full && fit.depth == last.depth);
     if children.len() > profile.max_links
         || !matches_profile(profile, id)
-        || !before.iter().all(is_full_sibling)
+        || !earlier_children.iter().all(is_full_sibling)
     {
         return None;
     }
 
-    let leaves = before.iter().flatten().map(|child| child.leaves).sum::<u64>() + last.leaves;
+    let leaves =
+        earlier_children.iter().flatten().map(|child| child.leaves).sum::<u64>() + last.leaves;
     let full = last.full && children.len() == profile.max_links;
     Some(Fit { depth: last.depth + 1, leaves, full })
 }
@@ -234,6 +245,7 @@ impl Measure<'_> {
             self.visitor.leave_node(id, block)?;
         }
 
+        // No profile stores a mode or a time, or mixes inline data with links.
         let is_plain = metadata.mode.is_none() && metadata.mtime.is_none();
         let fits = if is_plain && links.is_empty() {
             PROFILES.map(|profile| leaf_fit(&profile, id, size))

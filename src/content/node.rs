@@ -13,7 +13,7 @@ use crate::types::error::{Result, damaged};
 use crate::types::{Cid, Timestamp, cid};
 
 /// Maximum digest length of an identity CID (ipfs/specs, CVE-2023-25568).
-const MAX_IDENTITY: usize = 128;
+const MAX_IDENTITY_BYTES: usize = 128;
 /// Maximum HAMT fanout accepted (CVE-2023-23625).
 const MAX_FANOUT: u64 = 1024;
 
@@ -118,7 +118,7 @@ pub(crate) fn is_self_contained(id: &Cid) -> bool {
 /// not match the links or a fanout over 1024. `UnsupportedCodec` for other codecs.
 pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
     let malformed = |codec, reason: String| ContentError::Malformed { cid: *id, codec, reason };
-    if id.hash().code() == cid::IDENTITY && data.len() > MAX_IDENTITY {
+    if id.hash().code() == cid::IDENTITY && data.len() > MAX_IDENTITY_BYTES {
         return Err(malformed("unixfs", format!("an identity CID of {} bytes", data.len())));
     }
 
@@ -170,9 +170,9 @@ fn parse_file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<
     let data = unixfs.data.unwrap_or_default();
     let mut size = data.len() as u64;
     let mut links = Vec::with_capacity(node.links.len());
-    for (link, block) in node.links.into_iter().zip(unixfs.block_sizes) {
-        size = size.checked_add(block).ok_or_else(|| damaged("sizes over 64 bits"))?;
-        links.push(Link { cid: link.cid, size: block, tsize: link.tsize });
+    for (link, child_size) in node.links.into_iter().zip(unixfs.block_sizes) {
+        size = size.checked_add(child_size).ok_or_else(|| damaged("sizes over 64 bits"))?;
+        links.push(Link { cid: link.cid, size: child_size, tsize: link.tsize });
     }
 
     match unixfs.file_size {
@@ -185,7 +185,7 @@ fn parse_file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<
 
 /// Converts a link into a directory entry, dropping the first `prefix_len` bytes of its name.
 fn parse_entry(link: dag_pb::PbLink, prefix_len: usize) -> Result<DirectoryEntry> {
-    // Kubo stores the bytes of a file name as they are.
+    // Kubo stores the bytes of a file name as they are, so a name may not be valid UTF-8.
     let name = String::from_utf8(link.name).unwrap_or_else(|name| escape_name(name.as_bytes()));
     let name =
         name.get(prefix_len..).ok_or_else(|| damaged("a shard link with a short name"))?.to_owned();
@@ -203,6 +203,7 @@ fn parse_shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Resul
         return Err(damaged("a shard hashed with something other than murmur3-x64-64"));
     }
 
+    // Each link's name starts with its bucket, in as many hexadecimal digits as the last one needs.
     let prefix_len = format!("{:X}", fanout - 1).len();
     let bitmap = unixfs.data.as_deref().unwrap_or_default();
     if bitmap.len() as u64 > fanout / 8 {
@@ -218,14 +219,14 @@ fn parse_shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Resul
     let mut shards = Vec::new();
     let mut buckets = Vec::new();
     let order = node.links.iter().map(|link| link.cid).collect();
-    let mut last = None;
+    let mut previous_bucket = None;
     for link in node.links {
         let bucket = parse_bucket(&link.name, prefix_len)
             .ok_or_else(|| damaged("a shard link without a bucket"))?;
-        if last.is_some_and(|last| bucket <= last) {
+        if previous_bucket.is_some_and(|previous_bucket| bucket <= previous_bucket) {
             return Err(damaged(format!("bucket {bucket:X} out of order")));
         }
-        last = Some(bucket);
+        previous_bucket = Some(bucket);
 
         if !has_bucket(bitmap, bucket) {
             return Err(damaged(format!("bucket {bucket:X} is not in the bitmap")));

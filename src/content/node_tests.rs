@@ -46,6 +46,7 @@ fn unixfs(kind: u64) -> UnixFs {
     UnixFs { kind, ..UnixFs::default() }
 }
 
+/// Encodes a HAMT shard whose links have these names, including their bucket prefixes.
 fn shard(names: &[&str], bitmap: &[u8], fanout: u64) -> Vec<u8> {
     let links: Vec<PbLink> = names.iter().map(|name| link(name.as_bytes(), 1)).collect();
     let message = UnixFs {
@@ -59,6 +60,8 @@ fn shard(names: &[&str], bitmap: &[u8], fanout: u64) -> Vec<u8> {
 
 #[test]
 fn non_canonical_dag_pb_is_rejected() {
+    // In a node, 0x0a starts the data and 0x12 a link, each followed by its length. In a link, 0x0a
+    // starts the CID and 0x12 the name. The data `8, 1` is a `UnixFS` directory.
     assert_rejected(&[], "without data");
     assert_rejected(&[0x0a, 0x05, 1], "exceeds the remaining");
     assert_rejected(&[0x0a, 0x82, 0x00, 8, 1], "over-long");
@@ -92,6 +95,7 @@ fn links_may_follow_the_data_but_not_surround_it() {
 
 #[test]
 fn invalid_unixfs_is_rejected() {
+    // In a `UnixFS` message, 8 starts the type, 0x38 the mode and 0x42 the modification time.
     let wrap = |message: &[u8]| [&[0x0a, message.len() as u8], message].concat();
     assert_rejected(&wrap(&[]), "without a type");
     assert_rejected(&wrap(&[8, 9]), "type 9");

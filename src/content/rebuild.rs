@@ -2,6 +2,9 @@
 //!
 //! The shape of a balanced tree follows from its number of leaves. Each node of the new tree thus
 //! has a known position in the old one, and only the nodes above changed leaves are hashed again.
+//!
+//! A node is addressed by its *level*, which is 0 for leaves, and its *index* from the left within
+//! that level. A *run* is a range of consecutive all-zero leaves.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,17 +30,17 @@ impl Changed {
     /// Returns whether any of `leaves` has changed.
     fn touches(&self, leaves: &Range<u64>) -> bool {
         self.leaves.range(leaves.clone()).next().is_some()
-            || self.run_at(leaves.start).is_some_and(|run| run.start < leaves.end)
+            || self.zero_run_after(leaves.start).is_some_and(|run| run.start < leaves.end)
     }
 
     /// Returns whether a single run of zeros covers `leaves`.
     fn is_zeros(&self, leaves: &Range<u64>) -> bool {
-        self.run_at(leaves.start)
+        self.zero_run_after(leaves.start)
             .is_some_and(|run| run.start <= leaves.start && leaves.end <= run.end)
     }
 
     /// Returns the first run that ends after `leaf`.
-    fn run_at(&self, leaf: u64) -> Option<&Range<u64>> {
+    fn zero_run_after(&self, leaf: u64) -> Option<&Range<u64>> {
         self.zeros.get(self.zeros.partition_point(|run| run.end <= leaf))
     }
 }
@@ -85,11 +88,20 @@ pub fn rebuild(
         root: *link,
         shape: Shape::new(profile, link.size),
         path: BTreeMap::new(),
-        loaded: 0,
+        nodes_loaded: 0,
     });
 
-    let mut builder =
-        Rebuild { profile, shape, old, changed, zeros, emitted_levels: 0, load, sink, hashed: 0 };
+    let mut builder = Rebuild {
+        profile,
+        shape,
+        old,
+        changed,
+        zeros,
+        emitted_levels: 0,
+        load,
+        sink,
+        nodes_hashed: 0,
+    };
     let root = builder.node(shape.depth, 0)?;
     if root.size != new_size {
         return Err(not_balanced(&root.cid, "the leaves do not add up to the size"));
@@ -97,8 +109,8 @@ pub fn rebuild(
 
     Ok(Rebuilt {
         root,
-        nodes_hashed: builder.hashed,
-        nodes_loaded: builder.old.map_or(0, |old| old.loaded),
+        nodes_hashed: builder.nodes_hashed,
+        nodes_loaded: builder.old.map_or(0, |old| old.nodes_loaded),
         blocks: shape.blocks(),
     })
 }
@@ -111,7 +123,7 @@ fn not_balanced(id: &Cid, reason: &str) -> ContentError {
 #[derive(Debug, Clone, Copy)]
 struct Shape {
     size: u64,
-    chunk: u64,
+    chunk_size: u64,
     raw_leaves: bool,
     leaves: u64,
     /// The number of children of a full node.
@@ -122,40 +134,40 @@ struct Shape {
 
 impl Shape {
     fn new(profile: &Profile, size: u64) -> Self {
-        let chunk = u64::from(profile.chunk_size);
-        let leaves = size.div_ceil(chunk).max(1);
+        let chunk_size = u64::from(profile.chunk_size);
+        let leaves = size.div_ceil(chunk_size).max(1);
         let width = profile.max_links as u64;
         let mut depth = 0;
         while width.saturating_pow(depth) < leaves {
             depth += 1;
         }
-        Self { size, chunk, raw_leaves: profile.raw_leaves, leaves, width, depth }
+        Self { size, chunk_size, raw_leaves: profile.raw_leaves, leaves, width, depth }
     }
 
     /// Returns the byte offset of leaf `index`, capped at the file size.
     fn offset(&self, index: u64) -> u64 {
-        index.saturating_mul(self.chunk).min(self.size)
+        index.saturating_mul(self.chunk_size).min(self.size)
     }
 
     /// Returns the half-open range of leaves under node `index` of `level`.
     fn covered(&self, level: u32, index: u64) -> Range<u64> {
-        let span = self.width.saturating_pow(level);
-        let start = index.saturating_mul(span).min(self.leaves);
-        start..start.saturating_add(span).min(self.leaves)
+        let leaves_per_subtree = self.width.saturating_pow(level);
+        let start = index.saturating_mul(leaves_per_subtree).min(self.leaves);
+        start..start.saturating_add(leaves_per_subtree).min(self.leaves)
     }
 
     /// Returns whether `links` are exactly the children that node `index` of `level` must have.
     /// Leaves of different lengths can sum to the same size, so each child's length is checked.
     fn has_children(&self, level: u32, index: u64, links: &[Link]) -> bool {
         let leaves = self.covered(level, index);
-        let span = self.width.saturating_pow(level - 1);
+        let leaves_per_subtree = self.width.saturating_pow(level - 1);
         let is_expected = |(position, link): (u64, &Link)| {
-            let first = leaves.start + position * span;
-            let bytes = self.offset(first + span) - self.offset(first);
+            let first = leaves.start + position * leaves_per_subtree;
+            let bytes = self.offset(first + leaves_per_subtree) - self.offset(first);
             let has_right_codec = level > 1 || (link.cid.codec() == cid::RAW) == self.raw_leaves;
             link.size == bytes && has_right_codec
         };
-        links.len() as u64 == (leaves.end - leaves.start).div_ceil(span)
+        links.len() as u64 == (leaves.end - leaves.start).div_ceil(leaves_per_subtree)
             && (0..).zip(links).all(is_expected)
     }
 
@@ -178,7 +190,7 @@ struct OldTree {
     shape: Shape,
     /// The node that was loaded last on each level.
     path: BTreeMap<u32, CachedNode>,
-    loaded: u64,
+    nodes_loaded: u64,
 }
 
 /// The state of one call to [`rebuild`].
@@ -192,7 +204,7 @@ struct Rebuild<'r, 'l, 's> {
     emitted_levels: u32,
     load: &'r mut Load<'l>,
     sink: &'r mut Sink<'s>,
-    hashed: u64,
+    nodes_hashed: u64,
 }
 
 impl Rebuild<'_, '_, '_> {
@@ -200,6 +212,7 @@ impl Rebuild<'_, '_, '_> {
     /// otherwise encoded from its children.
     fn node(&mut self, level: u32, index: u64) -> Result<Link, ContentError> {
         let leaves = self.shape.covered(level, index);
+        // A full subtree of zeros has a precomputed link.
         if self.changed.is_zeros(&leaves)
             && leaves.end - leaves.start == self.shape.width.saturating_pow(level)
             && let Some(link) = self.zeros.full(level)
@@ -208,6 +221,7 @@ impl Rebuild<'_, '_, '_> {
             return Ok(link);
         }
 
+        // An unchanged subtree is reused if the old tree has a node over exactly the same leaves.
         if !self.changed.touches(&leaves)
             && let Some(old) = &mut self.old
             && level <= old.shape.depth
@@ -229,7 +243,7 @@ impl Rebuild<'_, '_, '_> {
         for child in first..first + count {
             links.push(self.node(level - 1, child)?);
         }
-        self.hashed += 1;
+        self.nodes_hashed += 1;
         inner(self.profile, &links, self.sink)
     }
 
@@ -270,7 +284,7 @@ fn old_link(
             return Err(not_balanced(&link.cid, "not a balanced tree of this profile"));
         }
 
-        old.loaded += 1;
+        old.nodes_loaded += 1;
         old.path.insert(level + 1, CachedNode { index: parent, children: links });
     }
 

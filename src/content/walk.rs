@@ -86,8 +86,8 @@ pub fn runs(
     visit: &mut dyn FnMut(Run) -> Result<ControlFlow<()>, ContentError>,
 ) -> Result<(), ContentError> {
     let is_wanted = |start: u64, end: u64| {
-        let next = ranges.get(ranges.partition_point(|range| range.end <= start));
-        next.is_some_and(|range| range.start < end && !range.is_empty())
+        let next_candidate = ranges.get(ranges.partition_point(|range| range.end <= start));
+        next_candidate.is_some_and(|range| range.start < end && !range.is_empty())
     };
 
     let mut stack = vec![PendingSubtree { link: *root, offset: 0, depth: 0 }];
@@ -103,6 +103,7 @@ pub fn runs(
             return Err(ContentError::TooDeep(root.cid));
         }
 
+        // A hole or a raw leaf is recognized from its link, without loading it.
         let run_from_link = if zeros.is_some_and(|zeros| zeros.covers(&link)) {
             Some(Run::Hole(offset..end))
         } else if link.cid.codec() == cid::RAW {
@@ -125,6 +126,7 @@ pub fn runs(
             }
         }
 
+        // Push the children from last to first, so that the first is visited next.
         let mut child_offset = end;
         for child in children.iter().rev() {
             child_offset -= child.size;
@@ -179,9 +181,9 @@ pub fn walk_post_order(
     let mut visited = HashSet::new();
     let mut stack: Vec<Frame> = Vec::new();
     let mut path_bytes = 0;
-    let mut next = Some(*root);
+    let mut next_candidate = Some(*root);
     loop {
-        if let Some(id) = next.take()
+        if let Some(id) = next_candidate.take()
             && visited.insert(id)
         {
             let inline = inline_block(&id);
@@ -200,8 +202,8 @@ pub fn walk_post_order(
         }
 
         let Some(frame) = stack.last_mut() else { return Ok(()) };
-        next = frame.children.next();
-        if next.is_none()
+        next_candidate = frame.children.next();
+        if next_candidate.is_none()
             && let Some(finished) = stack.pop()
         {
             path_bytes -= finished.block.len();

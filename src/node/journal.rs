@@ -2,6 +2,10 @@
 //!
 //! A volume replicates its write-ahead log by storing segments of it on backends. These handlers
 //! let it create, read, list and delete the segments on a node.
+//!
+//! The journal also holds a cluster's election records, whose names start with [`votes::PREFIX`].
+//! These handlers hide them, and refuse changes from a *fenced* writer: one that a newer leader has
+//! replaced.
 
 use std::sync::Arc;
 
@@ -40,7 +44,7 @@ fn check_name(name: &str) -> Result<(), BackendError> {
 
 /// `GET /v1/journal`: returns the names and lengths of the segments.
 pub(super) async fn list(State(node): State<SharedNode>) -> HttpResult {
-    let _complete = node.segment_writes.write().await;
+    let _no_partial_segments = node.segment_writes.write().await;
     let mut segments = node.journal()?.list_segments().await?;
     segments.retain(|(name, _)| !name.starts_with(votes::PREFIX));
     Ok(Json(segments).into_response())
@@ -58,7 +62,8 @@ pub(super) async fn read(
     Query(params): Query<ReadParams>,
 ) -> HttpResult {
     check_name(&name)?;
-    // A client that repeats a write reads the segment to learn that it is durable.
+    // Wait for the writes in progress. A client that repeats a write reads the segment back, and
+    // takes its presence to mean that it is durable.
     drop(node.segment_writes.write().await);
     let data = node.journal()?.read_segment(&name, params.length.min(MAX_SEGMENT_BYTES)).await?;
     Ok(data
@@ -66,7 +71,7 @@ pub(super) async fn read(
         .into_response())
 }
 
-/// `PUT /v1/journal/NAME`: durably creates a segment. Returns false if it exists.
+/// `PUT /v1/journal/NAME`: durably creates a segment. Responds with `false` if it exists.
 pub(super) async fn create(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,

@@ -2,8 +2,8 @@
 //!
 //! A node exposes one backend to other machines. Each handler parses the request and calls the
 //! backend, and those that write or delete first check the caller's role. Deletions and changes of
-//! names go through [`votes::unless_fenced`], which refuses a former leader. Block reads are served
-//! by the gateway routes.
+//! names (the mutable pointers to CIDs) go through [`votes::unless_fenced`], which refuses a
+//! cluster node that is no longer the leader. Block reads are served by the gateway routes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -82,8 +82,10 @@ pub(super) async fn put_blocks(
 ) -> HttpResult {
     require_role(role, Role::Write)?;
     let car = node.body(body).await?;
-    let read = tokio::task::spawn_blocking(move || parse_blocks(&car)).await;
-    let blocks = read.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))??;
+    // Hashing the blocks would stall other requests on this thread.
+    let parsed = tokio::task::spawn_blocking(move || parse_blocks(&car)).await;
+    let blocks =
+        parsed.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))??;
     node.backend.put_many(&blocks).await?;
     Ok(Json(Stored { store: node.store, blocks: blocks.len() }).into_response())
 }

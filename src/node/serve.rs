@@ -201,6 +201,18 @@ fn runtime() -> Result<Runtime, BackendError> {
     runtime.map_err(with_context("cannot start the async runtime".to_owned()))
 }
 
+/// Loads the TLS configuration, or returns `None` if the server uses plain HTTP.
+async fn load_tls(options: &Serve) -> Result<Option<RustlsConfig>, BackendError> {
+    let Some(files) = options.certificate_files() else { return Ok(None) };
+    let config = files.load().await.map(RustlsConfig::from_config);
+    let context = format!(
+        "cannot load the certificates from {} and {}",
+        files.chain.display(),
+        files.key.display()
+    );
+    config.map(Some).map_err(with_context(context))
+}
+
 /// Binds the listener and serves `app` until the future from `shutdown` completes.
 async fn listen<E: Future<Output = io::Result<()>>>(
     options: &Serve,
@@ -212,18 +224,7 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     let listener =
         listener.map_err(with_context(format!("cannot listen on {}", options.listen)))?;
     let address = listener.local_addr().map_err(with_context("cannot listen".to_owned()))?;
-    let tls = match options.certificate_files() {
-        Some(files) => {
-            let config = files.load().await.map(RustlsConfig::from_config);
-            let context = format!(
-                "cannot load the certificates from {} and {}",
-                files.chain.display(),
-                files.key.display()
-            );
-            Some(config.map_err(with_context(context))?)
-        }
-        None => None,
-    };
+    let tls = load_tls(options).await?;
 
     let handle = Handle::new();
     let shutdown = shutdown(tls.clone());
@@ -244,11 +245,11 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     };
 
     ready(address);
-    let ended = tokio::select! {
+    let shutdown_result = tokio::select! {
         served = &mut serving => return served.map_err(cannot_serve()),
-        ended = shutdown => ended,
+        shutdown_result = shutdown => shutdown_result,
     };
-    ended.map_err(cannot_serve())?;
+    shutdown_result.map_err(cannot_serve())?;
     handle.graceful_shutdown(Some(SHUTDOWN_TIMEOUT));
     serving.await.map_err(cannot_serve())
 }
@@ -332,8 +333,8 @@ impl CertificateWatcher {
 
         self.checked_at = Instant::now();
         let Some(modified) = self.files.modified().await else { return };
-        let before = self.modified.replace(modified);
-        if before.is_some_and(|before| before != modified) {
+        let previous = self.modified.replace(modified);
+        if previous.is_some_and(|previous| previous != modified) {
             self.files.reload(&self.config).await;
         }
     }
@@ -341,8 +342,8 @@ impl CertificateWatcher {
 
 /// Reloads the tokens and the certificate. Each stays as it is if its files cannot be loaded.
 async fn reload_secrets(auth: &Authenticator, options: &Serve, tls: Option<&RustlsConfig>) {
-    let read = options.clone();
-    match tokio::task::spawn_blocking(move || read.read_tokens()).await {
+    let task_options = options.clone();
+    match tokio::task::spawn_blocking(move || task_options.read_tokens()).await {
         Ok(Ok(tokens)) => {
             *auth.tokens.write() = tokens;
             tracing::info!("reloaded the tokens");

@@ -26,13 +26,15 @@ const BODY_DEADLINE: Duration = Duration::from_mins(2);
 /// The store that a node serves.
 pub(super) struct Node {
     pub(super) backend: Arc<dyn Backend>,
+    /// The store's ID, by which clients tell it from other stores.
     pub(super) store: Uuid,
     /// Read-locked while a journal segment is written, and write-locked while the segments are
     /// listed, so that a listing never shows a partial segment.
     pub(super) segment_writes: RwLock<()>,
+    /// The state of the leader elections that this store takes part in.
     pub(super) votes: Votes,
-    bodies: Semaphore,
-    small_bodies: Semaphore,
+    body_permits: Semaphore,
+    small_body_permits: Semaphore,
 }
 
 pub(super) type SharedNode = Arc<Node>;
@@ -57,8 +59,8 @@ impl Node {
             store,
             segment_writes: RwLock::default(),
             votes: Votes::default(),
-            small_bodies: Semaphore::new(MAX_SMALL_BODIES),
-            bodies: Semaphore::new(MAX_CONCURRENT_BODIES),
+            small_body_permits: Semaphore::new(MAX_SMALL_BODIES),
+            body_permits: Semaphore::new(MAX_CONCURRENT_BODIES),
         }))
     }
 
@@ -71,7 +73,7 @@ impl Node {
     /// Reads a whole request body, subject to the concurrency, size and time limits.
     pub(super) async fn body(&self, body: Body) -> Result<Bytes, HttpError> {
         let is_small = body.size_hint().upper().is_some_and(|len| len <= SMALL_BODY_BYTES);
-        let permits = if is_small { &self.small_bodies } else { &self.bodies };
+        let permits = if is_small { &self.small_body_permits } else { &self.body_permits };
         let _permit = permits.acquire().await.map_err(|closed| {
             HttpError::from(BackendError::new(ErrorKind::Unavailable, closed.to_string()))
         })?;

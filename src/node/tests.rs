@@ -39,6 +39,7 @@ impl Drop for TestNode {
     }
 }
 
+/// Returns the routes of a node that serves a new store at `url`, with one token for each role.
 fn node_over(url: &str) -> Router {
     let backend = open_in(&BackendSpec::parse(url, &[]).unwrap(), true, None).unwrap();
     let tokens = format!("read {READ_TOKEN}\nwrite {WRITE_TOKEN}\nadmin {ADMIN_TOKEN}\n");
@@ -217,10 +218,13 @@ async fn gateway_follows_the_trustless_specification() {
     // Build a directory that contains a file with two leaves.
     let leaves = [block("hello "), block("world")];
     let leaf_links = encode_links(["", ""], [leaves[0].cid, leaves[1].cid], [6, 5]);
-    let file = dag_pb_node(leaf_links, &[0x08, 0x02, 0x18, 11, 0x20, 6, 0x20, 5]);
+    // A `UnixFS` file of 11 bytes, in parts of 6 and 5.
+    let file_message = [0x08, 0x02, 0x18, 11, 0x20, 6, 0x20, 5];
+    let directory_message = [0x08, 0x01];
+    let file = dag_pb_node(leaf_links, &file_message);
     let other = block("other");
     let folder =
-        dag_pb_node(encode_links(["a", "b"], [file.cid, other.cid], [60, 5]), &[0x08, 0x01]);
+        dag_pb_node(encode_links(["a", "b"], [file.cid, other.cid], [60, 5]), &directory_message);
     let all_blocks =
         [leaves[0].clone(), leaves[1].clone(), file.clone(), other.clone(), folder.clone()];
     admin.put_many(&all_blocks).await.unwrap();

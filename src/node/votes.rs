@@ -1,8 +1,9 @@
 //! Stores the votes with which a storage node fences the former leaders of a cluster.
 //!
 //! For each volume, the node keeps a [`Vote`]: the newest leadership term that it has accepted, and
-//! the in-sync set of stores. A leader sends its term with each change, and the node rejects the
-//! change if it has accepted a newer term.
+//! the *in-sync set*, which names the stores that are up to date. A leader sends its term with each
+//! change, and the node *fences* a former leader by rejecting the change if it has accepted a newer
+//! term.
 //!
 //! A vote is stored as the file `vote.VOLUME.NUMBER` in the journal's folder. An update creates the
 //! next number and then deletes the earlier ones, so a torn file always has an intact predecessor.
@@ -28,7 +29,7 @@ use crate::types::VolumeId;
 /// The start of the name of every vote file.
 pub(super) const PREFIX: &str = "vote.";
 /// The number of cached votes at which the cache is cleared.
-const MAX_CACHED: usize = 1024;
+const MAX_CACHED_VOTES: usize = 1024;
 /// The maximum size of an in-sync set in a request body.
 const MAX_SET_BYTES: usize = 64 << 10;
 
@@ -138,7 +139,7 @@ impl Votes {
     /// Caches `vote` and returns it.
     fn remember(&self, volume: VolumeId, vote: Vote) -> Vote {
         let mut cache = self.cache.lock();
-        if cache.len() >= MAX_CACHED {
+        if cache.len() >= MAX_CACHED_VOTES {
             cache.clear();
         }
         cache.insert(volume, vote.clone());
@@ -163,6 +164,7 @@ impl Votes {
     ) -> Result<Vote, HttpError> {
         let volume = term.volume;
         let current = self.get(store, volume).await?;
+        // A request that changes nothing needs no write.
         if current.advanced(term, set).ok_or_else(|| fenced(&current))? == current {
             return Ok(current);
         }
@@ -174,6 +176,8 @@ impl Votes {
         let StoredVotes { vote: stored, mut numbers } = load(store, volume).await?;
         let vote = stored.advanced(term, set).ok_or_else(|| fenced(&stored))?;
 
+        // Before the first real vote, write the empty state as file 0, replacing any torn copy. If
+        // the first vote is then torn, it has an intact predecessor like every later one.
         if numbers.iter().all(|number| *number == 0) {
             store.delete_segments(&[file_name(volume, 0)]).await?;
             create_file(store, volume, 0, &stored).await?;
@@ -219,6 +223,8 @@ pub(super) async fn unless_fenced<T: Send + 'static>(
         let Some(term) = term else { return Ok(change.await?) };
         let in_sync_set = None;
         node.votes.advance(node.journal()?, &term, in_sync_set).await?;
+        // A newer term may have been accepted since `advance` returned, so check again under the
+        // lock that keeps out the next one.
         let _admitted = node.votes.admission.read().await;
         let vote = node.votes.get(node.journal()?, term.volume).await?;
         if vote.admits(&term) { Ok(change.await?) } else { Err(fenced(&vote)) }

@@ -103,6 +103,7 @@ impl BlockIndex for Engine {
 
 #[derive(Debug, Clone)]
 enum Op {
+    /// Appends numbered blocks: the first number, and the count.
     Append(u32, u32),
     Sync,
     /// Stages a file: inode, length, and whether to sync and record it.
@@ -200,50 +201,8 @@ impl Fixture {
                     assert!(self.engine.get(&cid)?.is_some(), "a synced block is not indexed");
                 }
             }
-            Op::Stage(ino, len, sync) => {
-                if let Some(old) = self.staged.remove(ino) {
-                    self.engine.push(Row::Staged(Ino(*ino), None));
-                    old.discard()?;
-                }
-
-                let options = StagingOptions { memory_limit: 1000, leaf_size: LEAF };
-                let disk = self.pooled.clone();
-                let dir = self.store.staging_dir();
-                let mut staging = Staging::on(disk, &dir, Ino(*ino), 0, options);
-                staging.write_at(0, &file_bytes(*ino, *len), &NoBase)?;
-                if *sync {
-                    staging.sync()?;
-                    let sizes = (*len, 0, 0);
-                    let record = Some((sizes, staging.pages()));
-                    self.engine.push(Row::Staged(Ino(*ino), record));
-                }
-                self.staged.insert(*ino, staging);
-            }
-            Op::Commit => {
-                let mut batch = Vec::new();
-                for staging in self.staged.values_mut() {
-                    let bytes = file_bytes(staging.ino.0, staging.len());
-                    let leaves = bytes.chunks(LEAF as usize).enumerate().map(|(i, part)| {
-                        let cid = Block::raw(Bytes::copy_from_slice(part)).cid;
-                        SealedLeaf { cid, offset: i as u64 * LEAF, len: part.len() as u32 }
-                    });
-                    let leaves: Vec<SealedLeaf> = leaves.collect();
-                    batch.push((staging, leaves));
-                }
-
-                self.store.seal(&mut batch)?;
-                for (_, leaves) in &batch {
-                    for leaf in leaves {
-                        assert!(self.store.get(&leaf.cid)?.is_some());
-                        assert!(
-                            self.engine.get(&leaf.cid)?.is_some(),
-                            "a sealed block is not indexed"
-                        );
-                    }
-                }
-
-                self.discard_staged()?;
-            }
+            Op::Stage(ino, len, sync) => self.stage(*ino, *len, *sync)?,
+            Op::Commit => self.commit()?,
             Op::Discard => self.discard_staged()?,
             Op::Rewrite(ino) => {
                 if !self.staged.contains_key(ino) {
@@ -256,20 +215,7 @@ impl Fixture {
                 }
             }
             Op::Persist => self.engine.persist(&self.disk)?,
-            Op::Collect(remainder) => {
-                let dead = (0..42).filter(|n| n % 4 == *remainder).map(|n| block(n).cid);
-                let dead: Vec<Cid> = dead.collect();
-                let is_dead = |cid: &Cid| *remainder == 3 || dead.contains(cid);
-
-                let collection = self.store.begin_collection().unwrap();
-                let mut persist = || self.engine.persist(&self.disk);
-                let referenced_staging = || {
-                    let records = self.engine.records();
-                    Ok(records.values().filter_map(|(_, pages)| Staging::id_in(pages)).collect())
-                };
-                collection.run(&|cid| !is_dead(cid), &referenced_staging, &mut persist)?;
-                self.unsynced.retain(|cid| !is_dead(cid));
-            }
+            Op::Collect(remainder) => self.collect(*remainder)?,
             Op::Repair(n) => self.store.repair(&block(*n))?,
             Op::Keep(n) => {
                 self.store.keep(&block(*n))?;
@@ -284,6 +230,70 @@ impl Fixture {
             }
         }
 
+        Ok(())
+    }
+
+    /// Replaces the staged file of `ino` with one of `len` bytes. With `sync`, it also gets a
+    /// record.
+    fn stage(&mut self, ino: u64, len: u64, sync: bool) -> Result<(), StoreError> {
+        if let Some(old) = self.staged.remove(&ino) {
+            self.engine.push(Row::Staged(Ino(ino), None));
+            old.discard()?;
+        }
+
+        let options = StagingOptions { memory_limit: 1000, leaf_size: LEAF };
+        let disk = self.pooled.clone();
+        let dir = self.store.staging_dir();
+        let mut staging = Staging::on(disk, &dir, Ino(ino), 0, options);
+        staging.write_at(0, &file_bytes(ino, len), &NoBase)?;
+        if sync {
+            staging.sync()?;
+            let sizes = (len, 0, 0);
+            let record = Some((sizes, staging.pages()));
+            self.engine.push(Row::Staged(Ino(ino), record));
+        }
+        self.staged.insert(ino, staging);
+        Ok(())
+    }
+
+    /// Seals all staged files, checks that their leaves are stored, and deletes their records.
+    fn commit(&mut self) -> Result<(), StoreError> {
+        let mut batch = Vec::new();
+        for staging in self.staged.values_mut() {
+            let bytes = file_bytes(staging.ino.0, staging.len());
+            let leaves = bytes.chunks(LEAF as usize).enumerate().map(|(i, part)| {
+                let cid = Block::raw(Bytes::copy_from_slice(part)).cid;
+                SealedLeaf { cid, offset: i as u64 * LEAF, len: part.len() as u32 }
+            });
+            let leaves: Vec<SealedLeaf> = leaves.collect();
+            batch.push((staging, leaves));
+        }
+
+        self.store.seal(&mut batch)?;
+        for (_, leaves) in &batch {
+            for leaf in leaves {
+                assert!(self.store.get(&leaf.cid)?.is_some());
+                assert!(self.engine.get(&leaf.cid)?.is_some(), "a sealed block is not indexed");
+            }
+        }
+
+        self.discard_staged()
+    }
+
+    /// Runs a GC pass; see [`Op::Collect`] for the blocks that it treats as dead.
+    fn collect(&mut self, remainder: u32) -> Result<(), StoreError> {
+        let dead = (0..42).filter(|n| n % 4 == remainder).map(|n| block(n).cid);
+        let dead: Vec<Cid> = dead.collect();
+        let is_dead = |cid: &Cid| remainder == 3 || dead.contains(cid);
+
+        let collection = self.store.begin_collection().unwrap();
+        let mut persist = || self.engine.persist(&self.disk);
+        let referenced_staging = || {
+            let records = self.engine.records();
+            Ok(records.values().filter_map(|(_, pages)| Staging::id_in(pages)).collect())
+        };
+        collection.run(&|cid| !is_dead(cid), &referenced_staging, &mut persist)?;
+        self.unsynced.retain(|cid| !is_dead(cid));
         Ok(())
     }
 

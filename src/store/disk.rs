@@ -104,13 +104,14 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     fn set_tag(&self, _tag: u64) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Returns that number, or `None` if it is unknown.
+    /// Returns the number that [`DiskFile::set_tag`] has attached, or `None` if it is unknown.
     fn tag(&self) -> Option<u64> {
         None
     }
     /// Records the file's new path, for implementations that reopen it.
     fn renamed(&self, _to: &Path) {}
-    /// Returns a handle that stays usable after the file is removed, if this one does not.
+    /// Returns a handle that stays usable after the file is removed, or `None` if this handle
+    /// already does. A pooled handle does not, because it reopens its file by path.
     fn pin(&self) -> io::Result<Option<Arc<dyn DiskFile>>> {
         Ok(None)
     }
@@ -198,10 +199,10 @@ impl DiskFile for RealFile {
     fn stat(&self) -> io::Result<FileStat> {
         let meta = self.file.metadata()?;
         // st_blocks is in units of 512 bytes, regardless of the block size (stat(2)).
-        let blocks = meta.blocks() * 512;
+        let reported_bytes = meta.blocks() * 512;
         // Some filesystems store tiny files inline in the inode and report no blocks.
-        let has_data = blocks > 0 || (meta.len() > 0 && self.next_data(0)?.is_some());
-        let allocated = blocks.max(if has_data { PAGE } else { 0 });
+        let has_data = reported_bytes > 0 || (meta.len() > 0 && self.next_data(0)?.is_some());
+        let allocated = reported_bytes.max(if has_data { PAGE } else { 0 });
         Ok(FileStat { len: meta.len(), allocated, links: meta.nlink() })
     }
 

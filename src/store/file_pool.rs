@@ -26,9 +26,12 @@ use crate::runtime::{DiskSpace, descriptor_share};
 /// Upper bound on pooled descriptors, however high the process limit is.
 const MAX_OPEN_FILES: usize = 4096;
 
+/// The pool uses at most one part in this many of the process's descriptor limit.
+const LIMIT_DIVISOR: usize = 4;
+
 /// The descriptor limit is per process, so all stores share one pool.
 static SYSTEM_DISK: LazyLock<Arc<dyn Disk>> = LazyLock::new(|| {
-    Arc::new(PooledDisk::new(Arc::new(RealDisk), descriptor_share(4, MAX_OPEN_FILES)))
+    Arc::new(PooledDisk::new(Arc::new(RealDisk), descriptor_share(LIMIT_DIVISOR, MAX_OPEN_FILES)))
 });
 
 /// Returns the host filesystem, with a bounded number of open files.
@@ -41,6 +44,7 @@ pub(super) fn system_disk() -> Arc<dyn Disk> {
 struct Pool {
     /// The number of open files at which idle ones are closed. It is exceeded if all are in use.
     limit: usize,
+    /// The number of files that have a descriptor now.
     open: AtomicUsize,
     /// Eviction queue, in order of opening. Recently used files are moved to the back.
     order: Mutex<VecDeque<Weak<Slot>>>,
@@ -60,6 +64,7 @@ struct Slot {
     used: AtomicBool,
 }
 
+/// The descriptor of a pooled file, and what is needed to close and reopen it safely.
 #[derive(Debug)]
 struct State {
     path: PathBuf,
@@ -108,6 +113,7 @@ impl Slot {
     fn close(&self, pool: &Pool) -> bool {
         let Some(mut state) = self.state.try_lock() else { return false };
         let Some(file) = state.file.take() else { return true };
+        // Another handle exists, so an operation on the file is in progress.
         if Arc::strong_count(&file) > 1 {
             state.file = Some(file);
             return false;

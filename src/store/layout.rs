@@ -13,11 +13,17 @@ use crate::types::{Ino, SegmentId};
 /// store it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SegmentKind {
-    /// A sealed staging file.
+    /// A staging file that has been *sealed*: made immutable, with its data left in place.
     Flat = 0,
     /// Small blocks, framed as CAR.
     Pack = 1,
 }
+
+/// The shard of a flat segment is this far up in its id: past the kind bit, and past the 24 bits of
+/// microseconds that make about 17 seconds.
+const SHARD_SHIFT: u32 = 25;
+/// Selects one of 256 shards.
+const SHARD_MASK: u64 = 0xff;
 
 /// The latest id issued in this process, without its kind bit.
 static LAST_ID: AtomicU64 = AtomicU64::new(0);
@@ -29,6 +35,7 @@ pub(crate) fn new_id(kind: SegmentKind) -> SegmentId {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let micros = u64::try_from(now.as_micros()).unwrap_or(0);
     let raise = |last: u64| micros.max(last + 1);
+    // `fetch_update` returns the previous value, from which the new one is computed again.
     let last = LAST_ID.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(raise(last)));
     SegmentId(raise(last.unwrap_or(0)) << 1 | kind as u64)
 }
@@ -74,7 +81,9 @@ impl Layout {
     pub fn folder(&self, id: SegmentId) -> PathBuf {
         match kind(id) {
             SegmentKind::Pack => self.packs(),
-            SegmentKind::Flat => self.segments().join(format!("{:02x}", (id.0 >> 25) & 0xff)),
+            SegmentKind::Flat => {
+                self.segments().join(format!("{:02x}", (id.0 >> SHARD_SHIFT) & SHARD_MASK))
+            }
         }
     }
 

@@ -1,7 +1,11 @@
 //! [`LocalStore`]: opening the store, and reading and appending blocks.
 //!
 //! This type is the entry point to the store. Its other methods are in the modules for their jobs,
-//! such as sealing, garbage collection and cache admission.
+//! such as garbage collection and cache admission.
+//!
+//! Blocks are stored in *segment* files, and located through an index. Small blocks are appended to
+//! a *pack*, and are *pending* until a sync has made them durable and indexed them. A large file is
+//! written to a *staging* file, which *sealing* turns into a segment without copying it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -115,7 +119,14 @@ const FRAMING_BYTES: u64 = 40;
 /// Maximum space credit granted per free-space query.
 const SPACE_CREDIT_BYTES: u64 = 8 << 20;
 
-/// Returns the reserve of the store in the folder `root`. It lies beside that folder.
+/// At most one part in this many of the free space is granted as credit.
+const SPACE_CREDIT_DIVISOR: u64 = 4;
+/// The open segments use at most one part in this many of the process's descriptor limit.
+const DESCRIPTOR_DIVISOR: usize = 8;
+const MIN_OPEN_FILES: usize = 16;
+
+/// Describes the file that reserves disk space for deletions, for the store in the folder `root`.
+/// The file lies beside that folder.
 pub(crate) fn space_reserve(root: &Path) -> SpaceReserve {
     // Twice the free space that the metadata engine requires for a deletion.
     let bytes = 32 << 20;
@@ -163,7 +174,7 @@ impl LocalStore {
             files: OpenSegments::new(
                 disk.clone(),
                 layout.clone(),
-                descriptor_share(8, options.open_files.max(16)),
+                descriptor_share(DESCRIPTOR_DIVISOR, options.open_files.max(MIN_OPEN_FILES)),
             ),
             cache: ReadCache::new(options),
             disk,
@@ -239,6 +250,7 @@ impl LocalStore {
                 self.read_verified(cid, location, buf, Check::Fast)
             })?;
         } else if let Some(slot) = self.cache.streamed(cid, &location) {
+            // Concurrent partial reads of a large block share one load and verification.
             let mut slot = slot.lock();
             let data = match slot.take() {
                 Some(data) => data,
@@ -247,6 +259,7 @@ impl LocalStore {
             self.cache.set_verified(&location, Trust::Read);
             self.copy_part(cid, slot.insert(data), offset, buf)?;
         } else if is_in_range && self.cache.was_read(&location) {
+            // An earlier read has verified the block, so only the requested bytes are read.
             self.files.read(cid, &location, offset, buf)?;
         } else {
             self.copy_part(cid, &self.load(cid, location)?, offset, buf)?;
@@ -273,8 +286,11 @@ impl LocalStore {
         if fits { Ok(()) } else { Err(StoreError::NoSpace) }
     }
 
-    /// Returns whether `bytes` fit on the disk, beside the reserve and what is `owed` on a disk of the
-    /// given capacity. `credit` saves most queries of the free space.
+    /// Returns whether `bytes` fit on the disk, besides the reserve and the space promised to other
+    /// writes, which `owed` computes from the disk's capacity.
+    ///
+    /// `credit` is the amount that the last query of the free space found safe to write. It is used
+    /// up first, so that most calls need no system call.
     pub(super) fn take_credit(
         &self,
         credit: &AtomicU64,
@@ -292,7 +308,8 @@ impl LocalStore {
         let remaining = free.saturating_sub(owed(space.capacity)).checked_sub(bytes);
         // Take only part of the free space as credit, because the disk has other writers.
         credit.store(
-            remaining.map_or(0, |remaining| (remaining / 4).min(SPACE_CREDIT_BYTES)),
+            remaining
+                .map_or(0, |remaining| (remaining / SPACE_CREDIT_DIVISOR).min(SPACE_CREDIT_BYTES)),
             Ordering::Relaxed,
         );
         Ok(remaining.is_some())
@@ -342,11 +359,11 @@ impl LocalStore {
     /// `NoSpace`, `TooLarge` (over [`Block::MAX_LEN`]), `Poisoned`, `Index`, `Io`.
     pub fn append(&self, blocks: &[Block]) -> Result<PackTicket> {
         let recent = self.gate.read();
-        let mut fresh = Vec::with_capacity(blocks.len());
+        let mut new_blocks = Vec::with_capacity(blocks.len());
         let mut corrupt = Vec::new();
         for block in blocks {
             if !self.is_indexed(&recent, &block.cid)? {
-                fresh.push(block);
+                new_blocks.push(block);
             } else if !self.is_intact_on_disk(&block.cid)? {
                 corrupt.push(block);
             }
@@ -357,8 +374,8 @@ impl LocalStore {
             ticket = self.put(&recent, &corrupt, IfPending::Rewrite)?;
         }
 
-        if !fresh.is_empty() {
-            ticket = self.put(&recent, &fresh, IfPending::Skip)?.max(ticket);
+        if !new_blocks.is_empty() {
+            ticket = self.put(&recent, &new_blocks, IfPending::Skip)?.max(ticket);
         }
         Ok(ticket)
     }
@@ -613,7 +630,8 @@ impl LocalStore {
             }
         }
 
-        // A later partial read may skip its check only if that would hash a large block again.
+        // Later partial reads may skip verification only where it is costly: for a large block
+        // without a checksum, which would have to be hashed in full each time.
         let is_costly = checksum.is_none() && !ReadCache::is_cacheable(buf.len());
         let trust = if is_fast && is_costly { Trust::Read } else { Trust::Stored };
         self.cache.set_verified(location, trust);

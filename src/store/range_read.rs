@@ -15,8 +15,9 @@ impl LocalStore {
     /// Fills `buf` from `offset` in a block. Returns false if the block has no range checksums or
     /// they do not match, in which case the caller must check the whole block.
     ///
-    /// No range is trusted because of an earlier read. An edit would carry later damage into a new
-    /// leaf, whose hash would then confirm it.
+    /// Every read verifies its ranges again. If the disk had damaged a range since an earlier read,
+    /// an edit of the file could copy the damage into a new leaf, whose hash would make it look
+    /// valid.
     pub(super) fn read_ranges(
         &self,
         cid: &Cid,
@@ -31,6 +32,7 @@ impl LocalStore {
         self.retry_if_moved(cid, location, |location| self.fill_ranges(cid, location, &wanted, buf))
     }
 
+    /// Reads the `wanted` bytes of the block at `location`. Returns whether they could be verified.
     fn fill_ranges(
         &self,
         cid: &Cid,
@@ -46,7 +48,8 @@ impl LocalStore {
         }
         let Some(checksums) = self.index.range_checksums(cid)? else { return Ok(false) };
 
-        // A sequential reader requests whole ranges, which are verified in its own buffer.
+        // Checksums cover whole ranges, so the read is widened to their boundaries. A request that
+        // is already aligned, as those of a sequential reader are, needs no second buffer.
         let widened = RangeChecksums::widen(wanted, len);
         let start = widened.start as u64;
         let is_intact = if widened == *wanted {

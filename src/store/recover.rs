@@ -1,10 +1,15 @@
 //! Crash recovery, run whenever a store is opened.
+//!
+//! Small blocks are appended to *pack* files. For each pack, the index stores a *mark*: the length
+//! up to which its blocks are durable and indexed. Anything after the mark may be torn, and is cut
+//! off.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
-use super::disk::{Disk, OpenMode};
+use super::disk::{Disk, DiskFile, OpenMode};
 use super::error::StoreError;
-use super::index::BlockIndex;
+use super::index::{BlockIndex, IndexMark};
 use super::layout::{self, Layout, SegmentKind};
 use super::segments::pack::{PREFIX_LEN, PackWriter};
 use crate::runtime::failpoint;
@@ -34,6 +39,7 @@ pub(super) fn recover(
 
     let mut marks = index.marks()?;
     marks.sort_by_key(|mark| mark.segment);
+    // New segment ids must exceed all existing ones.
     for mark in &marks {
         layout::note_id(mark.segment);
     }
@@ -49,19 +55,7 @@ pub(super) fn recover(
             continue;
         }
 
-        let path = layout.file(mark.segment);
-        let io = |error| StoreError::io(&path, error);
-        let file = disk.open(&path, OpenMode::ReadWrite).map_err(io)?;
-        let len = file.stat().map_err(io)?.len;
-        if len > mark.len {
-            tracing::info!(pack = %mark.segment, from = len, to = mark.len, "truncating pack tail");
-            file.set_len(mark.len).map_err(io)?;
-            failpoint::reach("store.recover.cut");
-        } else if len < mark.len {
-            tracing::error!(pack = %mark.segment, len, indexed = mark.len, "a pack is truncated");
-            continue;
-        }
-
+        let Some(file) = truncate_to_mark(disk, layout, mark)? else { continue };
         if newest == Some(mark.segment) {
             packs.resume(mark.segment, file, mark.len);
         }
@@ -69,6 +63,28 @@ pub(super) fn recover(
 
     // The remaining packs have no mark.
     remove_empty_packs(disk, layout, on_disk)
+}
+
+/// Opens a pack and cuts off whatever follows its mark. Returns `None` if the pack is shorter than
+/// its mark, and so has lost indexed blocks.
+fn truncate_to_mark(
+    disk: &dyn Disk,
+    layout: &Layout,
+    mark: &IndexMark,
+) -> Result<Option<Arc<dyn DiskFile>>, StoreError> {
+    let path = layout.file(mark.segment);
+    let io = |error| StoreError::io(&path, error);
+    let file = disk.open(&path, OpenMode::ReadWrite).map_err(io)?;
+    let len = file.stat().map_err(io)?.len;
+    if len > mark.len {
+        tracing::info!(pack = %mark.segment, from = len, to = mark.len, "truncating pack tail");
+        file.set_len(mark.len).map_err(io)?;
+        failpoint::reach("store.recover.cut");
+    } else if len < mark.len {
+        tracing::error!(pack = %mark.segment, len, indexed = mark.len, "a pack is truncated");
+        return Ok(None);
+    }
+    Ok(Some(file))
 }
 
 /// Removes those of the unindexed `packs` that hold no block, and warns about the others.
@@ -94,7 +110,7 @@ fn remove_empty_packs(
     Ok(())
 }
 
-/// Removes staging files that are not in `keep`.
+/// Removes staging files that are not in `keep`, and returns their number.
 pub(super) fn discard_staging(
     disk: &dyn Disk,
     layout: &Layout,

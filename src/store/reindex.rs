@@ -1,4 +1,7 @@
 //! Rebuilds the block index from the segment files, after the metadata that held it was lost.
+//!
+//! There are two kinds of segment file. A *pack* is a CAR, which names its blocks. A *flat* segment
+//! is a sparse copy of one file, whose blocks are found by hashing it one leaf at a time.
 
 use std::fs::{self, File};
 use std::io::{BufReader, ErrorKind};
@@ -15,7 +18,7 @@ use crate::content::car::CarReader;
 use crate::types::{SegmentId, cid};
 
 /// Index entries per transaction.
-const BATCH: usize = 4096;
+const BATCH_ENTRIES: usize = 4096;
 
 /// Hashes every block in the store at `dir` and adds it to `index`. Flat segments hold raw
 /// leaves of `leaf_bytes`. Changes no file.
@@ -40,7 +43,7 @@ pub(crate) fn reindex(dir: &Path, leaf_bytes: u64, index: &dyn BlockIndex) -> Re
 pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<()> {
     let mut after = None;
     loop {
-        let page = from.page(after.as_ref(), BATCH)?;
+        let page = from.page(after.as_ref(), BATCH_ENTRIES)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         let changes: Vec<_> =
@@ -90,9 +93,10 @@ fn index_flat(
     let size = file.metadata().map_err(io)?.len();
     let mut changes = Vec::new();
     let mut buffer = Vec::new();
-    let mut next = 0;
-    while next < size {
-        let offset = match rustix::fs::seek(&file, SeekFrom::Data(next)) {
+    let mut scan_position = 0;
+    while scan_position < size {
+        let offset = match rustix::fs::seek(&file, SeekFrom::Data(scan_position)) {
+            // Round down to the start of the leaf that contains the data.
             Ok(data) => data - data % leaf_bytes,
             // Only a hole is left.
             Err(Errno::NXIO) => break,
@@ -104,10 +108,10 @@ fn index_flat(
 
         let location = Location { segment, offset, len: len as u32 };
         changes.push(IndexChange::Put(cid::of_raw(&buffer), location));
-        if changes.len() == BATCH {
+        if changes.len() == BATCH_ENTRIES {
             index.apply(&std::mem::take(&mut changes))?;
         }
-        next = offset + len;
+        scan_position = offset + len;
     }
 
     index.apply(&changes)
@@ -119,10 +123,11 @@ fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result
     let mut changes = Vec::new();
     let read = CarReader::new(BufReader::new(file)).and_then(|mut reader| {
         while let Some(read) = reader.next_unchecked()? {
+            // A section is a length prefix and a body. The body is the CID followed by the data.
             let mut varint = unsigned_varint::encode::usize_buffer();
-            let prefix = unsigned_varint::encode::usize(read.body.len(), &mut varint).len();
+            let prefix_len = unsigned_varint::encode::usize(read.body.len(), &mut varint).len();
             let len = read.section.data.len();
-            let offset = read.section.offset + (prefix + read.body.len() - len) as u64;
+            let offset = read.section.offset + (prefix_len + read.body.len() - len) as u64;
             if read.verdict == cid::Verdict::Match {
                 let location = Location { segment, offset, len: len as u32 };
                 changes.push(IndexChange::Put(read.section.cid, location));
@@ -136,9 +141,10 @@ fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result
         tracing::warn!(%error, path = %path.display(), "skipping the unreadable end of a pack");
     }
 
-    // The mark covers the whole file, so that opening the store truncates nothing.
+    // The mark (the pack's indexed length) covers the whole file, so that opening the store
+    // truncates nothing.
     changes.push(IndexChange::Mark(segment, size));
-    for batch in changes.chunks(BATCH) {
+    for batch in changes.chunks(BATCH_ENTRIES) {
         index.apply(batch)?;
     }
     Ok(())

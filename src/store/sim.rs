@@ -34,6 +34,24 @@ enum NameChange {
     Remove(PathBuf),
 }
 
+/// The effect of a power cut on one pending change.
+enum Fate {
+    Lost,
+    /// Applied in part. A change that cannot be torn is applied in full.
+    Torn,
+    Applied,
+}
+
+impl Fate {
+    fn random(rng: &mut fastrand::Rng) -> Self {
+        match rng.u8(0..3) {
+            0 => Self::Lost,
+            1 => Self::Torn,
+            _ => Self::Applied,
+        }
+    }
+}
+
 /// A simulated file: the bytes that a read sees, those that survive a crash, and the changes
 /// between them.
 #[derive(Debug, Default)]
@@ -61,6 +79,7 @@ struct State {
     failing: bool,
     /// Writes fail with `StorageFull`.
     full: bool,
+    /// The start offset of each `uncache` call.
     uncached: Vec<u64>,
     /// The threads that closed unlinked files.
     freed_by: Vec<ThreadId>,
@@ -151,6 +170,7 @@ impl State {
             return Err(io::Error::other("the disk failed a sync"));
         }
         self.off = self.cut_at == Some(self.syncs);
+        // Alternate between the two: a cut at an even-numbered sync comes just after it.
         Ok(!self.off || self.syncs.is_multiple_of(2))
     }
 
@@ -225,9 +245,9 @@ impl SimDisk {
         let state = &mut *state;
         for inode in state.inodes.values_mut() {
             for change in std::mem::take(&mut inode.pending) {
-                match (rng.u8(0..3), change) {
-                    (0, _) => {}
-                    (1, Change::Write { offset, data }) => {
+                match (Fate::random(rng), change) {
+                    (Fate::Lost, _) => {}
+                    (Fate::Torn, Change::Write { offset, data }) => {
                         apply_torn(&mut inode.durable, offset as usize, &data, rng);
                     }
                     (_, change) => apply(&mut inode.durable, &change),
@@ -237,9 +257,10 @@ impl SimDisk {
         }
 
         for change in std::mem::take(&mut state.pending) {
-            match (rng.u8(0..3), &change) {
-                (0, _) => {}
-                (1, NameChange::Rename { to, inode, .. }) => {
+            match (Fate::random(rng), &change) {
+                (Fate::Lost, _) => {}
+                // A torn rename leaves both names.
+                (Fate::Torn, NameChange::Rename { to, inode, .. }) => {
                     state.durable.insert(to.clone(), *inode);
                 }
                 _ => apply_name(&mut state.durable, &change),

@@ -70,10 +70,12 @@ impl LocalStore {
     ) -> Result<()> {
         let list =
             |dir: &std::path::Path| self.disk.list(dir).map_err(|error| StoreError::io(dir, error));
-        let folders = list(&self.layout.segments())?;
-        let flat = folders.iter().map(|shard| (self.layout.segments().join(shard), "seg"));
-        for (folder, extension) in std::iter::once((self.layout.packs(), "car")).chain(flat) {
+        let shards = list(&self.layout.segments())?;
+        let flat_folders = shards.iter().map(|shard| (self.layout.segments().join(shard), "seg"));
+        for (folder, extension) in std::iter::once((self.layout.packs(), "car")).chain(flat_folders)
+        {
             for name in list(&folder)? {
+                // Skip files that are not named like a segment, or that are in the wrong shard.
                 if let Some(id) = layout::parse_segment_name(&name, extension)
                     && self.layout.file(id) == folder.join(&name)
                 {

@@ -29,11 +29,11 @@ impl LocalStore {
     ) -> Result<()> {
         let mut checked_blocks = 0;
         let mut checked_bytes = 0;
-        let mut after = None;
+        let mut last_checked = None;
         loop {
-            let mut page = self.index.page(after.as_ref(), PAGE_ROWS)?;
+            let mut page = self.index.page(last_checked.as_ref(), PAGE_ROWS)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
-            after = Some(*last);
+            last_checked = Some(*last);
 
             // Read in disk order instead of hash order.
             page.sort_by_key(|(_, location)| (location.segment, location.offset));

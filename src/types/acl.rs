@@ -24,6 +24,11 @@ const OTHER: u16 = 0x20;
 /// The id of an entry that names no user or group.
 const UNDEFINED_ID: u32 = u32::MAX;
 
+/// The bits of one set of permissions.
+const READ: u16 = 4;
+const WRITE: u16 = 2;
+const EXECUTE: u16 = 1;
+
 /// The permissions of one user, group or class of users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Entry {
@@ -58,7 +63,7 @@ impl Entry {
             _ => "other:".to_owned(),
         };
         let letter = |bit: u16, letter| if self.perm & bit == 0 { '-' } else { letter };
-        format!("{subject}:{}{}{}\n", letter(4, 'r'), letter(2, 'w'), letter(1, 'x'))
+        format!("{subject}:{}{}{}\n", letter(READ, 'r'), letter(WRITE, 'w'), letter(EXECUTE, 'x'))
     }
 }
 
@@ -109,7 +114,9 @@ impl Acl {
         });
         let has_named_entries = count(USER) + count(GROUP) > 0;
         let is_well_formed = |entry: &Entry| {
-            entry.tag.is_power_of_two() && entry.tag & known_tags != 0 && entry.perm <= 7
+            entry.tag.is_power_of_two()
+                && entry.tag & known_tags != 0
+                && entry.perm <= (READ | WRITE | EXECUTE)
         };
 
         is_sorted
@@ -134,6 +141,7 @@ impl Acl {
     /// Returns whether the permission bits alone can express this ACL.
     #[must_use]
     pub fn is_minimal(&self) -> bool {
+        // Such an ACL has only the entries for the owner, the owning group and others.
         self.0.len() <= 3
     }
 
@@ -227,7 +235,8 @@ impl Acl {
 pub(crate) fn common_mode(mode: u32, access: Option<&[u8]>) -> u32 {
     let list = access.map_or_else(|| Some(Acl::of_mode(mode)), Acl::parse);
     let is_common = |bit: &u32| list.as_ref().is_some_and(|list| list.allows_anyone(*bit));
-    let common: u32 = [4, 2, 1].into_iter().filter(is_common).sum();
+    let common: u32 = [READ, WRITE, EXECUTE].into_iter().map(u32::from).filter(is_common).sum();
+    // Keep the owner's and the special bits, and limit the group's and the others' to `common`.
     mode & (!0o077 | common << 3 | common)
 }
 

@@ -36,8 +36,9 @@ impl Checksum {
     fn extended(self, data: &[u8]) -> Self {
         // The value of this CRC is its state with all bits inverted.
         let params = CrcParams { init_algorithm: !self.0, ..*CRC_64_NVME };
-        // The library's other entry points are compiled into their caller. The packaged profile
-        // splits this crate into many units, and would then leave calls in the innermost loop.
+        // `checksum_with_params` is used because it is compiled inside the library. Its other entry
+        // points are compiled into this crate, where a release build with many codegen units fails
+        // to inline their innermost loop.
         Self(crc_fast::checksum_with_params(params, data))
     }
 
@@ -102,8 +103,8 @@ impl RangeChecksums {
         before.extended(data) == *expected
     }
 
-    /// Appends the checksum of the whole block, where every release looks for it, and then the others
-    /// in order. Each is a big-endian `u64`.
+    /// Appends the checksums to `out`, each as a big-endian `u64`. That of the whole block comes
+    /// first, because older releases read only that one. The others follow in order.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let shorter = &self.prefixes[..self.prefixes.len() - 1];
         for Checksum(value) in [self.whole()].iter().chain(shorter) {

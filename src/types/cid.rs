@@ -15,6 +15,10 @@ pub const SHA2_256: u64 = 0x12;
 /// Multihash code of the identity function: the digest is the block.
 pub const IDENTITY: u64 = 0x00;
 
+/// The length of a binary `CIDv1` with a 32-byte digest, and the number of its base32 digits.
+const USUAL_CID_BYTES: usize = 36;
+const USUAL_CID_DIGITS: usize = 58;
+
 /// Returns the sha2-256 digest of `data`.
 #[must_use]
 pub fn sha256(data: &[u8]) -> [u8; 32] {
@@ -99,10 +103,12 @@ pub fn text(cid: &Cid) -> String {
 /// Like `str::parse`, but does not allocate for the common 59-character form.
 #[must_use]
 pub fn parse(text: &str) -> Option<Cid> {
-    let usual = text.strip_prefix('b').and_then(|rest| <[u8; 58]>::try_from(rest.as_bytes()).ok());
+    let usual = text
+        .strip_prefix('b')
+        .and_then(|rest| <[u8; USUAL_CID_DIGITS]>::try_from(rest.as_bytes()).ok());
     let Some(mut digits) = usual else { return text.parse().ok() };
     digits.make_ascii_uppercase();
-    let mut bytes = [0; 36];
+    let mut bytes = [0; USUAL_CID_BYTES];
     data_encoding::BASE32_NOPAD.decode_mut(&digits, &mut bytes).ok()?;
     Cid::try_from(&bytes[..]).ok()
 }

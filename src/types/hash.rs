@@ -13,7 +13,7 @@ const DOUBLE_SHA2_256: u64 = 0x56;
 const BLAKE2B: u64 = 0xb200;
 const BLAKE2S: u64 = 0xb240;
 /// Shorter digests do not resist collisions, and IPFS implementations reject them.
-const MIN_DIGEST: usize = 20;
+const MIN_DIGEST_BYTES: usize = 20;
 
 /// The functions besides sha2-256 whose digests have 32 bytes. Indexes store positions in this
 /// list, so new codes go at the end.
@@ -24,7 +24,7 @@ pub(crate) const OTHER_256_BIT_CODES: [u64; 6] =
 pub(super) fn matches(code: u64, expected: &[u8], data: &[u8]) -> Option<bool> {
     let len = expected.len();
     Some(match (code, len) {
-        (_, ..MIN_DIGEST) => return None,
+        (_, ..MIN_DIGEST_BYTES) => return None,
         (SHA2_512, 64) => digest(&SHA512, data).as_ref() == expected,
         (DOUBLE_SHA2_256, 32) => {
             digest(&SHA256, digest(&SHA256, data).as_ref()).as_ref() == expected

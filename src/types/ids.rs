@@ -87,6 +87,7 @@ pub struct BackendId(SmolStr);
 pub struct InvalidBackendId(pub String);
 
 impl BackendId {
+    const MAX_LEN: usize = 64;
     /// Returns the id of the local store, which is the same in every volume.
     #[must_use]
     pub fn local() -> Self {
@@ -114,7 +115,7 @@ impl FromStr for BackendId {
             |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.');
         let has_valid_start =
             text.bytes().next().is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-        if has_valid_start && text.len() <= 64 && text.bytes().all(is_allowed) {
+        if has_valid_start && text.len() <= Self::MAX_LEN && text.bytes().all(is_allowed) {
             Ok(Self(SmolStr::new(text)))
         } else {
             Err(InvalidBackendId(text.to_owned()))
@@ -130,8 +131,8 @@ impl Serialize for BackendId {
 
 impl<'de> Deserialize<'de> for BackendId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl de::Visitor<'_> for Text {
+        struct BackendIdVisitor;
+        impl de::Visitor<'_> for BackendIdVisitor {
             type Value = BackendId;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -143,7 +144,7 @@ impl<'de> Deserialize<'de> for BackendId {
             }
         }
 
-        deserializer.deserialize_str(Text)
+        deserializer.deserialize_str(BackendIdVisitor)
     }
 }
 

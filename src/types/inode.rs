@@ -1,4 +1,9 @@
-//! Inode numbers, file kinds and timestamps.
+//! Inode numbers, file kinds and the access time setting.
+//!
+//! An inode number has two parts. The low 44 bits identify an inode within a tree. The high bits
+//! identify the tree: zero for the live tree, or else a snapshot or a restore point (an automatic,
+//! expiring snapshot). Restore points have the top bit set, and each one that is being shown
+//! occupies a numbered *slot*.
 
 use std::fmt;
 

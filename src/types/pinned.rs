@@ -1,7 +1,8 @@
 //! Paths that lead to a directory through its open descriptor, and their names in messages.
 //!
-//! Root reaches a volume in this way if another user could replace its directory. The descriptor
-//! stays open until the process exits, so there is one for each such volume that it has used.
+//! When root uses a volume whose directory another user could replace, it opens the directory once
+//! and from then on reaches it as `/proc/self/fd/N`. Such a directory is *pinned*: its descriptor
+//! stays open until the process exits. Messages show the original path instead.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -36,8 +37,8 @@ static PINS: RwLock<Vec<Pin>> = RwLock::new(Vec::new());
 /// Returns a path that leads to the open directory for as long as this process runs.
 pub(crate) fn pin_directory(descriptor: OwnedFd, identity: DirectoryId, name: &Path) -> PathBuf {
     let mut pins = PINS.write();
-    if let Some(known) = pins.iter().find(|pin| pin.identity == identity) {
-        return known.path().into();
+    if let Some(pinned) = pins.iter().find(|pin| pin.identity == identity) {
+        return pinned.path().into();
     }
     let pin = Pin { descriptor, identity, name: name.to_owned() };
     let path = pin.path().into();

@@ -104,7 +104,8 @@ pub(crate) fn name_volume(message: &str, volume: &Path) -> String {
 }
 
 fn lacks_volume(words: &str) -> bool {
-    // A bare `cairn serve` stands for a storage node. A path that the user fills in names its volume.
+    // A bare `cairn serve` starts a storage node, which has no volume. The placeholders PATH and
+    // MOUNT stand for a path in a mount, which identifies its volume.
     words != "serve"
         && !WITHOUT_VOLUME.iter().any(|verb| words.starts_with(verb))
         && !words.split(' ').any(|word| matches!(word, "--volume" | "--help" | "PATH" | "MOUNT"))
@@ -115,6 +116,8 @@ pub(crate) fn shell_word(text: &str) -> String {
     quote(text.as_bytes())
 }
 
+/// Quotes `word` in the simplest form that works: bare, in single quotes, or as a `printf` with
+/// octal escapes if it has backticks or unprintable bytes.
 fn quote(word: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:,=@+".contains(byte);
     // zsh expands a leading `=`.

@@ -3,7 +3,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 /// The bytes to percent-encode in a path: all except `/` and unreserved characters.
-const PLAIN: &AsciiSet =
+const ESCAPED_IN_PATH: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// Makes `text` safe for a terminal. Escapes as `str::escape_debug` does, including control
@@ -31,7 +31,7 @@ pub fn printable_path(path: &[u8]) -> String {
 /// Percent-encodes a path for use in the path or query of a URL.
 #[must_use]
 pub fn path_in_url(path: &[u8]) -> String {
-    percent_encode(path, PLAIN).to_string()
+    percent_encode(path, ESCAPED_IN_PATH).to_string()
 }
 
 /// Decodes the escapes in a URL that its syntax does not need, so that the result is readable and

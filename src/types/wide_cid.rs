@@ -10,6 +10,8 @@ use super::error::{Result, usage};
 
 /// Kubo's limit on the block inside an identity CID.
 const MAX_INLINE_BYTES: usize = 128;
+/// The longest digest or inline block that a [`Cid`] holds.
+const MAX_NARROW_BYTES: usize = 64;
 
 /// A CID that may inline a block of up to 128 bytes.
 ///
@@ -32,7 +34,7 @@ impl WideCid {
 
     fn checked(id: CidGeneric<MAX_INLINE_BYTES>) -> Result<Self> {
         let hash = id.hash();
-        if hash.size() > 64 && hash.code() != cid::IDENTITY {
+        if usize::from(hash.size()) > MAX_NARROW_BYTES && hash.code() != cid::IDENTITY {
             return Err(usage(format!("a digest of {} bytes", hash.size())));
         }
         Ok(Self(id))
@@ -51,7 +53,7 @@ impl WideCid {
 
     /// Returns the inline block if [`Cid`] cannot hold it.
     pub fn long_inline_block(&self) -> Option<&[u8]> {
-        self.inline_block().filter(|block| block.len() > 64)
+        self.inline_block().filter(|block| block.len() > MAX_NARROW_BYTES)
     }
 
     /// Returns the CID under which Cairn refers to the block.

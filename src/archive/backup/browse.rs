@@ -1,7 +1,8 @@
 //! Reads the names and blocks of a backup without restoring it to a directory.
 //!
 //! A [`Browser`] finds entries by path, lists directories and loads blocks. A [`Walk`] visits a
-//! whole subtree through it.
+//! whole subtree through it. The other types are the forms in which the CLI and the API show
+//! backups and their files.
 
 pub(crate) mod download;
 
@@ -42,6 +43,7 @@ pub(crate) struct ListedBackup {
 }
 
 impl ListedBackup {
+    /// Summarises a head, the object in a target that holds one backup's manifest.
     fn from_head(head: Head) -> Self {
         let Head { id, held, manifest, .. } = head;
         match manifest {
@@ -252,7 +254,8 @@ impl<'t> Browser<'t> {
         Ok(page)
     }
 
-    /// Announces that the files at or below `top` are going to be loaded, in the order of a [`Walk`].
+    /// Announces that the files at or below `top` are going to be loaded, in the order of a
+    /// [`Walk`]. Their blocks are then kept if they are read early, together with other blocks.
     pub fn expect_files(&mut self, top: &Entry, progress: Progress<'_>) -> Result<()> {
         let mut walk = Walk::new(b"", top.clone());
         let mut files = 0;

@@ -1,5 +1,9 @@
 //! Verifies a target, and finds the files and backups that damage affects.
 //!
+//! A target stores blocks in archives called *parts*, and has one *head* per backup with its
+//! manifest. Tree parts hold directories and interior nodes, and data parts hold leaves. A
+//! *suspect* part is one that is missing or was found damaged earlier.
+//!
 //! Verification reads parts and checks their blocks against their CIDs. It then walks the tree of
 //! each backup with a [`BlockMarker`] to find the paths that need a lost block. A prune uses the
 //! same walk to learn which blocks are still needed.
@@ -71,7 +75,7 @@ struct OpenDirectory {
 pub(super) struct BlockMarker<'r, 't> {
     reader: &'r mut Reader<'t>,
     /// Number of the current walk.
-    walk: u32,
+    walk_number: u32,
     /// A node was unreadable, so the blocks below it were not marked.
     pub incomplete: bool,
     /// The paths of the last walk whose `UnixFS` node is lost.
@@ -82,7 +86,7 @@ impl<'r, 't> BlockMarker<'r, 't> {
     pub fn new(reader: &'r mut Reader<'t>) -> Result<Self, BackupError> {
         let sql = "CREATE TABLE walked (listing TEXT PRIMARY KEY, walk INTEGER) WITHOUT ROWID";
         reader.index.db.execute_batch(sql)?;
-        Ok(Self { reader, walk: 0, incomplete: false, lost_nodes: Problems::default() })
+        Ok(Self { reader, walk_number: 0, incomplete: false, lost_nodes: Problems::default() })
     }
 
     /// Marks one backup and returns its affected paths. Directories that an earlier, intact backup
@@ -92,7 +96,7 @@ impl<'r, 't> BlockMarker<'r, 't> {
         manifest: &Manifest,
         progress: Progress<'_>,
     ) -> Result<Problems, BackupError> {
-        self.walk += 1;
+        self.walk_number += 1;
         self.lost_nodes = Problems::default();
         let mut affected = Problems::default();
         let mut stack: Vec<OpenDirectory> = Vec::new();
@@ -120,8 +124,13 @@ impl<'r, 't> BlockMarker<'r, 't> {
             }
         }
 
+        // Forget the directories of a damaged backup, so that other backups that share them report
+        // the damage too.
         if affected.count + self.lost_nodes.count > 0 {
-            self.reader.index.db.execute("DELETE FROM walked WHERE walk = ?", [self.walk])?;
+            self.reader
+                .index
+                .db
+                .execute("DELETE FROM walked WHERE walk = ?", [self.walk_number])?;
         }
         Ok(affected)
     }
@@ -134,7 +143,7 @@ impl<'r, 't> BlockMarker<'r, 't> {
         entry: &Entry,
         affected: &mut Problems,
     ) -> Result<Option<OpenDirectory>, BackupError> {
-        if let Some(reason) = self.mark_node(&path, entry)? {
+        if let Some(reason) = self.mark_blocks(&path, entry)? {
             affected.add(&path, reason);
             return Ok(None);
         }
@@ -154,16 +163,18 @@ impl<'r, 't> BlockMarker<'r, 't> {
 
     /// Returns whether no earlier walk has covered a directory.
     fn is_new(&self, directory: &Entry) -> Result<bool, BackupError> {
+        // The update changes nothing. It makes `RETURNING` yield the walk that first saw the
+        // listing.
         let sql = "INSERT INTO walked VALUES (?1, ?2) ON CONFLICT DO UPDATE SET walk = walk \
                    RETURNING walk";
         let mut upsert = self.reader.index.db.prepare_cached(sql)?;
         let listing = directory.listing.as_deref().unwrap_or_default();
-        let first: u32 = upsert.query_row(params![listing, self.walk], |row| row.get(0))?;
-        Ok(first == self.walk)
+        let first: u32 = upsert.query_row(params![listing, self.walk_number], |row| row.get(0))?;
+        Ok(first == self.walk_number)
     }
 
     /// Marks the `UnixFS` blocks of an entry. Returns why it cannot be restored, if so.
-    fn mark_node(&mut self, path: &[u8], entry: &Entry) -> Result<Option<String>, BackupError> {
+    fn mark_blocks(&mut self, path: &[u8], entry: &Entry) -> Result<Option<String>, BackupError> {
         if entry.kind == FileKind::File && entry.size > 0 {
             return self.mark_file(entry);
         }
@@ -230,24 +241,14 @@ pub(crate) fn verify(
     fraction: f64,
     progress: Progress<'_>,
 ) -> Result<Verified, BackupError> {
+    // There is no lock if the target is read-only. Nothing is repaired in that case.
     let lock = Lock::for_reading(target.store.as_ref())?;
     // Heads are read first, so that the index has the parts of a backup that completes meanwhile.
     let heads = target.heads()?;
     let rebuilt = if lock.is_some() { RebuiltIndexes::Store } else { RebuiltIndexes::Discard };
     let mut reader = Reader::new(target, Index::load(target, rebuilt)?)?;
     let chosen = sample(&reader.index, fraction);
-    let mut bytes_read = 0;
-    for (done, &number) in chosen.iter().enumerate() {
-        progress("parts verified", done as u64, Some(chosen.len() as u64))?;
-        let is_whole = reader.read_part(number, &mut |_, block| {
-            bytes_read += block.data.len() as u64;
-            Ok(())
-        })?;
-        let part = &reader.index.parts[number];
-        if lock.is_some() && is_whole && part.suspect {
-            target.store.try_delete(&[part.marker()])?;
-        }
-    }
+    let bytes_read = read_parts(target, &mut reader, &chosen, lock.as_ref(), progress)?;
 
     let repaired_copies = match lock {
         Some(_) => {
@@ -283,6 +284,30 @@ pub(crate) fn verify(
     })
 }
 
+/// Reads the parts at the positions `chosen`, and returns the total size of their intact blocks.
+/// With a `lock`, a suspect part that proves to be whole loses its damage marker.
+fn read_parts(
+    target: &Repository,
+    reader: &mut Reader<'_>,
+    chosen: &[usize],
+    lock: Option<&Lock<'_>>,
+    progress: Progress<'_>,
+) -> Result<u64, BackupError> {
+    let mut bytes_read = 0;
+    for (parts_read, &number) in chosen.iter().enumerate() {
+        progress("parts verified", parts_read as u64, Some(chosen.len() as u64))?;
+        let is_whole = reader.read_part(number, &mut |_, block| {
+            bytes_read += block.data.len() as u64;
+            Ok(())
+        })?;
+        let part = &reader.index.parts[number];
+        if lock.is_some() && is_whole && part.suspect {
+            target.store.try_delete(&[part.marker()])?;
+        }
+    }
+    Ok(bytes_read)
+}
+
 /// Walks the tree of each backup, and returns the paths in it that damage affects.
 fn check_backups(
     reader: &mut Reader<'_>,
@@ -306,14 +331,14 @@ fn check_backups(
 /// Returns the tree parts, the suspect parts and a random `fraction` of the rest, rounded up.
 #[expect(clippy::cast_precision_loss, clippy::cast_sign_loss, reason = "a count times 0 to 1")]
 fn sample(index: &Index, fraction: f64) -> Vec<usize> {
-    let (mut chosen, mut rest): (Vec<usize>, Vec<usize>) =
+    let (mut chosen, mut other_parts): (Vec<usize>, Vec<usize>) =
         (0..index.parts.len()).partition(|number| {
             let part = &index.parts[*number];
             part.suspect || part.kind == PartKind::Tree
         });
-    fastrand::shuffle(&mut rest);
-    rest.truncate((rest.len() as f64 * fraction).ceil() as usize);
-    chosen.extend(rest);
+    fastrand::shuffle(&mut other_parts);
+    other_parts.truncate((other_parts.len() as f64 * fraction).ceil() as usize);
+    chosen.extend(other_parts);
     chosen.sort_unstable();
     chosen
 }

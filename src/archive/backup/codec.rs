@@ -14,10 +14,10 @@ use super::keys::Keys;
 use crate::backends::age_stream;
 use crate::runtime::Writeback;
 
-const BUFFER: usize = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 const ZSTD_LEVEL: i32 = 3;
-/// A compressed frame is closed at the first end of a CAR section after this many uncompressed
-/// bytes.
+/// The uncompressed size at which a frame is full. The frame is closed at the end of the current
+/// CAR section (one block with its CID), so that no block spans two frames.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// The compression of an object.
@@ -91,15 +91,17 @@ impl Encoder for age_stream::Writer<Box<dyn Encoder>> {
 }
 
 /// Compresses into independent frames, so that damage ends with the frame that it hits.
-struct Frames {
+struct FrameCompressor {
     out: Box<dyn Encoder>,
-    /// `None` for gzip.
+    /// The zstd compressor, or `None` if the frames are gzip members.
     zstd: Option<zstd::bulk::Compressor<'static>>,
+    /// The uncompressed bytes of the current frame.
     pending: Vec<u8>,
+    /// A reused buffer for the compressed frame.
     compressed: Vec<u8>,
 }
 
-impl Frames {
+impl FrameCompressor {
     fn write_frame(&mut self) -> io::Result<()> {
         self.compressed.clear();
         if let Some(zstd) = &mut self.zstd {
@@ -116,7 +118,7 @@ impl Frames {
     }
 }
 
-impl Write for Frames {
+impl Write for FrameCompressor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.pending.write(bytes)
     }
@@ -126,7 +128,7 @@ impl Write for Frames {
     }
 }
 
-impl Encoder for Frames {
+impl Encoder for FrameCompressor {
     fn end_section(&mut self) -> io::Result<()> {
         if self.pending.len() < FRAME_BYTES { Ok(()) } else { self.write_frame() }
     }
@@ -146,7 +148,7 @@ pub(super) fn encoder(
     keys: Option<&Keys>,
 ) -> Result<Box<dyn Encoder>, BackupError> {
     let file = StagedFile { file, len: 0, writeback: Writeback::default() };
-    let mut out: Box<dyn Encoder> = Box::new(BufWriter::with_capacity(BUFFER, file));
+    let mut out: Box<dyn Encoder> = Box::new(BufWriter::with_capacity(BUFFER_BYTES, file));
     if let Some(keys) = keys {
         out = Box::new(age_stream::Writer::new(keys.new_file()?, out)?);
     }
@@ -160,10 +162,11 @@ pub(super) fn encoder(
             Some(compressor)
         }
     };
-    Ok(Box::new(Frames { out, zstd, pending: Vec::new(), compressed: Vec::new() }))
+    Ok(Box::new(FrameCompressor { out, zstd, pending: Vec::new(), compressed: Vec::new() }))
 }
 
-/// Returns the start of an age file up to its first chunk: the header, and the payload's nonce.
+/// Returns the start of an age file up to its first chunk: the header, and the payload's nonce. The
+/// position of `file` is preserved.
 pub(super) fn age_header(file: &std::fs::File) -> io::Result<Option<Vec<u8>>> {
     let mut file = file;
     let position = file.stream_position()?;
@@ -179,7 +182,7 @@ pub(super) fn decoder(
     name: &str,
     keys: Option<&Keys>,
 ) -> Result<Box<dyn Read + Send>, BackupError> {
-    let input = BufReader::with_capacity(BUFFER, file);
+    let input = BufReader::with_capacity(BUFFER_BYTES, file);
     let damaged = |error| BackupError::Damaged(format!("cannot decrypt: {error}"));
     let input: Box<dyn Read + Send> = match keys {
         Some(keys) => Box::new(keys.decrypt(input).map_err(damaged)?),

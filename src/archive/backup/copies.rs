@@ -1,5 +1,5 @@
 //! The second copies of the small objects that whole backups depend on: the configuration, the key
-//! and the heads.
+//! and the heads (the objects that hold the backups' manifests).
 //!
 //! A copy is `spare/NAME`, and consists of that name on a line, followed by the object. The line
 //! keeps a content-addressed store from sharing its blocks with the original.
@@ -64,7 +64,8 @@ impl<'s> Duplicated<'s> {
     pub fn put(&self, data: &[u8]) -> Result<u64> {
         self.store.put(&self.name, data)?;
         self.put_spare(data)?;
-        Ok((2 * data.len() + self.spare.len() + 1) as u64)
+        let first_line_len = self.spare.len() + 1;
+        Ok((2 * data.len() + first_line_len) as u64)
     }
 
     fn read_all(file: File) -> Result<Vec<u8>> {
@@ -105,6 +106,7 @@ impl<'s> Duplicated<'s> {
         Ok(match (sound(self.original())?, sound(self.spare())?) {
             (Some(data), None) => Some(Repair { sound_data: data, bad_copy: WhichCopy::Spare }),
             (None, Some(data)) => Some(Repair { sound_data: data, bad_copy: WhichCopy::Original }),
+            // Either both copies are sound, or there is none to repair from.
             _ => None,
         })
     }
@@ -114,13 +116,14 @@ impl<'s> Duplicated<'s> {
         let Some(Repair { sound_data, bad_copy }) = self.plan_repair(is_sound)? else {
             return Ok(false);
         };
-        // A content-addressed store would keep a damaged block that it believes it has.
-        let damaged = match bad_copy {
+        // Delete the bad copy first. A content-addressed store would otherwise skip the upload,
+        // because it believes that it already has the block.
+        let bad_name = match bad_copy {
             WhichCopy::Original => &self.name,
             WhichCopy::Spare => &self.spare,
         };
-        if !self.store.try_delete(std::slice::from_ref(damaged))? {
-            tracing::warn!(object = damaged, "repairing this copy needs keys that can delete");
+        if !self.store.try_delete(std::slice::from_ref(bad_name))? {
+            tracing::warn!(object = bad_name, "repairing this copy needs keys that can delete");
             return Ok(false);
         }
 

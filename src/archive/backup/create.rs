@@ -1,5 +1,9 @@
 //! Creates a backup in two phases.
 //!
+//! The *target* (the backups' storage) keeps blocks in archives called *parts*. Each directory is
+//! stored twice over: as a `UnixFS` node, and as a *listing* of its entries with their attributes.
+//! The *head* is the object with the manifest, whose existence makes a backup visible.
+//!
 //! The first phase ([`TreeWriter`]) walks one frozen view of the metadata, stores each directory's
 //! node and listing, and queues the files in a temporary file. The second ([`store_leaves`]) reads
 //! those files and stores the leaves that the target lacks. The head is written last, so an
@@ -45,6 +49,12 @@ const BATCH_BYTES: usize = 2 << 20;
 const LISTING_IN_MEMORY: usize = 64 << 10;
 /// The longest name that Linux filesystems take.
 const MAX_NAME_BYTES: usize = 255;
+
+/// The bits of a mode without the file type.
+const PERMISSION_BITS: u32 = 0o7777;
+/// The number of hexadecimal digits that a backup's ID takes from the volume's ID and from a nonce.
+const ID_VOLUME_DIGITS: usize = 8;
+const ID_NONCE_DIGITS: usize = 6;
 
 /// The settings of one backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -175,7 +185,7 @@ struct TreeSummary {
 struct BlockSink<'t> {
     index: Index,
     /// Whether the target's blocks are ignored, as in [`Options::full`].
-    full: bool,
+    ignores_target_blocks: bool,
     /// The writers of the first and the second copy of each tree block. Many files depend on such
     /// a block, so two parts hold it.
     tree_writers: [PartWriter<'t>; 2],
@@ -185,16 +195,20 @@ impl BlockSink<'_> {
     /// Returns whether the target or this backup already has a sound copy of a block.
     fn has(&self, id: &Cid) -> Result<bool> {
         let is_sound = |number: &usize| !self.index.parts[*number].suspect;
-        Ok((!self.full && self.index.holders(id)?.iter().any(is_sound))
+        Ok((!self.ignores_target_blocks && self.index.holders(id)?.iter().any(is_sound))
             || self.index.has_seen(id)?)
     }
 
     /// Stores as many copies of a tree block as the target needs to have two sound ones.
     fn store_tree_block(&mut self, block: Block) -> Result<()> {
-        let holders = if self.full { Vec::new() } else { self.index.holders(&block.cid)? };
-        let sound = holders.iter().filter(|number| !self.index.parts[**number].suspect).count();
-        if sound < self.tree_writers.len() && self.index.mark_seen(&block.cid)? {
-            self.tree_writers[sound..].iter_mut().try_for_each(|writer| writer.push(&block))?;
+        let holders =
+            if self.ignores_target_blocks { Vec::new() } else { self.index.holders(&block.cid)? };
+        let sound_copies =
+            holders.iter().filter(|number| !self.index.parts[**number].suspect).count();
+        if sound_copies < self.tree_writers.len() && self.index.mark_seen(&block.cid)? {
+            self.tree_writers[sound_copies..]
+                .iter_mut()
+                .try_for_each(|writer| writer.push(&block))?;
         }
         Ok(())
     }
@@ -237,7 +251,7 @@ struct OpenDirectory {
     entry: Entry,
     is_cache: bool,
     /// The last name that was read from the metadata. The next page starts after it.
-    after: Option<Name>,
+    last_name: Option<Name>,
     /// The children that have been read from the metadata, but not visited yet.
     page: std::vec::IntoIter<(Name, Ino)>,
     /// The links for the directory's `UnixFS` node.
@@ -250,14 +264,14 @@ impl OpenDirectory {
     fn new(ino: Ino, path: Vec<u8>, entry: Entry, is_cache: bool) -> Self {
         let listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
         let page = Vec::new().into_iter();
-        Self { ino, path, entry, is_cache, after: None, page, links: Vec::new(), listing }
+        Self { ino, path, entry, is_cache, last_name: None, page, links: Vec::new(), listing }
     }
 
     fn next_child(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
         if self.page.len() == 0 {
-            self.page = view.entries_after(self.ino, self.after.as_ref())?.into_iter();
+            self.page = view.entries_after(self.ino, self.last_name.as_ref())?.into_iter();
             if let Some((last, _)) = self.page.as_slice().last() {
-                self.after = Some(last.clone());
+                self.last_name = Some(last.clone());
             }
         }
         Ok(self.page.next())
@@ -288,7 +302,8 @@ impl OpenDirectory {
         let mut sink = |cid, data| Ok(blocks.store_tree_block(Block { cid, data })?);
         let node = build_directory(profile, self.links, &mut sink)?;
         let listing = if is_small {
-            // The same result, without the importer's buffer of a whole leaf.
+            // A small listing is one leaf. `import_file` would give the same CID, but would
+            // allocate a buffer of the full leaf size for every directory.
             let mut text = Vec::new();
             listing.read_to_end(&mut text)?;
             let (link, _) = leaf(&Profile::UNIXFS_V1_2025, &text);
@@ -325,7 +340,7 @@ fn listing_entry(
     Ok(Entry {
         name: escape_name(name),
         kind: inode.kind,
-        mode: inode.mode & 0o7777,
+        mode: inode.mode & PERMISSION_BITS,
         uid: inode.uid,
         gid: inode.gid,
         atime: inode.atime,
@@ -547,17 +562,17 @@ fn store_tree(
 fn new_id(volume: VolumeId, created: Timestamp) -> String {
     let time = jiff::Timestamp::from_second(created.seconds).unwrap_or_default();
     let volume = volume.to_string();
-    let volume = &volume[volume.len().saturating_sub(8)..];
+    let volume = &volume[volume.len().saturating_sub(ID_VOLUME_DIGITS)..];
     let nonce = uuid::Uuid::new_v4().simple().to_string();
-    format!("{volume}-{}-{}", time.strftime("%Y%m%d-%H%M%S"), &nonce[..6])
+    format!("{volume}-{}-{}", time.strftime("%Y%m%d-%H%M%S"), &nonce[..ID_NONCE_DIGITS])
 }
 
 /// Deletes the cached indexes of parts that the target has not listed for a long time. They are not
 /// deleted at once, because the user may alternate between several disks at the target's path.
 fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
-    const KEPT: Duration = Duration::from_hours(400 * 24);
+    const MAX_UNSEEN_AGE: Duration = Duration::from_hours(400 * 24);
     /// A file's time says when its part was last seen. It is renewed rarely, so that disks can sleep.
-    const RENEWED: Duration = Duration::from_hours(30 * 24);
+    const RENEWAL_INTERVAL: Duration = Duration::from_hours(30 * 24);
 
     let now = SystemTime::now();
     let current_parts: HashSet<&str> = index.parts.iter().map(|part| stem(&part.name)).collect();
@@ -565,9 +580,9 @@ fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
         let entry = entry?;
         let age = now.duration_since(entry.metadata()?.modified()?).unwrap_or_default();
         let is_present = current_parts.contains(entry.file_name().to_string_lossy().as_ref());
-        if is_present && age >= RENEWED {
+        if is_present && age >= RENEWAL_INTERVAL {
             std::fs::File::open(entry.path())?.set_modified(now)?;
-        } else if age >= KEPT {
+        } else if age >= MAX_UNSEEN_AGE {
             std::fs::remove_file(entry.path())?;
         }
     }
@@ -598,7 +613,7 @@ pub(crate) fn create(
     let writer = |kind| PartWriter::new(target, kind, options.compression, split, cache);
     let mut blocks = BlockSink {
         index,
-        full: options.full,
+        ignores_target_blocks: options.full,
         tree_writers: [writer(PartKind::Tree), writer(PartKind::Tree).for_second_copies()],
     };
 
@@ -608,12 +623,13 @@ pub(crate) fn create(
     let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     pending.rewind()?;
 
-    let mut data = writer(PartKind::Data);
+    let mut data_writer = writer(PartKind::Data);
     let unreadable =
-        store_leaves(&mut source, &mut blocks, &mut pending, &mut data, &summary, progress)?;
+        store_leaves(&mut source, &mut blocks, &mut pending, &mut data_writer, &summary, progress)?;
 
     let [first_copies, second_copies] = blocks.tree_writers;
-    let written: [Written; 3] = [data.finish()?, first_copies.finish()?, second_copies.finish()?];
+    let written: [Written; 3] =
+        [data_writer.finish()?, first_copies.finish()?, second_copies.finish()?];
     manifest.unreadable_files = unreadable.count;
     let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
     let had_all_blocks = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);

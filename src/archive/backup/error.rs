@@ -175,6 +175,9 @@ impl From<serde_json::Error> for BackupError {
 }
 
 /// Separates damage, which affects only some files, from errors that end the operation.
+///
+/// The outer error ends the operation, and callers pass it on with `?`. The inner error describes
+/// the damage, which callers report before they continue with the next file.
 pub(crate) fn catch_damage<T>(
     result: Result<T, BackupError>,
 ) -> Result<Result<T, String>, BackupError> {

@@ -23,7 +23,9 @@ use crate::types::{Block, Cid, Timestamp, printable};
 
 /// The folder with one marker object for each backup that has a hold.
 const HOLDS: &str = "holds";
+/// The hint for errors that leave it unclear which backup the user means.
 const CHOOSE_ONE: &str = "choose one with --at ID; `cairn backup ls` lists them";
+/// The name of the manifest in a head's root directory.
 const MANIFEST: &str = "backup.json";
 /// The name of a marker object, which records that the last backup was removed on purpose. Without
 /// it, parts in a target that has no head mean that the heads were lost.
@@ -58,7 +60,7 @@ pub(super) enum HeadRepair<'h> {
     /// The heads that lack one of their two copies.
     MissingCopies,
     /// The heads that a verification has read. One that lacks a copy is skipped if its manifest is
-    /// unreadable, or if release 00105881 wrote it.
+    /// unreadable, or if it dates from Cairn release 00105881, which stored only one copy.
     Checked(&'h [Head]),
 }
 
@@ -103,6 +105,7 @@ impl Repository {
         let mut out = self.writer(compression)?;
         out.write_all(&car)?;
         let stored = std::fs::read(out.close()?.path())?;
+        // The target is about to have a head again.
         self.store.try_delete(&[format!("{MARKERS}/{EMPTIED}")])?;
         self.head_object(&self.object_name(&format!("{}.car", manifest.id), compression))
             .put(&stored)
@@ -117,6 +120,8 @@ impl Repository {
     pub(super) fn head_objects(&self) -> Result<Vec<String>> {
         let mut names = [self.store.list(HEADS)?, self.store.list(SPARE)?].concat();
         names.retain(|name| name.contains(".car"));
+        // Well-formed names sort last, so that they replace stray files with the same ID in the
+        // map.
         names.sort_by_key(|name| is_object(name, "car"));
         let by_id: BTreeMap<_, _> =
             names.into_iter().map(|name| (stem(&name).to_owned(), name)).collect();
@@ -233,8 +238,9 @@ impl Repository {
             return Err(BackupError::Usage(Message::with_hint(problem, CHOOSE_ONE)));
         }
 
-        let limit = time.map_or(i64::MAX, |time| last_instant(time).as_nanos());
-        let newest = manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= limit);
+        let latest_nanos = time.map_or(i64::MAX, |time| last_instant(time).as_nanos());
+        let newest =
+            manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= latest_nanos);
         newest.ok_or_else(|| {
             let when = if time.is_some() { " from that time or earlier" } else { "" };
             BackupError::NotFound(format!("{} has no backup{when}", self.location).into())
@@ -284,7 +290,7 @@ impl Repository {
     pub(super) fn repair_heads(&self, scope: HeadRepair<'_>) -> Result<u64> {
         let originals = self.store.list(HEADS)?;
         let spares = self.store.list(SPARE)?;
-        let marked = self.store.list(DAMAGED)?;
+        let damage_markers = self.store.list(DAMAGED)?;
         let mut repaired = 0;
         for object in self.head_objects()? {
             let has_both =
@@ -297,7 +303,7 @@ impl Repository {
                     head.object == object && (has_both || is_current_format)
                 }),
             };
-            let is_marked = marked.iter().any(|name| name == stem(&object));
+            let is_marked = damage_markers.iter().any(|name| name == stem(&object));
 
             // Without the key, only a copy that is missing is known to be bad.
             let is_sound =

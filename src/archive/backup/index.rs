@@ -30,6 +30,8 @@ pub(super) const DAMAGED: &str = "damaged";
 /// Maximum number of blocks in a part, which bounds the size of its index.
 pub(super) const MAX_PART_BLOCKS: usize = 100_000;
 const MAX_INDEX_BYTES: u64 = 64 << 20;
+/// The zstd level of the copies of indexes that are cached on this machine.
+const CACHE_ZSTD_LEVEL: i32 = 1;
 /// The number of prepared statements that the database keeps compiled.
 const CACHED_STATEMENTS: usize = 32;
 
@@ -82,7 +84,7 @@ impl PartIndex {
         let json = serde_json::to_vec(self)?;
         if let Some(cache) = cache {
             let path = cache.join(stem(&self.part));
-            let compressed = zstd::encode_all(json.as_slice(), 1)?;
+            let compressed = zstd::encode_all(json.as_slice(), CACHE_ZSTD_LEVEL)?;
             std::fs::write(&path, compressed).map_err(BackupError::at(&path))?;
         }
         target.put(&index_name(target, &self.part), Compression::Zstd, &json)
@@ -181,7 +183,7 @@ impl Part {
 /// Lists the parts of a target in order of preference, including those of which only the index is
 /// left. Their block counts are still zero.
 fn list_parts(target: &Repository) -> Result<Vec<Part>> {
-    let marked: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
+    let damage_markers: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
 
     // Indexes are listed first, because a concurrent backup stores a part before its index.
     let mut objects_by_stem: BTreeMap<String, Option<String>> = BTreeMap::new();
@@ -196,11 +198,12 @@ fn list_parts(target: &Repository) -> Result<Vec<Part>> {
         }
     }
 
+    // Names start with a time-ordered UUID, so the reverse order puts the newest part first.
     let mut parts = Vec::new();
     for (stem, object) in objects_by_stem.into_iter().rev() {
         let Some(kind) = PartKind::from_part_name(&stem) else { continue };
         let missing = object.is_none();
-        let suspect = missing || marked.contains(&stem);
+        let suspect = missing || damage_markers.contains(&stem);
         parts.push(Part { name: object.unwrap_or(stem), kind, blocks: 0, missing, suspect });
     }
     parts.sort_by_key(|part| part.suspect);
@@ -278,7 +281,7 @@ impl Index {
         cache: Option<&Path>,
         rebuilt: RebuiltIndexes,
     ) -> Result<Option<PartIndex>> {
-        let part = &mut self.parts[number];
+        let part = &self.parts[number];
         if !target.can_read() {
             return Ok(cache.and_then(|cache| PartIndex::cached(cache, &part.name)));
         }
@@ -286,22 +289,30 @@ impl Index {
         match catch_damage(PartIndex::stored(target, &part.name))? {
             Ok(part_index) => Ok(Some(part_index)),
             Err(_) if part.missing => Ok(None),
-            Err(_) => {
-                let ScannedPart { index: part_index, is_damaged } =
-                    PartIndex::scan(target, &part.name)?;
-                if is_damaged {
-                    part.mark_suspect(target);
-                }
+            Err(_) => self.rebuild_part_index(target, number, rebuilt).map(Some),
+        }
+    }
 
-                if rebuilt == RebuiltIndexes::Store && !is_damaged && target.can_write() {
-                    match part_index.save(target, None) {
-                        Ok(_) => self.rebuilt += 1,
-                        Err(error) => tracing::warn!(%error, "cannot store a rebuilt index"),
-                    }
-                }
-                Ok(Some(part_index))
+    /// Rebuilds the index of the part at position `number` by reading the whole part.
+    fn rebuild_part_index(
+        &mut self,
+        target: &Repository,
+        number: usize,
+        rebuilt: RebuiltIndexes,
+    ) -> Result<PartIndex> {
+        let part = &mut self.parts[number];
+        let ScannedPart { index: part_index, is_damaged } = PartIndex::scan(target, &part.name)?;
+        if is_damaged {
+            part.mark_suspect(target);
+        }
+
+        if rebuilt == RebuiltIndexes::Store && !is_damaged && target.can_write() {
+            match part_index.save(target, None) {
+                Ok(_) => self.rebuilt += 1,
+                Err(error) => tracing::warn!(%error, "cannot store a rebuilt index"),
             }
         }
+        Ok(part_index)
     }
 
     fn insert(&mut self, number: usize, index: &PartIndex) -> Result<()> {

@@ -164,13 +164,13 @@ impl Keys {
     /// Parses keys. Without explicit recipients, the identities' public keys are the recipients.
     pub fn parse(recipients: &[String], identities: &[String]) -> Result<Self, BackupError> {
         let mut keys = Self::default();
-        let mut derived = Vec::new();
+        let mut public_keys = Vec::new();
         for text in identities {
             if let Ok(identity) = text.parse::<age::x25519::Identity>() {
-                derived.push(identity.to_public().to_string());
+                public_keys.push(identity.to_public().to_string());
                 keys.identities.push(Arc::new(identity));
             } else if let Ok(identity) = text.parse::<age::pq::Identity>() {
-                derived.push(identity.to_public().to_string());
+                public_keys.push(identity.to_public().to_string());
                 keys.identities.push(Arc::new(identity));
             } else {
                 return Err(BackupError::Usage(Message::with_hint(
@@ -181,7 +181,7 @@ impl Keys {
             }
         }
 
-        let recipients = if recipients.is_empty() { &derived[..] } else { recipients };
+        let recipients = if recipients.is_empty() { &public_keys[..] } else { recipients };
         for text in recipients {
             keys.recipients.push(Recipient::parse(text)?);
         }
@@ -189,7 +189,8 @@ impl Keys {
         keys.recipients.sort_by(|a, b| a.text.cmp(&b.text));
         keys.recipients.dedup_by(|a, b| a.text == b.text);
         if keys.can_encrypt() {
-            // Post-quantum and classic recipients cannot be mixed.
+            // Start a file only to see that it works: it fails if post-quantum and classic
+            // recipients are mixed.
             keys.new_file()?;
         }
         Ok(keys)
@@ -211,6 +212,7 @@ impl Keys {
     /// Decrypts the result of [`Keys::generate_wrapped`].
     pub fn unwrap_with(wrapped: &[u8], passphrase: &Passphrase) -> Result<Self, BackupError> {
         let mut opened = Err(age::DecryptError::DecryptionFailed);
+        // The user's input may stand for several texts, so each is tried in turn.
         for form in passphrase.forms() {
             let mut identity = age::scrypt::Identity::new(form.expose().to_owned().into());
             identity.set_max_work_factor(MAX_WORK_FACTOR);

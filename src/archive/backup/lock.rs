@@ -19,9 +19,11 @@ use super::store::Store;
 use crate::types::{cid, hex};
 
 pub(super) const FOLDER: &str = "locks";
+/// The suffix of an object that cancels the lock of the same name.
 const RELEASED: &str = "-released";
-/// A backup waits for a prune on this machine in at most this many steps of [`WAIT_STEP`].
-const WAIT_STEPS: u64 = 2 * 3600;
+const STEPS_PER_SECOND: u64 = 2;
+/// A backup waits for a prune on this machine for up to an hour, in steps of [`WAIT_STEP`].
+const WAIT_STEPS: u64 = STEPS_PER_SECOND * 3600;
 const WAIT_STEP: Duration = Duration::from_millis(500);
 
 /// A lock on a target, released on drop.
@@ -53,11 +55,26 @@ fn is_stale(name: &str, pid: &str) -> bool {
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
+/// Deletes a lock, or cancels it if the keys allow no deletions.
 fn release(store: &dyn Store, name: &str) -> Result<()> {
     if store.try_delete(&[format!("{FOLDER}/{name}")])? {
         return Ok(());
     }
     store.put_marker(&format!("{FOLDER}/{name}{RELEASED}"))
+}
+
+/// Deletes cancelled locks together with their markers. Fails if the keys allow no deletions.
+fn delete_released(store: &dyn Store, released: &[String]) -> Result<()> {
+    for name in released {
+        let objects = [format!("{FOLDER}/{name}"), format!("{FOLDER}/{name}{RELEASED}")];
+        if !store.try_delete(&objects)? {
+            return Err(BackupError::Blocked(Message::with_hint(
+                "the target refuses deletions, so nothing was removed",
+                "run `cairn backup prune` with keys that can delete",
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// The names of the locks in a target.
@@ -83,17 +100,18 @@ impl<'s> Lock<'s> {
     /// Like [`Lock::shared`], but waits for a process on this machine, which is known to be alive.
     #[expect(clippy::disallowed_methods, reason = "nothing announces that a lock is released")]
     pub fn shared_when_free(store: &'s dyn Store, progress: Progress<'_>) -> Result<Self> {
-        let own_machine = format!("exclusive-{}-", machine_id());
+        let local_exclusive_prefix = format!("exclusive-{}-", machine_id());
         for step in 0..WAIT_STEPS {
-            let taken = Self::shared(store);
-            let is_remote =
-                |name: &String| name.starts_with("exclusive-") && !name.starts_with(&own_machine);
-            if !matches!(taken, Err(BackupError::Busy(_)))
+            let attempt = Self::shared(store);
+            let is_remote = |name: &String| {
+                name.starts_with("exclusive-") && !name.starts_with(&local_exclusive_prefix)
+            };
+            if !matches!(attempt, Err(BackupError::Busy(_)))
                 || list(store)?.held.iter().any(is_remote)
             {
-                return taken;
+                return attempt;
             }
-            progress("seconds waited for a prune", step / 2, None)?;
+            progress("seconds waited for a prune", step / STEPS_PER_SECOND, None)?;
             std::thread::sleep(WAIT_STEP);
         }
 
@@ -133,6 +151,7 @@ impl<'s> Lock<'s> {
 
         let ListedLocks { held, released } = list(store)?;
         for other in held.iter().filter(|other| **other != lock.name) {
+            // An object whose name is not that of a lock is ignored.
             let [other_mode, other_machine, pid, _] = other.split('-').collect::<Vec<_>>()[..]
             else {
                 continue;
@@ -149,18 +168,9 @@ impl<'s> Lock<'s> {
             }
         }
 
-        // Only a process that deletes needs keys which can.
-        if mode != "exclusive" {
-            return Ok(lock);
-        }
-        for name in &released {
-            let objects = [format!("{FOLDER}/{name}"), format!("{FOLDER}/{name}{RELEASED}")];
-            if !store.try_delete(&objects)? {
-                return Err(BackupError::Blocked(Message::with_hint(
-                    "the target refuses deletions, so nothing was removed",
-                    "run `cairn backup prune` with keys that can delete",
-                )));
-            }
+        // An exclusive lock is taken in order to delete, so its keys must be able to.
+        if mode == "exclusive" {
+            delete_released(store, &released)?;
         }
         Ok(lock)
     }

@@ -37,8 +37,9 @@ pub(crate) struct Manifest {
     pub bytes: u64,
     /// Number of files whose content the volume could not supply.
     pub unreadable_files: u64,
-    /// Whether the backup was made from a frozen view of the metadata. This is false for release
-    /// 00105881, which could mix several moments of a busy volume and did not record the schedule.
+    /// Whether the backup was made from a frozen view of the metadata. Manifests written by Cairn
+    /// release 00105881 lack this field. Their backups may mix several moments of a busy volume,
+    /// and have no `schedule` even if a schedule made them.
     #[serde(default)]
     pub one_moment: bool,
     /// The name of the schedule that made the backup.
@@ -90,7 +91,8 @@ pub(crate) struct Entry {
     /// The CID that the inode was imported with.
     #[serde(default, skip_serializing_if = "is_default")]
     pub origin: Option<Origin>,
-    /// The CID and size of the block file of an imported directory.
+    /// The CID and size of an imported directory's *block file*: a hidden file that keeps the
+    /// original blocks, so that the directory can be exported under its original CID.
     #[serde(default, skip_serializing_if = "is_default")]
     pub block_file: Option<(String, u64)>,
 }

@@ -19,6 +19,12 @@ use crate::types::{Block, cid};
 /// The size limit of a part unless the user sets one.
 pub(super) const DEFAULT_PART_BYTES: u64 = 64 << 20;
 
+/// Compression can add 0.4 % to random data, and encryption 0.03 %. One byte in this many (0.8 %)
+/// is reserved for that growth.
+const GROWTH_DIVISOR: u64 = 128;
+/// Space that is reserved in each part for the encryption header.
+const HEADER_RESERVE_BYTES: u64 = 64 << 10;
+
 /// The part that is being filled.
 struct OpenPart {
     out: Box<dyn Encoder>,
@@ -42,31 +48,31 @@ pub(super) struct PartWriter<'t> {
     kind: PartKind,
     compression: Compression,
     /// Maximum bytes of a CAR before compression.
-    limit: u64,
+    max_car_bytes: u64,
     /// The local directory that receives a plain copy of each part's index.
-    cache: Option<&'t Path>,
+    index_cache: Option<&'t Path>,
     writes_second_copies: bool,
     open: Option<OpenPart>,
     written: Written,
 }
 
 impl<'t> PartWriter<'t> {
-    /// Creates a writer whose parts take at most `split` bytes as stored.
+    /// Creates a writer whose parts take at most `max_stored_bytes` bytes as stored.
     pub fn new(
         target: &'t Repository,
         kind: PartKind,
         compression: Compression,
-        split: u64,
-        cache: Option<&'t Path>,
+        max_stored_bytes: u64,
+        index_cache: Option<&'t Path>,
     ) -> Self {
-        // Compression can add 0.4 % to random data, and encryption adds a header and 0.03 %.
-        let limit = split.saturating_sub(split / 128 + (64 << 10));
+        let overhead_bytes = max_stored_bytes / GROWTH_DIVISOR + HEADER_RESERVE_BYTES;
+        let max_car_bytes = max_stored_bytes.saturating_sub(overhead_bytes);
         Self {
             target,
             kind,
             compression,
-            limit,
-            cache,
+            max_car_bytes,
+            index_cache,
             writes_second_copies: false,
             open: None,
             written: Written::default(),
@@ -83,14 +89,14 @@ impl<'t> PartWriter<'t> {
     pub fn push(&mut self, block: &Block) -> Result<()> {
         let len = section_len(&block.cid, block.data.len() as u64);
         if self.open.as_ref().is_some_and(|part| {
-            part.bytes + len > self.limit || part.index.blocks.len() == MAX_PART_BLOCKS
+            part.bytes + len > self.max_car_bytes || part.index.blocks.len() == MAX_PART_BLOCKS
         }) {
-            self.seal()?;
+            self.store_open_part()?;
         }
 
         let mut part = match self.open.take() {
             Some(part) => part,
-            None => self.begin(block)?,
+            None => self.start_part(block)?,
         };
         put_section(&mut part.out, &block.cid, &block.data)?;
         part.out.end_section()?;
@@ -102,11 +108,11 @@ impl<'t> PartWriter<'t> {
     }
 
     /// Starts a part. Its first block is the root that the CAR format requires.
-    fn begin(&self, first: &Block) -> Result<OpenPart> {
+    fn start_part(&self, first: &Block) -> Result<OpenPart> {
         let base = format!("{}-{}.car", uuid::Uuid::now_v7().simple(), self.kind.as_str());
         let part = self.target.object_name(&base, self.compression);
-        let header = encode_header(&vec![first.cid; 1 + usize::from(self.writes_second_copies)])
-            .map_err(std::io::Error::other)?;
+        let root_count = if self.writes_second_copies { 2 } else { 1 };
+        let header = encode_header(&vec![first.cid; root_count]).map_err(std::io::Error::other)?;
         let mut out = self.target.writer(self.compression)?;
         out.write_all(&header)?;
         let index = PartIndex { part, blocks: Vec::new(), age_header: None };
@@ -114,7 +120,7 @@ impl<'t> PartWriter<'t> {
     }
 
     /// Stores the open part, if there is one, and then its index.
-    fn seal(&mut self) -> Result<()> {
+    fn store_open_part(&mut self) -> Result<()> {
         let Some(OpenPart { out, mut index, .. }) = self.open.take() else { return Ok(()) };
         let file = out.close()?;
         if self.target.is_encrypted() {
@@ -123,7 +129,7 @@ impl<'t> PartWriter<'t> {
 
         self.written.bytes += self.target.commit(&format!("{PARTS}/{}", index.part), file)?;
         failpoint::reach("backup.part.stored");
-        self.written.bytes += index.save(self.target, self.cache)?;
+        self.written.bytes += index.save(self.target, self.index_cache)?;
         failpoint::reach("backup.part.indexed");
         self.written.parts += 1;
         self.written.blocks += index.blocks.len() as u64;
@@ -132,7 +138,7 @@ impl<'t> PartWriter<'t> {
 
     /// Stores the last part.
     pub fn finish(mut self) -> Result<Written> {
-        self.seal()?;
+        self.store_open_part()?;
         Ok(self.written)
     }
 }

@@ -61,11 +61,13 @@ impl SourcePaths {
             return true;
         }
 
+        // A leading slash may also mean the top of the backup. The line is taken for a full path
+        // only if its first component exists in the root directory, but not in the source.
         let Some((first, _)) = line.strip_prefix('/').and_then(|rest| rest.split_once('/')) else {
             return false;
         };
-        let has_first = |top: &Path| top.join(first).symlink_metadata().is_ok();
-        has_first(Path::new("/")) && !self.0.iter().any(|top| has_first(top))
+        let has_first_component = |top: &Path| top.join(first).symlink_metadata().is_ok();
+        has_first_component(Path::new("/")) && !self.0.iter().any(|top| has_first_component(top))
     }
 }
 
@@ -97,8 +99,9 @@ impl Patterns {
         Ok(text.lines().map(str::to_owned).collect())
     }
 
-    /// Returns the patterns of a file's `lines`. A full path applies both as such and as it is written,
-    /// since a leading slash also stands for the top of the backup.
+    /// Returns the patterns for the `lines` of a pattern file. A full path below the source yields
+    /// two patterns: its anchored form, and the line as written, since a leading slash also stands
+    /// for the top of the backup.
     pub fn of_lines(lines: Vec<String>, source: &SourcePaths) -> Vec<String> {
         lines.into_iter().flat_map(|line| [source.anchor(&line), Some(line)]).flatten().collect()
     }

@@ -1,5 +1,12 @@
 //! Removes the backups that retention does not keep, and the blocks that only they needed.
 //!
+//! A prune is a mark and sweep. It decides which backups stay, applying the rules to each *series*
+//! (the backups of one source) separately, and marks the blocks that they need. It then deletes or
+//! rewrites the *parts* (archives of blocks) that are wholly or largely unused.
+//!
+//! A backup is *incomplete* if some files were unreadable when it was made, and *sound* if all its
+//! files can be restored. A part is *suspect* if it is missing or was found damaged.
+//!
 //! Nothing is deleted unless the trees of all kept backups were read. A part that still has live
 //! blocks is deleted only after another copy of each was stored or verified.
 
@@ -64,8 +71,9 @@ pub(crate) struct ScheduleScope<'s> {
 }
 
 impl ScheduleScope<'_> {
-    /// Returns whether the schedule `name` may have made a backup. Backups of release 00105881
-    /// record no schedule, so every schedule counts them as its own.
+    /// Returns whether the schedule `name` may have made a backup. Old manifests, in which
+    /// `one_moment` is false, do not record their schedule, so every schedule counts them as its
+    /// own.
     fn may_belong_to(name: &str, manifest: &Manifest) -> bool {
         !manifest.one_moment || manifest.schedule.as_deref() == Some(name)
     }
@@ -84,9 +92,10 @@ pub(crate) struct Pruning<'s> {
 }
 
 impl Pruning<'_> {
-    /// Adds the reasons by which `rules` keep the backups at `positions`. An incomplete backup
-    /// satisfies no rule, so that it never displaces a complete one; it stays until one follows it.
-    fn apply(
+    /// Calls `keep` with each of the backups at `positions` that `rules` keep, and with the reason.
+    /// An incomplete backup satisfies no rule, so that it never displaces a complete one. It is
+    /// kept until a newer backup is complete.
+    fn apply_rules(
         &self,
         rules: &Retention,
         backups: &[Backup<'_>],
@@ -134,18 +143,19 @@ impl Pruning<'_> {
         }
 
         for positions in series.into_values() {
-            self.apply(&self.rules, backups, positions, &mut keep);
+            self.apply_rules(&self.rules, backups, positions, &mut keep);
         }
 
+        // A backup that records no schedule stays if the rules of any other schedule keep it.
         if let Some(scope) = &self.schedule {
             for (name, rules) in &scope.others {
-                let is_theirs = |position: &usize| {
+                let is_of_schedule = |position: &usize| {
                     let manifest = backups[*position].manifest;
                     manifest.source() == scope.series
                         && ScheduleScope::may_belong_to(name, manifest)
                 };
-                let positions = (0..backups.len()).filter(is_theirs).collect();
-                self.apply(rules, backups, positions, &mut keep);
+                let positions = (0..backups.len()).filter(is_of_schedule).collect();
+                self.apply_rules(rules, backups, positions, &mut keep);
             }
         }
 
@@ -175,25 +185,30 @@ impl Pruning<'_> {
         }
 
         let mut marker = BlockMarker::new(reader)?;
-        let mut has_sound = HashSet::new();
+        let mut groups_with_sound_backup = HashSet::new();
         let mut lacks_blocks = false;
+        // Go from the newest backup to the oldest. An expired one is examined only while its group
+        // has no sound backup yet.
         for (Backup { head, manifest }, decision) in backups.iter().zip(decisions).rev() {
             let is_in_scope = self.schedule.as_ref().map(|scope| scope.covers(manifest));
             let group = (manifest.source(), is_in_scope);
             let is_kept = !decision.kept_by.is_empty();
-            if !is_kept && (has_sound.contains(&group) || manifest.unreadable_files > 0) {
+            if !is_kept
+                && (groups_with_sound_backup.contains(&group) || manifest.unreadable_files > 0)
+            {
                 continue;
             }
 
             let affected = marker.mark(manifest, progress)?;
-            // The nodes that an incomplete backup lacks were never stored, so they hide no blocks.
+            // Files that were unreadable when the backup was made are expected among the affected
+            // ones. Their nodes were never stored, so no needed block can hide behind them.
             let is_damaged = affected.count > manifest.unreadable_files;
             if std::mem::take(&mut marker.incomplete) && is_damaged && is_kept {
                 return Err(unknown_references(&head.id, "part of its tree is damaged"));
             }
 
             lacks_blocks |= is_damaged && is_kept;
-            if affected.count == 0 && has_sound.insert(group) && !is_kept {
+            if affected.count == 0 && groups_with_sound_backup.insert(group) && !is_kept {
                 decision.kept_by.push("newest sound".into());
             }
         }
@@ -250,6 +265,7 @@ impl PartUsage {
 /// tree block also gets a second keeper, if another sound part holds it. Records them in the table
 /// `keepers`, and returns the usage of each part.
 fn assign_keepers(index: &Index) -> Result<Vec<PartUsage>> {
+    // `mirrors` lists the parts that may keep a second copy.
     index.db.execute_batch("CREATE TABLE mirrors (part INTEGER PRIMARY KEY)")?;
     for (number, part) in index.parts.iter().enumerate() {
         if part.kind == PartKind::Tree && !part.suspect {
@@ -382,7 +398,8 @@ impl Sweep<'_> {
         self.target.store.reclaim()
     }
 
-    /// Rewrites a part, on a full target after freeing what can be freed. Returns whether it could.
+    /// Rewrites a part. If the target is full, deletes the parts that are already obsolete and
+    /// tries once more. Returns whether the part was rewritten.
     fn rewrite_if_possible(
         &mut self,
         number: usize,
@@ -417,19 +434,19 @@ impl Sweep<'_> {
             writer = writer.for_second_copies();
         }
 
-        let mut copied = 0;
+        let mut copied_blocks = 0;
         let is_whole = self.reader.read_part(number, &mut |index, block| {
             let sql = "SELECT 1 FROM keepers WHERE cid = ? AND part = ?";
             let key = rusqlite::params![cid::bytes(&block.cid), number as u32];
             if index.db.prepare_cached(sql)?.exists(key)? {
                 writer.push(&block)?;
-                copied += 1;
+                copied_blocks += 1;
             }
             Ok(())
         })?;
 
         self.verified.insert(number, is_whole);
-        if copied < usage.live_blocks {
+        if copied_blocks < usage.live_blocks {
             return Ok(false);
         }
         writer.finish()?;

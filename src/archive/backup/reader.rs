@@ -1,8 +1,9 @@
 //! Reads the directory listings and file DAGs of backups.
 //!
-//! A part can only be read from its start, so a tree part is copied into the temporary database
-//! when one of its blocks is first needed. Leaves are only reported, and callers read them part by
-//! part.
+//! A target stores its blocks in *parts*, archives that can only be read from their start. A *tree*
+//! part holds directories and interior nodes, and is copied into the temporary database when one of
+//! its blocks is first needed. Leaves are in *data* parts. A walk only reports them, and callers
+//! read them part by part.
 
 pub(super) mod blocks;
 
@@ -143,14 +144,7 @@ impl<'t> Reader<'t> {
             self.target.store.remember_damage(&part.marker());
         }
 
-        let mut select = index.db.prepare_cached("SELECT cid FROM blocks WHERE part = ?")?;
-        let listed = select.query_map([number as u32], |row| row.get(0))?;
-        for id in listed.collect::<Result<Vec<Vec<u8>>, _>>()? {
-            if !intact.contains(&id) {
-                let sql = "DELETE FROM blocks WHERE cid = ? AND part = ?";
-                index.db.prepare_cached(sql)?.execute(params![id, number as u32])?;
-            }
-        }
+        forget_lost_blocks(index, number, &intact)?;
         Ok(false)
     }
 
@@ -238,12 +232,13 @@ impl<'t> Reader<'t> {
             return Err(BackupError::Damaged(format!("{cid} has {size} bytes, not {len}")));
         }
 
-        let mut end = offset + len;
+        // Push the children from last to first, so that the first is visited next.
+        let mut child_offset = offset + len;
         for link in links.iter().rev().filter(|link| link.size > 0) {
-            end -= link.size;
+            child_offset -= link.size;
             walk.stack.push(Subtree {
                 cid: link.cid,
-                offset: end,
+                offset: child_offset,
                 len: link.size,
                 depth: depth + 1,
             });
@@ -272,6 +267,19 @@ impl<'t> Reader<'t> {
             .iter()
             .map(|(number, reason)| (self.index.parts[*number].object(), reason.as_str()))
     }
+}
+
+/// Removes the blocks of the part at position `number` from the index, except the `intact` ones.
+fn forget_lost_blocks(index: &Index, number: usize, intact: &HashSet<Vec<u8>>) -> Result<()> {
+    let mut select = index.db.prepare_cached("SELECT cid FROM blocks WHERE part = ?")?;
+    let listed = select.query_map([number as u32], |row| row.get(0))?;
+    for id in listed.collect::<Result<Vec<Vec<u8>>, _>>()? {
+        if !intact.contains(&id) {
+            let sql = "DELETE FROM blocks WHERE cid = ? AND part = ?";
+            index.db.prepare_cached(sql)?.execute(params![id, number as u32])?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the error for a block that no part has intact.

@@ -3,6 +3,9 @@
 //! The configuration records how the target is encrypted. Opening a target checks the user's keys
 //! against it, and a [`Repository`] then compresses, encrypts and decodes every object on its way
 //! to and from the [`Store`].
+//!
+//! The objects are *parts* (archives of blocks), their indexes, and one *head* per backup with its
+//! manifest. The configuration and the key file have a second, *spare* copy.
 
 mod archive_reader;
 #[cfg(any(test, fuzzing))]
@@ -56,7 +59,8 @@ pub(crate) enum Encryption {
 struct Config {
     format: u32,
     encryption: Encryption,
-    /// Tells which of two copies is sound. Release 00105881 wrote none.
+    /// A hash of the other fields, which shows whether a copy is intact. Targets created by Cairn
+    /// release 00105881 have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checksum: Option<String>,
 }
@@ -78,7 +82,7 @@ impl Config {
     fn decode_sound(json: &[u8]) -> Option<Self> {
         Self::decode(json)
             .ok()
-            .filter(|config| Self::encode(&config.encryption).is_ok_and(|own| own == json))
+            .filter(|config| Self::encode(&config.encryption).is_ok_and(|encoded| encoded == json))
     }
 }
 
@@ -140,8 +144,8 @@ impl Repository {
         self.store.has_met_archived()
     }
 
-    /// Replaces an error about damage by one that lists the objects to thaw, if any that were read are
-    /// only archived.
+    /// Objects in a provider's archive tier cannot be read, and so look damaged. If any were met,
+    /// replaces an error about damage by one that lists the objects to restore from that tier.
     pub fn explain_damage(&self, error: Error) -> Error {
         if error.code != ErrorCode::Damaged {
             return error;
@@ -296,6 +300,8 @@ impl Repository {
         let object = self.config_object(CONFIG);
         let json = Config::encode(&self.encryption)?;
         let mut repaired = u64::from(object.repair(|data| data == json)?);
+        // If nothing was repaired and the original still differs, neither copy has the current
+        // form.
         if repaired == 0 && catch_damage(object.original())?.ok().is_none_or(|data| data != json) {
             if old_config == OldConfig::Keep {
                 return Ok(0);
@@ -309,7 +315,8 @@ impl Repository {
         Ok(repaired + u64::from(self.repair_key_check()?))
     }
 
-    /// Replaces a damaged key check, if the keys can both tell and write it. Returns whether it did.
+    /// Replaces a damaged [`KEY_CHECK`] object. This needs the private key to detect the damage,
+    /// and all recipients to write it again. Returns whether it was replaced.
     fn repair_key_check(&self) -> Result<bool> {
         let has_check = matches!(self.encryption, Encryption::Recipients { .. });
         if !has_check || !self.can_read() || !self.can_write() {
@@ -476,8 +483,10 @@ impl Repository {
         });
 
         let Err(reason) = catch_damage(read)? else { return Ok(()) };
+        // Search the rest of the part, unless the error came from `visit` instead of from the part.
         if !visitor_failed && let Ok(file) = catch_damage(self.store.get_damaged(&name))? {
             let payload = self.damaged_payload(part, &file)?;
+            // An encrypted part whose header is lost cannot be searched.
             if payload.is_some() == self.is_encrypted() {
                 salvage(file, payload, Compression::of_name(part), &mut |block| {
                     if visited.insert(block.cid) { visit(block) } else { Ok(()) }

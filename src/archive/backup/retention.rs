@@ -28,8 +28,27 @@ fn is_jump(
     within: Duration,
 ) -> bool {
     let gap_s = next.seconds.abs_diff(last.seconds);
-    let usual_s = previous.map_or(0, |previous| last.seconds.abs_diff(previous.seconds));
-    gap_s > within.as_secs() && gap_s / JUMP_FACTOR > usual_s
+    let previous_gap_s = previous.map_or(0, |previous| last.seconds.abs_diff(previous.seconds));
+    gap_s > within.as_secs() && gap_s / JUMP_FACTOR > previous_gap_s
+}
+
+/// Adds a reason to each of `times` (oldest first) that is at most `within` older than the newest.
+/// If the gap before those looks like a jump of the clock, the same span is kept before the gap.
+fn keep_within(times: &[Timestamp], within: Duration, reasons: &mut [Vec<&'static str>]) {
+    let Some(newest) = times.last() else { return };
+    let is_within =
+        |a: &Timestamp, b: &Timestamp| a.seconds.abs_diff(b.seconds) <= within.as_secs();
+    let first_recent = times.partition_point(|time| !is_within(time, newest));
+    reasons[first_recent..].iter_mut().for_each(|kept| kept.push("within"));
+
+    if let [earlier @ .., last] = &times[..first_recent]
+        && is_jump(earlier.last(), last, &times[first_recent], within)
+    {
+        let before_jump = times.partition_point(|time| !is_within(time, last) && time < last);
+        reasons[before_jump..first_recent]
+            .iter_mut()
+            .for_each(|kept| kept.push("within, before a gap"));
+    }
 }
 
 /// A rule that keeps the newest backup of each hour, day or other calendar period.
@@ -63,6 +82,7 @@ impl CalendarRule {
 /// then returned too.
 pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
     let as_minutes = parse_duration(text)?;
+    // Spell out each `m` that is a word of its own as `months`.
     let mut as_months = String::new();
     let chars: Vec<char> = text.chars().collect();
     for (index, c) in chars.iter().enumerate() {
@@ -105,7 +125,8 @@ impl Retention {
     /// Returns, for each of `times` (oldest first), the rules that keep it. A calendar rule that has
     /// fewer periods than its count also keeps the oldest backup. Without rules, all are kept.
     ///
-    /// One that is dated after `now` shows a wrong clock. It stays, and takes no part in the rules.
+    /// A backup that is dated after `now` indicates a wrong clock. It is kept, and the rules ignore
+    /// it.
     pub fn reasons(
         &self,
         times: &[Timestamp],
@@ -115,9 +136,9 @@ impl Retention {
         if *self == Self::default() {
             return vec![vec!["no rule given"]; times.len()];
         }
-        let past =
+        let past_count =
             times.partition_point(|time| time.seconds <= now.seconds.saturating_add(CLOCK_SKEW_S));
-        let mut reasons = self.reasons_of_past(&times[..past], zone);
+        let mut reasons = self.reasons_of_past(&times[..past_count], zone);
         reasons.resize(times.len(), vec!["dated in the future"]);
         reasons
     }
@@ -136,22 +157,8 @@ impl Retention {
             rule.apply(times, zone, &mut reasons);
         }
 
-        if let Some(within) = self.within
-            && let Some(newest) = times.last()
-        {
-            let is_within =
-                |a: &Timestamp, b: &Timestamp| a.seconds.abs_diff(b.seconds) <= within.as_secs();
-            let recent = times.partition_point(|time| !is_within(time, newest));
-            reasons[recent..].iter_mut().for_each(|kept| kept.push("within"));
-            if let [earlier @ .., last] = &times[..recent]
-                && is_jump(earlier.last(), last, &times[recent], within)
-            {
-                let before_jump =
-                    times.partition_point(|time| !is_within(time, last) && time < last);
-                reasons[before_jump..recent]
-                    .iter_mut()
-                    .for_each(|kept| kept.push("within, before a gap"));
-            }
+        if let Some(within) = self.within {
+            keep_within(times, within, &mut reasons);
         }
 
         reasons

@@ -1,4 +1,5 @@
-//! Recovers the intact blocks of a damaged part.
+//! Recovers the intact blocks of a damaged part (a CAR file of a backup target, which may be
+//! compressed and encrypted).
 //!
 //! Every block is checked against its CID, so the layers around it need not be trusted. Chunks are
 //! decrypted without authentication, each compressed frame is found by its magic number and decoded
@@ -16,17 +17,19 @@ use crate::types::Block;
 
 /// Decoding of a frame stops after this many bytes without a block, because the frame may be part
 /// of a file's content.
-const MAX_UNRECOGNISED: usize = 2 * MAX_SECTION;
+const MAX_UNRECOGNISED_BYTES: usize = 2 * MAX_SECTION;
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b, 0x08];
-const BUFFER: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 type Visit<'v> = &'v mut dyn FnMut(Block) -> Result<()>;
 
 /// The bytes of a part below its encryption.
 struct Plaintext {
     file: File,
+    /// Decrypts the file. `None` if the part is not encrypted.
     payload: Option<AgePayload>,
+    /// The read position in the decrypted bytes.
     position: u64,
 }
 
@@ -44,6 +47,7 @@ impl Plaintext {
 impl Read for Plaintext {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let len = if let Some(payload) = &self.payload {
+            // Decrypt the one age chunk that contains the position.
             let stored = payload.stored_range(&(self.position..self.position + 1));
             let mut chunk = vec![0; (stored.end - stored.start) as usize];
             self.read_stored(stored.start, &mut chunk)?;
@@ -67,12 +71,14 @@ impl Seek for Plaintext {
     }
 }
 
-fn scan(input: impl Read, max_unrecognised: usize, visit: Visit<'_>) -> Result<bool> {
+/// Visits the intact blocks in `input`. Returns whether `input` was read to its end.
+fn visit_blocks(input: impl Read, max_unrecognised: usize, visit: Visit<'_>) -> Result<bool> {
     find_sections(input, max_unrecognised, &mut |found| visit(found.block))
 }
 
-/// Moves to the next occurrence of `magic`, whose first byte must not recur in it.
-fn find(input: &mut BufReader<Plaintext>, magic: &[u8]) -> io::Result<bool> {
+/// Moves to the next occurrence of `magic`, whose first byte must not recur in it. Returns `false`
+/// if there is none.
+fn seek_to_magic(input: &mut BufReader<Plaintext>, magic: &[u8]) -> io::Result<bool> {
     let mut matched = 0;
     while matched < magic.len() {
         let Some(&byte) = input.fill_buf()?.first() else { return Ok(false) };
@@ -89,21 +95,32 @@ pub(super) fn salvage(
     compression: Compression,
     visit: Visit<'_>,
 ) -> Result<()> {
-    let mut input = BufReader::with_capacity(BUFFER, Plaintext { file, payload, position: 0 });
+    let mut input =
+        BufReader::with_capacity(BUFFER_BYTES, Plaintext { file, payload, position: 0 });
     let magic = match compression {
-        Compression::None => return scan(input, usize::MAX, visit).map(drop),
+        Compression::None => return visit_blocks(input, usize::MAX, visit).map(drop),
         Compression::Zstd => ZSTD_MAGIC,
         Compression::Gzip => GZIP_MAGIC,
     };
 
-    while find(&mut input, magic)? {
+    while seek_to_magic(&mut input, magic)? {
         let start = input.stream_position()?;
         let is_whole = if compression == Compression::Zstd {
-            scan(zstd::Decoder::with_buffer(&mut input)?.single_frame(), MAX_UNRECOGNISED, visit)?
+            visit_blocks(
+                zstd::Decoder::with_buffer(&mut input)?.single_frame(),
+                MAX_UNRECOGNISED_BYTES,
+                visit,
+            )?
         } else {
-            scan(flate2::bufread::GzDecoder::new(&mut input), MAX_UNRECOGNISED, visit)?
+            visit_blocks(
+                flate2::bufread::GzDecoder::new(&mut input),
+                MAX_UNRECOGNISED_BYTES,
+                visit,
+            )?
         };
         if !is_whole {
+            // The decoder may have read past the start of the next frame, so search again from just
+            // after this frame's first byte.
             input.seek(SeekFrom::Start(start + 1))?;
         }
     }

@@ -1,8 +1,9 @@
-//! A schedule as `cairn.toml` and the API spell it, and the calculation of its next run.
+//! The settings of a schedule in `cairn.toml` and in the API, and the calculation of its next run.
 //!
 //! A schedule repeats one task (a snapshot, a backup, a verification or a restore drill) while the
-//! volume is mounted. [`ScheduleSpec`] holds its settings as text, and its methods parse and
-//! validate them.
+//! volume is mounted. A drill is a trial restore into a temporary directory.
+//!
+//! [`ScheduleSpec`] holds its settings as text, and its methods parse and validate them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use crate::types::{Timestamp, printable};
 
 const DAY_S: u64 = 86_400;
 const MAX_NAME_BYTES: usize = 64;
+/// Ten years.
 const MAX_INTERVAL_S: u64 = 3660 * DAY_S;
 
 named_enum! {
@@ -142,7 +144,8 @@ impl Timing {
         let last = jiff::Timestamp::from_second(last.seconds).ok()?;
         let slot_on = |day: civil::Date| day.to_datetime(time_of_day).to_zoned(zone.clone()).ok();
 
-        // A run before the slot of its day counts for the day before.
+        // A *slot* is the scheduled time on one day. A run that took place before its day's slot
+        // was a late run for the day before, so the interval is counted from that day.
         let day = last.to_zoned(zone.clone()).date();
         let is_before_slot = last < slot_on(day)?.timestamp();
         let interval_days = self.every.as_secs().cast_signed() / DAY_S.cast_signed();
@@ -172,8 +175,8 @@ impl InvalidKey {
         Self { key, cause: usage(cause) }
     }
 
-    /// Returns the key and the cause in the text of such an error. The dashboard gets only the
-    /// text, in the released `Job::problem`.
+    /// Returns the key and the cause in the text of such an error. The dashboard needs this,
+    /// because the API's `Job::problem` carries only the text.
     pub fn split(text: &str) -> Option<(&str, &str)> {
         text.split_once(": ")
     }
@@ -190,6 +193,7 @@ impl ScheduleSpec {
     pub fn summary(&self) -> String {
         let task = self.task.as_str();
         let interval = self.every.trim().to_ascii_lowercase();
+        // `hourly`, `daily` and the like need no `every`.
         if interval.ends_with("ly") {
             format!("{task} {interval}")
         } else {
@@ -295,14 +299,14 @@ impl ScheduleSpec {
         self.fraction()?;
         Patterns::parse(self.exclude.iter().map(String::as_str))
             .map_err(|error| InvalidKey::new("exclude", Error::from(error)))?;
-        let has_rules = self.retention()? != Retention::default();
+        let has_retention_rules = self.retention()? != Retention::default();
         self.check_paths()?;
-        self.check_applicability(has_rules)?;
+        self.check_applicability(has_retention_rules)?;
 
         if self.task != ScheduleTask::Snapshot {
             self.location()?;
         }
-        self.check_keys(has_rules)
+        self.check_keys(has_retention_rules)
     }
 
     fn check_name(&self) -> Result<(), InvalidKey> {
@@ -344,7 +348,7 @@ impl ScheduleSpec {
     }
 
     /// Refuses a key that is set although the task has no use for it.
-    fn check_applicability(&self, has_rules: bool) -> Result<(), InvalidKey> {
+    fn check_applicability(&self, has_retention_rules: bool) -> Result<(), InvalidKey> {
         use ScheduleTask::{Backup, Drill, Snapshot, Verify};
 
         let only_for = |key: &'static str, is_set: bool, tasks: &[ScheduleTask]| {
@@ -367,11 +371,11 @@ impl ScheduleSpec {
         only_for("passphrase_file", self.passphrase_file.is_some(), &with_target)?;
         only_for("sample", self.sample.is_some(), &[Verify])?;
         only_for("scratch", self.scratch.is_some(), &[Drill])?;
-        only_for("keep", has_rules, &[Snapshot, Backup])
+        only_for("keep", has_retention_rules, &[Snapshot, Backup])
     }
 
     /// Checks that the encryption keys fit together, and suffice for the task.
-    fn check_keys(&self, has_rules: bool) -> Result<(), InvalidKey> {
+    fn check_keys(&self, has_retention_rules: bool) -> Result<(), InvalidKey> {
         if self.encrypt_to.iter().any(|key| !key.trim().starts_with("age1")) {
             // The text is not repeated, because it may be a private key.
             return Err(InvalidKey::new("encrypt_to", "expected an age public key (age1…)"));
@@ -385,7 +389,7 @@ impl ScheduleSpec {
             ));
         }
 
-        let reads_target = has_rules || self.task != ScheduleTask::Backup;
+        let reads_target = has_retention_rules || self.task != ScheduleTask::Backup;
         if reads_target && has_public_key && self.identity.is_none() {
             return Err(InvalidKey::new(
                 "identity",

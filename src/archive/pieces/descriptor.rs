@@ -1,5 +1,8 @@
-//! The root of one piece among several: a directory of its subtrees, with a file that names the
-//! root of the whole tree.
+//! Builds and recognises the root of one piece of a split export.
+//!
+//! A tree that is too large for one Filecoin *piece* is exported as several CAR files. The root of
+//! each is a directory with two entries: the subtrees that this piece holds, and a *descriptor*
+//! file that names the root of the whole tree.
 
 use std::collections::HashSet;
 
@@ -90,6 +93,7 @@ impl Descriptor {
                 Some(Ok(Node::Shard { shards, .. })) => {
                     stack.extend(shards.iter().map(|shard| shard.cid));
                 }
+                // Do not descend into the subtrees themselves, which belong to the exported tree.
                 _ => {}
             }
         }

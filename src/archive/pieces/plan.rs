@@ -1,4 +1,9 @@
-//! Assigns the blocks of a DAG to pieces, children first, at about 200 bytes of memory per block.
+//! Assigns the blocks of a DAG to *pieces*: CAR files of a limited size, as Filecoin stores them.
+//!
+//! Blocks are assigned children first, and a new piece starts when the current one is full. Each
+//! piece gets a root directory that links to its topmost blocks, so space for such a link is
+//! reserved with each block, and released once its parent joins the same piece. Planning takes
+//! about 200 bytes of memory per block.
 
 use std::collections::HashMap;
 
@@ -11,6 +16,10 @@ use crate::types::{ByteSize, Cid, WideCid, cid};
 
 /// Reserved in each piece for the header and the fixed part of its root.
 const FIXED_BYTES: u64 = 2048;
+
+/// The most that a section grows if its block is stored under a raw CID: two bytes for a `CIDv0`,
+/// and one for the length prefix.
+const RAW_ALIAS_GROWTH: u64 = 3;
 
 /// Returns the bytes reserved for a subtree in its piece's root: its link, its name, and a
 /// generous share of HAMT shards.
@@ -42,9 +51,9 @@ struct Frame {
     cid: Cid,
     /// `None` for an inline block, which needs no section.
     len: Option<u32>,
-    pending: std::vec::IntoIter<Child>,
+    remaining_children: std::vec::IntoIter<Child>,
     /// The nearest descendants that are not inline.
-    below: Vec<Key>,
+    descendants: Vec<Key>,
 }
 
 /// Fills one piece after another with blocks.
@@ -52,14 +61,15 @@ struct Planner {
     capacity: u64,
     pieces: Vec<Vec<PlannedBlock>>,
     current: Vec<PlannedBlock>,
-    used: u64,
+    used_bytes: u64,
     assigned: HashMap<Key, Assignment>,
 }
 
 impl Planner {
-    fn assign(&mut self, id: &Cid, len: u32, below: &[Key]) -> Result<(), ArchiveError> {
-        // A `CIDv0` grows by two bytes as a raw alias, and its length prefix by at most one.
-        let bytes = section_len(id, len.into()) + 3 + entry_bytes(id);
+    /// Adds a block to the current piece, or to a new one if it does not fit. Its `descendants`
+    /// must already be assigned.
+    fn assign(&mut self, id: &Cid, len: u32, descendants: &[Key]) -> Result<(), ArchiveError> {
+        let bytes = section_len(id, len.into()) + RAW_ALIAS_GROWTH + entry_bytes(id);
         if FIXED_BYTES + bytes > self.capacity {
             return Err(ArchiveError::Unusable(format!(
                 "block {id} of {} does not fit into a piece; raise --piece-size",
@@ -67,9 +77,9 @@ impl Planner {
             )));
         }
 
-        if self.used + bytes > self.capacity {
+        if self.used_bytes + bytes > self.capacity {
             self.pieces.push(std::mem::take(&mut self.current));
-            self.used = FIXED_BYTES;
+            self.used_bytes = FIXED_BYTES;
         }
 
         let piece = self.pieces.len();
@@ -77,18 +87,20 @@ impl Planner {
             let position = self.assigned.get(key).filter(|block| block.piece == piece)?.position;
             self.current[position].is_complete.then_some(position)
         };
-        let positions: Option<Vec<usize>> = below.iter().map(complete_here).collect();
+        // This is `Some` only if every child is complete in this piece. The block is then complete
+        // too, and its children no longer need links from the piece's root.
+        let positions: Option<Vec<usize>> = descendants.iter().map(complete_here).collect();
         let mut tsize = u64::from(len);
         for position in positions.iter().flatten() {
             let child = &mut self.current[*position];
             tsize = tsize.saturating_add(child.tsize);
             if std::mem::take(&mut child.is_top) {
-                self.used -= entry_bytes(&child.key.cid());
+                self.used_bytes -= entry_bytes(&child.key.cid());
             }
         }
 
-        self.used += bytes;
-        debug_assert!(self.used <= self.capacity, "a piece is overfull");
+        self.used_bytes += bytes;
+        debug_assert!(self.used_bytes <= self.capacity, "a piece is overfull");
 
         let key = Key::of(id);
         let is_complete = positions.is_some();
@@ -108,17 +120,19 @@ pub(super) fn plan(
         capacity,
         pieces: Vec::new(),
         current: Vec::new(),
-        used: FIXED_BYTES,
+        used_bytes: FIXED_BYTES,
         assigned: HashMap::new(),
     };
-    let pending = vec![Child::from(root)].into_iter();
-    let mut stack = vec![Frame { cid: root.narrow(), len: None, pending, below: Vec::new() }];
+    let remaining_children = vec![Child::from(root)].into_iter();
+    let mut stack =
+        vec![Frame { cid: root.narrow(), len: None, remaining_children, descendants: Vec::new() }];
     while let Some(frame) = stack.last_mut() {
-        let Some(Child { cid: id, inline, size }) = frame.pending.next() else {
+        let Some(Child { cid: id, inline, size }) = frame.remaining_children.next() else {
             let Some(finished) = stack.pop() else { break };
             match (finished.len, stack.last_mut()) {
-                (Some(len), _) => planner.assign(&finished.cid, len, &finished.below)?,
-                (None, Some(parent)) => parent.below.extend(finished.below),
+                (Some(len), _) => planner.assign(&finished.cid, len, &finished.descendants)?,
+                // An inline block has no section, so its descendants count as its parent's.
+                (None, Some(parent)) => parent.descendants.extend(finished.descendants),
                 (None, None) => {}
             }
             continue;
@@ -126,7 +140,7 @@ pub(super) fn plan(
 
         let is_inline = inline.is_some();
         if !is_inline {
-            frame.below.push(Key::of(&id));
+            frame.descendants.push(Key::of(&id));
             if planner.assigned.contains_key(&Key::of(&id)) {
                 continue;
             }
@@ -140,8 +154,8 @@ pub(super) fn plan(
 
         let data = inline.map_or_else(|| load(&id), Ok)?;
         let len = (!is_inline).then_some(data.len() as u32);
-        let pending = children(&id, &data)?.into_iter();
-        stack.push(Frame { cid: id, len, pending, below: Vec::new() });
+        let remaining_children = children(&id, &data)?.into_iter();
+        stack.push(Frame { cid: id, len, remaining_children, descendants: Vec::new() });
     }
 
     planner.pieces.push(planner.current);

@@ -1,4 +1,8 @@
 //! Writes the pieces of a DAG and their manifest into a directory.
+//!
+//! A *piece* is a CAR file that fits a Filecoin sector. It is named after its *commitment*
+//! (`CommP`), the Merkle root by which Filecoin identifies it. Each file is written under a
+//! temporary name, and renamed once it is synced.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -18,7 +22,10 @@ use crate::types::error::{Result, usage};
 use crate::types::{Block, ByteSize, Cid, WideCid, cid};
 
 pub(crate) const MANIFEST_NAME: &str = "manifest.json";
+const MANIFEST_FORMAT: u32 = 1;
+/// The temporary name of the file that is being written.
 const PARTIAL_NAME: &str = "piece.partial";
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// From the smallest useful size to Filecoin's largest sector.
 const PIECE_SIZES: std::ops::RangeInclusive<u64> = 4 << 10..=64 << 30;
 
@@ -96,20 +103,22 @@ struct Writer<'w, 'l, 's> {
 impl Writer<'_, '_, '_> {
     fn write(
         &mut self,
-        payload: WideCid,
+        payload_root: WideCid,
         root_blocks: Vec<Block>,
         blocks: &[PlannedBlock],
     ) -> Result<Piece, ArchiveError> {
-        let file = BufWriter::with_capacity(1 << 20, create_partial(self.dir)?);
+        let file = BufWriter::with_capacity(WRITE_BUFFER_BYTES, create_partial(self.dir)?);
         let mut out = Output { file, commitment: CommP::default() };
-        let mut stream = CarStream::start(&mut out, &[payload])?;
+        let mut stream = CarStream::start(&mut out, &[payload_root])?;
         for block in root_blocks {
             stream.write(&mut out, &block.cid, &block.data)?;
         }
 
         let mut upcoming = blocks.iter();
         for (position, block) in blocks.iter().enumerate() {
-            for later in upcoming.by_ref().take(if position == 0 { LOOKAHEAD_BLOCKS } else { 1 }) {
+            // Fill the prefetch window at the start, and then advance it by one block at a time.
+            let prefetch_count = if position == 0 { LOOKAHEAD_BLOCKS } else { 1 };
+            for later in upcoming.by_ref().take(prefetch_count) {
                 (self.prefetch)(&later.key.cid(), Some(later.len.into()));
             }
             let data = (self.load)(&block.key.cid())?;
@@ -124,7 +133,7 @@ impl Writer<'_, '_, '_> {
         fs::rename(self.dir.join(PARTIAL_NAME), self.dir.join(&file))?;
         Ok(Piece {
             file,
-            payload_cid: payload.to_string(),
+            payload_cid: payload_root.to_string(),
             cid: commitment.v1.to_string(),
             cid_v2: commitment.v2.to_string(),
             car_size: commitment.data_size,
@@ -144,17 +153,18 @@ pub(crate) fn write_pieces(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Manifest, ArchiveError> {
     let planned = plan(root, capacity(piece_size), load)?;
-    let total = planned.iter().flatten().map(|block| u64::from(block.len)).sum();
-    let mut done = 0;
+    let total_bytes = planned.iter().flatten().map(|block| u64::from(block.len)).sum();
+    let mut written_bytes = 0;
     let progress = &mut |bytes| {
-        done += bytes;
-        progress(done, total);
+        written_bytes += bytes;
+        progress(written_bytes, total_bytes);
     };
 
     let mut writer = Writer { dir, load, prefetch, progress };
-    let mut manifest = Manifest { format: 1, root_cid: root.to_string(), pieces: Vec::new() };
+    let mut manifest =
+        Manifest { format: MANIFEST_FORMAT, root_cid: root.to_string(), pieces: Vec::new() };
     for (number, blocks) in (1..).zip(&planned) {
-        let (payload, root_blocks) = if planned.len() == 1 {
+        let (payload_root, root_blocks) = if planned.len() == 1 {
             (root, Vec::new())
         } else {
             let tops = blocks.iter().filter(|block| block.is_top);
@@ -164,7 +174,7 @@ pub(crate) fn write_pieces(
             (cid.into(), blocks)
         };
 
-        let piece = writer.write(payload, root_blocks, blocks)?;
+        let piece = writer.write(payload_root, root_blocks, blocks)?;
         if piece.size > piece_size {
             let reason =
                 format!("piece {number} is larger than planned; choose another --piece-size");
@@ -173,10 +183,15 @@ pub(crate) fn write_pieces(
         manifest.pieces.push(piece);
     }
 
+    write_manifest(dir, &manifest)?;
+    Ok(manifest)
+}
+
+/// Writes the manifest atomically, and makes it durable together with the names of the pieces.
+fn write_manifest(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     let mut file = create_partial(dir)?;
-    file.write_all(&serde_json::to_vec_pretty(&manifest).map_err(io::Error::other)?)?;
+    file.write_all(&serde_json::to_vec_pretty(manifest).map_err(io::Error::other)?)?;
     file.sync_all()?;
     fs::rename(dir.join(PARTIAL_NAME), dir.join(MANIFEST_NAME))?;
-    File::open(dir)?.sync_all()?;
-    Ok(manifest)
+    File::open(dir)?.sync_all()
 }

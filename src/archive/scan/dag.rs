@@ -3,6 +3,9 @@
 //! The walk enters each distinct block once, reports what is missing or malformed, and adds up the
 //! [`Totals`] that the limits are checked against. It keeps its own stack of [`Frame`]s, and
 //! reuses the totals of a block that it has completed before.
+//!
+//! An *inline* block is contained in its identity CID. A *long inline* CID is one that is too large
+//! for the [`Cid`] type, so its block is added to the block table when the walk first needs it.
 
 use std::collections::HashSet;
 
@@ -18,6 +21,8 @@ use crate::types::{Cid, WideCid, cid, printable};
 
 /// Maximum characters of a path in a report. A longer one loses its start.
 const MAX_PATH_CHARS: usize = 1024;
+/// Maximum characters of one name in such a path.
+const MAX_NAME_CHARS: usize = 255;
 /// Maximum bad blocks tracked for deduplicating reports. Further ones may be counted twice.
 const MAX_REPORTED: usize = 1 << 16;
 /// Memory cost of a frame, in units of pending links.
@@ -55,12 +60,13 @@ pub(in crate::archive) struct DagScan<'a> {
     report: &'a mut Report,
     spool: &'a Spool,
     allowance: &'a Allowance,
+    /// The missing and damaged blocks that are already in the report.
     reported: HashSet<Cid>,
     /// Totals of completed nodes, indexed by row.
     totals: Vec<Totals>,
     stack: Vec<Frame>,
     /// The sum of the costs on the stack.
-    pending: u64,
+    pending_cost: u64,
     dag_stats: DagStats,
 }
 
@@ -84,7 +90,7 @@ impl<'a> DagScan<'a> {
             reported,
             totals,
             stack,
-            pending: 0,
+            pending_cost: 0,
             dag_stats,
         }
     }
@@ -105,7 +111,7 @@ impl<'a> DagScan<'a> {
             }
         }
 
-        debug_assert_eq!(self.pending, 0, "a frame's cost was never released");
+        debug_assert_eq!(self.pending_cost, 0, "a frame's cost was never released");
         Ok(self.dag_stats)
     }
 
@@ -145,7 +151,7 @@ impl<'a> DagScan<'a> {
             _ => Vec::new(),
         };
         let entry = entries.into_iter().find(|entry| entry.link.cid == *child);
-        Ok(entry.map(|entry| entry.name.chars().take(255).collect()).unwrap_or_default())
+        Ok(entry.map(|entry| entry.name.chars().take(MAX_NAME_CHARS).collect()).unwrap_or_default())
     }
 
     /// Returns the path of the file or directory that `id`, the next child, belongs to.
@@ -157,7 +163,7 @@ impl<'a> DagScan<'a> {
             names.push(self.name_in(&parent.cid, id)?);
         }
 
-        let mut chars = 0;
+        let mut path_len = 0;
         for level in (1..self.stack.len()).rev() {
             let parent = &self.stack[level - 1];
             let frame = &self.stack[level];
@@ -169,9 +175,9 @@ impl<'a> DagScan<'a> {
                 Some(name) => name.clone(),
                 None => self.name_in(&parent.cid, &frame.cid)?,
             };
-            chars += name.len() + 1;
+            path_len += name.len() + 1;
             names.push(self.stack[level].name.insert(name).clone());
-            if chars > MAX_PATH_CHARS {
+            if path_len > MAX_PATH_CHARS {
                 names.push("...".to_owned());
                 break;
             }
@@ -183,7 +189,7 @@ impl<'a> DagScan<'a> {
 
     fn report_missing(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
         self.dag_stats.may_lack_directory |= edge != Edge::Part && id.codec() == cid::DAG_PB;
-        if !self.claim_report(id) {
+        if !self.is_first_report(id) {
             return Ok(());
         }
 
@@ -249,7 +255,7 @@ impl<'a> DagScan<'a> {
         let Decoded { children, is_file, totals } = match decode(&id, block) {
             Ok(decoded) => decoded,
             Err(error) => {
-                if row.is_some() || self.claim_report(id) {
+                if row.is_some() || self.is_first_report(id) {
                     let note = format!("is not valid UnixFS or IPLD: {error}");
                     self.report.damaged.push(id, Some(offset), note);
                 }
@@ -259,8 +265,8 @@ impl<'a> DagScan<'a> {
 
         let cost = children.len() as u64 + FRAME_COST;
         self.dag_stats.links += children.len() as u64;
-        self.pending += cost;
-        if self.pending > MAX_PENDING {
+        self.pending_cost += cost;
+        if self.pending_cost > MAX_PENDING {
             return Err(too_many_pending());
         }
 
@@ -283,8 +289,8 @@ impl<'a> DagScan<'a> {
     /// Completes the innermost frame, and records its totals.
     fn leave(&mut self) {
         let Some(frame) = self.stack.pop() else { return };
-        debug_assert!(self.pending >= frame.cost, "a frame's cost was never counted");
-        self.pending -= frame.cost;
+        debug_assert!(self.pending_cost >= frame.cost, "a frame's cost was never counted");
+        self.pending_cost -= frame.cost;
         if frame.is_file {
             self.dag_stats.add_file(&frame.totals);
         }
@@ -302,7 +308,7 @@ impl<'a> DagScan<'a> {
     }
 
     /// Returns whether the block has not been reported yet, and remembers that it now is.
-    fn claim_report(&mut self, id: Cid) -> bool {
+    fn is_first_report(&mut self, id: Cid) -> bool {
         if self.reported.len() < MAX_REPORTED {
             self.reported.insert(id)
         } else {
@@ -348,6 +354,8 @@ fn child_links(node: &Node) -> Vec<ChildLink> {
     let children = node.children().into_iter();
     match node {
         Node::Shard { shards, .. } => {
+            // Child shards appear among the children in the same order. All other children are
+            // entries.
             let mut shards = shards.iter().peekable();
             let mut edge = |id| shards.next_if(|shard| shard.cid == id).map(|_| Edge::Shard);
             children.map(|cid| ChildLink { cid, edge: edge(cid).unwrap_or(Edge::Entry) }).collect()

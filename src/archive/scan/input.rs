@@ -19,13 +19,16 @@ pub(crate) struct Interruptible<'a> {
 
 impl Read for Interruptible<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+        const CANCEL_CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
         loop {
             self.allowance.proceed()?;
             match self.file.read(buf) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    poll(&mut [PollFd::new(&self.file, PollFlags::IN)], Some(&PAUSE))?;
+                    poll(
+                        &mut [PollFd::new(&self.file, PollFlags::IN)],
+                        Some(&CANCEL_CHECK_INTERVAL),
+                    )?;
                 }
                 read => return read,
             }
@@ -46,13 +49,15 @@ pub(super) fn is_bad_sector(error: &io::Error) -> bool {
 
 impl Read for PastBadSectors<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        const SECTOR: u64 = 4096;
+        const SECTOR_BYTES: u64 = 4096;
         self.allowance.proceed()?;
 
         let count = match self.file.read_at(buf, self.position) {
             Err(error) if is_bad_sector(&error) => {
+                // The bad sector may be anywhere in the range, so retry with the first sector
+                // alone.
                 let rest_of_file = self.file.metadata()?.len().saturating_sub(self.position);
-                let len = (SECTOR - self.position % SECTOR).min(rest_of_file);
+                let len = (SECTOR_BYTES - self.position % SECTOR_BYTES).min(rest_of_file);
                 let sector_len = buf.len().min(len as usize);
                 let sector = &mut buf[..sector_len];
                 if self.file.read_exact_at(sector, self.position).is_err() {
@@ -103,10 +108,11 @@ impl<'a> Decompressed<'a> {
         let input = Cursor::new(magic.clone()).chain(input);
         let source = Source { input, failed: Rc::clone(&source_failed) };
         let (input, is_compressed): (Box<dyn Read + 'a>, _) = match magic[..] {
-            // A frame, or the skippable frame with which `pzstd` starts.
+            // A zstd frame, or the skippable frame with which `pzstd` starts.
             [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
                 (Box::new(zstd::Decoder::new(source)?), true)
             }
+            // A gzip member.
             [0x1f, 0x8b, ..] => (Box::new(flate2::read::MultiGzDecoder::new(source)), true),
             _ => (Box::new(source), false),
         };

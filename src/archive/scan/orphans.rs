@@ -10,22 +10,27 @@ use crate::archive::pieces::descriptor::Descriptor;
 use crate::content::parse_node;
 use crate::types::{Cid, WideCid, cid};
 
-/// Returns up to `limit` blocks that are under no root, and to which no other block links. The
-/// descriptor blocks of a piece among the `declared` roots are not part of the tree, and do not count.
+/// Returns up to `limit` blocks that are under no root, and to which no other block links.
+///
+/// An export that is split into several archives (*pieces*) describes each piece in blocks of its
+/// own, below a declared root. Those blocks are not part of the file tree, and are never orphans.
 pub(super) fn find_orphans(
     block_table: &BlockTable,
     spool: &Spool,
     allowance: &Allowance,
-    declared: &[WideCid],
+    declared_roots: &[WideCid],
     limit: usize,
 ) -> Result<Vec<Cid>, ArchiveError> {
-    let mut wrappers = HashSet::new();
-    for root in declared {
+    let mut descriptor_blocks = HashSet::new();
+    for root in declared_roots {
         let blocks = Descriptor::own_blocks(&root.narrow(), &|id| block_table.load(spool, id))?;
-        wrappers.extend(blocks.iter().map(Key::of));
+        descriptor_blocks.extend(blocks.iter().map(Key::of));
     }
-    let unreached =
-        || block_table.iter().filter(|stored| stored.is_extra() && !wrappers.contains(&stored.key));
+    let unreached = || {
+        block_table
+            .iter()
+            .filter(|stored| stored.is_extra() && !descriptor_blocks.contains(&stored.key))
+    };
 
     let mut linked = HashSet::new();
     for stored in unreached() {
@@ -40,6 +45,6 @@ pub(super) fn find_orphans(
         linked.extend(present.map(|child| Key::of(&child)));
     }
 
-    let tops = unreached().filter(|stored| !linked.contains(&stored.key));
-    Ok(tops.map(|stored| stored.key.cid()).take(limit).collect())
+    let orphans = unreached().filter(|stored| !linked.contains(&stored.key));
+    Ok(orphans.map(|stored| stored.key.cid()).take(limit).collect())
 }

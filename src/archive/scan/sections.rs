@@ -3,6 +3,10 @@
 //! A *section* is a block as a CAR stores it: a length, a CID and the data. The [`Scanner`] checks
 //! each block against its hash, records where it is, and validates the index of a `CARv2`. It then
 //! walks the DAG to find what is missing.
+//!
+//! Several archives are laid end to end in one space of offsets, which the [`Spool`] can read again
+//! later. With [`Tolerance::Damage`], the scanner *salvages*: after the first damage, it searches
+//! the rest of the file for intact sections.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -26,7 +30,7 @@ use crate::content::car::{
 use crate::content::inline_block;
 use crate::types::{Cid, WideCid, cid};
 
-/// The same limit as for one header.
+/// The maximum number of roots in all archives together, which is also the limit for one header.
 const MAX_ROOTS: usize = 1 << 18;
 
 /// The roots whose DAGs must be complete in the archives.
@@ -112,7 +116,8 @@ impl Scanner {
             return self.read_sections(&mut input, file, progress).map(drop);
         }
 
-        // The search that follows damage goes back, so it needs a file.
+        // The search after damage rereads bytes that the CAR reader has consumed, so a stream is
+        // first copied to a file.
         let base = self.end;
         let opened;
         let has_stopped;
@@ -171,9 +176,9 @@ impl Scanner {
             Ok(())
         };
 
-        let is_read = find_sections(input, usize::MAX, &mut add)?;
+        let is_read_to_end = find_sections(input, usize::MAX, &mut add)?;
         allowance.proceed()?;
-        if !is_read {
+        if !is_read_to_end {
             return Err(std::io::Error::other("cannot read the rest of the archive").into());
         }
         self.end = start.max(base + file.metadata()?.len());
@@ -204,14 +209,17 @@ impl Scanner {
         let first_row = self.block_table.len() as usize;
 
         // Offsets of duplicate sections, which an index may refer to.
-        let mut repeated = HashSet::new();
-        let read = self.read_until_damage(&mut reader, &header, &mut repeated, progress)?;
+        let mut duplicate_offsets = HashSet::new();
+        let read =
+            self.read_until_damage(&mut reader, &header, &mut duplicate_offsets, progress)?;
 
         self.spool.flush()?;
-        let read =
-            read.and_then(|()| self.read_trailer(&mut reader, &header, base, first_row, &repeated));
+        let read = read.and_then(|()| {
+            self.read_trailer(&mut reader, &header, base, first_row, &duplicate_offsets)
+        });
 
-        // A header with too small a data size shows only in the index.
+        // If a damaged header declares too small a data size, the remaining sections are taken for
+        // the index. A bad index may therefore also mean that sections were not read.
         let has_stopped = read.is_err() || matches!(self.report.index, IndexState::Bad(_));
         match read.map_err(|error| Decompressed::classify(error, self.end - base)) {
             Ok(()) => {}
@@ -228,13 +236,14 @@ impl Scanner {
         Ok(has_stopped)
     }
 
-    /// Adds the sections of one archive, and collects the offsets of its duplicates in `repeated`
-    /// if it has an index. The inner error is what has stopped the reading before the end.
+    /// Adds the sections of one archive, and collects the offsets of its duplicates in
+    /// `duplicate_offsets` if it has an index. The inner error is what has stopped the reading
+    /// before the end.
     fn read_until_damage(
         &mut self,
         reader: &mut CarReader<impl Read>,
         header: &CarHeader,
-        repeated: &mut HashSet<u64>,
+        duplicate_offsets: &mut HashSet<u64>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Result<(), CarError>, ArchiveError> {
         let salvages = self.tolerance == Tolerance::Damage;
@@ -255,11 +264,11 @@ impl Scanner {
             }
 
             let offset = self.end;
-            if self.block_table.len() + repeated.len() as u64 >= self.allowance.blocks {
+            if self.block_table.len() + duplicate_offsets.len() as u64 >= self.allowance.blocks {
                 return Err(self.allowance.too_many_blocks());
             }
             if !self.add_section(&read)? && header.index_offset != 0 {
-                repeated.insert(offset);
+                duplicate_offsets.insert(offset);
             }
             progress(self.report.sections);
         }
@@ -273,7 +282,7 @@ impl Scanner {
         header: &CarHeader,
         base: u64,
         first_row: usize,
-        repeated: &HashSet<u64>,
+        duplicate_offsets: &HashSet<u64>,
     ) -> Result<(), CarError> {
         if header.version != 2 {
             return Ok(());
@@ -282,7 +291,8 @@ impl Scanner {
         if header.index_offset == 0 {
             self.report.trailing_bytes += reader.drain()?;
         } else if self.report.damaged.is_empty() {
-            let index = self.check_index(reader, base + header.data_offset, first_row, repeated);
+            let index =
+                self.check_index(reader, base + header.data_offset, first_row, duplicate_offsets);
             if !matches!(self.report.index, IndexState::Bad(_)) {
                 self.report.index = index;
             }
@@ -312,7 +322,8 @@ impl Scanner {
         self.spool.append(body)?;
 
         match verdict {
-            // An identity CID contains its own block. The reader has replaced a long one.
+            // An identity CID contains its own block, so it needs no entry. The reader replaces a
+            // long identity CID with a hash, which shows here as a CID of a different length.
             cid::Verdict::Match
                 if inline_block(&id).is_some() || id.encoded_len() + len != body.len() => {}
             cid::Verdict::Match => {
@@ -344,7 +355,7 @@ impl Scanner {
         reader: &mut CarReader<impl Read>,
         data_offset: u64,
         first_row: usize,
-        repeated: &HashSet<u64>,
+        duplicate_offsets: &HashSet<u64>,
     ) -> IndexState {
         let spool = &self.spool;
         let block_table = &mut self.block_table;
@@ -355,9 +366,9 @@ impl Scanner {
             };
             let id = spool.cid_at(offset).ok_or_else(no_block)?;
             if let Some(block) = id.inline_block() {
-                let is_right =
+                let row_matches =
                     block == row.digest && row.code.is_none_or(|code| code == cid::IDENTITY);
-                return if is_right { Ok(()) } else { Err(no_block()) };
+                return if row_matches { Ok(()) } else { Err(no_block()) };
             }
 
             let id = id.narrow();
@@ -369,7 +380,9 @@ impl Scanner {
 
             // Data inside a block could be mistaken for a section.
             match block_table.find_mut(&id) {
-                Some((_, stored)) if stored.offset == offset || repeated.contains(&offset) => {
+                Some((_, stored))
+                    if stored.offset == offset || duplicate_offsets.contains(&offset) =>
+                {
                     stored.indexed = true;
                     Ok(())
                 }
@@ -394,8 +407,9 @@ impl Scanner {
         let mut roots = Vec::new();
         let mut seen = HashSet::new();
 
-        // Splitters and streaming writers name the empty file where they do not know the root. An
-        // archive of that file has no block, or a second root with its metadata.
+        // Tools that split or stream archives use the CID of the empty file as a placeholder for a
+        // root that they do not know. A real archive of the empty file is recognised by having no
+        // block, or a second root with its metadata.
         let may_have_placeholder =
             self.archives > 1 || (self.roots.len() == 1 && self.block_table.len() > 0);
         for root in &self.roots {
@@ -458,6 +472,7 @@ impl Scanner {
             }
         }
 
+        // With several archives, an offset would not say which file it refers to.
         if archives > 1 {
             let findings = report.missing.listed.iter_mut().chain(&mut report.extra.listed);
             findings.for_each(|finding| finding.offset = None);

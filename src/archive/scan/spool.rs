@@ -19,6 +19,10 @@ use crate::types::{Cid, WideCid, cid};
 /// Archives that are kept open. There may be thousands.
 const OPEN_FILES: usize = 16;
 
+const COPY_BUFFER_BYTES: usize = 1 << 20;
+/// Enough for the length prefix and the longest CID of a section.
+const MAX_SECTION_HEAD_BYTES: usize = 192;
+
 /// A regular file that holds an archive from its first byte.
 pub(crate) enum Rereadable {
     Open(Arc<File>),
@@ -36,7 +40,7 @@ impl Rereadable {
 }
 
 /// The storage of one archive's sections.
-struct Part {
+struct SpooledArchive {
     /// The offset of the first section.
     start: u64,
     /// The position of that section in the file.
@@ -60,9 +64,11 @@ pub(in crate::archive) struct Spool {
     dir: PathBuf,
     /// The directory of the unlinked copies, which are as large as their archives.
     pub copy_dir: PathBuf,
-    parts: Vec<Part>,
+    archives: Vec<SpooledArchive>,
+    /// One file with the sections of all archives that cannot be reread.
     copy: Option<BufWriter<File>>,
-    copied: u64,
+    copied_bytes: u64,
+    /// The recently opened files, by their position in `archives`.
     open: Cache<usize, Arc<File>>,
 }
 
@@ -70,7 +76,14 @@ impl Spool {
     pub fn new(dir: &Path) -> Self {
         let open = Cache::new(OPEN_FILES);
         let copy_dir = dir.to_owned();
-        Self { dir: dir.to_owned(), copy_dir, parts: Vec::new(), copy: None, copied: 0, open }
+        Self {
+            dir: dir.to_owned(),
+            copy_dir,
+            archives: Vec::new(),
+            copy: None,
+            copied_bytes: 0,
+            open,
+        }
     }
 
     pub fn dir(&self) -> &Path {
@@ -86,16 +99,16 @@ impl Spool {
     ) -> io::Result<()> {
         if file.is_none() && self.copy.is_none() {
             let copy = tempfile::tempfile_in(&self.copy_dir)?;
-            self.copy = Some(BufWriter::with_capacity(1 << 20, copy));
+            self.copy = Some(BufWriter::with_capacity(COPY_BUFFER_BYTES, copy));
         }
-        let position = if file.is_some() { header_len } else { self.copied };
-        self.parts.push(Part { start: base + header_len, position, file });
+        let position = if file.is_some() { header_len } else { self.copied_bytes };
+        self.archives.push(SpooledArchive { start: base + header_len, position, file });
         Ok(())
     }
 
     /// Adds the next section of the current archive, without its length prefix.
     pub fn append(&mut self, body: &[u8]) -> io::Result<()> {
-        let is_copied = self.parts.last().is_some_and(|part| part.file.is_none());
+        let is_copied = self.archives.last().is_some_and(|archive| archive.file.is_none());
         if !is_copied {
             return Ok(());
         }
@@ -103,7 +116,7 @@ impl Spool {
         let Some(copy) = &mut self.copy else { return Ok(()) };
         let mut buffer = unsigned_varint::encode::u64_buffer();
         let prefix = unsigned_varint::encode::u64(body.len() as u64, &mut buffer);
-        self.copied += (prefix.len() + body.len()) as u64;
+        self.copied_bytes += (prefix.len() + body.len()) as u64;
         copy.write_all(prefix)?;
         copy.write_all(body)
     }
@@ -121,11 +134,12 @@ impl Spool {
         offset: u64,
         read: impl FnOnce(SectionLocation<'_>) -> io::Result<T>,
     ) -> io::Result<T> {
-        let number = self.parts.partition_point(|part| part.start <= offset).checked_sub(1);
+        let number =
+            self.archives.partition_point(|archive| archive.start <= offset).checked_sub(1);
         let number = number.ok_or(io::ErrorKind::InvalidInput)?;
-        let part = &self.parts[number];
-        let position = part.position.saturating_add(offset - part.start);
-        match &part.file {
+        let archive = &self.archives[number];
+        let position = archive.position.saturating_add(offset - archive.start);
+        match &archive.file {
             None => {
                 let file = self.copy.as_ref().ok_or(io::ErrorKind::NotFound)?.get_ref();
                 read(SectionLocation { file, position, is_shared: false })
@@ -141,6 +155,7 @@ impl Spool {
         }
     }
 
+    /// Reads the data of the block that `stored` locates.
     pub fn block(&self, id: &Cid, stored: &BlockEntry) -> io::Result<Bytes> {
         self.with_file(stored.offset, |SectionLocation { file, position, is_shared }| {
             let read = |buf: &mut [u8]| file.read_exact_at(buf, position + u64::from(stored.head));
@@ -157,7 +172,7 @@ impl Spool {
 
     /// Parses the CID of the section at `offset`, or returns `None` if none can be parsed.
     pub fn cid_at(&self, offset: u64) -> Option<WideCid> {
-        let mut head = [0; 192];
+        let mut head = [0; MAX_SECTION_HEAD_BYTES];
         let len = self
             .with_file(offset, |section| section.file.read_at(&mut head, section.position))
             .ok()?;

@@ -98,28 +98,38 @@ pub fn varint(mut value: u64) -> Vec<u8> {
     out
 }
 
+/// Prefixes `body` with its length as a varint.
 pub fn with_length(body: &[u8]) -> Vec<u8> {
     [varint(body.len() as u64), body.to_vec()].concat()
 }
 
 /// Encodes a dag-cbor header with an arbitrary version.
 pub fn header(roots: &[Cid], version: u8) -> Vec<u8> {
-    let mut out = vec![0xa2, 0x65];
+    const MAP_OF_TWO: u8 = 0xa2;
+    const CID_TAG: [u8; 2] = [0xd8, 0x2a];
+    // The first byte of an item whose length, up to 23, is in its low bits.
+    const SHORT_BYTES: u8 = 0x40;
+    const SHORT_TEXT: u8 = 0x60;
+    const SHORT_ARRAY: u8 = 0x80;
+    // The first byte of a byte string whose length is in the next byte.
+    const LONG_BYTES: u8 = 0x58;
+
+    let mut out = vec![MAP_OF_TWO, SHORT_TEXT + 5];
     out.extend_from_slice(b"roots");
     assert!(roots.len() < 24);
-    out.push(0x80 | roots.len() as u8);
+    out.push(SHORT_ARRAY | roots.len() as u8);
     for root in roots {
         let bytes = root.to_bytes();
-        out.extend_from_slice(&[0xd8, 0x2a]);
+        out.extend_from_slice(&CID_TAG);
         match bytes.len() as u8 + 1 {
-            short @ ..24 => out.push(0x40 | short),
-            long => out.extend_from_slice(&[0x58, long]),
+            short @ ..24 => out.push(SHORT_BYTES | short),
+            long => out.extend_from_slice(&[LONG_BYTES, long]),
         }
         out.push(0);
         out.extend_from_slice(&bytes);
     }
 
-    out.push(0x67);
+    out.push(SHORT_TEXT + 7);
     out.extend_from_slice(b"version");
     out.push(version);
     with_length(&out)
@@ -140,10 +150,13 @@ pub fn car_v1(roots: &[Cid], sections: &[(Cid, &[u8])]) -> Vec<u8> {
 
 /// Assembles a `CARv2`, with `padding` before the data and before the index.
 pub fn car_v2(data: &[u8], index: &[u8], padding: (usize, usize)) -> Vec<u8> {
-    let data_offset = 51 + padding.0 as u64;
+    const PRAGMA_AND_HEADER_BYTES: u64 = 51;
+
+    let (data_padding, index_padding) = padding;
+    let data_offset = PRAGMA_AND_HEADER_BYTES + data_padding as u64;
     let index_offset = match index {
         [] => 0,
-        _ => data_offset + data.len() as u64 + padding.1 as u64,
+        _ => data_offset + data.len() as u64 + index_padding as u64,
     };
 
     let mut out = b"\x0a\xa1\x67version\x02".to_vec();
@@ -152,9 +165,9 @@ pub fn car_v2(data: &[u8], index: &[u8], padding: (usize, usize)) -> Vec<u8> {
         out.extend_from_slice(&number.to_le_bytes());
     }
 
-    out.extend(vec![0; padding.0]);
+    out.extend(vec![0; data_padding]);
     out.extend_from_slice(data);
-    out.extend(vec![0; padding.1]);
+    out.extend(vec![0; index_padding]);
     out.extend_from_slice(index);
     out
 }

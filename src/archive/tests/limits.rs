@@ -20,6 +20,11 @@ use crate::types::{Cid, cid};
 
 const V1: Profile = Profile::UNIXFS_V1_2025;
 
+/// The memory that an import budgets for each block, in bytes.
+const BYTES_PER_BLOCK: u64 = 128;
+/// The `UnixFS` message of a directory.
+const DIRECTORY_MESSAGE: [u8; 2] = [8, 1];
+
 #[track_caller]
 fn assert_limit_exceeded<T>(result: Result<T, impl ToString>, limit: &str) {
     let error = result.err().expect("the limit should be enforced").to_string();
@@ -94,8 +99,11 @@ fn the_memory_budget_limits_the_blocks() {
     let car = blocks.car(1, &[tree(&blocks, &V1).cid]);
     let count = read(&car).unwrap().blocks();
 
-    read_within(&car, &Allowance::new(count * 128, || Ok(()))).unwrap();
-    assert_limit_exceeded(read_within(&car, &Allowance::new(count * 128 - 1, || Ok(()))), "block");
+    read_within(&car, &Allowance::new(count * BYTES_PER_BLOCK, || Ok(()))).unwrap();
+    assert_limit_exceeded(
+        read_within(&car, &Allowance::new(count * BYTES_PER_BLOCK - 1, || Ok(()))),
+        "block",
+    );
 }
 
 #[test]
@@ -104,7 +112,7 @@ fn a_path_of_wide_nodes_is_refused() {
     let wide_node = |below: Cid, _| {
         let mut links = vec![(identity(b""), ""); 150_000];
         links[0].0 = below;
-        node(&blocks, &links, &[8, 1])
+        node(&blocks, &links, &DIRECTORY_MESSAGE)
     };
     let root = (0..8).fold(identity(b""), wide_node);
 
@@ -123,6 +131,7 @@ fn a_header_of_too_many_roots_is_refused() {
 fn a_repeated_shard_is_malformed() {
     let blocks = Blocks::default();
     let shard = |bitmap: u8, links: &[(Cid, &str)]| {
+        // A `UnixFS` shard with a one-byte bitmap, the murmur3 hash and a fanout of 256.
         node(&blocks, links, &[8, 5, 0x12, 1, bitmap, 0x28, 0x22, 0x30, 0x80, 2])
     };
     let twice = |below| shard(3, &[(below, "00"), (below, "01")]);
@@ -153,6 +162,7 @@ fn cancellation_stops_reading_and_planning() {
 fn a_metadata_table_cannot_be_larger_than_its_archive() {
     let blocks = Blocks::default();
     let leaf = blocks.file(&V1, &vec![0; 1 << 20]);
+    // A `UnixFS` file of 100 parts of 1 MiB, which are all the same block.
     let unixfs = [&[8, 2][..], &[0x20, 0x80, 0x80, 0x40].repeat(100)].concat();
     let table = Link { cid: node(&blocks, &[(leaf.cid, ""); 100], &unixfs), ..leaf };
     let tables = ["dentries.parquet", "inodes.parquet", "xattrs.parquet"].map(|name| (name, table));

@@ -24,6 +24,12 @@ const MULTIHASH_INDEX_SORTED: u64 = 0x0401;
 const INDEX_SORTED: u64 = 0x0400;
 /// Maximum row width accepted: a 128-byte digest plus its offset.
 const MAX_WIDTH: u32 = 136;
+/// Minimum row width accepted: a one-byte digest plus its offset.
+const MIN_WIDTH: u32 = 9;
+/// The size of the offset that ends each row.
+const OFFSET_BYTES: usize = 8;
+/// The multiformats specification limits a varint to this many bits.
+const MAX_VARINT_BITS: u32 = 63;
 
 /// Writes an index of (sha2-256 digest, offset) rows and returns its length in bytes.
 ///
@@ -43,7 +49,7 @@ impl IndexBuilder {
     pub fn push(&mut self, id: &Cid, offset: u64) {
         let code = id.hash().code();
         let digest = id.hash().digest();
-        let rows = self.0.entry(code).or_default().entry(digest.len() + 8).or_default();
+        let rows = self.0.entry(code).or_default().entry(digest.len() + OFFSET_BYTES).or_default();
         rows.extend_from_slice(digest);
         rows.extend_from_slice(&offset.to_le_bytes());
     }
@@ -66,7 +72,7 @@ impl IndexBuilder {
                 put(&(*width as u32).to_le_bytes())?;
                 put(&(bytes.len() as u64).to_le_bytes())?;
                 let mut rows: Vec<&[u8]> = bytes.chunks(*width).collect();
-                rows.sort_by_key(|row| &row[..width - 8]);
+                rows.sort_by_key(|row| &row[..width - OFFSET_BYTES]);
                 rows.into_iter().try_for_each(&mut put)?;
             }
         }
@@ -94,8 +100,9 @@ fn read_array<const N: usize>(input: &mut dyn Read) -> Result<[u8; N], String> {
     Ok(bytes)
 }
 
-fn varint(input: &mut dyn Read) -> Result<u64> {
-    read_varint(63, || read_array(input).map(|[byte]| byte), String::from).map_err(usage)
+fn read_codec(input: &mut dyn Read) -> Result<u64> {
+    read_varint(MAX_VARINT_BITS, || read_array(input).map(|[byte]| byte), String::from)
+        .map_err(usage)
 }
 
 /// Reads an index, calling `visit` for each row. Only zeros may follow the index.
@@ -106,7 +113,7 @@ pub fn read_index(
     input: &mut dyn Read,
     visit: &mut dyn FnMut(&IndexRow<'_>) -> Result<(), String>,
 ) -> Result<(), String> {
-    let codec = varint(input)?;
+    let codec = read_codec(input)?;
     let hash_count = match codec {
         INDEX_SORTED => 1,
         MULTIHASH_INDEX_SORTED => u32::from_le_bytes(read_array(input)?),
@@ -118,7 +125,8 @@ pub fn read_index(
             INDEX_SORTED => None,
             _ => Some(u64::from_le_bytes(read_array(input)?)),
         };
-        for _ in 0..u32::from_le_bytes(read_array(input)?) {
+        let bucket_count = u32::from_le_bytes(read_array(input)?);
+        for _ in 0..bucket_count {
             read_bucket(input, code, visit)?;
         }
     }
@@ -137,11 +145,13 @@ pub(super) fn skip_zeros(input: &mut dyn Read) -> std::io::Result<bool> {
                 return Ok(false);
             }
             Err(error) if error.kind() != std::io::ErrorKind::Interrupted => return Err(error),
+            // Either the chunk had only zeros, or the read was interrupted and is repeated.
             _ => {}
         }
     }
 }
 
+/// Reads one bucket, which holds the rows whose digests have the same length.
 fn read_bucket(
     input: &mut dyn Read,
     code: Option<u64>,
@@ -149,25 +159,25 @@ fn read_bucket(
 ) -> Result<(), String> {
     let width = u32::from_le_bytes(read_array(input)?);
     let bytes = u64::from_le_bytes(read_array(input)?);
-    if !(9..=MAX_WIDTH).contains(&width) || !bytes.is_multiple_of(u64::from(width)) {
+    if !(MIN_WIDTH..=MAX_WIDTH).contains(&width) || !bytes.is_multiple_of(u64::from(width)) {
         return Err(format!("a bucket of {bytes} bytes in rows of {width}"));
     }
 
     let mut row = vec![0; width as usize];
-    let mut last = Vec::new();
+    let mut previous_digest = Vec::new();
     for _ in 0..bytes / u64::from(width) {
         input.read_exact(&mut row).map_err(|_| "it is truncated".to_owned())?;
-        let Some((digest, offset)) = row.split_last_chunk::<8>() else {
+        let Some((digest, offset)) = row.split_last_chunk::<OFFSET_BYTES>() else {
             return Err("a row without an offset".into());
         };
         // Readers use binary search, which would miss unsorted rows.
-        if digest < &last[..] {
+        if digest < &previous_digest[..] {
             return Err("its rows are not sorted".into());
         }
 
         visit(&IndexRow { code, digest, offset: u64::from_le_bytes(*offset) })?;
-        last.clear();
-        last.extend_from_slice(digest);
+        previous_digest.clear();
+        previous_digest.extend_from_slice(digest);
     }
 
     Ok(())

@@ -16,13 +16,23 @@ use crate::runtime::buffers;
 use crate::types::{Block, Cid, WideCid, cid};
 
 /// Maximum header length, matching go-car's limit.
-const MAX_HEADER: u64 = 32 << 20;
+const MAX_HEADER_BYTES: u64 = 32 << 20;
 /// Maximum CID length in a section, which allows identity digests of up to 128 bytes.
-const MAX_CID: u64 = 160;
+const MAX_CID_BYTES: u64 = 160;
 /// Buffers grow in steps of this size as data arrives.
 const GROWTH_STEP: u64 = 1 << 20;
 /// Size of the buffer in front of the input.
-const INPUT_BUFFER: usize = 128 << 10;
+const INPUT_BUFFER_BYTES: usize = 128 << 10;
+
+/// The unsigned-varint specification limits a value to this many bits.
+const MAX_VARINT_BITS: u32 = 63;
+/// The top three bits of a CBOR item's first byte are its major type.
+const CBOR_TYPE_SHIFT: u32 = 5;
+const CBOR_MAP_TYPE: u8 = 5;
+/// The positions of the fields in a `CARv2` header, after its 16 bytes of characteristics.
+const V2_DATA_OFFSET_AT: usize = 16;
+const V2_DATA_SIZE_AT: usize = 24;
+const V2_INDEX_OFFSET_AT: usize = 32;
 
 /// The decoded header of an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,7 +128,7 @@ impl<R: Read> CountingReader<R> {
         let offset = self.offset;
         let mut byte = [0];
         let next_byte = || self.read_exact(&mut byte, "a length").map(|()| byte[0]);
-        read_varint(63, next_byte, |reason| CarError::Malformed { offset, reason })
+        read_varint(MAX_VARINT_BITS, next_byte, |reason| CarError::Malformed { offset, reason })
     }
 
     /// Reads `len` bytes incrementally, so that a bogus length cannot force a large allocation.
@@ -145,14 +155,14 @@ impl<R: Read> CountingReader<R> {
     fn read_header_map(&mut self) -> Result<HeaderMap, CarError> {
         let start = self.offset;
         let len = self.read_length()?;
-        if len == 0 || len > MAX_HEADER {
+        if len == 0 || len > MAX_HEADER_BYTES {
             return Err(CarError::NotACar(format!("a header of {len} bytes at offset {start}")));
         }
 
         // Check for a map (dag-cbor major type 5) before waiting for the rest of the header.
         let mut first = [0];
         self.read_exact(&mut first, "the header")?;
-        if first[0] >> 5 != 5 {
+        if first[0] >> CBOR_TYPE_SHIFT != CBOR_MAP_TYPE {
             return Err(CarError::NotACar(format!("no valid header at offset {start}")));
         }
 
@@ -180,8 +190,10 @@ impl<R: Read> CarReader<R> {
     /// # Errors
     /// `NotACar`, `Truncated`, `Malformed`.
     pub fn new(input: R) -> Result<Self, CarError> {
-        let mut input =
-            CountingReader { input: BufReader::with_capacity(INPUT_BUFFER, input), offset: 0 };
+        let mut input = CountingReader {
+            input: BufReader::with_capacity(INPUT_BUFFER_BYTES, input),
+            offset: 0,
+        };
         if input.is_at_end()? {
             return Err(CarError::NotACar("it is empty".into()));
         }
@@ -212,13 +224,13 @@ impl<R: Read> CarReader<R> {
         }
 
         let fields = input.bytes(V2_HEADER, "the CARv2 header")?;
-        let number = |position: usize| {
+        let u64_le_at = |position: usize| {
             let bytes = fields[position..position + 8].iter().rev();
             bytes.fold(0u64, |value, byte| (value << 8) | u64::from(*byte))
         };
-        let data_offset = number(16);
-        let data_size = number(24);
-        let index_offset = number(32);
+        let data_offset = u64_le_at(V2_DATA_OFFSET_AT);
+        let data_size = u64_le_at(V2_DATA_SIZE_AT);
+        let index_offset = u64_le_at(V2_INDEX_OFFSET_AT);
         let end = data_offset
             .checked_add(data_size)
             .ok_or_else(|| malformed("the data size overflows".into()))?;
@@ -312,6 +324,8 @@ impl<R: Read> CarReader<R> {
         let malformed = |reason: String| CarError::Malformed { offset: start, reason };
         let len = self.input.read_length()?;
         if len == 0 {
+            // A zero length is valid only as the start of padding that fills the rest of the
+            // payload.
             let rest = self.end.map_or(u64::MAX, |end| end.saturating_sub(self.input.offset));
             if self.allows_padding && skip_zeros(&mut self.input.input.by_ref().take(rest))? {
                 self.input.offset = self.end.unwrap_or(start);
@@ -320,7 +334,7 @@ impl<R: Read> CarReader<R> {
             return Err(malformed("an empty section".into()));
         }
 
-        if len > Block::MAX_LEN as u64 + MAX_CID {
+        if len > Block::MAX_LEN as u64 + MAX_CID_BYTES {
             return Err(malformed(format!(
                 "a section of {len} bytes; blocks have at most {}",
                 Block::MAX_LEN

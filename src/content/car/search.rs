@@ -16,7 +16,18 @@ pub(crate) const MAX_SECTION: usize = Block::MAX_LEN + 256;
 /// Bytes that may be hashed in vain for each byte of input. Crafted input could otherwise cost a
 /// block's worth of hashing at every few offsets.
 const WASTE_PER_BYTE: u64 = 64;
+/// Bytes that may be hashed in vain regardless of the length of the input.
 const BASE_WASTE: u64 = 64 * MAX_SECTION as u64;
+
+/// The longest varint that the length of a section can need.
+const MAX_PREFIX_BYTES: usize = 4;
+/// The bit that is set in every byte of a varint except the last.
+const VARINT_CONTINUES: u8 = 0x80;
+/// The first byte of a `CIDv1` is its version, and that of a `CIDv0` is the code of sha2-256.
+const CID_V1_START: u8 = 0x01;
+const CID_V0_START: u8 = 0x12;
+/// A shorter digest could match random bytes by chance.
+const MIN_DIGEST_BYTES: usize = 20;
 
 /// A section whose block matches its CID.
 pub(crate) struct FoundSection {
@@ -31,15 +42,29 @@ pub(crate) struct FoundSection {
 struct Candidate<'b> {
     cid: Cid,
     data: &'b [u8],
+    /// The length of the whole section.
     len: usize,
 }
 
+/// Parses the start of `bytes` as a section, without checking the hash.
 fn candidate_at(bytes: &[u8]) -> Option<Candidate<'_>> {
-    let head = bytes.iter().take(4).position(|byte| *byte < 0x80)? + 1;
-    let len = bytes[..head].iter().rev().fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
-    let mut data = bytes.get(head..head + len).filter(|rest| matches!(rest, [0x01 | 0x12, ..]))?;
-    let cid = Cid::read_bytes(&mut data).ok().filter(|id| id.hash().digest().len() >= 20)?;
-    (data.len() <= Block::MAX_LEN).then_some(Candidate { cid, data, len: head + len })
+    // The length prefix is a varint: seven bits per byte, least significant first.
+    let prefix_len =
+        bytes.iter().take(MAX_PREFIX_BYTES).position(|byte| *byte < VARINT_CONTINUES)? + 1;
+    let body_len = bytes[..prefix_len]
+        .iter()
+        .rev()
+        .fold(0, |len, byte| len << 7 | usize::from(byte & !VARINT_CONTINUES));
+    let len = prefix_len + body_len;
+
+    // Reading the CID advances `data` past it.
+    let mut data = bytes
+        .get(prefix_len..len)
+        .filter(|body| matches!(body, [CID_V1_START | CID_V0_START, ..]))?;
+    let cid = Cid::read_bytes(&mut data)
+        .ok()
+        .filter(|id| id.hash().digest().len() >= MIN_DIGEST_BYTES)?;
+    (data.len() <= Block::MAX_LEN).then_some(Candidate { cid, data, len })
 }
 
 /// Visits the intact sections anywhere in `input`, and stops after `max_gap` bytes without one.
@@ -52,12 +77,13 @@ pub(crate) fn find_sections<E>(
     let mut window = Vec::new();
     let mut window_offset = 0;
     let mut position = 0;
-    let mut skipped = 0;
-    let mut wasted = 0;
+    let mut gap_bytes = 0;
+    let mut wasted_bytes = 0;
     // Set once the input has no more bytes: true at its end, and false after a read error.
     let mut has_ended_cleanly = None;
 
-    while skipped <= max_gap {
+    while gap_bytes <= max_gap {
+        // Refill the window, so that it holds the longest section that could start at `position`.
         if has_ended_cleanly.is_none() && window.len() - position < MAX_SECTION {
             window_offset += position as u64;
             window.drain(..position);
@@ -73,7 +99,7 @@ pub(crate) fn find_sections<E>(
         }
 
         let offset = window_offset + position as u64;
-        let is_affordable = wasted <= BASE_WASTE + offset.saturating_mul(WASTE_PER_BYTE);
+        let is_affordable = wasted_bytes <= BASE_WASTE + offset.saturating_mul(WASTE_PER_BYTE);
         if let Some(Candidate { cid, data, len }) = candidate_at(&window[position..])
             && is_affordable
         {
@@ -82,16 +108,16 @@ pub(crate) fn find_sections<E>(
                     let block = Block { cid, data: Bytes::copy_from_slice(data) };
                     visit(FoundSection { block, offset, head_len: len - data.len() })?;
                     position += len;
-                    skipped = 0;
+                    gap_bytes = 0;
                     continue;
                 }
-                Verdict::Mismatch => wasted += data.len() as u64,
+                Verdict::Mismatch => wasted_bytes += data.len() as u64,
                 Verdict::UnknownHash => {}
             }
         }
 
         position += 1;
-        skipped += 1;
+        gap_bytes += 1;
     }
 
     Ok(false)

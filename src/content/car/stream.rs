@@ -57,7 +57,8 @@ impl CarStream {
         let mut stream = Self { writer: CarWriter::new(header, buffer.clone()), buffer };
         run(stream.writer.write_header())?;
 
-        // `iroh-car` has no type for such a root.
+        // `iroh-car` cannot represent an inline CID of more than 64 bytes, so Cairn's own encoding
+        // replaces the header in that case.
         if roots.iter().any(|root| root.long_inline_block().is_some()) {
             *stream.buffer.bytes.lock() = encode_wide_header(roots)?;
         }
@@ -71,6 +72,7 @@ impl CarStream {
         self.drain(out)
     }
 
+    /// Moves the buffered bytes to `out`.
     fn drain(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut buffer = self.buffer.bytes.lock();
         let written = out.write_all(&buffer);

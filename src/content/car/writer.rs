@@ -64,8 +64,10 @@ pub fn put_section(out: &mut dyn Write, id: &Cid, data: &[u8]) -> std::io::Resul
 /// Fails if writing to `out` fails.
 pub fn put_v2_header(out: &mut dyn Write, data_size: u64) -> std::io::Result<()> {
     out.write_all(PRAGMA)?;
-    out.write_all(&[0; 16])?;
-    for number in [V2_DATA_OFFSET, data_size, V2_DATA_OFFSET + data_size] {
+    let characteristics = [0; 16];
+    out.write_all(&characteristics)?;
+    let index_offset = V2_DATA_OFFSET + data_size;
+    for number in [V2_DATA_OFFSET, data_size, index_offset] {
         out.write_all(&number.to_le_bytes())?;
     }
     Ok(())

@@ -9,17 +9,23 @@ use multihash::Multihash;
 
 use crate::types::{Cid, cid};
 
+/// The multicodec and multihash codes of piece CIDs.
 const UNSEALED_COMMITMENT: u64 = 0xf101;
 const SHA2_256_TRUNC254_PADDED: u64 = 0x1012;
 const FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE: u64 = 0x1011;
 /// The bytes of data in a *quad*, the unit that is padded into four leaves.
 const QUAD_BYTES: usize = 127;
 
+/// The size of a quad after padding.
+const PADDED_QUAD_BYTES: u64 = 128;
+/// Clears the two highest bits of a node when applied to its last byte, which leaves 254 bits.
+const LAST_BYTE_MASK: u8 = 0x3f;
+
 type TreeNode = [u8; 32];
 
 /// Returns the bytes of data that fit into a piece of a padded size.
 pub(crate) fn capacity(piece_size: u64) -> u64 {
-    piece_size / 128 * QUAD_BYTES as u64
+    piece_size / PADDED_QUAD_BYTES * QUAD_BYTES as u64
 }
 
 /// Returns the length of the data that a version 2 piece CID commits to.
@@ -28,6 +34,8 @@ pub(crate) fn data_size(piece: &Cid) -> Option<u64> {
     if piece.hash().code() != FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE {
         return None;
     }
+    // The digest holds the length of the padding, the tree's height and its root. A tree has 32
+    // bytes per leaf, and the height is limited so that its size cannot overflow.
     let (padding, rest) = unsigned_varint::decode::u64(piece.hash().digest()).ok()?;
     let height = rest.first().filter(|height| **height < 58)?;
     capacity(32 << height).checked_sub(padding)
@@ -35,7 +43,7 @@ pub(crate) fn data_size(piece: &Cid) -> Option<u64> {
 
 fn parent(left: &TreeNode, right: &TreeNode) -> TreeNode {
     let mut node = cid::sha256([*left, *right].as_flattened());
-    node[31] &= 0x3f;
+    node[31] &= LAST_BYTE_MASK;
     node
 }
 
@@ -80,13 +88,15 @@ impl CommP {
         let mut bytes = [0; QUAD_BYTES + 1];
         bytes[..self.partial.len()].copy_from_slice(&self.partial);
         self.partial.clear();
+        // Each leaf takes the next 254 bits, which need not start at a byte boundary. Every byte of
+        // a leaf is therefore shifted out of two adjacent input bytes.
         for first_bit in [0, 254, 508, 762] {
             let start = first_bit / 8;
             let shift = first_bit % 8;
             let mut leaf: TreeNode = std::array::from_fn(|n| {
                 (u16::from_le_bytes([bytes[start + n], bytes[start + n + 1]]) >> shift) as u8
             });
-            leaf[31] &= 0x3f;
+            leaf[31] &= LAST_BYTE_MASK;
             self.push(0, leaf);
         }
     }

@@ -82,6 +82,7 @@ async fn guard(
     let is_owner = is_from_owner(&request);
     let has_tokens = auth.tokens.read().is_some();
     let mut response = match auth.role_of(request.headers()) {
+        // Health checks need no credentials.
         _ if request.uri().path() == "/health" => next.run(request).await,
         Some(_) if auth.owner_only && !has_tokens && !is_owner => {
             let message = "this node has no tokens, so it serves only the user who runs it and \

@@ -22,6 +22,7 @@ const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
+const IPPROTO_TCP: u8 = 6;
 const TCP_LISTEN: u8 = 10;
 /// Combined size of `nlmsghdr` and `inet_diag_req_v2`.
 const REQUEST_LEN: u32 = 72;
@@ -67,8 +68,8 @@ fn identify(stream: &TcpStream) -> io::Result<Peer> {
         });
         None
     });
-    let own = rustix::process::geteuid().as_raw();
-    Ok(Peer { is_owner: uid.is_some_and(|uid| uid == own || uid == 0) })
+    let own_uid = rustix::process::geteuid().as_raw();
+    Ok(Peer { is_owner: uid.is_some_and(|uid| uid == own_uid || uid == 0) })
 }
 
 /// Returns the uid that owns the open local socket connected from `source` to `destination`.
@@ -79,26 +80,10 @@ fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Optio
         return Ok(None);
     }
 
-    let family = if from.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let mut request = Vec::new();
-    request.extend(REQUEST_LEN.to_ne_bytes());
-    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    request.extend(NLM_F_REQUEST.to_ne_bytes());
-    request.extend([0; 8]); // sequence number, port id
-    request.extend([family.as_raw() as u8, 6, 0, 0]); // TCP, no extensions
-    request.extend([0xff; 4]); // any state
-    request.extend(source.port().to_be_bytes());
-    request.extend(destination.port().to_be_bytes());
-
-    for address in [from, to] {
-        match address {
-            IpAddr::V4(address) => request.extend(address.octets().into_iter().chain([0; 12])),
-            IpAddr::V6(address) => request.extend(address.octets()),
-        }
-    }
-    request.extend([0; 4]); // any interface
-    request.extend([0xff; 8]); // no cookie
-
+    let request = encode_request(
+        SocketAddr::new(from, source.port()),
+        SocketAddr::new(to, destination.port()),
+    );
     let kind = SocketType::DGRAM;
     let protocol = Some(netlink::SOCK_DIAG);
     let socket =
@@ -107,9 +92,38 @@ fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Optio
     rustix::net::send(&socket, &request, SendFlags::DONTWAIT)?;
     let mut response = [0u8; 256];
     rustix::net::recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
+    parse_owner(&response)
+}
 
-    let word = |at: usize| std::array::from_fn(|index| response[at + index]);
+/// Encodes a `sock_diag` request for the TCP socket that has exactly these endpoints.
+fn encode_request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
+    let family = if source.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let mut request = Vec::new();
+    request.extend(REQUEST_LEN.to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(NLM_F_REQUEST.to_ne_bytes());
+    request.extend([0; 8]); // sequence number, port id
+    request.extend([family.as_raw() as u8, IPPROTO_TCP, 0, 0]); // no extensions, padding
+    request.extend([0xff; 4]); // any state
+    request.extend(source.port().to_be_bytes());
+    request.extend(destination.port().to_be_bytes());
+
+    for address in [source.ip(), destination.ip()] {
+        match address {
+            IpAddr::V4(address) => request.extend(address.octets().into_iter().chain([0; 12])),
+            IpAddr::V6(address) => request.extend(address.octets()),
+        }
+    }
+    request.extend([0; 4]); // any interface
+    request.extend([0xff; 8]); // no cookie
+    request
+}
+
+/// Returns the uid in a `sock_diag` response, or `None` if the socket is no longer open.
+fn parse_owner(response: &[u8]) -> io::Result<Option<u32>> {
+    let word = |offset: usize| std::array::from_fn(|index| response[offset + index]);
     if response[TYPE_AT..TYPE_AT + 2] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        // A response of any other type is an error message with a negated errno.
         let error = io::Error::from_raw_os_error(-i32::from_ne_bytes(word(ERROR_AT)));
         let is_gone = Errno::from_io_error(&error) == Some(Errno::NOENT);
         return if is_gone { Ok(None) } else { Err(error) };
@@ -128,14 +142,14 @@ mod tests {
 
     #[test]
     fn only_an_open_connection_has_an_owner() {
-        let own = rustix::process::geteuid().as_raw();
+        let own_uid = rustix::process::geteuid().as_raw();
         for address in ["127.0.0.1:0", "[::1]:0"] {
             // IPv6 may be disabled.
             let Ok(listener) = TcpListener::bind(address) else { continue };
             let server = listener.local_addr().unwrap();
             let client = TcpStream::connect(server).unwrap();
             let (_accepted, source) = listener.accept().unwrap();
-            assert_eq!(socket_owner(source, server).unwrap(), Some(own));
+            assert_eq!(socket_owner(source, server).unwrap(), Some(own_uid));
 
             let unconnected = SocketAddr::new(server.ip(), 1);
             assert_eq!(

@@ -14,6 +14,27 @@ const MIN_TOKEN_CHARS: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Tokens(HashMap<String, Role>);
 
+/// Parses one `ROLE TOKEN` line. The error describes the problem without quoting the token.
+fn parse_line(line: &str) -> Result<(Role, &str), String> {
+    let (role_name, token_text) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+    let role = [Role::Read, Role::Write, Role::Admin]
+        .into_iter()
+        .find(|role| role.as_str().eq_ignore_ascii_case(role_name))
+        .ok_or("expected a role (read, write or admin) and a token")?;
+
+    let token = key_file::value(token_text)?;
+    if token.is_empty() || token.starts_with('#') || token.contains(char::is_whitespace) {
+        return Err("expected exactly one token after the role".to_owned());
+    }
+    if token.len() < MIN_TOKEN_CHARS {
+        return Err(format!(
+            "a token needs at least {MIN_TOKEN_CHARS} characters; generate one with \
+             `openssl rand -hex 32`"
+        ));
+    }
+    Ok((role, token))
+}
+
 impl Tokens {
     /// Parses `ROLE TOKEN` lines. The token may be quoted, and `#` after a space starts a comment.
     ///
@@ -22,29 +43,8 @@ impl Tokens {
     pub fn parse(text: &str) -> Result<Self> {
         let mut tokens = HashMap::new();
         for (number, line) in key_file::content_lines(text) {
-            let (role, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-            let role = [Role::Read, Role::Write, Role::Admin]
-                .into_iter()
-                .find(|known| known.as_str().eq_ignore_ascii_case(role))
-                .ok_or_else(|| {
-                    usage(format!(
-                        "line {number}: expected a role (read, write or admin) and a token"
-                    ))
-                })?;
-
-            let token =
-                key_file::value(rest).map_err(|cause| usage(format!("line {number}: {cause}")))?;
-            if token.is_empty() || token.starts_with('#') || token.contains(char::is_whitespace) {
-                return Err(usage(format!(
-                    "line {number}: expected exactly one token after the role"
-                )));
-            }
-
-            if token.len() < MIN_TOKEN_CHARS {
-                return Err(usage(format!(
-                    "line {number}: a token needs at least {MIN_TOKEN_CHARS} characters; generate one with `openssl rand -hex 32`"
-                )));
-            }
+            let (role, token) =
+                parse_line(line).map_err(|cause| usage(format!("line {number}: {cause}")))?;
             if tokens.insert(token_digest(token), role).is_some() {
                 return Err(usage(format!("line {number}: duplicate token")));
             }

@@ -24,6 +24,8 @@ use crate::types::{Cid, WideCid, cid};
 
 /// Number of sections buffered for a slow client.
 const BUFFERED_CHUNKS: usize = 4;
+/// Enough for the length prefix and a usual CID, so that a section's buffer need not grow.
+const SECTION_HEAD_BYTES: usize = 80;
 /// Maximum number of CIDs tracked for deduplication in one CAR.
 const MAX_TRACKED_CIDS: usize = 1 << 20;
 
@@ -56,6 +58,7 @@ pub(super) fn car(
     let source = Arc::clone(source);
 
     tokio::spawn(async move {
+        // Keeps garbage collection from removing blocks during the walk.
         let _hold = source.hold();
         if let Err(error) = write_car(&*source, root, path, selection, &send).await {
             tracing::debug!(%error, %root, "cannot stream the CAR; aborting the response");
@@ -87,13 +90,13 @@ fn children_in_range(children: Vec<Child>, mut start: u64, range: &Range<u64>) -
 }
 
 /// Returns the links of a block that `selection` includes. `offset` is the block's offset in its
-/// file if only a part of it is requested, and such a block is added to `partial`.
+/// file if only a part of it is requested, and such a block is added to `partly_sent_nodes`.
 fn selected_links(
     selection: &Selection,
     id: &Cid,
     data: &Bytes,
     offset: Option<u64>,
-    partial: &mut HashSet<Cid>,
+    partly_sent_nodes: &mut HashSet<Cid>,
 ) -> Result<Vec<PendingLink>, BackendError> {
     let scope = selection.scope;
     if scope == Scope::Block {
@@ -106,7 +109,7 @@ fn selected_links(
             if let Some(bytes) = &selection.bytes
                 && let Some(offset) = offset
             {
-                partial.insert(*id);
+                partly_sent_nodes.insert(*id);
                 let start = offset.saturating_add(data.len() as u64);
                 return Ok(children_in_range(links, start, bytes));
             }
@@ -116,6 +119,7 @@ fn selected_links(
         }
         // An entity ends at the links of a directory, and of a block that is not `UnixFS`.
         Ok(Node::Directory { .. }) | Err(_) if scope == Scope::Entity => links.clear(),
+        // In every other case, all links are followed.
         _ => {}
     }
     Ok(links.into_iter().map(|child| PendingLink { child, offset: None }).collect())
@@ -146,7 +150,7 @@ async fn write_car(
     let mut root_data = Some(path.data);
 
     // Nodes that were sent without all of their children.
-    let mut partial = HashSet::new();
+    let mut partly_sent_nodes = HashSet::new();
     while let Some(PendingLink { child, offset }) = stack.pop() {
         let Child { cid: id, inline, .. } = child;
         if send.is_closed() {
@@ -156,7 +160,8 @@ async fn write_car(
         let was_sent = inline.is_some() || (!dups && sent.contains(&id));
 
         // A node that recurs at another file offset may need different children.
-        let needs_descent = id.codec() != cid::RAW && (inline.is_some() || partial.remove(&id));
+        let needs_descent =
+            id.codec() != cid::RAW && (inline.is_some() || partly_sent_nodes.remove(&id));
         if was_sent && !needs_descent {
             continue;
         }
@@ -166,7 +171,7 @@ async fn write_car(
             None => block(source, &id).await?,
         };
         if !was_sent {
-            let mut out = Vec::with_capacity(data.len() + 80);
+            let mut out = Vec::with_capacity(data.len() + SECTION_HEAD_BYTES);
             stream.write(&mut out, &id, &data).map_err(failed)?;
             send.send(Ok(out.into())).await.map_err(|_| disconnected())?;
             if !dups && sent.len() < MAX_TRACKED_CIDS {
@@ -174,7 +179,7 @@ async fn write_car(
             }
         }
 
-        let links = selected_links(&selection, &id, &data, offset, &mut partial)?;
+        let links = selected_links(&selection, &id, &data, offset, &mut partly_sent_nodes)?;
         stack.extend(links.into_iter().rev());
     }
 

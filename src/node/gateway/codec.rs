@@ -1,6 +1,6 @@
 //! Serves JSON and CBOR blocks as they are. The gateway converts nothing between codecs.
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::http::header::{ACCEPT, CONTENT_DISPOSITION, ETAG};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
@@ -13,6 +13,7 @@ use super::response::{disposition, header_value, ranged_response, set_block_head
 use crate::backends::ErrorKind;
 use crate::content::ipld;
 use crate::node::error::{HttpError, HttpResult};
+use crate::types::Cid;
 
 /// The most links that the page of a block shows.
 const MAX_LISTED_LINKS: usize = 10_000;
@@ -26,17 +27,13 @@ pub(super) fn respond(
     let Resolved { cid: id, data, .. } = path;
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if requested.is_none() && accept.contains("text/html") {
-        let links =
-            ipld::children(&id, &data).unwrap_or_default().into_iter().take(MAX_LISTED_LINKS);
-        let lines = links.map(|link| Line::of_link(&link.cid)).collect();
-        let page = Page { path: &format!("/ipfs/{id}"), cid: None, lines, next: None };
-        let mut response = listing::html(&page);
-        response.headers_mut().insert(ETAG, header_value(&format!("\"DagIndex-1_CID-{id}\""))?);
-        return Ok(response);
+        return links_page(&id, &data);
     }
 
-    let own = ENCODINGS.into_iter().find(|encoding| encoding.codecs.first() == Some(&id.codec()));
-    let Some(encoding) = requested.or(own).filter(|encoding| encoding.codecs.contains(&id.codec()))
+    let native_encoding =
+        ENCODINGS.into_iter().find(|encoding| encoding.codecs.first() == Some(&id.codec()));
+    let Some(encoding) =
+        requested.or(native_encoding).filter(|encoding| encoding.codecs.contains(&id.codec()))
     else {
         let message =
             format!("block {id} is not in that encoding; request ?format=raw or ?format=car");
@@ -52,12 +49,21 @@ pub(super) fn respond(
     });
     if response.status().is_success() {
         let extension = encoding.name.trim_start_matches("dag-");
-        let file = format!("{id}.{extension}");
-        set_block_headers(&mut response, &file, encoding.media_type, &tag)?;
-        response
-            .headers_mut()
-            .insert(CONTENT_DISPOSITION, disposition(extension != "json", &file)?);
+        let file_name = format!("{id}.{extension}");
+        set_block_headers(&mut response, &file_name, encoding.media_type, &tag)?;
+        let is_attachment = extension != "json";
+        response.headers_mut().insert(CONTENT_DISPOSITION, disposition(is_attachment, &file_name)?);
     }
 
+    Ok(response)
+}
+
+/// Responds to a browser with an HTML page that lists the links of a block.
+fn links_page(id: &Cid, data: &Bytes) -> HttpResult {
+    let links = ipld::children(id, data).unwrap_or_default().into_iter().take(MAX_LISTED_LINKS);
+    let lines = links.map(|link| Line::of_link(&link.cid)).collect();
+    let page = Page { path: &format!("/ipfs/{id}"), cid: None, lines, next: None };
+    let mut response = listing::html(&page);
+    response.headers_mut().insert(ETAG, header_value(&format!("\"DagIndex-1_CID-{id}\""))?);
     Ok(response)
 }

@@ -98,15 +98,15 @@ fn not_found(name: &str) -> BackendError {
 }
 
 /// Looks up `name` in a directory and returns its CID. If it is found, the HAMT shards traversed
-/// are appended to `chain`.
+/// are appended to `traversed_shards`.
 pub(super) async fn entry(
     source: &dyn Source,
     mut id: Cid,
     mut data: Bytes,
     name: &str,
-    chain: &mut Vec<(Cid, Bytes)>,
+    traversed_shards: &mut Vec<(Cid, Bytes)>,
 ) -> Result<Option<Cid>, BackendError> {
-    let length = chain.len();
+    let initial_len = traversed_shards.len();
     for level in 0.. {
         let (entries, shard) = match node(&id, &data)? {
             Node::Directory { entries, .. } => (entries, None),
@@ -125,9 +125,9 @@ pub(super) async fn entry(
         let Some(shard) = shard else { break };
         id = shard;
         data = block(source, &id).await?;
-        chain.push((id, data.clone()));
+        traversed_shards.push((id, data.clone()));
     }
 
-    chain.truncate(length);
+    traversed_shards.truncate(initial_len);
     Ok(None)
 }

@@ -30,7 +30,7 @@ use super::unixfs::{body_of, wants_json};
 use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind};
 use crate::node::auth::role::require_role;
-use crate::node::error::HttpResult;
+use crate::node::error::{HttpError, HttpResult};
 use crate::types::path_in_url;
 
 /// Number of directory entries per page.
@@ -61,7 +61,8 @@ struct Lookup {
 }
 
 /// Resolves a path. With `reads_small_file`, also returns the content of a file that fits in one
-/// chunk. Waking another thread costs more than both steps, so they run inline when they are fast.
+/// chunk. Handing the work to the blocking pool costs more than the lookup and the read together,
+/// so they run on this thread if a permit is free and [`Tree::quick`] can do them.
 async fn find(
     tree: &Arc<dyn Tree>,
     path: &[u8],
@@ -130,17 +131,17 @@ pub(super) async fn get(
             return Ok(redirect(&format!("/files/{}/", path_in_url(&path))));
         }
 
-        let after = match query.get("after").map(|text| text.parse()) {
-            None => 0,
-            Some(Ok(after)) => after,
-            Some(Err(_)) => {
-                return Err(invalid("invalid after=; use the `next` value of the previous page"));
-            }
-        };
+        let after = listing_cookie(&query)?;
         return respond_with_listing(tree, path, after, is_json).await;
     }
 
     respond_with_file(tree, &path, found, content, &headers).await
+}
+
+/// Parses `after=`, the position at which a listing continues. The start is 0.
+fn listing_cookie(query: &HashMap<String, String>) -> Result<u64, HttpError> {
+    let Some(text) = query.get("after") else { return Ok(0) };
+    text.parse().map_err(|_| invalid("invalid after=; use the `next` value of the previous page"))
 }
 
 /// Responds with the current root block, or a CAR, of the file or directory `found`.
@@ -250,12 +251,12 @@ fn stream_range(
                 read.unwrap_or_else(|error| ChunkBatch { chunks: Vec::new(), error: Some(error) });
             offset += chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
 
-            let is_last = error.is_some();
+            let has_failed = error.is_some();
             let results = chunks.into_iter().map(Ok).chain(error.map(Err));
             for (permit, chunk) in permits.zip(results) {
                 permit.send(chunk);
             }
-            if is_last {
+            if has_failed {
                 break;
             }
             max_chunks = (max_chunks * 2).min(BUFFERED_CHUNKS / 2);
@@ -288,9 +289,9 @@ async fn respond_with_listing(
         })
     });
 
-    let shown = format!("/files/{}", String::from_utf8_lossy(&path));
+    let display_path = format!("/files/{}", String::from_utf8_lossy(&path));
     let next = next.map(|cookie| format!("after={cookie}"));
-    let page = Page { path: &shown, cid: None, lines: lines.collect(), next };
+    let page = Page { path: &display_path, cid: None, lines: lines.collect(), next };
     let mut response = if is_json { listing::json(&page) } else { listing::html(&page) };
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     Ok(response)

@@ -31,6 +31,7 @@ impl Line {
 
 /// One page of a listing.
 pub(super) struct Page<'p> {
+    /// The URL path of the directory, without percent-encoding.
     pub path: &'p str,
     pub cid: Option<String>,
     pub lines: Vec<Line>,
@@ -56,6 +57,7 @@ fn escaped(text: &str) -> String {
     out
 }
 
+/// Returns the link to an entry: by its name, or by its CID if it has no name.
 fn href(line: &Line) -> String {
     if line.name.is_empty()
         && let Some(cid) = &line.cid
@@ -136,12 +138,17 @@ pub(super) fn html(page: &Page<'_>) -> Response {
     }
 
     out.push_str("</html>");
+    html_response(out)
+}
+
+/// Returns a response with an HTML document that may not load or run anything.
+fn html_response(out: String) -> Response {
     let kind = HeaderValue::from_static("text/html; charset=utf-8");
     let policy = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'");
     let mut response =
         ([(CONTENT_TYPE, kind), (CONTENT_SECURITY_POLICY, policy)], out).into_response();
-    let sniff = HeaderValue::from_static("nosniff");
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, sniff);
+    let no_sniffing = HeaderValue::from_static("nosniff");
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, no_sniffing);
     response
 }
 

@@ -13,31 +13,33 @@ fn text(headers: &HeaderMap, name: axum::http::HeaderName) -> Option<&str> {
 /// Parses the first byte range. Further ranges and other units are ignored (sections 14.2 and
 /// 15.3.7). Returns `Err` if the range is unsatisfiable.
 pub(super) fn range_of(headers: &HeaderMap, len: u64) -> Result<Option<Range<u64>>, ()> {
-    let Some(text) = text(headers, RANGE).and_then(|text| text.strip_prefix("bytes=")) else {
-        return Ok(None);
-    };
-    let Some((first, last)) = text.split(',').next().and_then(|first| first.split_once('-')) else {
-        return Ok(None);
-    };
+    match parse_first_range(headers, len) {
+        Some(range) if range.is_empty() => Err(()),
+        range => Ok(range),
+    }
+}
+
+/// Returns the first requested range, limited to `len` bytes, which may leave it empty. Returns
+/// `None` if the `Range` header is absent or invalid.
+fn parse_first_range(headers: &HeaderMap, len: u64) -> Option<Range<u64>> {
+    let ranges = text(headers, RANGE)?.strip_prefix("bytes=")?;
+    let (first, last) = ranges.split(',').next()?.split_once('-')?;
     let first = first.trim();
     let last = last.trim();
-    let number = |text: &str| text.parse::<u64>().ok();
-    let range = match (first.is_empty(), last.is_empty()) {
-        (true, true) => return Ok(None),
-        (true, false) => {
-            let Some(count) = number(last) else { return Ok(None) };
-            len.saturating_sub(count)..if count == 0 { 0 } else { len }
-        }
-        (false, open) => {
-            let Some(first) = number(first) else { return Ok(None) };
-            let last = if open { len } else { number(last).map_or(0, |n| n.saturating_add(1)) };
-            if !open && last <= first {
-                return Ok(None);
-            }
-            first..last.min(len)
-        }
-    };
-    if range.start < range.end { Ok(Some(range)) } else { Err(()) }
+
+    // `-N` requests the last N bytes.
+    if first.is_empty() {
+        let suffix_len: u64 = last.parse().ok()?;
+        return Some(len.saturating_sub(suffix_len)..len);
+    }
+
+    // `N-` requests everything from N on, and `N-M` includes byte M.
+    let start: u64 = first.parse().ok()?;
+    if last.is_empty() {
+        return Some(start..len);
+    }
+    let end = last.parse::<u64>().ok()?.saturating_add(1);
+    (start < end).then_some(start..end.min(len))
 }
 
 /// Returns whether `If-Range` (13.1.5) permits a partial response. A date never matches, which is
@@ -53,19 +55,21 @@ pub(super) fn is_not_modified(
     tag: &str,
     modified: Option<SystemTime>,
 ) -> bool {
-    let plain = |tag: &str| tag.trim().trim_start_matches("W/").to_owned();
-    if let Some(known) = text(headers, IF_NONE_MATCH) {
-        return known.trim() == "*"
-            || known.split(',').any(|candidate| plain(candidate) == plain(tag));
+    let without_weak_marker = |tag: &str| tag.trim().trim_start_matches("W/").to_owned();
+    if let Some(cached_tags) = text(headers, IF_NONE_MATCH) {
+        return cached_tags.trim() == "*"
+            || cached_tags
+                .split(',')
+                .any(|candidate| without_weak_marker(candidate) == without_weak_marker(tag));
     }
 
     let since =
         text(headers, IF_MODIFIED_SINCE).and_then(|text| httpdate::parse_http_date(text).ok());
 
     // HTTP dates have a resolution of one second.
-    let second =
+    let unix_seconds =
         |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).map(|d| d.as_secs());
-    match (since.map(second), modified.map(second)) {
+    match (since.map(unix_seconds), modified.map(unix_seconds)) {
         (Some(Ok(since)), Some(Ok(modified))) => modified <= since,
         _ => false,
     }
@@ -109,7 +113,7 @@ mod tests {
     #[test]
     fn conditional_request_prefers_etag_over_date() {
         let modified = SystemTime::UNIX_EPOCH + Duration::from_millis(1_000_500);
-        let known = |headers: &HeaderMap| is_not_modified(headers, "\"a\"", Some(modified));
+        let cached_tags = |headers: &HeaderMap| is_not_modified(headers, "\"a\"", Some(modified));
         for (text, wanted) in [
             ("\"a\"", true),
             ("W/\"a\"", true),
@@ -117,20 +121,20 @@ mod tests {
             ("*", true),
             ("\"b\"", false),
         ] {
-            assert_eq!(known(&with(IF_NONE_MATCH, text)), wanted, "{text}");
+            assert_eq!(cached_tags(&with(IF_NONE_MATCH, text)), wanted, "{text}");
         }
 
         for (seconds, wanted) in [(999, false), (1000, true), (1001, true)] {
             let date =
                 httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
-            assert_eq!(known(&with(IF_MODIFIED_SINCE, &date)), wanted, "{seconds}");
+            assert_eq!(cached_tags(&with(IF_MODIFIED_SINCE, &date)), wanted, "{seconds}");
         }
 
         // The entity tag takes precedence over the date.
         let mut both = with(IF_NONE_MATCH, "\"b\"");
         let later = httpdate::fmt_http_date(modified + Duration::from_hours(1));
         both.insert(IF_MODIFIED_SINCE, HeaderValue::from_str(&later).unwrap());
-        assert!(!known(&both) && !known(&HeaderMap::new()));
+        assert!(!cached_tags(&both) && !cached_tags(&HeaderMap::new()));
         assert!(
             if_range_matches(&HeaderMap::new(), "\"a\"")
                 && if_range_matches(&with(IF_RANGE, "\"a\""), "\"a\"")

@@ -54,17 +54,19 @@ impl EntityBytes {
     /// Resolves the range for a file of `len` bytes. The result is empty if no bytes are requested,
     /// and `None` if the range is entirely outside the file.
     pub(super) fn resolve(self, len: u64) -> Option<Range<u64>> {
+        // `i128` holds every sum of a `u64` length and a negative `i64` offset.
         let end = i128::from(len);
         let position = |n: i64| if n < 0 { end + i128::from(n) } else { i128::from(n) };
         let from = position(self.from);
         let last = self.to.map_or(end - 1, position);
+        // Offset 0 counts as inside an empty file.
         if from >= end.max(1) || (last < 0 && len > 0) {
             return None;
         }
 
-        let inside = |n: i128| u64::try_from(n.clamp(0, end)).unwrap_or(len);
-        let from = inside(from);
-        let to = inside(last + 1);
+        let clamp_to_file = |n: i128| u64::try_from(n.clamp(0, end)).unwrap_or(len);
+        let from = clamp_to_file(from);
+        let to = clamp_to_file(last + 1);
         Some(from..to.max(from))
     }
 }
@@ -188,10 +190,12 @@ pub(super) fn scope(query: &HashMap<String, String>) -> Result<DagScope, HttpErr
 /// Returns whether duplicate blocks are requested (`dups=y`). The order is always depth-first.
 pub(super) fn wants_dups(query: &HashMap<String, String>, headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let kind = accept.split(',').find(|kind| kind.trim_start().starts_with(CAR));
-    let requested =
-        kind.into_iter().flat_map(|kind| kind.split(';')).any(|word| word.trim() == "dups=y");
-    query.get("car-dups").map_or(requested, |requested| requested == "y")
+    let car_media_type =
+        accept.split(',').find(|media_type| media_type.trim_start().starts_with(CAR));
+    let accepts_dups = car_media_type.is_some_and(|media_type| {
+        media_type.split(';').any(|parameter| parameter.trim() == "dups=y")
+    });
+    query.get("car-dups").map_or(accepts_dups, |value| value == "y")
 }
 
 /// Returns the percent-decoded request path after the prefix `folder`.

@@ -42,36 +42,37 @@ pub(super) fn header_value(text: &str) -> Result<HeaderValue, HttpError> {
     HeaderValue::from_str(text).map_err(|error| invalid(format!("invalid header value: {error}")))
 }
 
-pub(super) fn disposition(is_attachment: bool, file: &str) -> Result<HeaderValue, HttpError> {
-    header_value(&disposition_text(is_attachment, file))
+pub(super) fn disposition(is_attachment: bool, file_name: &str) -> Result<HeaderValue, HttpError> {
+    header_value(&disposition_text(is_attachment, file_name))
 }
 
 /// Returns a `Content-Disposition` for any file name (RFC 6266).
-pub(crate) fn disposition_text(is_attachment: bool, file: &str) -> String {
+pub(crate) fn disposition_text(is_attachment: bool, file_name: &str) -> String {
     let is_safe = |c: char| c == ' ' || c.is_ascii_graphic() && !"\"\\%".contains(c);
-    let ascii: String = file.chars().map(|c| if is_safe(c) { c } else { '_' }).collect();
+    let ascii: String = file_name.chars().map(|c| if is_safe(c) { c } else { '_' }).collect();
     let kind = if is_attachment { "attachment" } else { "inline" };
-    if ascii == file {
+    if ascii == file_name {
         return format!("{kind}; filename=\"{ascii}\"");
     }
-    let encoded = path_in_url(file.as_bytes()).replace('/', "%2F");
+    // The name needs the extended parameter. The ASCII form stays as a fallback for old clients.
+    let encoded = path_in_url(file_name.as_bytes()).replace('/', "%2F");
     format!("{kind}; filename=\"{ascii}\"; filename*=UTF-8''{encoded}")
 }
 
 /// Sets the headers of a response that is not a deserialized file.
 pub(super) fn set_block_headers(
     response: &mut Response,
-    file: &str,
+    file_name: &str,
     kind: &'static str,
-    tag: &str,
+    etag: &str,
 ) -> Result<(), HttpError> {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    headers.insert(ETAG, header_value(tag)?);
+    headers.insert(ETAG, header_value(etag)?);
     headers.insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     let is_attachment = true;
-    headers.insert(CONTENT_DISPOSITION, disposition(is_attachment, file)?);
+    headers.insert(CONTENT_DISPOSITION, disposition(is_attachment, file_name)?);
     Ok(())
 }
 
@@ -80,9 +81,9 @@ pub(super) fn set_block_headers(
 pub(super) fn requested_range(
     headers: &HeaderMap,
     len: u64,
-    tag: &str,
+    etag: &str,
 ) -> Result<Option<Range<u64>>, Response> {
-    if !if_range_matches(headers, tag) {
+    if !if_range_matches(headers, etag) {
         return Ok(None);
     }
 
@@ -102,10 +103,10 @@ pub(super) fn requested_range(
 pub(super) fn ranged_response(
     headers: &HeaderMap,
     len: u64,
-    tag: &str,
+    etag: &str,
     body: impl FnOnce(Range<u64>) -> Body,
 ) -> Response {
-    let requested = match requested_range(headers, len, tag) {
+    let requested = match requested_range(headers, len, etag) {
         Ok(requested) => requested,
         Err(refused) => return refused,
     };
@@ -140,15 +141,15 @@ fn content_type(name: &[u8]) -> HeaderValue {
 pub(super) fn set_file_headers(
     response: &mut Response,
     name: &[u8],
-    tag: &str,
+    etag: &str,
     modified: Option<SystemTime>,
 ) {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type(name));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, SANDBOX);
-    if let Ok(tag) = HeaderValue::from_str(tag) {
-        headers.insert(ETAG, tag);
+    if let Ok(etag) = HeaderValue::from_str(etag) {
+        headers.insert(ETAG, etag);
     }
 
     if let Some(time) = modified

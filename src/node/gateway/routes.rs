@@ -2,6 +2,9 @@
 //!
 //! `/ipfs/CID/PATH` serves immutable content, in the format that the client selects. A gateway that
 //! has a file tree also serves the live files under `/files`.
+//!
+//! The *trustless* formats (raw blocks and CARs) let the client verify the data against its CIDs.
+//! The *deserialized* ones (files, listings, tar, JSON and CBOR) need a gateway with a file tree.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -56,9 +59,9 @@ async fn by_cid(
     let path = String::from_utf8(path_after(&uri, "/ipfs/"))
         .map_err(|_| invalid("names in a DAG must be UTF-8"))?;
     let mut names = path.split('/').filter(|name| !name.is_empty());
-    let text = names.next().unwrap_or_default();
-    let root = WideCid::parse(text)
-        .ok_or_else(|| invalid(format!("`{}` is not a valid CID", text.escape_debug())))?;
+    let root_text = names.next().unwrap_or_default();
+    let root = WideCid::parse(root_text)
+        .ok_or_else(|| invalid(format!("`{}` is not a valid CID", root_text.escape_debug())))?;
 
     let names: Vec<&str> = names.collect();
     let offered =
@@ -84,21 +87,24 @@ async fn by_cid(
         respond.await.map_err(|error| unless_cached(error, &headers))?;
     let is_success = response.status().is_success();
     if is_success {
-        let default_name = names.last().copied().unwrap_or(text);
+        let default_name = names.last().copied().unwrap_or(root_text);
         set_disposition(&mut response, &query, filename, default_name)?;
     }
 
     let response_headers = response.headers_mut();
 
     let path = format!("/ipfs/{}", path_in_url(path.as_bytes()));
-    // Tells caches that ignore `Vary` the URL of the format that `Accept` selected.
+    // If `Accept` selected the format, name the URL that selects it explicitly. Caches that ignore
+    // `Vary` could otherwise confuse the formats.
     if is_success
         && !query.contains_key("format")
         && let Some(name) = format.name()
     {
-        let rest = uri.query().map(|query| format!("{query}&")).unwrap_or_default();
-        response_headers
-            .insert(CONTENT_LOCATION, header_value(&format!("{path}?{rest}format={name}"))?);
+        let other_parameters = uri.query().map(|query| format!("{query}&")).unwrap_or_default();
+        response_headers.insert(
+            CONTENT_LOCATION,
+            header_value(&format!("{path}?{other_parameters}format={name}"))?,
+        );
     }
 
     set_path_headers(response_headers, &path, &roots)?;

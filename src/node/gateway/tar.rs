@@ -32,7 +32,7 @@ const RECORD_BYTES: u64 = 512;
 /// The maximum length of a directory's path. Linux cannot extract a longer one.
 const MAX_PATH_BYTES: usize = 4095;
 /// This many bytes of waiting paths count as one link toward the limit of [`check_pending`].
-const PENDING_UNIT: usize = 100;
+const PATH_BYTES_PER_LINK: usize = 100;
 
 /// A node that the traversal has yet to visit, with its path in the archive. A HAMT shard below a
 /// directory has the path of that directory, and gets no tar header.
@@ -119,13 +119,13 @@ async fn write(
     let mut path_bytes = 0;
     while let Some(Pending { cid, path, is_shard }) = stack.pop() {
         let found = node(&cid, &block(source, &cid).await?)?;
-        let below = children(&found, &path)?;
-        path_bytes += below.iter().map(|child| child.path.as_os_str().len()).sum::<usize>();
+        let child_nodes = children(&found, &path)?;
+        path_bytes += child_nodes.iter().map(|child| child.path.as_os_str().len()).sum::<usize>();
         path_bytes = path_bytes.saturating_sub(path.as_os_str().len());
-        stack.extend(below.into_iter().rev());
-        check_pending(stack.len() + path_bytes / PENDING_UNIT)?;
+        stack.extend(child_nodes.into_iter().rev());
+        check_pending(stack.len() + path_bytes / PATH_BYTES_PER_LINK)?;
         if is_shard {
-            // An empty chunk notices a client that has left.
+            // A shard produces no output. Sending an empty chunk detects a disconnected client.
             send.send(zeros(0)).await.map_err(disconnected)?;
             continue;
         }
@@ -134,9 +134,12 @@ async fn write(
         let len = content_len(&found);
         send.send(Ok(header)).await.map_err(disconnected)?;
         read(source, found, 0..len, send).await?;
-        send.send(zeros(len.wrapping_neg() % RECORD_BYTES)).await.map_err(disconnected)?;
+        // `-len` modulo the record size is the distance to the next record boundary.
+        let padding = len.wrapping_neg() % RECORD_BYTES;
+        send.send(zeros(padding)).await.map_err(disconnected)?;
     }
 
+    // Two empty records end a tar archive.
     send.send(zeros(2 * RECORD_BYTES)).await.map_err(disconnected)
 }
 
@@ -154,7 +157,8 @@ pub(super) fn respond(
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
 
-    // Errors further down can only abort the response.
+    // Check the top node now, while an error can still be sent as a status. Errors further down can
+    // only abort the response.
     children(&node(&id, &path.data)?, "".as_ref())?;
     let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {

@@ -48,8 +48,8 @@ pub(super) async fn respond(
     }
 }
 
-fn not_modified(tag: &str) -> Response {
-    (StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response()
+fn not_modified(etag: &str) -> Response {
+    (StatusCode::NOT_MODIFIED, [(ETAG, etag)]).into_response()
 }
 
 /// Responds with the bytes of the one block at the end of the path.
@@ -66,13 +66,13 @@ async fn respond_with_block(
         _ => resolve(source, root, names).await?.roots,
     };
     let id = roots.last().copied().unwrap_or_default();
-    let tag = format!("\"{id}.raw\"");
-    if is_not_modified(headers, &tag, None) {
-        return Ok(PathResponse { response: not_modified(&tag), roots });
+    let etag = format!("\"{id}.raw\"");
+    if is_not_modified(headers, &etag, None) {
+        return Ok(PathResponse { response: not_modified(&etag), roots });
     }
 
-    let mut response = block_or_range(source, &id, headers, &tag).await?;
-    set_block_headers(&mut response, &format!("{id}.bin"), RAW, &tag)?;
+    let mut response = block_or_range(source, &id, headers, &etag).await?;
+    set_block_headers(&mut response, &format!("{id}.bin"), RAW, &etag)?;
     Ok(PathResponse { response, roots })
 }
 
@@ -86,9 +86,9 @@ async fn respond_with_car(
     dups: bool,
     headers: &HeaderMap,
 ) -> Result<PathResponse, HttpError> {
-    let tag = car_etag(root, names, dag_scope, dups);
-    if is_not_modified(headers, &tag, None) {
-        return Ok(PathResponse { response: not_modified(&tag), roots: vec![root.narrow()] });
+    let etag = car_etag(root, names, dag_scope, dups);
+    if is_not_modified(headers, &etag, None) {
+        return Ok(PathResponse { response: not_modified(&etag), roots: vec![root.narrow()] });
     }
 
     let path = resolve(&**source, root, names).await?;
@@ -101,6 +101,7 @@ async fn respond_with_car(
     let wants_no_bytes = bytes.as_ref().is_some_and(Range::is_empty);
     let scope = if wants_no_bytes { Scope::Block } else { dag_scope.scope };
 
+    // Without a path, keep the root as the client wrote it, which may be a long inline CID.
     let car_root = if names.is_empty() { root } else { id.into() };
     let mut response = car(source, car_root, path, Selection { scope, bytes, dups });
 
@@ -109,7 +110,7 @@ async fn respond_with_car(
     } else {
         "application/vnd.ipld.car; version=1; order=dfs; dups=n"
     };
-    set_block_headers(&mut response, &format!("{id}.car"), media_type, &tag)?;
+    set_block_headers(&mut response, &format!("{id}.car"), media_type, &etag)?;
     response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
     Ok(PathResponse { response, roots })
 }
@@ -149,10 +150,10 @@ async fn block_or_range(
     source: &dyn Source,
     id: &Cid,
     headers: &HeaderMap,
-    tag: &str,
+    etag: &str,
 ) -> HttpResult {
     let wants_range =
-        headers.contains_key(axum::http::header::RANGE) && if_range_matches(headers, tag);
+        headers.contains_key(axum::http::header::RANGE) && if_range_matches(headers, etag);
     if !wants_range || inline_block(id).is_some() {
         let mut response = block(source, id).await?.into_response();
         response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
@@ -160,10 +161,10 @@ async fn block_or_range(
     }
 
     let len = source.len(id).await?;
-    let data = match requested_range(headers, len, tag) {
+    let data = match requested_range(headers, len, etag) {
         Ok(Some(range)) => source.part(id, range).await?,
         Ok(None) => block(source, id).await?,
         Err(refused) => return Ok(refused),
     };
-    Ok(ranged_response(headers, len, tag, |_| Body::from(data)))
+    Ok(ranged_response(headers, len, etag, |_| Body::from(data)))
 }

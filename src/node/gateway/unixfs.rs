@@ -57,6 +57,8 @@ pub(super) async fn respond(
         name = INDEX;
     }
 
+    // The name only selects the media type. Without an extension, JSON is recognized by its
+    // content.
     if !name.contains('.') && is_json(&top) {
         name = "file.json";
     }
@@ -163,15 +165,15 @@ pub(super) async fn read(
     let disconnected = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let mut remaining = range.end - range.start;
 
-    // `offset` is the file offset of the next node, which is on top of the `next` stack.
+    // `offset` is the file offset of the next node, which is on top of the stack.
     let mut offset = 0;
-    let mut next: Vec<Link> = Vec::new();
-    let mut first = Some(top);
+    let mut stack: Vec<Link> = Vec::new();
+    let mut unvisited_top = Some(top);
     while remaining > 0 {
-        let current = if let Some(top) = first.take() {
+        let current = if let Some(top) = unvisited_top.take() {
             top
         } else {
-            let Some(link) = next.pop() else { break };
+            let Some(link) = stack.pop() else { break };
             // Never descend into empty parts: a few blocks can expand to an unbounded number of
             // them.
             if link.size == 0 || offset + link.size <= range.start {
@@ -184,13 +186,14 @@ pub(super) async fn read(
         let data = match current {
             Node::Raw(data) | Node::Symlink { target: data, .. } => data,
             Node::File { data, links, .. } => {
-                next.extend(links.into_iter().rev());
-                check_pending(next.len())?;
+                stack.extend(links.into_iter().rev());
+                check_pending(stack.len())?;
                 data
             }
             Node::Directory { .. } | Node::Shard { .. } => return Err(unsupported_entry()),
         };
 
+        // Send the part of the node's own data that lies within the range.
         let end = offset + data.len() as u64;
         let from = range.start.clamp(offset, end);
         let to = range.end.clamp(from, end);
@@ -221,14 +224,14 @@ struct ListedEntries {
 /// Reads the entries of a flat or sharded directory.
 async fn list_entries(source: &dyn Source, top: Node) -> Result<ListedEntries, BackendError> {
     let mut collected = Vec::new();
-    let mut next = Vec::new();
+    let mut pending_shards = Vec::new();
     let mut shards_read = 0;
-    let mut first = Some(top);
+    let mut unvisited_top = Some(top);
     loop {
-        let current = if let Some(top) = first.take() {
+        let current = if let Some(top) = unvisited_top.take() {
             top
         } else {
-            let Some(id): Option<Cid> = next.pop() else { break };
+            let Some(id): Option<Cid> = pending_shards.pop() else { break };
             shards_read += 1;
             if shards_read > MAX_SHARDS || collected.len() >= MAX_LISTED_ENTRIES {
                 return Ok(ListedEntries { entries: collected, is_truncated: true });
@@ -240,8 +243,8 @@ async fn list_entries(source: &dyn Source, top: Node) -> Result<ListedEntries, B
             Node::Directory { entries, .. } => collected.extend(entries),
             Node::Shard { entries, shards, .. } => {
                 collected.extend(entries);
-                next.extend(shards.into_iter().map(|shard| shard.cid));
-                check_pending(next.len())?;
+                pending_shards.extend(shards.into_iter().map(|shard| shard.cid));
+                check_pending(pending_shards.len())?;
             }
             _ => return Err(unsupported_entry()),
         }

@@ -8,7 +8,8 @@
 //! The last use of a file's content is the later of two times: when its root block was stored (a
 //! segment id is a timestamp) and when it was last read. Read times do not survive a restart.
 //!
-//! Lock order: the budget's locks are taken last, after the gate and the pack state.
+//! Lock order: the budget's locks are taken last, after the store's *gate* (the lock that excludes
+//! garbage collection from readers and writers) and the pack state.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -101,7 +102,7 @@ impl LocalStore {
 
     /// Reserves `len` bytes, unless the store would then use more than `limit`.
     fn reserve(&self, len: u64, limit: u64) -> Result<Option<Reservation<'_>>> {
-        // The first call counts the segments.
+        // Make sure that the running total is known. The first call computes it from the segments.
         self.used_bytes()?;
         Ok(self.used.reserve(len, limit))
     }
@@ -111,7 +112,7 @@ impl LocalStore {
         let start = Instant::now();
         loop {
             let reservation = self.reserve(len, budget.bytes())?;
-            // Nothing is evicted during a hold, such as an export's.
+            // Waiting is useless while an export or the like holds all blocks against removal.
             let is_held = self.holds.load(Ordering::Acquire) > 0;
             if reservation.is_some() || is_held || !budget.wait_for_eviction(len, start) {
                 return Ok(reservation);
@@ -146,7 +147,7 @@ impl LocalStore {
     }
 
     /// Returns whether a write of `bytes` would use the share of the disk that a cache keeps free.
-    /// See [`LocalStore::admit`] for `owed`.
+    /// `owed` is space that is promised to other writes; see [`LocalStore::admit`].
     pub(crate) fn is_short_of_disk(&self, bytes: u64, owed: u64) -> Result<bool> {
         let Some(budget) = &self.budget else { return Ok(false) };
         let owed = |capacity| owed.saturating_add(free_share(capacity));

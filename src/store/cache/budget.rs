@@ -23,9 +23,17 @@ const SPACE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Entries in each generation of [`ReadTimes`], at about 40 bytes each.
 const READ_TIMES_MAX: usize = 32_768;
 
+/// A cache leaves one part in this many of its disk free, up to [`MAX_FREE_SHARE_BYTES`].
+const FREE_SHARE_DIVISOR: u64 = 20;
+const MAX_FREE_SHARE_BYTES: u64 = 2 << 30;
+
+/// A pack takes at most one part in this many of the budget, but may reach [`MIN_PACK_BYTES`].
+const PACK_SHARE_DIVISOR: u64 = 16;
+const MIN_PACK_BYTES: u64 = 1 << 20;
+
 /// Returns the bytes that a cache leaves free on a disk, beyond the store's reserve.
 pub(super) fn free_share(capacity: u64) -> u64 {
-    (capacity / 20).min(2 << 30)
+    (capacity / FREE_SHARE_DIVISOR).min(MAX_FREE_SHARE_BYTES)
 }
 
 /// The signals between the evictor and the threads that wait for space.
@@ -117,7 +125,7 @@ impl Budget {
     /// Limits the pack size to a small part of the budget, because nothing can be evicted from
     /// the open pack.
     pub fn pack_bytes(&self, wanted: u64) -> u64 {
-        wanted.min((self.configured / 16).max(1 << 20))
+        wanted.min((self.configured / PACK_SHARE_DIVISOR).max(MIN_PACK_BYTES))
     }
 
     /// Eviction starts above this usage.
@@ -162,8 +170,9 @@ impl Budget {
         if used <= self.high_watermark() && !eviction.requested {
             return 0;
         }
-        let waiting = eviction.waiting_bytes.min(self.bytes() / 2);
-        used.saturating_sub(self.low_watermark().min(self.bytes().saturating_sub(waiting)))
+        let waiting_bytes = eviction.waiting_bytes.min(self.bytes() / 2);
+        let target_usage = self.low_watermark().min(self.bytes().saturating_sub(waiting_bytes));
+        used.saturating_sub(target_usage)
     }
 
     /// Blocks the evictor until it is needed, for at most `timeout`.
@@ -186,11 +195,11 @@ impl Budget {
 
     /// Counts `len` unsynced bytes. Returns true, and resets the count, when the caller must sync.
     pub fn add_unsynced(&self, len: u64) -> bool {
-        let due = self.unsynced.fetch_add(len, Ordering::Relaxed) + len >= SYNC_BYTES;
-        if due {
+        let is_sync_due = self.unsynced.fetch_add(len, Ordering::Relaxed) + len >= SYNC_BYTES;
+        if is_sync_due {
             self.unsynced.store(0, Ordering::Relaxed);
         }
-        due
+        is_sync_due
     }
 
     pub fn reset_unsynced(&self) {

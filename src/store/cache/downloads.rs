@@ -1,11 +1,12 @@
 //! Remembers which blocks of a cache came from a backend.
 //!
-//! Dropping such a block leaves its file as safe as if nobody had read it, so that needs no new
-//! verification of the file's copies. A block that was written here does.
+//! Evicting a downloaded block leaves its file as safe as if nobody had read it, so the file's
+//! copies on the backends need not be verified first. Evicting a block that was written here does
+//! need that verification.
 //!
-//! An entry names a block together with its pack. It therefore says nothing about the same block once
-//! that has been dropped and written anew, and no entry ever has to be removed. A lost entry only
-//! costs a verification, so the files are not synced.
+//! An entry identifies a block together with the pack file that holds it. If the block is evicted
+//! and later written anew, it is in another pack and the old entry no longer matches, so no entry
+//! ever has to be removed. A lost entry only costs a verification, so the files are not synced.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -50,7 +51,7 @@ fn read_entries(path: &Path) -> HashSet<Entry> {
 struct Generations {
     newer: HashSet<Entry>,
     older: HashSet<Entry>,
-    /// The file of `newer`, from the first download on.
+    /// The file to which the entries of `newer` are appended. It is opened on first use.
     log: Option<File>,
 }
 

@@ -17,13 +17,18 @@ use crate::types::{Cid, SegmentId};
 
 /// Larger blocks are left to the kernel's page cache: most are file leaves
 /// that a stream reads once.
-const CACHED_BLOCK_MAX: usize = 64 * 1024;
+const MAX_CACHED_BLOCK_BYTES: usize = 64 * 1024;
 /// Large blocks retained after their first read, enough to cover the kernel's readahead.
 const STREAM_SLOTS: usize = 8;
+/// The number of corrupt locations that are remembered.
 const CORRUPT_ENTRIES: usize = 4096;
 /// Approximate memory overhead of a cache entry.
 const ENTRY_BYTES: u64 = 160;
 
+/// The block size that is assumed in order to estimate how many blocks the cache will hold.
+const TYPICAL_BLOCK_BYTES: u64 = 4096;
+
+/// Charges each cached block its length plus the overhead of its entry.
 #[derive(Clone)]
 struct ByteWeighter;
 
@@ -79,11 +84,12 @@ pub(crate) struct ReadCache {
 
 impl ReadCache {
     pub fn new(options: &StoreOptions) -> Self {
-        let blocks = (options.cache_bytes / 4096).clamp(16, 1 << 20) as usize;
+        let estimated_blocks =
+            (options.cache_bytes / TYPICAL_BLOCK_BYTES).clamp(16, 1 << 20) as usize;
         Self {
             verified: Cache::new(options.verified_entries.max(16)),
             corrupt: Cache::new(CORRUPT_ENTRIES),
-            blocks: Cache::with_weighter(blocks, options.cache_bytes, ByteWeighter),
+            blocks: Cache::with_weighter(estimated_blocks, options.cache_bytes, ByteWeighter),
             streamed: Mutex::default(),
         }
     }
@@ -97,6 +103,7 @@ impl ReadCache {
         self.verified.get(&Position::from(location)).is_some()
     }
 
+    /// Returns whether a reader has verified the block at `location`; see [`Trust::Read`].
     pub fn was_read(&self, location: &Location) -> bool {
         self.verified.get(&Position::from(location)) == Some(Trust::Read)
     }
@@ -142,7 +149,7 @@ impl ReadCache {
 
     /// Returns whether a block of `len` bytes is small enough to cache.
     pub const fn is_cacheable(len: usize) -> bool {
-        len <= CACHED_BLOCK_MAX
+        len <= MAX_CACHED_BLOCK_BYTES
     }
 
     pub fn put(&self, cid: &Cid, data: &Bytes) {
@@ -152,6 +159,7 @@ impl ReadCache {
         }
     }
 
+    /// Drops a block's cached data, and the record that `location` was verified.
     pub fn forget(&self, cid: &Cid, location: Option<&Location>) {
         self.blocks.remove(cid);
         self.streamed.lock().retain(|block| block.cid != *cid);

@@ -60,7 +60,8 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    fn with_leaves(&self) -> Vec<Arc<UpcomingLeaves>> {
+    /// Returns the readers that still exist and have upcoming leaves.
+    fn active_readers(&self) -> Vec<Arc<UpcomingLeaves>> {
         let readers = self.lists.lock();
         readers
             .iter()
@@ -81,14 +82,14 @@ impl Readers {
 
     /// Returns how many bytes each reader may have ahead of it.
     pub fn share(&self, cache_bytes: u64) -> u64 {
-        cache_bytes / 2 / self.with_leaves().len().max(1) as u64
+        cache_bytes / 2 / self.active_readers().len().max(1) as u64
     }
 
     /// Returns the leaves that eviction should spare. They take at most half of the cache, and each
     /// reader's next leaf comes before any reader's second.
     pub fn leaves_to_spare(&self, cache_bytes: u64) -> HashSet<Cid> {
         let mut ranked = Vec::new();
-        for reader in self.with_leaves() {
+        for reader in self.active_readers() {
             let leaves = reader.leaves.lock();
             for (rank, UpcomingLeaf { range, cid }) in leaves.iter().enumerate() {
                 ranked.push(RankedLeaf { rank, bytes: range.end - range.start, cid: *cid });
@@ -96,13 +97,13 @@ impl Readers {
         }
         ranked.sort_by_key(|leaf| leaf.rank);
 
-        let mut allowance = cache_bytes / 2;
+        let mut bytes_left = cache_bytes / 2;
         let mut spared = HashSet::new();
         for RankedLeaf { bytes, cid, .. } in ranked {
-            if bytes > allowance {
+            if bytes > bytes_left {
                 break;
             }
-            allowance -= bytes;
+            bytes_left -= bytes;
             spared.insert(cid);
         }
         spared

@@ -1,6 +1,9 @@
 //! Compaction of underused segments: moves live blocks out of mostly dead packs, and punches
 //! unindexed ranges out of flat segments.
 //!
+//! The store has two kinds of segment file. A *pack* holds many small blocks, and a *flat* segment
+//! holds the leaves of one file at their offsets. *Sealing* turns a written file into the latter.
+//!
 //! An emptied pack is removed by the next GC pass, once the new locations are durable. A range of a
 //! flat segment becomes unindexed when the same block is sealed again in another segment.
 
@@ -17,36 +20,27 @@ use crate::store::segments::pack::IfPending;
 use crate::types::{Block, Cid, SegmentId};
 
 /// Maximum index entries compacted per GC pass, to bound memory and time.
-const ENTRIES_MAX: u64 = 64 * 1024;
+const MAX_ENTRIES_PER_PASS: u64 = 64 * 1024;
 /// Maximum bytes moved per GC pass.
-const MOVED_MAX: u64 = 256 << 20;
+const MAX_MOVED_BYTES: u64 = 256 << 20;
 /// Bytes moved between syncs.
 const BATCH_BYTES: usize = 4 << 20;
 /// Segments with less garbage than this are not compacted.
 pub(super) const MIN_GARBAGE_BYTES: u64 = 1 << 20;
 
-/// Compacts the segments in `files`. Stops early if the disk is full; the next GC pass continues
-/// with the space that this one freed.
+/// Compacts the segments in `files`, except the `busy` ones.
+///
+/// Stops early if the disk is full; the next GC pass continues with the space that this one freed.
 pub(super) fn compact(
     store: &LocalStore,
     files: &HashSet<SegmentId>,
     busy: &HashSet<SegmentId>,
     segment_usage: &HashMap<SegmentId, SegmentUsage>,
-    live: &dyn Fn(&Cid) -> bool,
+    is_live: &dyn Fn(&Cid) -> bool,
     report: &mut CollectReport,
 ) -> Result<()> {
     let chosen = choose_segments(store, files, busy, segment_usage)?;
-    let mut locations: Vec<(Cid, Location)> = Vec::new();
-    let mut after = None;
-    while !chosen.is_empty() {
-        let page = store.index.page(after.as_ref(), PAGE_ROWS)?;
-        let Some((last, _)) = page.last() else { break };
-        after = Some(*last);
-        locations
-            .extend(page.into_iter().filter(|(_, location)| chosen.contains(&location.segment)));
-    }
-
-    locations.sort_by_key(|(_, location)| (location.segment, location.offset));
+    let locations = blocks_in(store, &chosen)?;
     // Wait for readers that looked up a location before its index entry changed.
     drop(store.gate.write());
 
@@ -61,7 +55,7 @@ pub(super) fn compact(
         }
     }
 
-    match relocate(store, &packed, live) {
+    match relocate(store, &packed, is_live) {
         Ok(bytes) => {
             report.bytes_moved += bytes;
             report.more |= bytes > 0;
@@ -71,6 +65,22 @@ pub(super) fn compact(
     }
 
     Ok(())
+}
+
+/// Scans the index for the blocks in the `chosen` segments, and returns them in disk order.
+fn blocks_in(store: &LocalStore, chosen: &HashSet<SegmentId>) -> Result<Vec<(Cid, Location)>> {
+    let mut locations: Vec<(Cid, Location)> = Vec::new();
+    let mut last_scanned = None;
+    while !chosen.is_empty() {
+        let page = store.index.page(last_scanned.as_ref(), PAGE_ROWS)?;
+        let Some((last, _)) = page.last() else { break };
+        last_scanned = Some(*last);
+        locations
+            .extend(page.into_iter().filter(|(_, location)| chosen.contains(&location.segment)));
+    }
+
+    locations.sort_by_key(|(_, location)| (location.segment, location.offset));
+    Ok(locations)
 }
 
 /// A segment that has enough garbage to be compacted.
@@ -104,13 +114,14 @@ fn choose_segments(
 
     candidates.sort_by_key(|candidate| (std::cmp::Reverse(candidate.garbage_bytes), candidate.id));
     let mut entries = 0;
-    let mut moved = 0;
+    let mut moved_bytes = 0;
     let mut chosen = HashSet::new();
     for Candidate { id, usage, .. } in candidates {
         let bytes = if layout::kind(id) == SegmentKind::Pack { usage.bytes } else { 0 };
-        if entries + usage.blocks <= ENTRIES_MAX && moved + bytes <= MOVED_MAX {
+        if entries + usage.blocks <= MAX_ENTRIES_PER_PASS && moved_bytes + bytes <= MAX_MOVED_BYTES
+        {
             entries += usage.blocks;
-            moved += bytes;
+            moved_bytes += bytes;
             chosen.insert(id);
         }
     }
@@ -153,16 +164,17 @@ fn punch_gaps(store: &LocalStore, id: SegmentId, locations: &[(Cid, Location)]) 
 fn relocate(
     store: &LocalStore,
     locations: &[(Cid, Location)],
-    live: &dyn Fn(&Cid) -> bool,
+    is_live: &dyn Fn(&Cid) -> bool,
 ) -> Result<u64> {
-    let mut moved = 0;
+    let mut moved_bytes = 0;
     let mut batch: Vec<Block> = Vec::new();
     let mut downloaded: Vec<Cid> = Vec::new();
     let mut bytes = 0;
     for (index, (cid, location)) in locations.iter().enumerate() {
-        if live(cid) && store.index.get(cid)? == Some(*location) {
+        if is_live(cid) && store.index.get(cid)? == Some(*location) {
             let gate = store.gate.read();
-            // The copy gets a new checksum, which must not cover damage.
+            // Verify the hash first. The copy gets a new checksum, which would hide existing
+            // damage.
             match store.rehash(cid, *location) {
                 Ok(data) => {
                     bytes += data.len();
@@ -177,22 +189,27 @@ fn relocate(
         }
 
         if bytes >= BATCH_BYTES || index + 1 == locations.len() {
-            let ticket = {
-                let recent = store.gate.read();
-                let blocks: Vec<&Block> = batch.iter().collect();
-                store.put(&recent, &blocks, IfPending::Rewrite)?
-            };
-            store.sync(ticket)?;
-            failpoint::reach("store.compact.moved");
-
-            for cid in downloaded.drain(..) {
-                store.record_download(&cid)?;
-            }
-            moved += bytes as u64;
+            store_batch(store, &batch, &downloaded)?;
+            downloaded.clear();
+            moved_bytes += bytes as u64;
             batch.clear();
             bytes = 0;
         }
     }
 
-    Ok(moved)
+    Ok(moved_bytes)
+}
+
+/// Durably appends `batch` to the open pack. The blocks in `downloaded` came from a backend, which
+/// is recorded again for their new locations.
+fn store_batch(store: &LocalStore, batch: &[Block], downloaded: &[Cid]) -> Result<()> {
+    let ticket = {
+        let recent = store.gate.read();
+        let blocks: Vec<&Block> = batch.iter().collect();
+        store.put(&recent, &blocks, IfPending::Rewrite)?
+    };
+    store.sync(ticket)?;
+    failpoint::reach("store.compact.moved");
+
+    downloaded.iter().try_for_each(|cid| store.record_download(cid))
 }

@@ -20,12 +20,18 @@ struct BitPosition {
 
 /// Bits set per CID. At 10 bits of memory per CID, 7 is optimal and gives 0.8% false positives.
 const HASHES: u64 = 7;
+const BITS_PER_CID: u64 = 10;
+const WORD_BITS: u64 = 64;
+const WORD_BYTES: u64 = 8;
+const MIN_WORDS: u64 = 16;
 
 impl MarkSet {
     /// Creates a set sized for about `blocks` CIDs at 10 bits each, capped at `max_bytes`.
     #[must_use]
     pub fn new(blocks: u64, max_bytes: u64) -> Self {
-        let words = (blocks.saturating_mul(10) / 64).min(max_bytes / 8).max(16);
+        let words = (blocks.saturating_mul(BITS_PER_CID) / WORD_BITS)
+            .min(max_bytes / WORD_BYTES)
+            .max(MIN_WORDS);
         Self { words: (0..words).map(|_| AtomicU64::new(0)).collect() }
     }
 
@@ -46,12 +52,12 @@ impl MarkSet {
     /// Returns whether over three quarters of the bits are set, making false positives common.
     #[must_use]
     pub fn is_saturated(&self) -> bool {
-        let ones: u64 = self
+        let set_bits: u64 = self
             .words
             .iter()
             .map(|word| u64::from(word.load(Ordering::Relaxed).count_ones()))
             .sum();
-        ones > self.words.len() as u64 * 64 * 3 / 4
+        set_bits > self.words.len() as u64 * WORD_BITS * 3 / 4
     }
 
     /// Derives all positions from two words of the digest, which is already uniformly distributed
@@ -68,10 +74,10 @@ impl MarkSet {
 
         let first = word(0);
         let step = word(8) | 1;
-        let bits = self.words.len() as u64 * 64;
+        let bits = self.words.len() as u64 * WORD_BITS;
         (0..HASHES).map(move |i| {
             let position = first.wrapping_add(step.wrapping_mul(i)) % bits;
-            BitPosition { word: (position / 64) as usize, mask: 1 << (position % 64) }
+            BitPosition { word: (position / WORD_BITS) as usize, mask: 1 << (position % WORD_BITS) }
         })
     }
 }

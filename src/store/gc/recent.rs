@@ -1,5 +1,7 @@
-//! Blocks that were written or looked up recently. A GC pass keeps them, because its mark may
-//! predate the commit that refers to them.
+//! Tracks the blocks that were written or looked up recently.
+//!
+//! Garbage collection first marks the blocks that files refer to, and then sweeps the others. A
+//! commit that runs in between may use a block that was not marked, so the sweep also keeps these.
 
 use super::mark_set::MarkSet;
 use crate::types::Cid;
@@ -38,8 +40,8 @@ impl RecentBlocks {
     /// Starts a new generation. The current set is kept if `has_commits` reports a running commit
     /// for its generation.
     pub fn rotate(&mut self, has_commits: impl FnOnce(usize) -> bool) {
-        let last = std::mem::replace(&mut self.current, Self::new().current);
-        self.previous = has_commits(self.generation).then_some(last);
+        let finished = std::mem::replace(&mut self.current, Self::new().current);
+        self.previous = has_commits(self.generation).then_some(finished);
         self.generation += 1;
     }
 }

@@ -24,7 +24,8 @@ impl RetainCounts {
     }
 }
 
-/// Keeps blocks in the store until it is dropped. Unlike a hold, it lets the rest be collected.
+/// Keeps blocks in the store until it is dropped. Unlike [`LocalStore::hold`], which suspends
+/// garbage collection, it lets all other blocks be collected.
 pub(crate) struct RetainedBlocks {
     counts: Arc<RetainCounts>,
     blocks: Vec<Cid>,

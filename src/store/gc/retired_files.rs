@@ -2,7 +2,7 @@
 //!
 //! A *retired* staging file has been discarded, but a crash could still restore the metadata record
 //! that refers to it. The thread that persists the metadata uses these methods to remove such files
-//! afterwards.
+//! afterwards. An [`Aside`] describes one retired file.
 
 use std::sync::Arc;
 
@@ -39,6 +39,8 @@ impl LocalStore {
     }
 
     /// Removes a retired file. No durable record may refer to it, even after a crash.
+    ///
+    /// A large file is returned as an [`Unlinked`], so that the caller chooses when to free it.
     ///
     /// # Errors
     /// `Io`. A later GC pass retries the removal.

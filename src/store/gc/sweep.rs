@@ -5,6 +5,10 @@
 //! keeps every block written or deduplicated under a guard that the mark may have missed. Longer
 //! operations, such as import and export, take a [`Hold`], which suspends collection entirely.
 //!
+//! Blocks lie in *segment* files, which are either *packs* of small blocks or *flat* copies of one
+//! file. Space is freed by punching holes into a segment, or by removing it. The store's *gate* is
+//! the lock that keeps the sweep from dropping a block while a reader or writer uses it.
+//!
 //! Entries are removed from the index, the index is persisted, and only then is the data freed. In
 //! the reverse order, a crash could leave index entries that point to freed data.
 
@@ -27,7 +31,7 @@ use crate::types::{Cid, SegmentId};
 /// Index entries processed per lock acquisition.
 pub(crate) const PAGE_ROWS: usize = 4096;
 /// Dropped entries that may accumulate before the index is persisted, to bound memory.
-const DEAD_MAX: usize = 64 * 1024;
+const MAX_UNFREED_ENTRIES: usize = 64 * 1024;
 
 /// A guard that suspends garbage collection until it is dropped.
 #[derive(Debug)]
@@ -146,7 +150,9 @@ impl LocalStore {
         }
 
         let running = |generation: usize| self.commits[generation % 2].load(Ordering::Acquire) > 0;
-        // The previous and the next generation share a counter.
+        // Running commits are counted in two counters, by the parity of their generation. The next
+        // generation shares its counter with the previous one, so it can start only once all
+        // commits of the previous one have ended.
         if !running(recent.generation() + 1) {
             recent.rotate(running);
         }
@@ -166,11 +172,11 @@ impl LocalStore {
     pub fn unreferenced(&self, live: &dyn Fn(&Cid) -> bool) -> Result<(u64, u64)> {
         let mut blocks = 0;
         let mut bytes = 0;
-        let mut after = None;
+        let mut last_scanned = None;
         loop {
-            let page = self.index.page(after.as_ref(), PAGE_ROWS)?;
+            let page = self.index.page(last_scanned.as_ref(), PAGE_ROWS)?;
             let Some((last, _)) = page.last() else { return Ok((blocks, bytes)) };
-            after = Some(*last);
+            last_scanned = Some(*last);
             for (_, location) in page.iter().filter(|(cid, _)| !live(cid)) {
                 blocks += 1;
                 bytes += u64::from(location.len);
@@ -224,19 +230,30 @@ impl Collection<'_> {
 
         let Sweep { busy, unused, segment_usage, mut report, .. } = sweep;
         if !report.more {
-            // An open pack that is mostly garbage is closed, so that the next pass can collect it.
-            for (id, usage) in segment_usage.iter().filter(|(id, _)| busy.contains(id)) {
-                if usage.dead >= super::compact::MIN_GARBAGE_BYTES && usage.dead > usage.bytes / 2 {
-                    store.packs.retire(*id);
-                    report.more = true;
-                }
-            }
-            let rest: HashSet<_> = files.difference(&unused).copied().collect();
-            super::compact::compact(store, &rest, &busy, &segment_usage, live, &mut report)?;
+            report.more = self.close_mostly_dead_packs(&busy, &segment_usage);
+            let remaining: HashSet<_> = files.difference(&unused).copied().collect();
+            super::compact::compact(store, &remaining, &busy, &segment_usage, live, &mut report)?;
         }
 
         store.used.subtract(report.bytes_freed);
         Ok(report)
+    }
+
+    /// Closes the open packs that are mostly garbage, so that the next pass can collect them.
+    /// Returns whether there were any.
+    fn close_mostly_dead_packs(
+        &self,
+        busy: &HashSet<SegmentId>,
+        segment_usage: &HashMap<SegmentId, SegmentUsage>,
+    ) -> bool {
+        let mut has_found_one = false;
+        for (id, usage) in segment_usage.iter().filter(|(id, _)| busy.contains(id)) {
+            if usage.dead >= super::compact::MIN_GARBAGE_BYTES && usage.dead > usage.bytes / 2 {
+                self.store.packs.retire(*id);
+                has_found_one = true;
+            }
+        }
+        has_found_one
     }
 
     /// Drops the dead entries of the whole index, unless a hold interrupts the scan.
@@ -246,11 +263,11 @@ impl Collection<'_> {
         live: &dyn Fn(&Cid) -> bool,
         persist: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
-        let mut after = None;
+        let mut last_scanned = None;
         loop {
-            let page = self.store.index.page(after.as_ref(), PAGE_ROWS)?;
+            let page = self.store.index.page(last_scanned.as_ref(), PAGE_ROWS)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
-            after = Some(*last);
+            last_scanned = Some(*last);
 
             self.sweep_page(sweep, page, live)?;
             if sweep.report.more {
@@ -259,7 +276,7 @@ impl Collection<'_> {
                 return Ok(());
             }
 
-            if sweep.dead.len() >= DEAD_MAX {
+            if sweep.dead.len() >= MAX_UNFREED_ENTRIES {
                 persist()?;
                 sweep.report.bytes_freed += self.punch_dead(&mut sweep.dead, &HashSet::new())?;
             }
@@ -301,6 +318,7 @@ impl Collection<'_> {
     /// Persists the index, and then punches out the dead ranges and removes the unused files.
     fn free_space(&self, sweep: &mut Sweep, persist: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         let Sweep { unused, dead, report, .. } = sweep;
+        // A length of 0 removes the index's record of how much of a pack is indexed.
         let packs = unused.iter().filter(|id| layout::kind(**id) == SegmentKind::Pack);
         self.store.index.apply(&packs.map(|id| IndexChange::Mark(*id, 0)).collect::<Vec<_>>())?;
         failpoint::reach("store.collect.unmarked");
@@ -315,8 +333,10 @@ impl Collection<'_> {
         Ok(())
     }
 
-    /// Removes the candidates from the index, except those recently used or moved. Returns false
-    /// and removes nothing if a hold was taken.
+    /// Removes the candidates from the index, except those recently used or moved, and adds the
+    /// location of each to `dead` or `kept` accordingly.
+    ///
+    /// Returns false and removes nothing if a hold was taken.
     fn drop_entries(
         &self,
         candidates: &[(Cid, Location)],

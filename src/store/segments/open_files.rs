@@ -1,4 +1,4 @@
-//! A cache of read-only descriptors for flat segments and packs.
+//! A cache of read-only descriptors for segments, the files in which the local store keeps blocks.
 
 use std::io;
 use std::sync::Arc;
@@ -11,6 +11,9 @@ use crate::store::error::{Result, StoreError};
 use crate::store::index::Location;
 use crate::store::layout::Layout;
 use crate::types::{Cid, SegmentId};
+
+/// The cache holds at least this many descriptors, whatever limit is configured.
+const MIN_OPEN_FILES: usize = 8;
 
 struct OpenSegment {
     file: Arc<dyn DiskFile>,
@@ -27,7 +30,7 @@ pub(crate) struct OpenSegments {
 
 impl OpenSegments {
     pub fn new(disk: Arc<dyn Disk>, layout: Layout, limit: usize) -> Self {
-        Self { disk, layout, open: Cache::new(limit.max(8)) }
+        Self { disk, layout, open: Cache::new(limit.max(MIN_OPEN_FILES)) }
     }
 
     /// Returns whether the segment file exists and is long enough, without reading any data.
@@ -62,10 +65,12 @@ impl OpenSegments {
         self.disk.open(&path, OpenMode::ReadWrite).map_err(|error| StoreError::io(&path, error))
     }
 
+    /// Drops the cached descriptor of a segment, if there is one.
     pub fn forget(&self, id: SegmentId) {
         self.open.remove(&id);
     }
 
+    /// Returns a segment from the cache, or opens it. Returns `None` if its file does not exist.
     fn segment(&self, id: SegmentId) -> Result<Option<Arc<OpenSegment>>> {
         if let Some(segment) = self.open.get(&id) {
             return Ok(Some(segment));

@@ -1,5 +1,9 @@
 //! The pack writer: appends small blocks in `CARv1` framing and makes them durable by group commit.
 //!
+//! An appended block is *pending* until a group commit has synced its pack and indexed it. The
+//! commit also records each pack's *mark*, the length to which recovery truncates it. A *ticket* is
+//! a position in the stream of all appends, up to which a caller can wait for durability.
+//!
 //! The header is fixed, so a pack can be started before its content is known. Its single root is
 //! the CID of the empty raw block, which is also the first section. This satisfies readers that
 //! reject a CAR with no root or with a missing root block.
@@ -26,9 +30,9 @@ use crate::types::{Block, Checksum, Cid, RangeChecksums, SegmentId, cid};
 
 /// Preallocation step in bytes. Syncing preallocated space is faster (measured: 115 instead of 158
 /// microseconds).
-const RESERVE_STEP: u64 = 8 << 20;
+const PREALLOCATION_BYTES: u64 = 8 << 20;
 /// Number of unsynced blocks above which an append syncs first, to bound `pending`.
-const PENDING_MAX: usize = 64 * 1024;
+const MAX_PENDING_BLOCKS: usize = 64 * 1024;
 /// The size at which the framing buffer is written. It bounds the copy, and larger writes are no
 /// faster.
 const WRITE_BYTES: usize = 1 << 20;
@@ -42,11 +46,12 @@ pub(crate) const PREFIX_LEN: u64 = 96;
 pub(crate) fn prefix() -> Vec<u8> {
     let root = cid::of_raw(b"").to_bytes();
     // DAG-CBOR {"roots": [42(h'00' root)], "version": 1}, with keys sorted by length.
-    let mut header = vec![0xa2, 0x65];
+    let mut header = vec![0xa2, 0x65]; // a map of 2 entries, a text of 5 bytes
     header.extend(b"roots");
-    header.extend([0x81, 0xd8, 0x2a, 0x58, 0x25, 0x00]);
+    header.extend([0x81, 0xd8, 0x2a]); // an array of 1 item, tag 42
+    header.extend([0x58, 0x25, 0x00]); // 37 bytes: a zero, and the CID
     header.extend(&root);
-    header.push(0x67);
+    header.push(0x67); // a text of 7 bytes
     header.extend(b"version");
     header.push(0x01);
 
@@ -109,14 +114,14 @@ struct OpenPack {
     /// The end of the preallocated space, or `u64::MAX` once preallocation has failed.
     reserved: u64,
     /// Whether the directory entry is durable.
-    named: bool,
+    is_name_durable: bool,
 }
 
 /// The packs that are being written, and the work that awaits the next group commit.
 #[derive(Default)]
 struct State {
     open: Option<OpenPack>,
-    /// Full packs that the next group syncs and seals.
+    /// Full packs that the next group commit syncs and closes.
     full: Vec<OpenPack>,
     /// Bytes appended since the store was opened. `synced` is the durable prefix.
     appended: u64,
@@ -129,7 +134,7 @@ struct State {
     frames: Vec<u8>,
     /// A group commit is in progress.
     committing: bool,
-    /// Packs that the leader has taken from `full`.
+    /// The full packs that the running group commit is syncing.
     sealing: Vec<SegmentId>,
 }
 
@@ -199,7 +204,7 @@ impl PackWriter {
     pub fn resume(&self, id: SegmentId, file: Arc<dyn DiskFile>, len: u64) {
         if len < self.pack_bytes {
             let path = self.layout.file(id);
-            let pack = OpenPack { id, path, file, len, reserved: len, named: true };
+            let pack = OpenPack { id, path, file, len, reserved: len, is_name_durable: true };
             self.state.lock().open = Some(pack);
         }
     }
@@ -225,7 +230,7 @@ impl PackWriter {
     pub fn retire(&self, id: SegmentId) {
         let mut state = self.state.lock();
         let Some(pack) = state.open.take_if(|pack| pack.id == id) else { return };
-        if state.committing || state.synced < state.appended || !pack.named {
+        if state.committing || state.synced < state.appended || !pack.is_name_durable {
             state.full.push(pack);
             return;
         }
@@ -243,7 +248,7 @@ impl PackWriter {
         let checksums: Vec<_> =
             large.map(|block| (block.cid, RangeChecksums::of(&block.data))).collect();
         let mut state = self.state.lock();
-        if state.unindexed.len() > PENDING_MAX {
+        if state.unindexed.len() > MAX_PENDING_BLOCKS {
             let ticket = state.appended;
             drop(state);
             self.sync(ticket)?;
@@ -262,8 +267,8 @@ impl PackWriter {
             rest = &rest[count..];
         }
 
-        let wholes = checksums.iter().map(|(cid, ranges)| (*cid, ranges.whole()));
-        self.pending_checksums.lock().extend(wholes);
+        let block_checksums = checksums.iter().map(|(cid, ranges)| (*cid, ranges.whole()));
+        self.pending_checksums.lock().extend(block_checksums);
         state.checksums.extend(checksums);
         Ok(Appended { locations, ticket: state.appended })
     }
@@ -294,7 +299,7 @@ impl PackWriter {
         let mut pack = self.take_open_pack(state)?;
 
         let mut frames = Frames::reusing(std::mem::take(&mut state.frames));
-        let mut fresh: HashMap<Cid, Location> = HashMap::new();
+        let mut new_locations: HashMap<Cid, Location> = HashMap::new();
         let mut unindexed = Vec::new();
         let mut count = 0;
         for block in blocks {
@@ -302,14 +307,15 @@ impl PackWriter {
                 break;
             }
 
-            let existing = fresh.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
+            let existing =
+                new_locations.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
             let location = match existing {
                 Some(location) if if_pending == IfPending::Skip => location,
                 _ => {
                     let offset = pack.len + frames.push(block);
                     let location =
                         Location { segment: pack.id, offset, len: block.data.len() as u32 };
-                    fresh.insert(block.cid, location);
+                    new_locations.insert(block.cid, location);
                     unindexed.push(IndexChange::Put(block.cid, location));
                     location
                 }
@@ -322,7 +328,7 @@ impl PackWriter {
         failpoint::reach("store.pack.appended");
         state.open = Some(pack);
         written?;
-        self.pending.lock().extend(fresh);
+        self.pending.lock().extend(new_locations);
 
         let metrics = telemetry::metrics();
         metrics.store_packs_appended.inc_by(unindexed.len() as u64);
@@ -334,15 +340,15 @@ impl PackWriter {
         Ok(count)
     }
 
-    /// Appends `buf` and `rest`. On error the pack's length is unchanged, so the next append
-    /// overwrites any partial write.
-    fn write(&self, pack: &mut OpenPack, buf: &[u8], rest: &[u8]) -> Result<()> {
-        let middle = pack.len + buf.len() as u64;
-        let end = middle + rest.len() as u64;
+    /// Appends `buf`, followed by `uncopied`. On error the pack's length is unchanged, so the next
+    /// append overwrites any partial write.
+    fn write(&self, pack: &mut OpenPack, buf: &[u8], uncopied: &[u8]) -> Result<()> {
+        let uncopied_offset = pack.len + buf.len() as u64;
+        let end = uncopied_offset + uncopied.len() as u64;
         if end > pack.reserved {
             // Space beyond the pack's limit would stay allocated until its sync, and overfill a cache.
             let remaining = self.pack_bytes.saturating_sub(pack.len);
-            let step = RESERVE_STEP.min(remaining).max(end - pack.len);
+            let step = PREALLOCATION_BYTES.min(remaining).max(end - pack.len);
             // Preallocation is only an optimization. If the disk is full, the write reports it.
             match pack.file.reserve(pack.len, step) {
                 Ok(()) => pack.reserved = pack.len + step,
@@ -354,8 +360,10 @@ impl PackWriter {
         }
 
         pack.file.write_at(pack.len, buf).map_err(|error| StoreError::io(&pack.path, error))?;
-        if !rest.is_empty() {
-            pack.file.write_at(middle, rest).map_err(|error| StoreError::io(&pack.path, error))?;
+        if !uncopied.is_empty() {
+            pack.file
+                .write_at(uncopied_offset, uncopied)
+                .map_err(|error| StoreError::io(&pack.path, error))?;
         }
         pack.len = end;
         Ok(())
@@ -369,7 +377,7 @@ impl PackWriter {
             .disk
             .open(&path, OpenMode::CreateNew)
             .map_err(|error| StoreError::io(&path, error))?;
-        let mut pack = OpenPack { id, path, file, len: 0, reserved: 0, named: false };
+        let mut pack = OpenPack { id, path, file, len: 0, reserved: 0, is_name_durable: false };
         if let Err(error) = self.write(&mut pack, &prefix(), &[]) {
             if let Err(error) = self.disk.remove(&pack.path) {
                 tracing::warn!(%error, pack = %pack.id, "cannot remove an incomplete pack");
@@ -401,6 +409,7 @@ impl PackWriter {
             self.group_done.wait(&mut state);
         }
 
+        // No commit is running, so this caller leads the next one on behalf of all waiting callers.
         let group = Group::take(&mut state);
         drop(state);
         let result = self.commit(&group);
@@ -420,7 +429,7 @@ impl PackWriter {
         }
         failpoint::reach("store.pack.synced");
 
-        if group.unnamed {
+        if group.needs_directory_sync {
             let packs = self.layout.packs();
             self.disk
                 .sync_dir(&packs)
@@ -461,7 +470,7 @@ impl PackWriter {
         drop(pending);
 
         if let Some(pack) = &mut state.open {
-            pack.named |= group.open == Some(pack.id);
+            pack.is_name_durable |= group.open == Some(pack.id);
         }
         self.group_done.notify_all();
         drop(state);
@@ -507,7 +516,7 @@ struct Group {
     full: Vec<OpenPack>,
     open: Option<SegmentId>,
     /// The directory entry of some pack is not durable yet.
-    unnamed: bool,
+    needs_directory_sync: bool,
     changes: Vec<IndexChange>,
     checksums: HashMap<Cid, RangeChecksums>,
     /// The ticket up to which the group makes appends durable.
@@ -533,7 +542,7 @@ impl Group {
             files: packs()
                 .map(|pack| GroupFile { path: pack.path.clone(), file: pack.file.clone() })
                 .collect(),
-            unnamed: packs().any(|pack| !pack.named),
+            needs_directory_sync: packs().any(|pack| !pack.is_name_durable),
             open: state.open.as_ref().map(|pack| pack.id),
             end: state.appended,
             full,

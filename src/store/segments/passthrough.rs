@@ -47,8 +47,8 @@ impl LocalStore {
         }
         let Some(first) = leaves.first() else { return Ok(None) };
 
-        // Hold the gate until the file is tagged. GC takes it between dropping an entry and freeing
-        // the data.
+        // Hold the store's read lock (the gate) until the file is tagged. Garbage collection must
+        // take that lock between removing a block from the index and freeing its data.
         let _gate = self.gate.read();
         let Some(Location { segment, .. }) = self.find(&first.cid)? else { return Ok(None) };
         let mut offset = 0;
@@ -76,9 +76,9 @@ impl LocalStore {
 
     /// Returns whether the kernel may still be reading the segment. Errs on the side of true.
     pub(crate) fn is_passed_through(&self, segment: SegmentId) -> bool {
-        let mut mark = [0; 64];
-        match getxattr(self.layout.file(segment), PASSTHROUGH_XATTR, &mut mark) {
-            Ok(len) => !boot_id().is_ok_and(|id| id != mark[..len]),
+        let mut tagged_boot_id = [0; 64];
+        match getxattr(self.layout.file(segment), PASSTHROUGH_XATTR, &mut tagged_boot_id) {
+            Ok(len) => !boot_id().is_ok_and(|id| id != tagged_boot_id[..len]),
             Err(error) => !matches!(error, Errno::NODATA | Errno::NOTSUP | Errno::NOENT),
         }
     }

@@ -1,5 +1,8 @@
 //! Sealing, which turns staging files into flat segments without copying them.
 //!
+//! A *staging file* receives the writes to a user's file, and a *flat segment* is an immutable file
+//! of blocks. Segments are spread over subdirectories called *shards*.
+//!
 //! A staging file already holds its leaves at their offsets. Once they are hashed, it only has to
 //! be synced, renamed into the segment directory and entered in the index.
 
@@ -112,21 +115,21 @@ impl LocalStore {
     fn seal_all(&self, sealed: &mut [Item<'_>], checksums: &Checksums) -> Result<()> {
         let mut ticket = None;
         // A file with no new blocks produces no segment.
-        let mut flat = Vec::new();
+        let mut flat_files = Vec::new();
         for (staging, leaves) in sealed.iter_mut().filter(|(_, leaves)| !leaves.is_empty()) {
             if staging.is_in_memory() {
                 let blocks = memory_blocks(staging, leaves)?;
                 let blocks: Vec<&Block> = blocks.iter().collect();
                 let recent = self.gate.read();
                 ticket = ticket.max(Some(self.put(&recent, &blocks, IfPending::Skip)?));
-            } else if !self.has_all(leaves)? {
-                flat.push(FlatFile { staging, leaves });
+            } else if !self.are_all_stored(leaves)? {
+                flat_files.push(FlatFile { staging, leaves });
             }
         }
 
-        self.sync_files(&mut flat)?;
-        self.rename_and_index(&mut flat, checksums)?;
-        for file in flat {
+        self.sync_files(&mut flat_files)?;
+        self.rename_and_index(&mut flat_files, checksums)?;
+        for file in flat_files {
             file.staging.sealed = true;
         }
 
@@ -138,7 +141,7 @@ impl LocalStore {
 
     /// Returns whether every leaf is already stored and was verified since the store was opened, as
     /// happens when an identical file was sealed before.
-    fn has_all(&self, leaves: &[SealedLeaf]) -> Result<bool> {
+    fn are_all_stored(&self, leaves: &[SealedLeaf]) -> Result<bool> {
         let recent = self.gate.read();
         for leaf in leaves {
             let Some(location) = self.index.get(&leaf.cid)? else { return Ok(false) };
@@ -167,6 +170,7 @@ impl LocalStore {
             }
         }
 
+        // Each thread takes the next file from the queue until it is empty.
         let queue = Mutex::new(files.into_iter());
         let failed = Mutex::new(Vec::new());
         let work = || {
@@ -256,8 +260,10 @@ impl LocalStore {
         for shard in shards {
             self.sync_shard(shard)?;
         }
-        // A crash may restore a staging name. Without a record, the next mount just removes it.
-        // With one, the file would be adopted, and written to although it is a segment.
+        // Until the staging directory is synced, a crash may bring back a file's old name. That is
+        // harmless if no metadata record refers to the file, because the next mount removes the
+        // name. Otherwise the mount would reopen the file and write to it, although it is a
+        // segment.
         if has_records {
             self.sync_folder(&self.layout.staging())?;
         }

@@ -1,5 +1,9 @@
 //! The file behind a [`Staging`]: spilling to disk, syncing, recovery after a crash, and removal.
 //!
+//! A staging holds the uncommitted changes to a file, on top of its *base* (the committed content).
+//! They are kept in memory until they *spill* to a staging file. *Sealing* turns that file into an
+//! immutable segment of the store, and *retiring* sets it aside for later removal.
+//!
 //! A sync makes the staging file durable, and the metadata then stores a record whose *pages* name
 //! the file and list its valid pages. After a crash, [`Staging::adopt`] joins the two again. A file
 //! that a record may still refer to is retired instead of removed, and one that has become a
@@ -23,6 +27,8 @@ use crate::store::file_pool::system_disk;
 use crate::store::layout;
 use crate::store::layout::{Layout, SegmentKind};
 use crate::types::{Ino, SegmentId};
+
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// The sizes that the staged record of a file stores, in bytes.
 #[derive(Clone, Copy)]
@@ -131,25 +137,27 @@ impl Staging {
 
     /// Adopts the file at `path`, or a copy if the file is sealed or has another link.
     fn adopt_file(&mut self, id: SegmentId, path: PathBuf, pages: &[(u64, Vec<u8>)]) -> Result<()> {
-        let sealed = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
-        let (found, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
+        // If the staging name is gone, the file was sealed or retired before the crash.
+        let segment_path = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
+        let (found_path, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
             Ok(file) => (path, file),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let file = self.disk.open(&sealed, OpenMode::Read);
-                (sealed.clone(), file.map_err(|_| StoreError::io(&path, error))?)
+                let file = self.disk.open(&segment_path, OpenMode::Read);
+                (segment_path.clone(), file.map_err(|_| StoreError::io(&path, error))?)
             }
             Err(error) => return Err(StoreError::io(&path, error)),
         };
 
-        let stat = file.stat().map_err(|error| StoreError::io(&found, error))?;
+        let stat = file.stat().map_err(|error| StoreError::io(&found_path, error))?;
         let Verification { matching, damage } = Checksums::verify(file.as_ref(), pages);
         self.record.checksums = matching;
         self.record.damage = damage;
 
-        if found != sealed && stat.links < 2 {
+        // A second link means that a crash during the rename has left the segment's name as well.
+        if found_path != segment_path && stat.links < 2 {
             self.id = id;
             layout::note_id(id);
-            self.body = Body::File { path: found, file };
+            self.body = Body::File { path: found_path, file };
             return Ok(());
         }
         self.copy_into_own(file.as_ref())
@@ -358,6 +366,7 @@ impl Staging {
         }
 
         let mut position = 0;
+        // The empty range at the end punches the gap after the last data.
         for range in data.chain(std::iter::once(self.len..self.len)) {
             if position < range.start {
                 file.punch(position, range.start - position).map_err(io)?;
@@ -486,7 +495,7 @@ fn find_only_file(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId> {
 fn copy_sparse(from: &dyn DiskFile, to: &dyn DiskFile) -> std::io::Result<()> {
     let len = from.stat()?.len;
     to.set_len(len)?;
-    let mut buf = vec![0; 1 << 20];
+    let mut buf = vec![0; COPY_BUFFER_BYTES];
     let mut position = 0;
     while let Some(start) = from.next_data(position)? {
         let end = from.next_hole(start)?.unwrap_or(len);

@@ -1,8 +1,12 @@
-//! Checksums of a staging file's synced bytes, which are stored in its record.
+//! Checksums of a staging file's synced bytes, which detect damage when the file is recovered.
 //!
-//! A synced file is overwritten in place, so a mismatch after a crash need not be damage. Before
-//! the first such write, the file is tagged with the generation of its checksums. A mismatch
-//! without that tag is damage, or a write whose tag a power cut has lost.
+//! A staging file holds the uncommitted writes to a user's file. Its *record* in the metadata has a
+//! checksum for each *chunk* of the file, grouped into *pages* under reserved leaf indexes.
+//!
+//! A synced file is overwritten in place, so a mismatch after a crash need not be damage. Each set
+//! of checksums therefore has a *generation*, and before the first overwrite the file is tagged
+//! with that number. A mismatch in a file with an older tag is damage, or a write whose tag a power
+//! cut has lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,11 +17,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::store::disk::DiskFile;
 
 /// The number of bytes that one checksum covers.
-const CHUNK: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 const CHUNKS_PER_PAGE: u64 = 16;
 /// A sync reads back at most this many changed chunks. A larger change is left to the commit.
-const MAX_CHANGED: usize = 512;
-/// Bounds the record, at 4 GiB of data.
+const MAX_CHANGED_CHUNKS: usize = 512;
+/// The most chunks that have checksums (4 GiB of data), which bounds the size of the record.
 const MAX_CHUNKS: usize = 1 << 16;
 /// The reserved leaf index of the generation, 8 bytes little endian. The following indexes have the
 /// checksums of one MiB each, in entries of [`ENTRY_BYTES`].
@@ -35,7 +39,7 @@ struct Checksum {
 
 impl Checksum {
     fn read(file: &dyn DiskFile, chunk: u64, buffer: &mut [u8]) -> io::Result<Self> {
-        let len = file.read_at(chunk * CHUNK, buffer)?;
+        let len = file.read_at(chunk * CHUNK_BYTES, buffer)?;
         Ok(Self { len: len as u32, hash: xxh3_64(&buffer[..len]) as u32 })
     }
 }
@@ -63,9 +67,11 @@ impl Checksums {
     /// Notes that `range` of the file is about to change. It must be called before the change is
     /// made.
     pub(super) fn before_change(&mut self, file: &dyn DiskFile, range: &Range<u64>) {
-        let chunks = range.start / CHUNK..range.end.div_ceil(CHUNK);
+        let chunks = range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES);
         let stale: Vec<u64> = (self.chunks.range(chunks.clone()))
-            .filter(|(chunk, sum)| range.start < *chunk * CHUNK + u64::from(sum.len))
+            .filter(|(chunk, checksum)| {
+                range.start < *chunk * CHUNK_BYTES + u64::from(checksum.len)
+            })
             .map(|(chunk, _)| *chunk)
             .collect();
         if !stale.is_empty() && !self.is_overwritten {
@@ -82,18 +88,20 @@ impl Checksums {
     /// Notes that a new file was filled with `len` bytes.
     pub(super) fn filled(&mut self, len: u64) {
         *self = Self::default();
-        self.add_changed(0..len.div_ceil(CHUNK));
+        self.add_changed(0..len.div_ceil(CHUNK_BYTES));
     }
 
     fn add_changed(&mut self, chunks: Range<u64>) {
-        let capacity = MAX_CHANGED.saturating_sub(self.changed.len());
+        let capacity = MAX_CHANGED_CHUNKS.saturating_sub(self.changed.len());
         self.changed.extend(chunks.take(capacity));
     }
 
     /// Computes the checksums of the changed chunks. The file must be synced.
     pub(super) fn update(&mut self, file: &dyn DiskFile) {
         if self.generation == 0 {
-            // A filesystem without tags is recognized by the absence of this one.
+            // Tag the file with an older generation, which means "not overwritten". If a recovery
+            // finds no tag at all, the filesystem does not support them, and a mismatch proves
+            // nothing.
             self.generation = file.tag().unwrap_or(0) + 1;
             set_tag(file, self.generation - 1);
         }
@@ -103,12 +111,13 @@ impl Checksums {
             self.generation += 1;
         }
 
-        let mut buffer = vec![0; CHUNK as usize];
+        let mut buffer = vec![0; CHUNK_BYTES as usize];
         for chunk in std::mem::take(&mut self.changed) {
             match Checksum::read(file, chunk, &mut buffer) {
-                Ok(sum) if sum.len > 0 && self.chunks.len() < MAX_CHUNKS => {
-                    self.chunks.insert(chunk, sum);
+                Ok(checksum) if checksum.len > 0 && self.chunks.len() < MAX_CHUNKS => {
+                    self.chunks.insert(chunk, checksum);
                 }
+                // The chunk lies beyond the end of the file, or the record is full.
                 Ok(_) => {}
                 Err(error) => tracing::warn!(%error, "cannot read back a synced staging file"),
             }
@@ -118,11 +127,11 @@ impl Checksums {
     /// Returns the pages for the record, by leaf index.
     pub(super) fn pages(&self) -> BTreeMap<u64, Vec<u8>> {
         let mut pages: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
-        for (chunk, sum) in &self.chunks {
+        for (chunk, checksum) in &self.chunks {
             let page = pages.entry(CHECKSUM_LEAVES.start + chunk / CHUNKS_PER_PAGE).or_default();
             page.push((chunk % CHUNKS_PER_PAGE) as u8);
-            page.extend(sum.len.to_le_bytes());
-            page.extend(sum.hash.to_le_bytes());
+            page.extend(checksum.len.to_le_bytes());
+            page.extend(checksum.hash.to_le_bytes());
         }
 
         if !pages.is_empty() {
@@ -132,7 +141,11 @@ impl Checksums {
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        (self.chunks.len() * 32 + self.changed.len() * 16) as u64
+        /// The approximate memory for one entry of each collection.
+        const CHECKSUM_ENTRY_BYTES: usize = 32;
+        const CHANGED_ENTRY_BYTES: usize = 16;
+
+        (self.chunks.len() * CHECKSUM_ENTRY_BYTES + self.changed.len() * CHANGED_ENTRY_BYTES) as u64
     }
 
     /// Compares a file that a crash left with the checksums in its record.
@@ -142,12 +155,12 @@ impl Checksums {
 
         let mut matching = Self::default();
         let mut damage = None;
-        let mut buffer = vec![0; CHUNK as usize];
+        let mut buffer = vec![0; CHUNK_BYTES as usize];
         for (leaf, page) in pages.iter().filter(|(leaf, _)| CHECKSUM_LEAVES.contains(leaf)) {
             let (entries, _) = page.as_chunks::<ENTRY_BYTES>();
             for &[number, a, b, c, d, e, f, g, h] in entries {
                 let chunk = (leaf - CHECKSUM_LEAVES.start) * CHUNKS_PER_PAGE + u64::from(number);
-                let len = u32::from_le_bytes([a, b, c, d]).min(CHUNK as u32);
+                let len = u32::from_le_bytes([a, b, c, d]).min(CHUNK_BYTES as u32);
                 let expected = Checksum { len, hash: u32::from_le_bytes([e, f, g, h]) };
                 match Checksum::read(file, chunk, &mut buffer[..len as usize]) {
                     Ok(found) if found == expected => {
@@ -156,7 +169,9 @@ impl Checksums {
                     // The chunk may have been overwritten after the record, which is no damage.
                     Ok(_) if !is_unchanged => {}
                     Ok(_) | Err(_) => {
-                        damage.get_or_insert(chunk * CHUNK..chunk * CHUNK + u64::from(len));
+                        damage.get_or_insert(
+                            chunk * CHUNK_BYTES..chunk * CHUNK_BYTES + u64::from(len),
+                        );
                     }
                 }
             }

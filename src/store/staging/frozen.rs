@@ -1,5 +1,8 @@
 //! [`FrozenStaging`]: the bytes of a staging at one moment, while its writer continues.
 //!
+//! A [`Staging`] holds the uncommitted changes to a file. *Freezing* it lets a reader hash a
+//! consistent state without blocking the writer. The *live* file is the one that the writer uses.
+//!
 //! Freezing copies no file data. Both sides share the staging file, and before the writer changes a
 //! page of it for the first time, it saves that page in a sparse file without a name
 //! (copy-before-write). The layout that a crash recovers is therefore the same as without a freeze.
@@ -28,18 +31,18 @@ const COPY_BYTES: u64 = 1 << 20;
 static PINNED_FILES: AtomicUsize = AtomicUsize::new(0);
 
 /// The right to keep a file without a name open, which the descriptor pool cannot close and reopen.
-/// Such files get at most half of the descriptors, so that a cut never makes a writer fail.
+/// Such files get at most half of the descriptors, so that a freeze never makes a writer fail.
 #[derive(Debug)]
 struct PinPermit;
 
 impl PinPermit {
     fn acquire() -> io::Result<Self> {
         let limit = descriptor_share(2, usize::MAX);
-        let earlier = PINNED_FILES.fetch_add(1, Ordering::Relaxed);
+        let previous_count = PINNED_FILES.fetch_add(1, Ordering::Relaxed);
 
         // Dropping the permit undoes the count, also after a refusal.
         let permit = Self;
-        if earlier >= limit {
+        if previous_count >= limit {
             return Err(io::Error::other(
                 "too many open files changed at once for the descriptor limit (ulimit -Hn)",
             ));
@@ -50,8 +53,8 @@ impl PinPermit {
 
 impl Drop for PinPermit {
     fn drop(&mut self) {
-        let earlier = PINNED_FILES.fetch_sub(1, Ordering::Relaxed);
-        debug_assert!(earlier > 0, "a permit was not counted");
+        let previous_count = PINNED_FILES.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(previous_count > 0, "a permit was not counted");
     }
 }
 
@@ -61,7 +64,7 @@ pub(crate) struct FrozenStaging {
 }
 
 impl FrozenStaging {
-    /// The id of the staging that this was taken of.
+    /// Returns the id of the staging that was frozen.
     pub fn id(&self) -> SegmentId {
         self.staging.id
     }
@@ -119,7 +122,7 @@ struct SaveFailure {
 #[derive(Debug)]
 struct SavedPages {
     pages: PageMap,
-    /// Has `pages` at their own offsets.
+    /// A sparse file that holds the old content of `pages`, each at its own offset.
     file: Option<Arc<dyn DiskFile>>,
     /// Keeps the live file readable after its removal.
     pinned: Option<Arc<dyn DiskFile>>,
@@ -214,8 +217,8 @@ fn read_only<T>() -> io::Result<T> {
     Err(io::ErrorKind::ReadOnlyFilesystem.into())
 }
 
-/// Each read goes to the live file first. A page that changed meanwhile was saved before that, so
-/// the saved pages that are read next cover it.
+/// Each read goes to the live file first, and then overlays the saved pages. The writer saves a
+/// page before it changes it, so any page that changed during the read is among them.
 impl DiskFile for FrozenFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let count = self.len.saturating_sub(offset).min(buf.len() as u64);
@@ -248,11 +251,11 @@ impl DiskFile for FrozenFile {
         let live = self.with_live(|live| live.next_data(offset))?;
         let saved = self.saved.lock();
         saved.check()?;
-        let earlier = match &saved.file {
+        let saved_data = match &saved.file {
             Some(file) => file.next_data(offset)?,
             None => None,
         };
-        Ok(live.into_iter().chain(earlier).min().filter(|position| *position < self.len))
+        Ok(live.into_iter().chain(saved_data).min().filter(|position| *position < self.len))
     }
 
     fn sync_data(&self) -> io::Result<()> {

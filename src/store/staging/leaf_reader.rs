@@ -21,7 +21,8 @@ pub struct LeafReader {
 }
 
 impl LeafReader {
-    /// Returns the leaf's generation at the time this reader was created.
+    /// Returns the leaf's generation at the time this reader was created. A write to the leaf
+    /// changes its generation, which tells the caller to discard what it has read.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
@@ -45,6 +46,7 @@ impl LeafReader {
     }
 }
 
+/// Fills `buf` from `offset`, and fails if the file ends first. `path` is for error messages.
 pub(super) fn read_exact(
     path: &Path,
     file: &dyn DiskFile,

@@ -3,6 +3,10 @@
 //! Committed content is immutable, so a write cannot change it in place. A staging keeps that
 //! content as its *base*, and the changed bytes in its *body*. A read takes each run of bytes from
 //! one or the other, and a commit rebuilds only the leaves that the body touches.
+//!
+//! A *leaf* is a block of file data in the DAG, and a *page* is the 4 KiB unit in which the overlay
+//! tracks changes. A page is *valid* if the body holds it. A small body is kept in memory until it
+//! *spills* to a file, and *sealing* turns that file into an immutable segment of the store.
 
 use std::fmt;
 use std::ops::Range;
@@ -344,6 +348,7 @@ impl Staging {
             return Ok(());
         }
 
+        // A durable record or a frozen reader may still need the old data, so start a new file.
         if len == 0 && (self.recorded || !self.frozen.is_empty()) {
             self.restart_empty()?;
         }
@@ -511,8 +516,8 @@ impl Staging {
     pub fn dirty_runs(&self) -> Vec<Range<u64>> {
         debug_assert!(self.base_size <= self.len, "the base is visible beyond the end of the file");
 
-        let size = self.options.leaf_size;
-        let count = self.len.div_ceil(size);
+        let leaf_size = self.options.leaf_size;
+        let leaf_count = self.len.div_ceil(leaf_size);
 
         // Resizing affected everything from this offset. Below it, only written leaves differ.
         let changed_from = if self.base_size < self.original_size {
@@ -524,16 +529,16 @@ impl Staging {
         };
 
         // A leaf that ends exactly at the truncation point is unchanged.
-        let tail = if self.len == changed_from && changed_from == self.original_size {
-            count
+        let first_resized_leaf = if self.len == changed_from && changed_from == self.original_size {
+            leaf_count
         } else {
-            (changed_from / size).min(count)
+            (changed_from / leaf_size).min(leaf_count)
         };
 
-        let mut runs = self.valid.leaf_runs(tail);
+        let mut runs = self.valid.leaf_runs(first_resized_leaf);
         match runs.last_mut() {
-            Some(last) if last.end == tail => last.end = count,
-            _ if tail < count => runs.push(tail..count),
+            Some(last) if last.end == first_resized_leaf => last.end = leaf_count,
+            _ if first_resized_leaf < leaf_count => runs.push(first_resized_leaf..leaf_count),
             _ => {}
         }
         runs
@@ -544,31 +549,38 @@ impl Staging {
     /// # Errors
     /// `Io`.
     pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves> {
-        let size = self.options.leaf_size;
-        let mut found = StagedLeaves::default();
-        let whole = std::iter::once(0..self.len.div_ceil(size));
-        let runs = if all { whole.collect() } else { self.dirty_runs() };
+        let mut leaves = StagedLeaves::default();
+        let whole_file = std::iter::once(0..self.len.div_ceil(self.options.leaf_size));
+        let runs = if all { whole_file.collect() } else { self.dirty_runs() };
         for run in runs {
-            let mut leaf = run.start;
-            while leaf < run.end {
-                let data = self.next_data(leaf * size, (run.end * size).min(self.len))?;
-                let next = data.map_or(run.end, |position| position / size);
-                // A short last leaf cannot use the full-size zero leaf.
-                let full = next.min(self.len / size).max(leaf);
-                match found.zeros.last_mut() {
-                    _ if full == leaf => {}
-                    Some(last) if last.end == leaf => last.end = full,
-                    _ => found.zeros.push(leaf..full),
-                }
-
-                if full < run.end {
-                    found.data.push(full);
-                }
-                leaf = full + 1;
-            }
+            self.classify_leaves(run, &mut leaves)?;
         }
+        Ok(leaves)
+    }
 
-        Ok(found)
+    /// Adds each leaf of `run` to `leaves`: as zeros if it is a full leaf without data, and
+    /// otherwise as a leaf to hash.
+    fn classify_leaves(&self, run: Range<u64>, leaves: &mut StagedLeaves) -> Result<()> {
+        let leaf_size = self.options.leaf_size;
+        let mut leaf = run.start;
+        while leaf < run.end {
+            let data_offset =
+                self.next_data(leaf * leaf_size, (run.end * leaf_size).min(self.len))?;
+            let next_data_leaf = data_offset.map_or(run.end, |offset| offset / leaf_size);
+            // A short last leaf cannot use the full-size zero leaf, so it ends the zeros too.
+            let zeros_end = next_data_leaf.min(self.len / leaf_size).max(leaf);
+            match leaves.zeros.last_mut() {
+                _ if zeros_end == leaf => {}
+                Some(last) if last.end == leaf => last.end = zeros_end,
+                _ => leaves.zeros.push(leaf..zeros_end),
+            }
+
+            if zeros_end < run.end {
+                leaves.data.push(zeros_end);
+            }
+            leaf = zeros_end + 1;
+        }
+        Ok(())
     }
 
     /// Returns the first offset in `from..end` that may hold data. The base counts as data.
@@ -704,6 +716,8 @@ impl Staging {
         if last == first { Ok(()) } else { self.complete_edge(last, &written, base) }
     }
 
+    /// Copies the parts of `page` before and after `written` from the base, unless the page is
+    /// valid.
     fn complete_edge(
         &mut self,
         page: u64,

@@ -1,6 +1,9 @@
 //! Tracks which pages of an overlay replace the base, and which leaves changed since they were
 //! hashed.
 //!
+//! Uncommitted writes go to a staging file, an *overlay* on the *base* (the committed content). A
+//! *leaf* is one block of file data, and consists of many pages.
+//!
 //! A [`PageMap`] is the set of pages that a staging file holds itself. It is persisted in the
 //! staged record, so that the overlay can be recovered after a crash. [`Generations`] live only in
 //! memory, and let a leaf be hashed without blocking its writer.
@@ -16,7 +19,7 @@ pub(crate) const PAGE: u64 = 4096;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PageMap {
     /// The number of pages in a leaf.
-    per_leaf: u64,
+    pages_per_leaf: u64,
     /// Bitmaps of the leaves that are, or once were, partially set. None of them is in a run.
     leaves: BTreeMap<u64, Vec<u8>>,
     /// Runs, from first leaf to exclusive end. Adjacent runs are merged.
@@ -35,13 +38,13 @@ pub(crate) struct PageRun {
 
 /// Tag byte of a persisted run, followed by the run's exclusive end (8 bytes, little endian). A run
 /// is distinguished from a bitmap by its length.
-const RUN: u8 = 1;
+const RUN_TAG: u8 = 1;
 const RUN_BYTES: usize = 9;
 
 impl PageMap {
     pub fn new(leaf_size: u64) -> Self {
-        let per_leaf = leaf_size.div_ceil(PAGE).max(1);
-        Self { per_leaf, leaves: BTreeMap::new(), whole: BTreeMap::new(), pages: 0 }
+        let pages_per_leaf = leaf_size.div_ceil(PAGE).max(1);
+        Self { pages_per_leaf, leaves: BTreeMap::new(), whole: BTreeMap::new(), pages: 0 }
     }
 
     /// Marks pages `start..end`.
@@ -50,27 +53,29 @@ impl PageMap {
             return;
         }
 
-        let first = start.div_ceil(self.per_leaf);
-        let last = end / self.per_leaf;
+        // The leaves `first..last` are covered entirely, and become a run. The pages on either side
+        // go into bitmaps.
+        let first = start.div_ceil(self.pages_per_leaf);
+        let last = end / self.pages_per_leaf;
         if first >= last {
             return self.set_bits(start, end);
         }
 
-        self.set_bits(start, first * self.per_leaf);
+        self.set_bits(start, first * self.pages_per_leaf);
         self.set_whole(first, last);
-        self.set_bits(last * self.per_leaf, end);
+        self.set_bits(last * self.pages_per_leaf, end);
     }
 
     fn set_bits(&mut self, start: u64, end: u64) {
-        let bytes = self.per_leaf.div_ceil(8) as usize;
+        let bytes = self.pages_per_leaf.div_ceil(8) as usize;
         for page in start..end {
-            let leaf = page / self.per_leaf;
+            let leaf = page / self.pages_per_leaf;
             if self.whole_run(leaf).is_some() {
                 continue;
             }
 
             let bits = self.leaves.entry(leaf).or_insert_with(|| vec![0; bytes]);
-            let index = page % self.per_leaf;
+            let index = page % self.pages_per_leaf;
             let byte = &mut bits[(index / 8) as usize];
             let bit = 1 << (index % 8);
             self.pages += u64::from(*byte & bit == 0);
@@ -107,19 +112,21 @@ impl PageMap {
 
     /// Clears all pages from `start` onwards.
     pub fn clear_from(&mut self, start: u64) {
-        let leaf = start / self.per_leaf;
+        let leaf = start / self.pages_per_leaf;
+        // A run that contains `start` is cut back. The pages of its last leaf that stay set become
+        // a bitmap.
         if let Some(Range { start: first, .. }) = self.whole_run(leaf) {
             self.whole.remove(&first);
             if first < leaf {
                 self.whole.insert(first, leaf);
             }
-            self.set_bits(leaf * self.per_leaf, start);
+            self.set_bits(leaf * self.pages_per_leaf, start);
         }
         drop(self.whole.split_off(&leaf));
 
         let mut rest = self.leaves.split_off(&leaf);
         if let Some(mut bits) = rest.remove(&leaf) {
-            for index in start % self.per_leaf..self.per_leaf {
+            for index in start % self.pages_per_leaf..self.pages_per_leaf {
                 bits[(index / 8) as usize] &= !(1 << (index % 8));
             }
             if bits.iter().any(|byte| *byte != 0) {
@@ -131,7 +138,7 @@ impl PageMap {
 
     /// Returns the unset bytes of partially set leaves, which a commit copies from the base.
     pub fn missing_bytes(&self) -> u64 {
-        (self.leaves.len() as u64 * self.per_leaf).saturating_sub(self.pages) * PAGE
+        (self.leaves.len() as u64 * self.pages_per_leaf).saturating_sub(self.pages) * PAGE
     }
 
     /// Returns whether any page of `leaf` is set.
@@ -148,11 +155,11 @@ impl PageMap {
         let is_set = self.bit(page);
         let mut stop = page + 1;
         while stop < end {
-            let leaf = stop / self.per_leaf;
+            let leaf = stop / self.pages_per_leaf;
             if is_set && let Some(leaves) = self.whole_run(leaf) {
-                stop = (leaves.end * self.per_leaf).min(end);
+                stop = (leaves.end * self.pages_per_leaf).min(end);
             } else if !is_set
-                && stop.is_multiple_of(self.per_leaf)
+                && stop.is_multiple_of(self.pages_per_leaf)
                 && !self.leaves.contains_key(&leaf)
             {
                 if self.whole_run(leaf).is_some() {
@@ -163,7 +170,7 @@ impl PageMap {
                 let next_bitmap = self.leaves.range(leaf..).next().map(|(leaf, _)| *leaf);
                 let next_run = self.whole.range(leaf..).next().map(|(leaf, _)| *leaf);
                 let next = next_bitmap.into_iter().chain(next_run).min();
-                stop = next.map_or(end, |next| next * self.per_leaf).min(end);
+                stop = next.map_or(end, |next| next * self.pages_per_leaf).min(end);
             } else if self.bit(stop) == is_set {
                 stop += 1;
             } else {
@@ -175,8 +182,8 @@ impl PageMap {
     }
 
     fn bit(&self, page: u64) -> bool {
-        let leaf = page / self.per_leaf;
-        let index = page % self.per_leaf;
+        let leaf = page / self.pages_per_leaf;
+        let index = page % self.pages_per_leaf;
         match self.leaves.get(&leaf) {
             Some(bits) => bits[(index / 8) as usize] & (1 << (index % 8)) != 0,
             None => self.whole_run(leaf).is_some(),
@@ -191,12 +198,12 @@ impl PageMap {
         let whole = self.whole.range(..end).map(|(first, last)| *first..(*last).min(end));
         let mut whole = whole.peekable();
         loop {
-            let bits_first = match (bits.peek(), whole.peek()) {
+            let is_bitmap_next = match (bits.peek(), whole.peek()) {
                 (Some(a), Some(b)) => a.start < b.start,
                 (Some(_), None) => true,
                 (None, _) => false,
             };
-            let Some(next) = (if bits_first { bits.next() } else { whole.next() }) else {
+            let Some(next) = (if is_bitmap_next { bits.next() } else { whole.next() }) else {
                 return runs;
             };
             match runs.last_mut() {
@@ -210,7 +217,7 @@ impl PageMap {
     pub fn export(&self) -> Vec<(u64, Vec<u8>)> {
         let bits = self.leaves.iter().map(|(leaf, bits)| (*leaf, bits.clone()));
         let runs = self.whole.iter().map(|(first, last)| {
-            let mut run = vec![RUN];
+            let mut run = vec![RUN_TAG];
             run.extend(last.to_le_bytes());
             (*first, run)
         });
@@ -220,7 +227,7 @@ impl PageMap {
     /// Loads one entry from [`PageMap::export`]. Returns false if it does not match the leaf size.
     #[must_use]
     pub fn import(&mut self, leaf: u64, bits: &[u8]) -> bool {
-        if bits.len() as u64 == self.per_leaf.div_ceil(8) {
+        if bits.len() as u64 == self.pages_per_leaf.div_ceil(8) {
             if bits.iter().any(|byte| *byte != 0) {
                 let before = self.leaves.insert(leaf, bits.to_vec());
                 self.pages += count_set_bits(bits);
@@ -229,7 +236,7 @@ impl PageMap {
             return true;
         }
 
-        let Some((&RUN, end)) = bits.split_first() else { return false };
+        let Some((&RUN_TAG, end)) = bits.split_first() else { return false };
         let end = end.try_into().map_or(0, u64::from_le_bytes);
         let fits = bits.len() == RUN_BYTES && end > leaf;
         if fits {
@@ -239,8 +246,12 @@ impl PageMap {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        // A tree entry and a vector header take about 64 bytes.
-        self.leaves.len() as u64 * (self.per_leaf.div_ceil(8) + 64) + self.whole.len() as u64 * 64
+        /// The approximate size of a tree entry and a vector header.
+        const ENTRY_BYTES: u64 = 64;
+
+        let bitmap_bytes = self.pages_per_leaf.div_ceil(8);
+        self.leaves.len() as u64 * (bitmap_bytes + ENTRY_BYTES)
+            + self.whole.len() as u64 * ENTRY_BYTES
     }
 }
 
@@ -262,7 +273,9 @@ struct Tail {
 /// Large ranges share one counter, which at worst causes an unnecessary rehash.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Generations {
+    /// The latest generation. Every change increases it.
     clock: u64,
+    /// The generation of the last change to each leaf.
     leaves: BTreeMap<u64, u64>,
     tail: Option<Tail>,
 }
@@ -288,6 +301,7 @@ impl Generations {
         self.tail = Some(Tail { first_leaf: first, generation: self.clock });
     }
 
+    /// Returns the generation of `leaf`, which is 0 if it has never changed.
     pub fn of(&self, leaf: u64) -> u64 {
         let own = self.leaves.get(&leaf).copied().unwrap_or(0);
         match self.tail {

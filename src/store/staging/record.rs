@@ -1,6 +1,12 @@
 //! Incremental updates to the metadata record of a staged file. See `src/docs/design/writes.md`.
 //!
-//! Small files and small appends are inlined in the record, so that an fsync needs only one flush.
+//! A file that is being written is *staged*: its changes are in memory or in a staging file. Its
+//! *record* in the metadata database has what is needed to recover it after a crash. The record
+//! consists of *pages*: byte strings that are keyed by leaf index, where some indexes beyond any
+//! real leaf are reserved for other data.
+//!
+//! Small files and small appends are inlined in the record, so that an fsync flushes only the
+//! database, and not the staging file as well. A file that is wholly inlined is called a *row*.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,6 +24,9 @@ const LARGE_ROW_BYTES: usize = 128 << 10;
 /// entry is an offset (8 bytes, little endian) followed by the data. When the range is used up, the
 /// file itself is synced.
 pub(super) const APPEND_LEAVES: Range<u64> = 1 << 63..(1 << 63) + 64;
+
+/// The estimated memory for one entry of [`Record::pages`].
+const PAGE_MEMORY_BYTES: usize = 96;
 
 /// An update to the pages of a staged record, keyed by leaf index.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,14 +48,16 @@ pub(crate) struct Record {
     tail: Option<Tail>,
     allows_large_row: bool,
     pub(super) checksums: Checksums,
-    /// A range that did not match its checksum when the file was adopted.
+    /// A range that did not match its checksum when the file was reopened after a crash.
     pub(super) damage: Option<Range<u64>>,
 }
 
 /// Data appended since the last record update. It is buffered instead of read back, because pages
 /// that failed to write may read as zeros.
 struct Tail {
+    /// The index in [`APPEND_LEAVES`] under which these bytes will be logged.
     leaf: u64,
+    /// The file offset at which `bytes` start.
     offset: u64,
     bytes: Vec<u8>,
 }
@@ -59,7 +70,7 @@ impl Record {
 
     pub fn memory_bytes(&self) -> u64 {
         let tail = self.tail.as_ref().map_or(0, |tail| tail.bytes.capacity());
-        (self.pages.len() * 96 + tail) as u64 + self.checksums.memory_bytes()
+        (self.pages.len() * PAGE_MEMORY_BYTES + tail) as u64 + self.checksums.memory_bytes()
     }
 
     /// Tracks a successful write, dropping the tail unless the write is an append that fits.
@@ -76,8 +87,8 @@ impl Record {
 }
 
 impl Staging {
-    /// Lets the first record inline a larger file. Most are written once, and a staging file of their
-    /// own would cost two more flushes.
+    /// Lets the first record inline a larger file. Most files are written only once, and a staging
+    /// file of their own would cost two more flushes.
     pub(crate) fn allow_large_row(&mut self) {
         self.record.allows_large_row = true;
     }
@@ -147,6 +158,7 @@ impl Staging {
         pages.extend(removed.map(|leaf| (*leaf, Vec::new())));
         put(if old.is_empty() { StagedPages::All(pages) } else { StagedPages::Changed(pages) })?;
 
+        // The copy in memory does not keep the inlined file data.
         new.entry(Self::BYTES_LEAF).and_modify(|bytes| *bytes = Vec::new());
         self.record.pages = new;
         Ok(())

@@ -2,7 +2,8 @@
 //!
 //! They stay in the segment directory, unindexed, until the metadata that drops the reference is
 //! durable. The thread that persists the metadata takes a batch beforehand and removes the files
-//! afterwards. Garbage collection finds those left by a crash or in excess of [`FILES_MAX`].
+//! afterwards. Garbage collection finds those left by a crash or in excess of
+//! [`MAX_TRACKED_FILES`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,9 +14,9 @@ use super::header::parse_header;
 use crate::types::{Ino, SegmentId};
 
 /// Maximum number of retired files tracked.
-const FILES_MAX: usize = 4096;
+const MAX_TRACKED_FILES: usize = 4096;
 /// Files handled per metadata persist, so that they add little to its cost.
-const BATCH_MAX: usize = 64;
+const MAX_BATCH_FILES: usize = 64;
 
 /// A retired staging file that awaits removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,16 +55,17 @@ impl RetiredFiles {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Removes and returns the oldest entries, at most [`BATCH_MAX`].
+    /// Removes and returns the oldest entries, at most [`MAX_BATCH_FILES`].
     pub fn take_batch(&self) -> Vec<Aside> {
         let mut files = self.files.lock();
-        let count = files.len().min(BATCH_MAX);
+        let count = files.len().min(MAX_BATCH_FILES);
         files.drain(..count).collect()
     }
 
+    /// Queues a file for removal. If the queue is full, the file is left to garbage collection.
     pub fn keep(&self, aside: Aside) {
         let mut files = self.files.lock();
-        if files.len() < FILES_MAX {
+        if files.len() < MAX_TRACKED_FILES {
             files.push_back(aside);
         }
     }

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use crate::store::*;
 use crate::types::Ino;
 
+/// Committed content that is held in memory.
 struct Slice(Vec<u8>);
 
 impl BaseReader for Slice {
@@ -16,11 +17,16 @@ impl BaseReader for Slice {
 
 #[derive(Debug, Clone)]
 enum Op {
+    /// An offset, a length, and the byte to repeat.
     Write(u64, usize, u8),
     Truncate(u64),
+    /// An offset, a length, and whether the file keeps its size.
     Zero(u64, u64, bool),
+    /// An offset, a length, and whether the file keeps its size.
     Allocate(u64, u64, bool),
+    /// Moves the data from memory to a file.
     Spill,
+    /// Syncs the staging, and recovers it from its record as after a crash.
     Adopt,
 }
 

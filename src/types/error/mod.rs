@@ -25,8 +25,7 @@ pub(crate) fn text_with_hint(problem: &str, hint: &str) -> String {
     format!("{problem}{HINT}{hint}")
 }
 
-/// Like [`Error::one_line`], for an error of which a released type, such as the API's `Job`, has
-/// kept only the text.
+/// Like [`Error::one_line`], for an error of which only the text is left, as in the API's `Job`.
 pub(crate) fn text_on_one_line(text: &str) -> String {
     text.replace(HINT, "; ")
 }
@@ -54,8 +53,9 @@ pub enum ErrorCode {
 }
 
 named_enum! {
-    /// A filesystem condition that the request caused. It refines [`ErrorCode::Failed`], which is
-    /// its released exit code, so that the HTTP API can report a client error.
+    /// A filesystem condition that the request caused. Such errors keep [`ErrorCode::Failed`],
+    /// whose exit code must not change. The condition lets the HTTP API report a client error
+    /// instead.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub(crate) enum PathError {
         NotADirectory = "not a directory",
@@ -88,9 +88,9 @@ pub struct Error {
 impl Error {
     /// Creates an error from its text. A new hint is added with [`Self::with_hint`].
     ///
-    /// The text may end with the hint of an earlier error, which is split off here. The released
-    /// types [`Failure`], `BackendError` and `ConfigError` have no field for a hint, and neither has
-    /// `io::Error`. Their text arrives here alone or at the end of a longer message.
+    /// Some errors have no field for a hint, and carry it at the end of their text instead:
+    /// `io::Error`, and the public types [`Failure`], `BackendError` and `ConfigError`. If `text`
+    /// ends with such a hint, it is split off here.
     pub(crate) fn new(code: ErrorCode, text: impl Into<String>) -> Self {
         let text = super::pinned::with_named_paths(text.into());
         let (message, hint) = match text.split_once(HINT) {

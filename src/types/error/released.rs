@@ -27,7 +27,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// A failure can gain no field, so it carries a [`PathError`] as the end of its message.
+/// [`Failure`] is a stable public type with no field for a [`PathError`], so the condition is
+/// recognised by the end of the message.
 impl From<Failure> for Error {
     fn from(Failure { code, message }: Failure) -> Self {
         let error = Self::new(code, message);

@@ -32,9 +32,10 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
     }
 
     parse_count(text).map(Duration::from_secs).or_else(|error| {
-        // `1.5` has one reading, but `1.500` has two.
-        let is_plain = text.trim().split_once('.').is_some_and(|(_, places)| places.len() < 3);
-        if is_plain {
+        // Accept a fraction such as `1.5`, but not `1.500`, whose point may separate thousands.
+        let is_unambiguous =
+            text.trim().split_once('.').is_some_and(|(_, places)| places.len() < 3);
+        if is_unambiguous {
             duration(&format!("{}s", text.trim())).map_err(|_| error)
         } else {
             Err(error)
@@ -54,6 +55,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, DurationError> {
     let joined = |unit_of: fn(&str) -> String| -> String {
         terms.iter().flat_map(|term| [term.number.clone(), unit_of(term.unit)]).collect()
     };
+    // Try the units as written first, where `M` and `m` differ, and then in lower case.
     if let Ok(duration) = humantime::parse_duration(&joined(str::to_owned)) {
         return Ok(duration);
     }
@@ -94,6 +96,7 @@ fn split_terms(text: &str) -> Result<Vec<Term<'_>>, DurationError> {
             return Err(DurationError::Syntax);
         }
 
+        // The leading zero turns `.5` into `0.5`.
         terms.push(Term { number: format!("0{number}"), unit });
         rest = tail.trim_start_matches(|c: char| c == ',' || c.is_whitespace());
         rest = rest.strip_prefix("and ").unwrap_or(rest);

@@ -26,7 +26,7 @@ pub(crate) enum NumberError {
     AmbiguousPoint,
 }
 
-/// An exact, non-negative decimal number.
+/// An exact, non-negative decimal number: `whole + numerator / denominator`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Decimal {
     whole: u64,
@@ -66,21 +66,10 @@ impl Decimal {
             });
         }
 
-        if let [first, rest @ ..] = groups.as_slice()
-            && !rest.is_empty()
-        {
-            let in_thousands = (1..=3).contains(&first.len())
-                && !first.starts_with('0')
-                && rest.iter().all(|group| group.len() == 3);
-            let may_be_decimal = fractional && rest.len() == 1 && decimals.is_empty();
-            if whole.contains(',') && (!in_thousands || may_be_decimal) {
-                return Err(NumberError::AmbiguousComma);
-            }
-            if !in_thousands {
-                return Err(NumberError::NotANumber);
-            }
-        }
+        let comma_may_be_decimal = fractional && groups.len() == 2 && decimals.is_empty();
+        check_grouping(whole, &groups, comma_may_be_decimal)?;
 
+        // In a whole number such as `1.500`, the point may be meant as a thousands separator.
         if !fractional && decimals.len() == 3 {
             return Err(NumberError::AmbiguousPoint);
         }
@@ -104,6 +93,27 @@ impl Decimal {
         let fraction = (self.numerator * factor + self.denominator / 2) / self.denominator;
         u64::try_from(u128::from(self.whole) * factor + fraction).map_err(|_| NumberError::TooLarge)
     }
+}
+
+/// Checks that the separators in the integer part `whole` divide its digit `groups` into thousands.
+/// With `comma_may_be_decimal`, a comma is refused even then, because `1,500` could mean 1.5.
+fn check_grouping(
+    whole: &str,
+    groups: &[&str],
+    comma_may_be_decimal: bool,
+) -> Result<(), NumberError> {
+    let [first, rest @ ..] = groups else { return Ok(()) };
+    if rest.is_empty() {
+        return Ok(());
+    }
+
+    let in_thousands = (1..=3).contains(&first.len())
+        && !first.starts_with('0')
+        && rest.iter().all(|group| group.len() == 3);
+    if whole.contains(',') && (!in_thousands || comma_may_be_decimal) {
+        return Err(NumberError::AmbiguousComma);
+    }
+    if in_thousands { Ok(()) } else { Err(NumberError::NotANumber) }
 }
 
 fn is_separator(character: char) -> bool {

@@ -22,16 +22,16 @@ fn unit_bytes(unit: &str) -> Option<u64> {
         ("p", "peta", "pebi"),
     ];
 
-    let word = unit.strip_suffix("bytes").or_else(|| unit.strip_suffix("byte"));
-    if matches!(unit, "" | "b") || word == Some("") {
+    let spelled_prefix = unit.strip_suffix("bytes").or_else(|| unit.strip_suffix("byte"));
+    if matches!(unit, "" | "b") || spelled_prefix == Some("") {
         return Some(1);
     }
 
     (1..).zip(PREFIXES).find_map(|(power, (letter, decimal, binary))| {
         let rest = unit.strip_prefix(letter);
-        if matches!(rest, Some("" | "i" | "ib")) || word == Some(binary) {
+        if matches!(rest, Some("" | "i" | "ib")) || spelled_prefix == Some(binary) {
             Some(1024_u64.pow(power))
-        } else if rest == Some("b") || word == Some(decimal) {
+        } else if rest == Some("b") || spelled_prefix == Some(decimal) {
             Some(1000_u64.pow(power))
         } else {
             None
@@ -57,7 +57,9 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     let text = text.trim();
     let lower = text.to_ascii_lowercase();
     let size = match lower.split_once('/') {
-        Some((size, per)) if matches!(per.trim(), "s" | "sec" | "second") => size.trim_end(),
+        Some((size, time_unit)) if matches!(time_unit.trim(), "s" | "sec" | "second") => {
+            size.trim_end()
+        }
         _ => &lower,
     };
 

@@ -31,7 +31,9 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
         return Ok(Timestamp::from_system(time));
     }
 
-    if let Some(since_epoch) = absolute(text) {
+    if let Some(since_epoch) = parse_absolute(text) {
+        // Before the epoch the fraction is negative, but a timestamp's fraction counts forward from
+        // the previous whole second.
         let nanos = since_epoch.subsec_nanos();
         return Ok(Timestamp {
             seconds: since_epoch.as_secs() - i64::from(nanos < 0),
@@ -39,6 +41,7 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
         });
     }
 
+    // The text is invalid. Choose the most helpful explanation.
     let date: Vec<&str> = text.split(' ').next().unwrap_or(text).split(['/', '.', '-']).collect();
     let cause = match (date.as_slice(), age) {
         ([first, _, _], _) if first.len() <= 2 => {
@@ -53,7 +56,7 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
 }
 
 /// Parses a date with an optional time and offset, and returns its distance from the Unix epoch.
-fn absolute(text: &str) -> Option<SignedDuration> {
+fn parse_absolute(text: &str) -> Option<SignedDuration> {
     // As in the IDs of backups and the default names of snapshots.
     for format in ["%Y%m%d-%H%M%S", "%Y-%m-%dT%H-%M-%SZ"] {
         if let Ok(time) = DateTime::strptime(format, text) {
@@ -96,9 +99,10 @@ fn absolute(text: &str) -> Option<SignedDuration> {
 
 /// Returns a date, with or without a time of day, if `text` is one and names no zone.
 pub(crate) fn civil_time(text: &str) -> Option<DateTime> {
-    let as_utc = absolute(text.trim())?;
+    let as_utc = parse_absolute(text.trim())?;
     let text = text.trim().to_ascii_uppercase();
     let clock = text.split_once(['T', ' ']).map_or("", |(_, clock)| clock);
+    // A zone shows as an offset, `Z`, `UTC`, `GMT`, or a name in brackets.
     let has_zone = clock.contains(['+', '-', 'Z', 'U', 'G', '[']) || text.ends_with('Z');
     if has_zone { None } else { EPOCH.checked_add(as_utc).ok() }
 }

@@ -82,7 +82,8 @@ fn parse_limit(text: &str, unit: RateUnit) -> Result<Option<u64>> {
         return Err(usage("a rate is missing; write `off` for no limit, as in 1MiB:off"));
     }
 
-    // rclone reads a bare number as KiB per second, and Cairn as bytes.
+    // rclone reads a bare number as KiB per second, and Cairn as bytes, so one is refused wherever
+    // the text has rclone's syntax.
     if unit == RateUnit::Required && !text.contains(char::is_alphabetic) {
         return Err(usage(format!(
             "`{text}` needs a unit; write a rate, UP:DOWN or a timetable {EXAMPLE}"
@@ -147,11 +148,20 @@ impl FromStr for Timetable {
                 download: None,
             }));
         };
+        // A timetable starts with `[DAY-]HH:` and has commas. Anything else with a colon is
+        // `UP:DOWN`.
         let hour = before_colon.rsplit('-').next().unwrap_or_default().trim();
         if !text.contains(',') || !hour.bytes().all(|byte| byte.is_ascii_digit()) {
             return Ok(parse_bandwidth(text).map(constant)?);
         }
 
+        Self::parse_entries(text)
+    }
+}
+
+impl Timetable {
+    /// Parses a list of `[DAY-]HH:MM,RATE` entries. An entry without a day applies to every day.
+    fn parse_entries(text: &str) -> Result<Self, String> {
         let mut changes = Vec::new();
         let mut starts = HashSet::new();
         for entry in text.split_whitespace() {

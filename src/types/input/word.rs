@@ -26,14 +26,16 @@ pub(crate) fn closest<'a>(
     let contains_words =
         |long: &str, short: &str| format!("_{long}_").contains(&format!("_{short}_"));
     let scored = candidates.into_iter().filter_map(|candidate| {
-        let known = keyword(candidate);
-        let distance = strsim::damerau_levenshtein(&word, &known);
-        let stem = known.rsplit_once('_').map_or(known.as_str(), |(stem, _)| stem);
-        let rank = if distance <= 1 && known.len() > 2 {
+        let normalized = keyword(candidate);
+        let distance = strsim::damerau_levenshtein(&word, &normalized);
+        let stem = normalized.rsplit_once('_').map_or(normalized.as_str(), |(stem, _)| stem);
+        // Lower ranks win: a single typing error, then added or omitted words, then up to a third
+        // of the letters wrong, then a match of everything before the candidate's last word.
+        let rank = if distance <= 1 && normalized.len() > 2 {
             0
-        } else if contains_words(&known, &word) || contains_words(&word, &known) {
+        } else if contains_words(&normalized, &word) || contains_words(&word, &normalized) {
             1
-        } else if distance <= word.len().max(known.len()) / 3 {
+        } else if distance <= word.len().max(normalized.len()) / 3 {
             2
         } else if stem.len() > 3 && word.starts_with(stem) {
             3

@@ -6,10 +6,13 @@
 #[cfg(target_arch = "x86_64")]
 mod sha_pairs;
 
+/// The unit of input of the compression function. FIPS 180-4 calls it a block.
 type Chunk = [u8; 64];
 
+/// The kernels that can be selected by name.
 pub(super) const NAMES: [&str; 3] = ["avx512", "avx2", "scalar"];
 
+/// The standard defines its constants by the square roots and the cube roots of the first primes.
 const INITIAL_STATE: [u32; 8] = root_fractions(2);
 const ROUND_CONSTANTS: [u32; 64] = root_fractions(3);
 
@@ -24,6 +27,8 @@ const fn root_fractions<const N: usize>(degree: u32) -> [u32; N] {
             divisor += 1;
         }
 
+        // For a prime, find its root as a fixed-point number with 32 fractional bits, one bit at a
+        // time from the top. The cast to `u32` then drops the integer part.
         if divisor == candidate {
             let mut root: u128 = 0;
             let mut bit = 1 << 36;
@@ -138,6 +143,7 @@ struct Tail {
 impl Tail {
     fn new(message: &[u8]) -> Self {
         let (_, rest) = message.as_chunks::<64>();
+        // The padding is the byte 0x80, zeros, and the message's length in bits as 8 bytes.
         let len = (rest.len() + 9).next_multiple_of(64);
         let mut bytes = [0; 128];
         bytes[..rest.len()].copy_from_slice(rest);
@@ -150,6 +156,7 @@ impl Tail {
 /// The chunks of a message that are still to be absorbed. `current` is empty only at the end.
 struct Lane<'m> {
     current: &'m [Chunk],
+    /// The padded tail, until it becomes `current`.
     next: &'m [Chunk],
 }
 
@@ -463,7 +470,7 @@ mod avx512 {
         transmute!(vector)
     }
 
-    // The constants of these three are their truth tables.
+    // The constant in each of the next three functions is the truth table of its operation.
     #[inline]
     #[target_feature(enable = "avx512f")]
     fn xor(x: __m512i, y: __m512i, z: __m512i) -> __m512i {
@@ -513,8 +520,8 @@ mod avx512 {
     compression_function!(#[target_feature(enable = "avx512f,avx512bw")]);
 }
 
-/// AVX-512's instructions on vectors of 128 bits. The four leaves of a photo take 0.73 of the time
-/// that they take in the wide kernel (measured on Zen 5).
+/// AVX-512's instructions on vectors of 128 bits. For up to four messages, it takes 0.73 of the
+/// time of the wide kernel (measured on Zen 5).
 #[cfg(target_arch = "x86_64")]
 #[allow(clippy::wildcard_imports, reason = "intrinsics")]
 mod avx512_narrow {

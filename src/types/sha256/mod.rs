@@ -1,7 +1,8 @@
 //! SHA-256 of one message, or of a batch at once. See `src/docs/design/writes.md`.
 //!
 //! A single hash cannot use vector instructions, because each round needs the one before. Several
-//! messages can run in lockstep, one in each lane of a vector.
+//! messages can run in lockstep, one in each *lane* of a vector. A *kernel* implements this for one
+//! instruction set.
 
 mod kernels;
 
@@ -16,11 +17,12 @@ use super::error::{Result, usage};
 
 /// The environment variable that selects a kernel, and disables the processor's SHA instructions.
 /// It exists for benchmarks.
-const VARIABLE: &str = "CAIRN_SHA256";
+const KERNEL_VARIABLE: &str = "CAIRN_SHA256";
 /// The shortest message that is worth waiting for a batch.
 const MIN_BATCHED_BYTES: usize = 64 << 10;
-/// The least work for which each kind of kernel gains more than its idle lanes cost, in percent of
-/// the longest message of the batch.
+/// A batch takes as long as its longest message, so a kernel pays off only if its lanes are busy
+/// enough. The *load* of a batch is its total length, in percent of its longest message. These are
+/// the least loads at which each kind of kernel beats the alternative.
 const MIN_VECTOR_LOAD: usize = 300;
 const MIN_VECTOR_LOAD_WITH_SHA: usize = 1200;
 const MIN_PAIR_LOAD: usize = 150;
@@ -29,7 +31,7 @@ const MIN_PAIR_LOAD: usize = 150;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Batcher {
     kernel: Kernel,
-    min_load: usize,
+    min_load_percent: usize,
 }
 
 impl Batcher {
@@ -38,7 +40,7 @@ impl Batcher {
     fn digests(self, messages: &[&[u8]]) -> Option<Vec<[u8; 32]>> {
         let batch = &messages[..messages.len().min(self.kernel.lanes())];
         let bytes: usize = batch.iter().map(|message| message.len()).sum();
-        let is_worthwhile = bytes * 100 / self.min_load >= batch[0].len().max(1);
+        let is_worthwhile = bytes * 100 / self.min_load_percent >= batch[0].len().max(1);
         is_worthwhile.then(|| self.kernel.digests(batch))
     }
 }
@@ -53,13 +55,13 @@ struct Strategy {
 }
 
 static STRATEGY: LazyLock<Result<Strategy, String>> = LazyLock::new(|| {
-    let name = std::env::var_os(VARIABLE).unwrap_or_default();
+    let name = std::env::var_os(KERNEL_VARIABLE).unwrap_or_default();
     Ok(Strategy::named(&name.to_string_lossy())?)
 });
 
 impl Strategy {
-    /// Returns the strategy of this process. An invalid [`VARIABLE`] is an error only for the
-    /// `cairn` program, which checks it at its start.
+    /// Returns the strategy of this process. An invalid [`KERNEL_VARIABLE`] is an error only for
+    /// the `cairn` program, which checks it at its start.
     fn current() -> Self {
         STRATEGY.as_ref().map_or_else(|_| Self::detect(), |strategy| *strategy)
     }
@@ -72,9 +74,9 @@ impl Strategy {
 
         // Without optimisation, as in the unit tests, the kernels are 200 times slower.
         let is_slow = cfg!(test) || option_env!("CAIRN_OPT_LEVEL") == Some("0");
-        let batcher = |kernel: Option<Kernel>, min_load: usize| {
-            let min_load = if is_slow { usize::MAX } else { min_load };
-            kernel.map(|kernel| Batcher { kernel, min_load })
+        let batcher = |kernel: Option<Kernel>, min_load_percent: usize| {
+            let min_load_percent = if is_slow { usize::MAX } else { min_load_percent };
+            kernel.map(|kernel| Batcher { kernel, min_load_percent })
         };
         let batchers = [batcher(vectors, vector_load), batcher(pairs, MIN_PAIR_LOAD)];
         Self { batchers, is_forced: false }
@@ -89,10 +91,10 @@ impl Strategy {
             let names = kernels::NAMES.into_iter().filter(|name| Kernel::named(name).is_some());
             let names = names.collect::<Vec<_>>().join(", ");
             return Err(usage(format!(
-                "{VARIABLE} is {name:?}, but this processor has only auto, {names}"
+                "{KERNEL_VARIABLE} is {name:?}, but this processor has only auto, {names}"
             )));
         };
-        let batcher = Batcher { kernel, min_load: MIN_VECTOR_LOAD };
+        let batcher = Batcher { kernel, min_load_percent: MIN_VECTOR_LOAD };
         Ok(Self { batchers: [Some(batcher), None], is_forced: true })
     }
 
@@ -115,14 +117,14 @@ impl Strategy {
 
         // The longest message that is left leads a batch, unless the others are too short for that.
         let mut digests = vec![[0; 32]; messages.len()];
-        let mut hashed = 0;
-        while hashed < sorted.len() {
-            let remaining = &sorted[hashed..];
+        let mut hashed_count = 0;
+        while hashed_count < sorted.len() {
+            let remaining = &sorted[hashed_count..];
             let batch =
                 self.batchers.iter().flatten().find_map(|batcher| batcher.digests(remaining));
             for digest in batch.unwrap_or_else(|| vec![self.digest(remaining[0])]) {
-                digests[order[hashed]] = digest;
-                hashed += 1;
+                digests[order[hashed_count]] = digest;
+                hashed_count += 1;
             }
         }
         digests
@@ -145,7 +147,8 @@ pub(crate) fn digests(messages: &[&[u8]]) -> Vec<[u8; 32]> {
     Strategy::current().digests(messages)
 }
 
-/// Returns the digest of `len` zero bytes. Up to the size of a block, it costs at most one step.
+/// Returns the digest of `len` zero bytes. The hash's state is cached after each 2 KiB of zeros, up
+/// to 2 MiB, so a call within that size normally hashes less than 2 KiB.
 pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
     const MAX_STEPS: usize = 1024;
     static STEP: [u8; 2048] = [0; 2048];
@@ -168,8 +171,8 @@ pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
 
     let mut state = states[steps].clone();
     drop(states);
-    for hashed in (steps * STEP.len()..len).step_by(STEP.len()) {
-        state.update(&STEP[..STEP.len().min(len - hashed)]);
+    for offset in (steps * STEP.len()..len).step_by(STEP.len()) {
+        state.update(&STEP[..STEP.len().min(len - offset)]);
     }
 
     let mut digest = [0; 32];
@@ -203,8 +206,8 @@ mod tests {
     fn strategies() -> impl Iterator<Item = Strategy> {
         let mut optimised = Strategy::detect();
         let loads = [MIN_VECTOR_LOAD_WITH_SHA, MIN_PAIR_LOAD];
-        for (batcher, min_load) in optimised.batchers.iter_mut().zip(loads) {
-            *batcher = batcher.map(|batcher| Batcher { min_load, ..batcher });
+        for (batcher, min_load_percent) in optimised.batchers.iter_mut().zip(loads) {
+            *batcher = batcher.map(|batcher| Batcher { min_load_percent, ..batcher });
         }
 
         let names = kernels::NAMES.into_iter().chain(["auto"]);

@@ -1,7 +1,9 @@
 //! Streams a file of a backup, or a directory as a tar archive.
 //!
-//! A part can only be read from its start, and holds blocks in any order. So the output is
-//! assembled in a temporary file, one window at a time, and each window reads a part at most once.
+//! A backup stores its blocks in *parts*: archives that can only be read from their start, and that
+//! hold blocks in any order. The output is therefore assembled in a temporary file, one *window* at
+//! a time. Headers are written into the window at once, and a *gap* is left for each leaf of file
+//! data. When the window is full, each part that it needs is read once to fill the gaps.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -27,7 +29,10 @@ const WINDOW_BYTES: u64 = 128 << 20;
 /// The number of distinct leaves at which a window is sent.
 const WINDOW_LEAVES: usize = 32_768;
 /// The size of a tar record. File data is padded to a multiple of it.
-const TAR_RECORD: usize = 512;
+const TAR_RECORD_BYTES: usize = 512;
+
+/// The bits of a mode without the file type.
+const PERMISSION_BITS: u32 = 0o7777;
 
 /// Returns the ACL in the extended attribute `name`. It is empty if its base64 is invalid.
 fn stored_acl(entry: &Entry, name: &[u8]) -> Option<Vec<u8>> {
@@ -51,7 +56,7 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
         Some(list) => acl::common_mode(entry.mode, Some(list)),
         None => entry.mode,
     };
-    header.set_mode(mode & 0o7777);
+    header.set_mode(mode & PERMISSION_BITS);
     header.set_uid(entry.uid.into());
     header.set_gid(entry.gid.into());
     header.set_mtime(entry.mtime.seconds.try_into().unwrap_or(0));
@@ -60,13 +65,13 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
     let path = OsStr::from_bytes(path);
     let target = unescape_name(&entry.target);
     let mut records = Builder::new(Vec::new());
-    let lists =
+    let acls =
         [("SCHILY.acl.access", access), ("SCHILY.acl.default", stored_acl(entry, acl::DEFAULT))];
-    let texts: Vec<_> = lists
+    let acl_texts: Vec<_> = acls
         .into_iter()
         .filter_map(|(key, list)| Some((key, Acl::parse(&list?)?.to_text())))
         .collect();
-    records.append_pax_extensions(texts.iter().map(|(key, text)| (*key, text.as_bytes())))?;
+    records.append_pax_extensions(acl_texts.iter().map(|(key, text)| (*key, text.as_bytes())))?;
 
     // `append_link` normalises a target that fits the header, so it gets only the longer ones.
     if header.set_link_name_literal(&target).is_ok() {
@@ -133,12 +138,13 @@ impl<'d, 't> Download<'d, 't> {
             self.append(&header)?;
             if entry.kind == FileKind::File {
                 self.append_content(&entry)?;
-                let padding = entry.size.next_multiple_of(TAR_RECORD as u64) - entry.size;
-                self.append(&[0; TAR_RECORD][..padding as usize])?;
+                let padding = entry.size.next_multiple_of(TAR_RECORD_BYTES as u64) - entry.size;
+                self.append(&[0; TAR_RECORD_BYTES][..padding as usize])?;
             }
         }
 
-        self.append(&[0; 2 * TAR_RECORD])?;
+        // Two empty records end a tar archive.
+        self.append(&[0; 2 * TAR_RECORD_BYTES])?;
         self.flush()
     }
 

@@ -2,7 +2,8 @@
 //!
 //! The first phase has queued the files whose blocks the target may lack. [`NewLeaves`] walks the
 //! DAG of each, stores its interior nodes as tree blocks, and collects the new leaves in batches.
-//! A file that cannot be read is reported, and the walk continues with the next one.
+//! The batches are written to *parts*, the archives in which a backup target keeps its blocks. A
+//! file that cannot be read is reported, and the walk continues with the next one.
 
 use std::io::{BufRead, BufReader, Read};
 
@@ -12,7 +13,7 @@ use crate::archive::backup::error::{BackupError, Result};
 use crate::archive::backup::index::PartKind;
 use crate::archive::backup::manifest::Problems;
 use crate::archive::backup::part_writer::PartWriter;
-use crate::content::{Node, inline_block, parse_node};
+use crate::content::{Link, Node, inline_block, parse_node};
 use crate::runtime::pipeline;
 use crate::types::{Block, Cid, cid};
 
@@ -79,11 +80,12 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         while bytes < BATCH_BYTES {
             progress("bytes backed up", self.done_bytes.min(total_bytes), Some(total_bytes))?;
 
-            let before = batch.len();
+            let previous_len = batch.len();
             if !self.step(&mut batch)? {
                 break;
             }
-            bytes += batch.get(before).map_or(0, |block| size_of::<Block>() + block.data.len());
+            bytes +=
+                batch.get(previous_len).map_or(0, |block| size_of::<Block>() + block.data.len());
         }
 
         Ok((!batch.is_empty()).then_some(batch))
@@ -110,8 +112,8 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
             return Ok(true);
         }
 
-        if let Some(later) = self.stack.len().checked_sub(LOOKAHEAD) {
-            self.prefetch_leaf(later)?;
+        if let Some(lookahead_position) = self.stack.len().checked_sub(LOOKAHEAD) {
+            self.prefetch_leaf(lookahead_position)?;
         }
 
         let inline = inline_block(&id);
@@ -119,6 +121,7 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         let (node, data) = match loaded.and_then(|data| Ok((parse_node(&id, &data)?, data))) {
             Ok(found) => found,
             Err(error) => {
+                // Report the file, and skip the rest of it.
                 self.unreadable.add(self.path.as_bytes(), error);
                 let skipped_bytes: u64 = self.stack.drain(..).map(|subtree| subtree.size).sum();
                 self.done_bytes += size + skipped_bytes;
@@ -140,11 +143,16 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
             self.blocks.store_tree_block(Block { cid: id, data })?;
         }
 
+        self.push_children(&links)?;
+        Ok(true)
+    }
+
+    /// Queues the children of an interior node, and prefetches the subtrees that come next.
+    fn push_children(&mut self, links: &[Link]) -> Result<()> {
         self.stack
             .extend(links.iter().rev().map(|link| Subtree { cid: link.cid, size: link.size }));
-        let next = self.stack.len().saturating_sub(LOOKAHEAD)..self.stack.len();
-        next.rev().try_for_each(|position| self.prefetch_leaf(position))?;
-        Ok(true)
+        let upcoming = self.stack.len().saturating_sub(LOOKAHEAD)..self.stack.len();
+        upcoming.rev().try_for_each(|position| self.prefetch_leaf(position))
     }
 
     /// Returns whether a block can be skipped without loading it. An interior node is always
@@ -156,7 +164,8 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         let parts = &self.blocks.index.parts;
         let has_leaf =
             |number: &usize| parts[*number].kind == PartKind::Data && !parts[*number].suspect;
-        Ok(!self.blocks.full && self.blocks.index.holders(id)?.iter().any(has_leaf))
+        Ok(!self.blocks.ignores_target_blocks
+            && self.blocks.index.holders(id)?.iter().any(has_leaf))
     }
 
     /// Prefetches the subtree at `position` in the stack, if it is small enough to be a leaf and is

@@ -1,7 +1,9 @@
 //! Supplies the blocks of a backup in the order of its files.
 //!
-//! A part is read as a whole, and its blocks may belong to many files. Those that a later file needs
-//! wait in the temporary database, so each part is usually read once.
+//! A backup stores its blocks in *parts*: CAR files that can only be read as a whole, and whose
+//! blocks may belong to many files. The caller therefore first announces every file that it will
+//! load. Blocks that a later file needs then wait in the reader's temporary `SQLite` database, so
+//! each part is usually read once.
 
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, params};
@@ -20,38 +22,43 @@ const SCHEMA: &str = "
     CREATE TABLE expected (cid BLOB PRIMARY KEY, files INTEGER, last INTEGER) WITHOUT ROWID;
     CREATE TABLE waiting (cid BLOB UNIQUE, data BLOB);";
 
-/// Before a part is read, the oldest blocks beyond this size are dropped. Their parts are read again.
+/// Before a part is read, the oldest waiting blocks beyond this total size are dropped. Their parts
+/// are read again when they are needed.
 const MAX_WAITING_BYTES: u64 = 512 << 20;
 
 /// Loads blocks in file order, and keeps those that are read early until they are needed.
 pub(in crate::archive::backup) struct OrderedBlocks {
     /// Number of files that have been announced with [`Self::expect`].
-    files: i64,
+    announced_files: i64,
+    /// The total size of the blocks in the table `waiting`.
     waiting_bytes: u64,
 }
 
 impl OrderedBlocks {
     pub fn new(reader: &Reader<'_>) -> Result<Self> {
         reader.index.db.execute_batch(SCHEMA)?;
-        Ok(Self { files: 0, waiting_bytes: 0 })
+        Ok(Self { announced_files: 0, waiting_bytes: 0 })
     }
 
     /// Announces that the data of `entry`, if it has any, is going to be loaded.
     pub fn expect(&mut self, reader: &mut Reader<'_>, entry: &Entry) -> Result<()> {
         let Some(file) = entry.data() else { return Ok(()) };
-        self.files += 1;
+        self.announced_files += 1;
 
         let mut count = |index: &Index, piece| {
             if let Piece::Leaf { cid, .. } = piece {
                 let sql = "INSERT INTO expected VALUES (?1, 1, ?2)
                            ON CONFLICT DO UPDATE SET files = files + 1, last = ?2 WHERE last <> ?2";
-                index.db.prepare_cached(sql)?.execute(params![cid::bytes(&cid), self.files])?;
+                index
+                    .db
+                    .prepare_cached(sql)?
+                    .execute(params![cid::bytes(&cid), self.announced_files])?;
             }
             Ok(())
         };
         let walked = file.node_cid().and_then(|root| reader.pieces(root, file.size, &mut count));
         if let Err(reason) = catch_damage(walked)? {
-            // Loading the file reports it.
+            // The damage is reported later, when the file is loaded.
             tracing::debug!(reason, "a file of a backup lacks blocks");
         }
         Ok(())
@@ -62,30 +69,8 @@ impl OrderedBlocks {
         if inline_block(id).is_some() || !reader.is_in_data_part(id)? {
             return reader.block(id);
         }
-        let key = cid::bytes(id);
-        let count_use = "UPDATE expected SET files = files - 1 WHERE cid = ? RETURNING files";
-        let files_left: Option<i64> = reader
-            .index
-            .db
-            .prepare_cached(count_use)?
-            .query_row([&key], |row| row.get(0))
-            .optional()?;
-
-        let mut select =
-            reader.index.db.prepare_cached("SELECT data FROM waiting WHERE cid = ?")?;
-        let waiting: Option<Vec<u8>> = select.query_row([&key], |row| row.get(0)).optional()?;
-        drop(select);
-
-        if let Some(data) = waiting {
-            if files_left.is_none_or(|files| files <= 0) {
-                reader
-                    .index
-                    .db
-                    .prepare_cached("DELETE FROM waiting WHERE cid = ?")?
-                    .execute([&key])?;
-                self.waiting_bytes -= data.len() as u64;
-            }
-            return Ok(data.into());
+        if let Some(data) = self.take_waiting(&reader.index.db, id)? {
+            return Ok(data);
         }
 
         for part in reader.index.holders(id)? {
@@ -94,6 +79,26 @@ impl OrderedBlocks {
             }
         }
         Err(missing(id))
+    }
+
+    /// Counts one use of the block `id`, and returns its data if it is waiting. The block stops
+    /// waiting once no other file needs it.
+    fn take_waiting(&mut self, db: &Connection, id: &Cid) -> Result<Option<Bytes>> {
+        let key = cid::bytes(id);
+        let count_use = "UPDATE expected SET files = files - 1 WHERE cid = ? RETURNING files";
+        let files_left: Option<i64> =
+            db.prepare_cached(count_use)?.query_row([&key], |row| row.get(0)).optional()?;
+
+        let select = "SELECT data FROM waiting WHERE cid = ?";
+        let waiting: Option<Vec<u8>> =
+            db.prepare_cached(select)?.query_row([&key], |row| row.get(0)).optional()?;
+        let Some(data) = waiting else { return Ok(None) };
+
+        if files_left.is_none_or(|files| files <= 0) {
+            db.prepare_cached("DELETE FROM waiting WHERE cid = ?")?.execute([&key])?;
+            self.waiting_bytes -= data.len() as u64;
+        }
+        Ok(Some(data.into()))
     }
 
     /// Keeps the expected blocks of a part, and returns the block `id` if the part has it intact.

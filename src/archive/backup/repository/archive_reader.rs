@@ -15,11 +15,15 @@ use crate::types::{Block, Cid, cid};
 /// Bytes of blocks that pass from the decoding thread at a time.
 const BATCH_BYTES: usize = 1 << 20;
 
+/// The number of batches that may wait for the consuming thread.
+const QUEUED_BATCHES: usize = 2;
+
 /// Consecutive sections of the CAR, which either thread may verify.
 #[derive(Default)]
 struct Batch {
     unverified: Vec<Section>,
     intact: Vec<Block>,
+    /// The error for the first block that did not match its CID.
     mismatch: Option<CarError>,
 }
 
@@ -41,7 +45,9 @@ pub(in crate::archive::backup) fn read_archive(
     input: Box<dyn Read + Send>,
     visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
 ) -> Result<Vec<Cid>, BackupError> {
-    let (sender, batches) = sync_channel::<Batch>(2);
+    let (sender, batches) = sync_channel::<Batch>(QUEUED_BATCHES);
+    // When the queue is full, the decoding thread hashes the batch instead of waiting idly. The
+    // result is false once the consumer has stopped.
     let mut send = move |batch| match sender.try_send(batch) {
         Err(TrySendError::Full(mut batch)) => {
             batch.verify();
@@ -71,16 +77,16 @@ pub(in crate::archive::backup) fn read_archive(
 fn decode(input: impl Read, sink: &mut dyn FnMut(Batch) -> bool) -> Result<Vec<Cid>, CarError> {
     let mut car = CarReader::new(input)?;
     let mut batch = Batch::default();
-    let mut bytes = 0;
-    let end = loop {
+    let mut batch_bytes = 0;
+    let outcome = loop {
         let section = match car.next_unhashed() {
             Ok(Some(unhashed)) => unhashed.section,
-            end => break end.map(drop),
+            outcome => break outcome.map(drop),
         };
-        bytes += size_of::<Section>() + section.data.len();
+        batch_bytes += size_of::<Section>() + section.data.len();
         batch.unverified.push(section);
-        if bytes >= BATCH_BYTES {
-            bytes = 0;
+        if batch_bytes >= BATCH_BYTES {
+            batch_bytes = 0;
             if !sink(std::mem::take(&mut batch)) {
                 break Ok(());
             }
@@ -88,5 +94,5 @@ fn decode(input: impl Read, sink: &mut dyn FnMut(Batch) -> bool) -> Result<Vec<C
     };
 
     sink(batch);
-    end.map(|()| car.header_of().roots.clone())
+    outcome.map(|()| car.header_of().roots.clone())
 }

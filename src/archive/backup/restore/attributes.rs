@@ -1,4 +1,8 @@
 //! Sets the owner, mode, extended attributes, policy, times and flags of a restored name.
+//!
+//! A [`Step`] is one name of the restore plan, with its entry from the backup. The order matters:
+//! the replication policy is set before the content is written, the ordinary attributes after it,
+//! and the chattr flags last.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -22,7 +26,7 @@ pub(super) fn is_privileged(entry: &Entry) -> bool {
             || entry.xattrs.contains_key(acl::CAPABILITIES))
 }
 
-fn saved(entry: &Entry) -> SavedAttributes {
+fn saved_attributes(entry: &Entry) -> SavedAttributes {
     let decode = |(name, value): (&String, &String)| {
         // The filesystem refuses a damaged ACL, after which the mode is narrowed.
         (unescape_name(name), BASE64.decode(value.as_bytes()).unwrap_or_default())
@@ -34,9 +38,9 @@ fn saved(entry: &Entry) -> SavedAttributes {
 
 /// Keeps an existing directory from showing its new files to users whom the backup keeps out.
 pub(super) fn restrict(directory: impl AsFd, step: &Step, options: &Options) {
-    // Setting its attributes at the end reports the same refusal.
+    // A failure is only logged here, because `apply` meets it again at the end and reports it.
     if options.attributes
-        && let Err(error) = saved(&step.entry).restrict(directory)
+        && let Err(error) = saved_attributes(&step.entry).restrict(directory)
     {
         tracing::debug!(%error, "cannot restrict a directory");
     }
@@ -96,7 +100,7 @@ pub(super) fn apply(file: impl AsFd, step: &Step, options: &Options, report: &mu
 
     // Only root can give files away, so for other users that failure is expected.
     let is_root = rustix::process::geteuid().is_root();
-    for refusal in saved(entry).apply(file) {
+    for refusal in saved_attributes(entry).apply(file) {
         if is_root || refusal.attribute != Refusal::OWNER {
             report.warnings.add(&step.path, refusal);
         }

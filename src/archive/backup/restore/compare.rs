@@ -15,7 +15,7 @@ use crate::content::{Profile, leaf};
 use crate::types::{Block, Cid, cid};
 
 /// Bytes that are read at a time where zeros are expected.
-const CHUNK: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Returns a range of a file, or `None` if it cannot be read.
 fn read_range(file: &File, offset: u64, len: u64) -> Option<Vec<u8>> {
@@ -23,8 +23,8 @@ fn read_range(file: &File, offset: u64, len: u64) -> Option<Vec<u8>> {
     file.read_exact_at(&mut data, offset).ok().map(|()| data)
 }
 
-/// Returns whether a range of a file hashes to a leaf. A dag-pb leaf that another program encoded
-/// may not.
+/// Returns whether a range of a file hashes to the leaf `id`. The result can be false despite equal
+/// bytes, if another program encoded the leaf as dag-pb in a different way.
 pub(super) fn has_leaf(file: &File, offset: u64, len: u64, id: &Cid) -> bool {
     let Some(data) = read_range(file, offset, len) else { return false };
     if id.codec() == cid::RAW {
@@ -51,7 +51,7 @@ pub(super) fn has_only_zeros(
         }
 
         progress("bytes compared", offset, None)?;
-        buffer.resize(CHUNK.min(range.end - offset) as usize, 0);
+        buffer.resize(CHUNK_BYTES.min(range.end - offset) as usize, 0);
         match file.read_at(&mut buffer, offset) {
             Ok(0) => break,
             Ok(len) if buffer[..len].iter().all(|byte| *byte == 0) => offset += len as u64,
@@ -73,13 +73,14 @@ pub(super) fn has_content(
         read_range(file, offset, data.len() as u64).is_some_and(|found| found == data)
     };
     let mut is_same = true;
-    let mut undecided = Vec::new();
-    let mut end = 0;
+    let mut leaves_to_load = Vec::new();
+    // The walk skips repeated zeros, so the bytes between two pieces must be zeros in the file.
+    let mut compared_end = 0;
 
     reader.pieces(entry.node_cid()?, entry.size, &mut |_, piece| {
         let range = piece.range();
-        is_same = is_same && has_only_zeros(file, end..range.start, progress)?;
-        end = range.end;
+        is_same = is_same && has_only_zeros(file, compared_end..range.start, progress)?;
+        compared_end = range.end;
         if !is_same {
             return Ok(());
         }
@@ -89,19 +90,22 @@ pub(super) fn has_content(
             Piece::Loaded { offset, data, .. } => is_same = has_bytes(offset, &data),
             Piece::Leaf { cid, offset, len } if has_leaf(file, offset, len, &cid) => {}
             Piece::Leaf { cid, offset, .. } if cid.codec() != cid::RAW => {
-                undecided.push((cid, offset));
+                // The same bytes may be encoded differently in dag-pb, so the hash proves nothing.
+                // The leaf is loaded and compared after the walk.
+                leaves_to_load.push((cid, offset));
             }
             Piece::Leaf { .. } => is_same = false,
         }
         Ok(())
     })?;
-    is_same = is_same && has_only_zeros(file, end..entry.size, progress)?;
+    is_same = is_same && has_only_zeros(file, compared_end..entry.size, progress)?;
 
-    for (cid, offset) in undecided {
-        is_same = is_same && {
-            let block = Block { cid, data: reader.block(&cid)? };
-            has_bytes(offset, &leaf_content(&block)?)
-        };
+    for (cid, offset) in leaves_to_load {
+        if !is_same {
+            break;
+        }
+        let block = Block { cid, data: reader.block(&cid)? };
+        is_same = has_bytes(offset, &leaf_content(&block)?);
     }
     Ok(is_same)
 }

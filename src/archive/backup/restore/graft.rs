@@ -1,8 +1,9 @@
 //! Keeps the CIDs of imported data when a backup is restored into a mount.
 //!
-//! Bytes that are written to a mount get the DAG of the volume's profile. A file with any other DAG
-//! is therefore *grafted*: the volume creates it from the backup's blocks, under the temporary name
-//! that it would have been written to. The origins of imported inodes go the same way.
+//! Bytes that are written to a mount are split and hashed by the volume's profile, so a file that
+//! was built in any other way would get a new CID. Such a file is therefore *grafted*: the volume
+//! creates it directly from the backup's blocks, under the temporary name that the restore would
+//! have written to. A graft also restores an inode's *origin*, the CID that it was imported with.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -71,36 +72,40 @@ pub(crate) trait Grafter {
 }
 
 /// Supplies the nodes of a file without reading a leaf.
-struct Nodes<'n, 't> {
+struct NodeVisitor<'n, 't> {
     reader: &'n mut Reader<'t>,
     /// The lengths of the raw leaves that the open nodes declare.
-    declared: HashMap<Cid, u64>,
+    declared_leaf_lens: HashMap<Cid, u64>,
+    /// The size of the whole file.
     size: u64,
-    has_other_leaves: bool,
+    /// Set when the walk asks to load a data block. Raw leaves are only measured, never loaded.
+    has_non_raw_leaves: bool,
 }
 
-impl FileVisitor for Nodes<'_, '_> {
+impl FileVisitor for NodeVisitor<'_, '_> {
     fn load(&mut self, id: &Cid) -> Result<Bytes, ContentError> {
         if self.reader.is_in_data_part(id)? {
-            self.has_other_leaves = true;
+            self.has_non_raw_leaves = true;
             return Err(ContentError::Missing(*id));
         }
 
         let block = self.reader.block(id)?;
         if let Node::File { links, .. } = parse_node(id, &block)? {
             let leaves = links.iter().filter(|link| link.cid.codec() == cid::RAW);
-            self.declared.extend(leaves.map(|link| (link.cid, link.size)));
+            self.declared_leaf_lens.extend(leaves.map(|link| (link.cid, link.size)));
         }
         Ok(block)
     }
 
     fn raw_len(&mut self, id: &Cid) -> Result<u64, ContentError> {
-        // Only the root has no parent. In a profile's tree, no node has both leaves and nodes.
-        Ok(self.declared.get(id).copied().unwrap_or(self.size))
+        // A leaf that no parent has declared is taken to be the root, and so the whole file.
+        // Clearing the lengths in `leave_node` is safe because, in a tree that a profile builds, no
+        // node has both leaves and other nodes as children.
+        Ok(self.declared_leaf_lens.get(id).copied().unwrap_or(self.size))
     }
 
     fn leave_node(&mut self, _id: &Cid, _block: Bytes) -> Result<(), ContentError> {
-        self.declared.clear();
+        self.declared_leaf_lens.clear();
         Ok(())
     }
 }
@@ -112,11 +117,12 @@ pub(super) fn keeps_its_cid(
     size: u64,
     profile: &Profile,
 ) -> Result<bool> {
-    let mut nodes = Nodes { reader, declared: HashMap::new(), size, has_other_leaves: false };
+    let mut nodes =
+        NodeVisitor { reader, declared_leaf_lens: HashMap::new(), size, has_non_raw_leaves: false };
     match visit_file(root, &mut nodes) {
         Ok(measured) => Ok(measured.profile == Some(*profile)),
         Err(ContentError::Malformed { .. }) => Ok(false),
-        Err(_) if nodes.has_other_leaves => Ok(false),
+        Err(_) if nodes.has_non_raw_leaves => Ok(false),
         Err(error) => Err(BackupError::from(error)),
     }
 }

@@ -18,7 +18,8 @@ use crate::types::{cid, hex};
 
 /// `steps` has one row per name to create, each directory before its entries. `wants` has the file
 /// ranges that are still to be written. `links` has the first name of each hard-linked inode, and
-/// `grafts` the files that are grafted instead of written.
+/// `grafts` the files that a mounted volume creates directly from blocks, to keep their CIDs. A
+/// step's `kind` is set to NULL when the step is cancelled.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE steps (id INTEGER PRIMARY KEY, kind INTEGER, path BLOB, entry BLOB, origin BLOB,
                         replace INTEGER, resumed INTEGER);
@@ -133,7 +134,7 @@ pub(super) struct Step {
     /// The path in the destination.
     pub path: Vec<u8>,
     pub entry: Entry,
-    /// The path of the name to hard-link.
+    /// For a hard link, the path of the inode's first name.
     pub origin: Option<Vec<u8>>,
     /// An existing name may be replaced.
     pub replace: bool,
@@ -144,12 +145,12 @@ pub(super) struct Step {
 impl Step {
     fn from_row(row: &Row<'_>) -> Result<Self> {
         Ok(Self {
-            id: row.get(0)?,
-            path: row.get(2)?,
-            entry: serde_json::from_slice(&row.get::<_, Vec<u8>>(3)?)?,
-            origin: row.get(4)?,
-            replace: row.get(5)?,
-            resumed: row.get(6)?,
+            id: row.get("id")?,
+            path: row.get("path")?,
+            entry: serde_json::from_slice(&row.get::<_, Vec<u8>>("entry")?)?,
+            origin: row.get("origin")?,
+            replace: row.get("replace")?,
+            resumed: row.get("resumed")?,
         })
     }
 

@@ -28,6 +28,9 @@ use super::reader::Reader;
 use super::repository::Repository;
 use crate::archive::destination::Destination;
 
+/// The mode of a new destination until it gets its saved mode at the end.
+const PRIVATE_MODE: u32 = 0o700;
+/// The prefix of the temporary directory of a *drill*, a trial restore.
 const DRILL_PREFIX: &str = "cairn-drill-";
 /// A file in a drill's directory that is locked while the drill runs.
 const DRILL_LOCK: &str = "lock";
@@ -49,8 +52,7 @@ pub(crate) fn restore(
     let job = Job { options, grafter, is_fresh };
     plan::plan(&mut reader, manifest, job, &destination, &mut report, progress)?;
 
-    // The top is private until it gets its saved mode.
-    destination.create(0o700)?;
+    destination.create(PRIVATE_MODE)?;
     write::write(&mut reader, job, &destination, &mut report, progress)?;
     for (name, reason) in reader.damaged_parts() {
         report.damaged_parts.add(name.as_bytes(), reason);
@@ -85,12 +87,13 @@ pub(crate) fn drill(
     remove_abandoned_drills(scratch);
     let directory = tempfile::Builder::new().prefix(DRILL_PREFIX).tempdir_in(scratch);
     let directory = directory.map_err(BackupError::at(scratch))?;
-    // The lock has its name only once it is held.
-    let unnamed = directory.path().join("new");
-    let named = directory.path().join(DRILL_LOCK);
-    let lock = File::create(&unnamed).map_err(BackupError::at(&unnamed))?;
+    // The file is locked before it gets its name. Otherwise, another drill could find it unlocked
+    // and delete this directory as abandoned.
+    let new_lock_path = directory.path().join("new");
+    let lock_path = directory.path().join(DRILL_LOCK);
+    let lock = File::create(&new_lock_path).map_err(BackupError::at(&new_lock_path))?;
     if lock.try_lock().is_ok() {
-        std::fs::rename(&unnamed, &named).map_err(BackupError::at(&named))?;
+        std::fs::rename(&new_lock_path, &lock_path).map_err(BackupError::at(&lock_path))?;
     }
 
     let options = Options {
@@ -100,6 +103,7 @@ pub(crate) fn drill(
     };
 
     let mut report = restore(target, manifest, &options, None, progress)?;
+    // A second restore compares each file with the backup, and skips those that differ.
     let differing = restore(target, manifest, &options, None, progress)?.skipped;
     report.failed.count += differing.count;
     report.failed.first.extend(differing.first);

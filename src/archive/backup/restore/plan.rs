@@ -2,6 +2,11 @@
 //!
 //! This first phase of a restore writes nothing, so a conflict with existing files can stop the
 //! restore before it has changed anything.
+//!
+//! The plan is kept in the `SQLite` tables of [`SCHEMA`]. A *step* creates or updates one name. A
+//! file is planned either as the byte ranges that must be written, or as a *graft*, for which a
+//! mounted volume builds the file from its blocks so that it keeps its CID. A *leftover* is the
+//! temporary file of an interrupted restore, whose correct ranges need not be written again.
 
 use std::fs::{File, Metadata};
 use std::os::unix::ffi::OsStrExt;
@@ -29,6 +34,9 @@ use crate::types::{FileKind, Name, cid, counted, printable};
 
 /// Number of alternative names that are tried for one conflict.
 const MAX_RENAMES: u32 = 100;
+
+/// The mode bits that let the group and others enter a directory.
+const SEARCHABLE_BY_OTHERS: u32 = 0o011;
 
 /// A directory whose entries are being planned.
 struct OpenDirectory {
@@ -94,28 +102,43 @@ impl Planner<'_, '_> {
         has_content(self.reader, &file, entry, self.progress)
     }
 
+    /// Returns whether the existing name at `final_path` has the entry's kind and content.
+    fn matches_entry(
+        &mut self,
+        final_path: &Path,
+        metadata: &Metadata,
+        entry: &Entry,
+    ) -> Result<bool> {
+        if kind_of(metadata) != entry.kind {
+            return Ok(false);
+        }
+        Ok(match entry.kind {
+            FileKind::File => {
+                metadata.len() == entry.size
+                    && (entry.size == 0 || self.has_content(final_path, entry)?)
+            }
+            FileKind::Symlink => {
+                final_path.read_link()?.as_os_str().as_bytes() == unescape_name(&entry.target)
+            }
+            FileKind::CharDevice | FileKind::BlockDevice => {
+                metadata.rdev() == u64::from(entry.rdev)
+            }
+            // Directories, pipes and sockets have no content to compare.
+            _ => true,
+        })
+    }
+
     /// Compares `entry` with whatever the destination has at `path`.
     fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<ExistingName> {
         let final_path = self.destination.resolve(path)?;
         let Some(metadata) = if_exists(final_path.symlink_metadata())? else {
             return Ok(ExistingName::Nothing);
         };
-        let is_same = kind_of(&metadata) == entry.kind
-            && match entry.kind {
-                FileKind::File => {
-                    metadata.len() == entry.size
-                        && (entry.size == 0 || self.has_content(&final_path, entry)?)
-                }
-                FileKind::Symlink => {
-                    final_path.read_link()?.as_os_str().as_bytes() == unescape_name(&entry.target)
-                }
-                FileKind::CharDevice | FileKind::BlockDevice => {
-                    metadata.rdev() == u64::from(entry.rdev)
-                }
-                _ => true,
-            };
+        let is_same = self.matches_entry(&final_path, &metadata, entry)?;
 
-        // Its present owner can change it after the comparison, or have linked it from elsewhere.
+        // A file that is to get another owner or special rights is written again even if it is
+        // equal. Its present owner could change it after the comparison, or have linked it from
+        // elsewhere.
         let changes_owner = rustix::process::geteuid().is_root() && metadata.uid() != entry.uid;
         let is_rewritten = !metadata.is_dir()
             && self.options.attributes
@@ -214,7 +237,7 @@ impl Planner<'_, '_> {
     /// Returns whether more users can enter an existing directory than `entry` allows.
     fn is_more_open(&self, path: &[u8], entry: &Entry) -> bool {
         let metadata = self.destination.directory(path).and_then(|open| open.itself().metadata());
-        metadata.is_ok_and(|metadata| metadata.mode() & !entry.mode & 0o011 != 0)
+        metadata.is_ok_and(|metadata| metadata.mode() & !entry.mode & SEARCHABLE_BY_OTHERS != 0)
     }
 
     /// Plans a name that is not a directory.
@@ -228,7 +251,7 @@ impl Planner<'_, '_> {
         let db = &self.reader.index.db;
         let link = entry.link.map(|link| link.to_string());
         let sql = "SELECT path FROM links WHERE link = ?";
-        let origin: Option<Vec<u8>> = match &link {
+        let link_source: Option<Vec<u8>> = match &link {
             Some(link) => db.prepare_cached(sql)?.query_row([link], |row| row.get(0)).optional()?,
             None => None,
         };
@@ -238,10 +261,10 @@ impl Planner<'_, '_> {
             if self.updates_existing() {
                 self.add_step(StepKind::Attributes, path, entry, existing)?;
             }
-        } else if let Some(origin) = origin {
+        } else if let Some(link_source) = link_source {
             let step = self.add_step(StepKind::Name, path, entry, existing)?;
             let mut update = db.prepare_cached("UPDATE steps SET origin = ? WHERE id = ?")?;
-            update.execute(params![origin, step])?;
+            update.execute(params![link_source, step])?;
         } else if entry.kind == FileKind::File && entry.size > 0 {
             self.plan_content(path, entry, existing, priority)?;
         } else if self.options.attributes
@@ -289,6 +312,7 @@ impl Planner<'_, '_> {
         let leftover = self.open_leftover(path, entry);
         let step = self.add_step(StepKind::File, path, entry, existing)?;
         let mut planned = self.plan_ranges(step, entry, leftover.as_ref(), priority);
+        // The leftover turned out to be unusable, so the ranges that it had are needed after all.
         if leftover.is_some() && matches!(planned, Ok(false)) {
             planned = self.plan_ranges(step, entry, None, priority);
         }
@@ -320,8 +344,9 @@ impl Planner<'_, '_> {
         Ok(obstacle.is_none())
     }
 
-    /// Records the ranges of a file that `leftover` lacks. Returns whether that can be continued: a
-    /// hole is never written, so it must have zeros there.
+    /// Records the ranges of a file that `leftover` lacks, or all of them without one. Returns
+    /// whether the leftover can be continued. Holes are never written, so that requires it to have
+    /// zeros wherever the file has a hole.
     fn plan_ranges(
         &mut self,
         step: i64,
@@ -341,7 +366,8 @@ impl Planner<'_, '_> {
             }
             end = range.end;
 
-            // The first range is always written, which is what completes the file.
+            // A file is completed when its last wanted range is written. The first range is
+            // therefore always wanted, even if the leftover has it.
             let len = range.end - range.start;
             let is_written = range.start > 0
                 && leftover.is_some_and(|file| has_leaf(file, range.start, len, &cid));

@@ -97,6 +97,7 @@ impl Selection {
             }
         }
 
+        // An empty path names the top directory, which selects the whole backup.
         if include.iter().any(Vec::is_empty) {
             paths.clear();
         }
@@ -106,12 +107,20 @@ impl Selection {
 
     /// Returns whether an entry is selected, or is a directory above one that is.
     pub fn covers(&self, path: &[u8], is_directory: bool) -> bool {
-        let ends =
-            path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| index);
-        let leads_on =
-            || self.paths.range(join(path, b"")..).next().is_some_and(|next| is_below(next, path));
         self.paths.is_empty()
-            || ends.chain([path.len()]).any(|end| self.paths.contains(&path[..end]))
-            || (is_directory && leads_on())
+            || self.contains_path_or_ancestor(path)
+            || (is_directory && self.contains_descendant(path))
+    }
+
+    fn contains_path_or_ancestor(&self, path: &[u8]) -> bool {
+        let ancestor_ends =
+            path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| index);
+        ancestor_ends.chain([path.len()]).any(|end| self.paths.contains(&path[..end]))
+    }
+
+    fn contains_descendant(&self, directory: &[u8]) -> bool {
+        // In sorted order, the paths below a directory start right at `DIRECTORY/`.
+        let first_candidate = self.paths.range(join(directory, b"")..).next();
+        first_candidate.is_some_and(|path| is_below(path, directory))
     }
 }

@@ -1,15 +1,18 @@
 //! Executes the plan of a restore.
 //!
-//! The steps run in this order: directories, file contents, other names, and last the attributes
-//! of the directories. Parts can only be read from their start, so contents are written in the
-//! order of the parts, each block to every range that wants it. A file is assembled under a
-//! temporary name and gets its own only when it is complete.
+//! The steps run in this order: directories, file contents, other names, and last the attributes of
+//! the directories. A *step* is one row of the plan, which creates or updates one name.
+//!
+//! Blocks are stored in *parts*, archives that can only be read from their start. Contents are
+//! therefore written in the order of the parts, each block to every range that wants it. A file is
+//! assembled under a temporary name and gets its own only when it is complete.
 
 mod grafts;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
 
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, params};
@@ -33,6 +36,12 @@ use crate::types::{Block, Cid, cid, printable};
 /// The name of a marker file, which exists in a formerly empty destination until its restore has
 /// finished.
 const IN_PROGRESS: &str = ".cairn-restore-in-progress-5d0c7e1a9b";
+
+/// The modes of new directories and files until they get their saved attributes.
+const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
+const PRIVATE_FILE_MODE: u32 = 0o600;
+/// The number of low mode bits that give access to the group and to others.
+const GROUP_AND_OTHER_BITS: u32 = 6;
 
 /// Recorded instead of the inode number of a temporary file that is not private to root. Such a
 /// file is not identified by its inode when it is reopened.
@@ -128,7 +137,7 @@ impl Writer<'_, '_> {
                 if step.replace {
                     fs::remove_file(&*final_path)?;
                 }
-                DirBuilder::new().mode(0o700).create(&*final_path)?;
+                DirBuilder::new().mode(PRIVATE_DIRECTORY_MODE).create(&*final_path)?;
             }
 
             attributes::apply_policy(&final_path, step, self.options, self.report);
@@ -136,7 +145,8 @@ impl Writer<'_, '_> {
         });
 
         if created.is_err() {
-            // The name may be a symbolic link, which must not be followed.
+            // Cancel everything below the directory. Its name may be taken by a symbolic link,
+            // which later steps must not follow.
             let below = "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
             let key = params![step.id, [step.path.as_slice(), b"/"].concat()];
             db.execute(&format!("DELETE FROM wants WHERE step IN ({below})"), key)?;
@@ -157,19 +167,7 @@ impl Writer<'_, '_> {
         let known_inode: Option<i64> = select.query_row([step.id], |row| row.get(0)).optional()?;
 
         let create = known_inode.is_none() && !step.resumed;
-        let open = || {
-            let mut options = File::options();
-            options.write(true).create_new(create).mode(0o600);
-            options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&path)
-        };
-
-        let opened = match open() {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                fs::remove_file(&path).and_then(|()| open())
-            }
-            result => result,
-        };
-        let file = match opened {
+        let file = match open_temporary(&path, create) {
             Ok(file) => file,
             Err(error) => return Ok(Err(error)),
         };
@@ -178,8 +176,9 @@ impl Writer<'_, '_> {
             Err(error) => return Ok(Err(error)),
         };
 
-        // The directory's owner may have put another file there. Filesystems without owners, which
-        // need no such care, can also lack stable inode numbers.
+        // The directory's owner may have replaced the file since it was last open, so check that it
+        // is still ours. Inode numbers are compared only for files that are private to root,
+        // because filesystems without owners may also lack stable inode numbers.
         let inode = metadata.ino().cast_signed();
         let is_ours = match known_inode {
             None => create || is_own_file(&metadata),
@@ -191,10 +190,10 @@ impl Writer<'_, '_> {
         }
 
         if known_inode.is_none() {
-            let is_guarded = rustix::process::geteuid().is_root()
+            let is_private_to_root = rustix::process::geteuid().is_root()
                 && is_own_file(&metadata)
-                && metadata.mode().trailing_zeros() >= 6;
-            let row = [step.id, if is_guarded { inode } else { NOT_OWNED }];
+                && metadata.mode().trailing_zeros() >= GROUP_AND_OTHER_BITS;
+            let row = [step.id, if is_private_to_root { inode } else { NOT_OWNED }];
             db.prepare_cached("INSERT INTO started VALUES (?, ?)")?.execute(row)?;
             attributes::apply_policy(&path, step, self.options, self.report);
         }
@@ -352,9 +351,9 @@ impl Writer<'_, '_> {
 
     /// Creates a link, an empty file or a special file.
     fn make_name(&mut self, db: &Connection, step: &Step) -> Result<()> {
-        let lost = "SELECT 1 FROM abandoned WHERE path = ?";
+        let is_abandoned = "SELECT 1 FROM abandoned WHERE path = ?";
         if let Some(origin) = &step.origin
-            && db.prepare_cached(lost)?.exists([origin])?
+            && db.prepare_cached(is_abandoned)?.exists([origin])?
         {
             self.report.damaged.add(&step.path, "a hard link to a file that was not restored");
             return Ok(());
@@ -446,12 +445,30 @@ impl Writer<'_, '_> {
     }
 }
 
+/// Opens a temporary file for writing, without following a symbolic link. With `create`, the file
+/// is made anew, and replaces any that has its name.
+fn open_temporary(path: &Path, create: bool) -> io::Result<File> {
+    let mut options = File::options();
+    options.write(true).create_new(create).mode(PRIVATE_FILE_MODE);
+    options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+
+    match options.open(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            fs::remove_file(path)?;
+            options.open(path)
+        }
+        result => result,
+    }
+}
+
 /// Returns the SQL condition that selects the steps of one kind. `order` is `ASC` or `DESC`.
 fn steps_of_kind(kind: StepKind, order: &str) -> String {
     format!("kind = {} ORDER BY id {order}", kind as u8)
 }
 
-/// Creates the tables in which a [`Writer`] tracks its files. Returns the number of bytes to write.
+/// Creates the tables in which a [`Writer`] tracks its files: `started` has the steps whose
+/// temporary file has been opened, and `abandoned` the paths that could not be restored. Returns
+/// the number of bytes to write.
 fn prepare_tables(db: &Connection) -> Result<u64> {
     db.execute_batch(
         "CREATE INDEX blocks_by_part ON blocks (part);

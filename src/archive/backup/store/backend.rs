@@ -3,6 +3,9 @@
 //! A backend stores blocks and names, while a target consists of named objects. Each object is
 //! therefore imported as a `UnixFS` file, and a name under [`PREFIX`] points to its root. The name is
 //! stored after the blocks and deleted before them, so an object that is listed is complete.
+//!
+//! The objects in `parts/` are the archives that hold the backups' data. An *archived* block is one
+//! that the provider has moved to a cold tier, where it cannot be read.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -38,7 +41,7 @@ const GC_GUARD: &str = "volumes/00000000-0000-0000-0000-000000000000/backup-targ
 const CALL_DEADLINE: Duration = Duration::from_mins(5);
 
 /// Blocks uploaded per call, and downloaded concurrently.
-const BATCH: usize = 16;
+const BATCH_BLOCKS: usize = 16;
 
 /// A backend lists at most 100,000 names. The rest is left for concurrent backups.
 const MAX_PARTS: usize = 99_000;
@@ -60,12 +63,12 @@ struct ListedBlocks {
 impl ListedBlocks {
     async fn read(backend: &dyn Backend) -> Result<Self> {
         let mut hashes = Vec::new();
-        let mut from: Option<String> = None;
+        let mut cursor: Option<String> = None;
         loop {
-            let page = backend.list(from.as_deref(), LISTING_PAGE).await?;
+            let page = backend.list(cursor.as_deref(), LISTING_PAGE).await?;
             hashes.extend(page.blocks.iter().map(|(id, _)| xxh3_64(&id.to_bytes())));
-            from = page.next;
-            if from.is_none() {
+            cursor = page.next;
+            if cursor.is_none() {
                 hashes.sort_unstable();
                 return Ok(Self { hashes });
             }
@@ -111,21 +114,24 @@ impl BackendStore {
         };
 
         let opened = opened.map_err(|error| {
-            // The backend's own advice is for the backends of a volume.
+            // The backend's own hint assumes that it belongs to a volume, so it is replaced.
             let Some(cause) = error.source_as::<NoMarker>() else { return error.into() };
             BackupError::NotFound(format!("not a backup target: {cause}").into())
         })?;
         let notices = opened.notices();
         if create
-            && let Some(past) = notices.iter().find(|notice| notice.topic == Topic::PastVersions)
+            && let Some(past_versions) =
+                notices.iter().find(|notice| notice.topic == Topic::PastVersions)
         {
             return Err(BackupError::Blocked(Message::with_hint(
-                format!("{} takes no new backup: {}", opened.location(), past.text),
+                format!("{} takes no new backup: {}", opened.location(), past_versions.text),
                 "restore from it, and back up to another prefix",
             )));
         }
 
-        // A prune or a backup that lacks `lock=` must not move needed data into unlocked objects.
+        // If the target was set up with Object Lock, reopen it with that setting even if this URL
+        // lacks `lock=`. A prune or a backup could otherwise move needed data into unlocked
+        // objects.
         let opened = match backends::with_recorded_lock(&spec)? {
             Some(locked) => {
                 let create = false;
@@ -148,7 +154,8 @@ impl BackendStore {
         let mut file = self.stage()?.into_file();
         let leaf_size = Profile::UNIXFS_V1_2025.chunk_size as usize;
         self.bridge.block_on(async {
-            let mut downloads = stream::iter(leaves).map(|id| self.block(id)).buffered(BATCH);
+            let mut downloads =
+                stream::iter(leaves).map(|id| self.block(id)).buffered(BATCH_BLOCKS);
             while let Some(data) = downloads.next().await {
                 match data {
                     Err(BackupError::Damaged(_)) if on_damage == DamagedLeaf::FillWithZeros => {
@@ -216,6 +223,18 @@ impl BackendStore {
         Ok(catch_damage(self.bridge.block_on(self.blocks(root)))?.unwrap_or_else(|_| vec![root]))
     }
 
+    /// Removes the blocks that a remaining part still needs from `unused`.
+    fn spare_shared_blocks(&self, unused: &mut Vec<Cid>) -> Result<()> {
+        let mut shared: HashSet<Cid> = HashSet::new();
+        let candidates: HashSet<Cid> = unused.iter().copied().collect();
+        for (_, root) in self.names(&format!("{PREFIX}parts/"))? {
+            let blocks = self.known_blocks(root)?.into_iter();
+            shared.extend(blocks.filter(|id| candidates.contains(id)));
+        }
+        unused.retain(|id| !shared.contains(id));
+        Ok(())
+    }
+
     /// Returns whether the leaves of an object can be read, without reading them. `listed` reveals
     /// the deleted leaves. Only the first leaf is checked for being archived: the others have the
     /// same age and size, so a lifecycle rule treats them alike.
@@ -252,7 +271,7 @@ impl Store for BackendStore {
 
         let mut batch = Vec::new();
         let link = import_file(&Profile::UNIXFS_V1_2025, &mut file, &mut |cid, data| {
-            if batch.len() == BATCH {
+            if batch.len() == BATCH_BLOCKS {
                 upload(&std::mem::take(&mut batch))?;
             }
             batch.push(Block { cid, data });
@@ -285,15 +304,10 @@ impl Store for BackendStore {
             }
         }
 
-        // Unencrypted parts can have equal leaves. Every other object contains its own name.
+        // Only parts can share blocks: unencrypted ones may have equal leaves, whereas every other
+        // object contains its own name.
         if names.iter().any(|name| name.starts_with("parts/")) {
-            let mut shared: HashSet<Cid> = HashSet::new();
-            let candidates: HashSet<Cid> = unused.iter().copied().collect();
-            for (_, root) in self.names(&format!("{PREFIX}parts/"))? {
-                let blocks = self.known_blocks(root)?.into_iter();
-                shared.extend(blocks.filter(|id| candidates.contains(id)));
-            }
-            unused.retain(|id| !shared.contains(id));
+            self.spare_shared_blocks(&mut unused)?;
         }
 
         // A backend that has a node must have its children, so nodes are deleted first.
@@ -322,7 +336,8 @@ impl Store for BackendStore {
     fn unavailable(&self, folder: &str) -> Result<HashSet<String>> {
         let prefix = format!("{PREFIX}{folder}/");
         let names = self.names(&prefix)?;
-        // The listing of an IPFS node has everything else that it stores, too.
+        // Only backends that store packs are listed. The listing of an IPFS node would also include
+        // everything else that the node stores.
         let needs_listing =
             self.backend.capabilities().layout == Layout::Packs && !names.is_empty();
         let listed = if needs_listing {
@@ -333,7 +348,8 @@ impl Store for BackendStore {
 
         let checks =
             stream::iter(&names).map(|(_, root)| self.is_available(*root, listed.as_ref()));
-        let availability: Vec<bool> = self.bridge.block_on(checks.buffered(BATCH).try_collect())?;
+        let availability: Vec<bool> =
+            self.bridge.block_on(checks.buffered(BATCH_BLOCKS).try_collect())?;
 
         let mut unavailable = HashSet::new();
         for ((name, _), is_available) in names.iter().zip(availability) {
@@ -354,6 +370,7 @@ impl Store for BackendStore {
     }
 
     fn reclaim(&self) -> Result<()> {
+        // Each call does part of the work, and returns whether to call again.
         while self.bridge.block_on(self.backend.compact())? {}
         Ok(())
     }

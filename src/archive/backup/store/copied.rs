@@ -1,5 +1,5 @@
-//! A target with the layout of a directory, at a backend's address: one that was copied or moved to
-//! a server.
+//! Storage for a backup target that was created in a local directory, and then copied or moved to a
+//! server. Its objects are plain files there, which are accessed through a backend's client.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
@@ -21,6 +21,9 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 const CALL_DEADLINE: Duration = Duration::from_mins(5);
 const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
 
+/// The number of threads that run the asynchronous requests.
+const BRIDGE_THREADS: usize = 2;
+
 /// A [`Store`] over the plain files at a backend's address.
 pub(super) struct CopiedStore {
     folder: Arc<dyn PlainFolder>,
@@ -30,21 +33,24 @@ pub(super) struct CopiedStore {
 impl CopiedStore {
     /// Returns `None` unless the folder holds a target.
     pub fn open(folder: Arc<dyn PlainFolder>) -> Result<Option<Self>> {
-        let store = Self { folder, bridge: Bridge::start(2)? };
+        let store = Self { folder, bridge: Bridge::start(BRIDGE_THREADS)? };
         let is_target = store.list("config")?.iter().any(|name| name == "target.json")
             || store.list("spare")?.iter().any(|name| name == "target.json");
         Ok(is_target.then_some(store))
     }
 
+    /// Blocks on `request`, which transfers about `transfer_bytes`, and fails if it stalls.
     fn call<T>(
         &self,
-        bytes: u64,
+        transfer_bytes: u64,
         request: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T> {
-        let deadline = CALL_DEADLINE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+        let deadline = CALL_DEADLINE + Duration::from_secs(transfer_bytes / MIN_BYTES_PER_SECOND);
         let response = self.bridge.wait_unless_stalled(deadline, request);
-        Ok(response
-            .map_err(|_| BackupError::Failed("the backup target does not respond".into()))??)
+        match response {
+            Ok(result) => Ok(result?),
+            Err(_) => Err(BackupError::Failed("the backup target does not respond".into())),
+        }
     }
 }
 
@@ -90,10 +96,13 @@ impl Store for CopiedStore {
     }
 
     fn claim(&self) -> Result<()> {
+        // `open` accepts only a folder that already is a backup target.
         Ok(())
     }
 
     fn reclaim(&self) -> Result<()> {
-        self.delete(&self.list("tmp")?.iter().map(|name| format!("tmp/{name}")).collect::<Vec<_>>())
+        let leftovers: Vec<String> =
+            self.list("tmp")?.iter().map(|name| format!("tmp/{name}")).collect();
+        self.delete(&leftovers)
     }
 }

@@ -16,8 +16,11 @@ use crate::types::printable;
 /// The folder of objects that are still being written.
 const STAGING: &str = "tmp";
 
+/// The prefix of the temporary files in [`STAGING`].
+const STAGED_PREFIX: &str = "cairn-";
+
 /// Entries that may exist in a directory that becomes a target.
-const TOLERATED: [&str; 5] = [STAGING, "config", "spare", "locks", "lost+found"];
+const TOLERATED_ENTRIES: [&str; 5] = [STAGING, "config", "spare", "locks", "lost+found"];
 
 /// A [`Store`] whose objects are the files below `root`.
 pub(super) struct DirectoryStore {
@@ -77,7 +80,7 @@ impl Store for DirectoryStore {
     fn stage(&self) -> Result<NamedTempFile> {
         let staging = self.root.join(STAGING);
         ensure_directory(&staging)?;
-        let file = tempfile::Builder::new().prefix("cairn-").tempfile_in(&staging);
+        let file = tempfile::Builder::new().prefix(STAGED_PREFIX).tempfile_in(&staging);
         file.map_err(BackupError::at(&staging))
     }
 
@@ -114,7 +117,8 @@ impl Store for DirectoryStore {
         names.iter().try_for_each(|name| self.remove(name))
     }
 
-    /// An empty file needs no data block, so a full disk can still be locked and pruned.
+    /// Creates an empty file. That needs no data block, so a full disk can still be locked and
+    /// pruned.
     fn put_marker(&self, name: &str) -> Result<()> {
         let path = self.root.join(name);
         let folder = path.parent().unwrap_or(&self.root);
@@ -125,7 +129,7 @@ impl Store for DirectoryStore {
     }
 
     fn claim(&self) -> Result<()> {
-        match self.list("")?.iter().find(|name| !TOLERATED.contains(&name.as_str())) {
+        match self.list("")?.iter().find(|name| !TOLERATED_ENTRIES.contains(&name.as_str())) {
             Some(name) => Err(BackupError::Usage(Message::with_hint(
                 format!(
                     "{} is neither empty nor a backup target: it holds `{}`",
@@ -139,7 +143,8 @@ impl Store for DirectoryStore {
     }
 
     fn reclaim(&self) -> Result<()> {
-        let mut staged = self.list(STAGING)?.into_iter().filter(|name| name.starts_with("cairn-"));
+        let mut staged =
+            self.list(STAGING)?.into_iter().filter(|name| name.starts_with(STAGED_PREFIX));
         staged.try_for_each(|name| self.remove(&format!("{STAGING}/{name}")))
     }
 }

@@ -43,7 +43,9 @@ impl Location {
         Ok(spec.path().map_or(Self::Backend(url), Self::Directory))
     }
 
-    /// Refuses `encrypt=1`, a setting of backends, unless the backups get keys and it is harmless.
+    /// Refuses a URL with `encrypt=1`, a backend setting that does not encrypt backups. It is
+    /// tolerated for a directory if the backups have keys of their own, since they are then
+    /// encrypted anyway.
     pub fn refuse_encrypt_setting(text: &str, has_keys: bool) -> Result<()> {
         let is_directory = matches!(Self::parse(text)?, Self::Directory(_));
         if !text.contains("://")
@@ -62,7 +64,8 @@ impl Location {
     /// Opens the target's storage.
     pub(super) fn open(&self, mode: OpenMode) -> Result<Box<dyn Store>> {
         Ok(match self {
-            // It was written through a server, or copied from one.
+            // This directory has the layout of a backend, because it was written through a server
+            // or copied from one.
             Self::Directory(path) if path.join("names/cairn-backup").is_dir() => {
                 let url = url::Url::from_file_path(path).map_err(|()| {
                     BackupError::Usage(format!("{self} is not an absolute path").into())

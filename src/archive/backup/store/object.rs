@@ -2,6 +2,9 @@
 //!
 //! A store knows only names and bytes. Compression, encryption and the meaning of the objects
 //! belong to the repository above it.
+//!
+//! An object is *archived* if the provider has moved it to a cold tier such as S3 Glacier. It
+//! cannot be read until the user has had it *thawed* (restored from that tier).
 
 use std::collections::HashSet;
 use std::fs::File;

@@ -12,6 +12,7 @@ use zerocopy::transmute;
 
 use super::{BYTE_SWAP, Chunk, ROUND_CONSTANTS};
 
+/// The number of messages that are hashed together. Each has one *lane* of the state.
 pub const LANES: usize = 2;
 
 /// The round constants, four to a vector.
@@ -26,7 +27,9 @@ struct Working {
 }
 
 impl Working {
-    fn of(state: &[[u32; LANES]; 8], lane: usize) -> Self {
+    /// Loads the state of one message. `state[word][lane]` has the variables `a` to `h` as words 0
+    /// to 7, and a vector lists its lowest element first, so `abef` is words 5, 4, 1 and 0.
+    fn from_state(state: &[[u32; LANES]; 8], lane: usize) -> Self {
         let abef = [5, 4, 1, 0].map(|word| state[word][lane]);
         let cdgh = [7, 6, 3, 2].map(|word| state[word][lane]);
         Self { abef: transmute!(abef), cdgh: transmute!(cdgh) }
@@ -56,6 +59,7 @@ macro_rules! load {
 /// Runs the rounds from `4 * $n` to `4 * $n + 3`. `$words` has the last 16 words of the schedule.
 macro_rules! four_rounds {
     ($working:ident, $words:ident, $n:literal) => {
+        // The first 16 words are the chunk itself. Later ones are derived, and replace the oldest.
         if $n >= 4 {
             let early = _mm_sha256msg1_epu32($words[$n % 4], $words[($n + 1) % 4]);
             let middle = _mm_alignr_epi8::<4>($words[($n + 3) % 4], $words[($n + 2) % 4]);
@@ -73,8 +77,8 @@ macro_rules! four_rounds {
 /// Absorbs the same number of chunks in both lanes.
 #[target_feature(enable = "sha,ssse3")]
 pub fn compress(state: &mut [[u32; LANES]; 8], lanes: [&[Chunk]; LANES]) {
-    let mut first = Working::of(state, 0);
-    let mut second = Working::of(state, 1);
+    let mut first = Working::from_state(state, 0);
+    let mut second = Working::from_state(state, 1);
 
     for (first_chunk, second_chunk) in lanes[0].iter().zip(lanes[1]) {
         let first_before = first;

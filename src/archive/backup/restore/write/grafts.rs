@@ -1,4 +1,8 @@
 //! Sends the grafts of a restore to the volume in batches, and completes the files that it creates.
+//!
+//! A *graft* asks the volume to create a file from the backup's blocks, or to record the CID that
+//! an inode was imported with, so that CIDs survive the restore. A *step* is one row of the restore
+//! plan, which is kept in `SQLite` and selected here by SQL conditions.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -24,17 +28,18 @@ const BATCH_TEXT_BYTES: usize = 64 << 10;
 const HAS_ORIGIN: &str =
     "kind IS NOT NULL AND instr(entry, '\"origin\"') AND path NOT IN (SELECT path FROM abandoned)";
 
-/// Returns the next steps that `condition` selects after the step `after`, and none at the end.
-fn next_batch(db: &Connection, condition: &str, after: &mut i64) -> Result<Vec<Step>> {
+/// Returns the next steps that `condition` selects after the step `last_step_id`, and none at the
+/// end.
+fn next_batch(db: &Connection, condition: &str, last_step_id: &mut i64) -> Result<Vec<Step>> {
     let mut batch = Vec::new();
     let mut data_bytes = 0;
     let mut text_bytes = 0;
-    let query = format!("id > {after} AND {condition} ORDER BY id LIMIT {BATCH_STEPS}");
+    let query = format!("id > {last_step_id} AND {condition} ORDER BY id LIMIT {BATCH_STEPS}");
     Step::each(db, &query, &mut |step| {
         if data_bytes < BATCH_DATA_BYTES && text_bytes < BATCH_TEXT_BYTES {
             data_bytes += step.entry.size;
             text_bytes += step.path.len() + step.entry.target.len() + step.entry.policy.len();
-            *after = step.id;
+            *last_step_id = step.id;
             batch.push(step);
         }
         Ok(())
@@ -55,10 +60,10 @@ impl<'g> Grafting<'g> {
     }
 
     /// Announces the data of the steps that `condition` selects.
-    fn expect(&mut self, reader: &mut Reader<'_>, condition: &str) -> Result<()> {
-        let mut after = 0;
+    fn announce_data(&mut self, reader: &mut Reader<'_>, condition: &str) -> Result<()> {
+        let mut last_step_id = 0;
         loop {
-            let batch = next_batch(&reader.index.db, condition, &mut after)?;
+            let batch = next_batch(&reader.index.db, condition, &mut last_step_id)?;
             if batch.is_empty() {
                 return Ok(());
             }
@@ -66,6 +71,7 @@ impl<'g> Grafting<'g> {
         }
     }
 
+    /// Sends one batch to the volume, and returns each graft's failure, if any, in order.
     fn send(
         &mut self,
         writer: &mut Writer<'_, '_>,
@@ -94,11 +100,11 @@ impl<'g> Grafting<'g> {
             "kind IS NOT NULL AND EXISTS (SELECT 1 FROM grafts WHERE step = id AND priority = {})",
             u8::from(priority)
         );
-        self.expect(reader, &condition)?;
+        self.announce_data(reader, &condition)?;
 
-        let mut after = 0;
+        let mut last_step_id = 0;
         loop {
-            let batch = next_batch(&reader.index.db, &condition, &mut after)?;
+            let batch = next_batch(&reader.index.db, &condition, &mut last_step_id)?;
             if batch.is_empty() {
                 return Ok(());
             }
@@ -116,11 +122,11 @@ impl<'g> Grafting<'g> {
         writer: &mut Writer<'_, '_>,
         reader: &mut Reader<'_>,
     ) -> Result<()> {
-        self.expect(reader, &format!("{HAS_ORIGIN} AND instr(entry, '\"block_file\"')"))?;
+        self.announce_data(reader, &format!("{HAS_ORIGIN} AND instr(entry, '\"block_file\"')"))?;
 
-        let mut after = 0;
+        let mut last_step_id = 0;
         loop {
-            let batch = next_batch(&reader.index.db, HAS_ORIGIN, &mut after)?;
+            let batch = next_batch(&reader.index.db, HAS_ORIGIN, &mut last_step_id)?;
             if batch.is_empty() {
                 return Ok(());
             }
