@@ -367,7 +367,8 @@ impl Evictor {
         }
 
         telemetry::metrics().store_cache_evicted_bytes.inc_by(report.bytes_removed);
-        // The leaves of a partly evicted file may be shared with its other parts, and then stay.
+        // If less than half of a partial selection could be removed, the next pass evicts whole
+        // files.
         *self.evicts_whole_files.lock() =
             chosen.is_partial && report.bytes_removed < chosen.bytes / 2;
         let remaining = wanted.saturating_sub(report.bytes_freed);
