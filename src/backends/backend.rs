@@ -5,6 +5,9 @@
 //!
 //! Each kind of storage implements the required methods. The provided methods are optimisations
 //! and optional features, and their defaults suit a store that keeps one object per block.
+//!
+//! Several of them concern *packs*, which are objects that store many blocks, and *leaves*, which
+//! are the blocks that hold a file's data. The *journal* carries recent changes to a backend.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -57,7 +60,8 @@ pub struct Capabilities {
     pub parallel_puts: usize,
 }
 
-/// Result of an existence check. `Unknown` must not change any recorded state (promise 6).
+/// Result of an existence check. `Unknown` must not change any recorded state, so that an outage
+/// is never taken for a loss of data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
     /// The block exists and has this length in bytes.
@@ -195,8 +199,8 @@ pub trait Backend: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Returns the storage for the replicated journal. Without one, acknowledgements wait for blocks
-    /// and checkpoints.
+    /// Returns the storage for the replicated journal. Without one, acknowledgements wait for
+    /// blocks and checkpoints.
     #[doc(hidden)]
     fn journal(&self) -> Option<&dyn JournalStore> {
         None
@@ -233,7 +237,8 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns when the first Object Lock ends, if that is known. Makes no request.
+    /// Returns when the earliest S3 Object Lock on its objects ends, if that is known. Makes no
+    /// request.
     #[doc(hidden)]
     fn locked_until(&self) -> Option<SystemTime> {
         None
@@ -276,8 +281,8 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Deletes the packs that were replaced long enough ago, and takes one step to update the stored
-    /// index.
+    /// Deletes the packs that were replaced long enough ago, and takes one step to update the
+    /// stored index.
     #[doc(hidden)]
     async fn maintain(&self) -> Result<()> {
         Ok(())
@@ -289,7 +294,7 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Rewrites the pack head if it is damaged.
+    /// Rewrites the pack layout's one mutable object, its *head*, if that is damaged.
     #[doc(hidden)]
     async fn repair_head(&self) -> Result<()> {
         Ok(())

@@ -1,4 +1,7 @@
 //! Argument validation that every backend performs before any I/O.
+//!
+//! Each function is named after the argument that it checks, as in `check::block(..)`. A *name* is
+//! a small mutable entry on a backend that points to a CID.
 
 use std::ops::Range;
 
@@ -57,8 +60,8 @@ pub(crate) fn name(name: &str) -> Result<()> {
     let allowed = |b: u8| {
         b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.' | b'/')
     };
-    let fits = !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(allowed);
-    if fits && name.split('/').all(|part| !matches!(part, "" | "." | "..")) {
+    let has_valid_bytes = !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(allowed);
+    if has_valid_bytes && name.split('/').all(|part| !matches!(part, "" | "." | "..")) {
         return Ok(());
     }
 

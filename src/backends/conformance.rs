@@ -31,6 +31,11 @@ pub struct Violation {
 
 type Check = Result<(), Violation>;
 
+/// The lowest limit on the length of a name that the suite accepts from its caller.
+const MIN_LONGEST_NAME: usize = 10;
+/// The dag-pb encoding of an empty `UnixFS` directory.
+const EMPTY_DIRECTORY: &[u8] = &[0x0a, 0x02, 0x08, 0x01];
+
 /// Checks a condition. `found` describes the violation if the condition is false.
 fn require(rule: &'static str, holds: bool, found: impl std::fmt::Debug) -> Check {
     if holds { Ok(()) } else { Err(Violation { rule, found: format!("{found:?}") }) }
@@ -69,7 +74,7 @@ fn edge_case_blocks() -> Vec<Block> {
         .into_iter()
         .map(|len| random_block(len as u64, len))
         .collect();
-    let directory = Bytes::from_static(&[0x0a, 0x02, 0x08, 0x01]);
+    let directory = Bytes::from_static(EMPTY_DIRECTORY);
     blocks.push(Block { cid: cid::of_dag_pb(&directory), data: directory.clone() });
     blocks.push(Block { cid: cid::v0(&cid::sha256(&directory)), data: directory });
     blocks
@@ -106,7 +111,7 @@ where
     deletes(&*empty().await).await?;
     lists_in_pages(&*empty().await).await?;
     lists_during_deletes(&*empty().await).await?;
-    keeps_names(&*empty().await, longest.clamp(10, NAME_MAX)).await?;
+    keeps_names(&*empty().await, longest.clamp(MIN_LONGEST_NAME, NAME_MAX)).await?;
     reports_itself(&*empty().await).await
 }
 
@@ -170,6 +175,7 @@ async fn reports_presence_in_order(backend: &dyn Backend) -> Check {
 async fn puts_many_in_order(backend: &dyn Backend) -> Check {
     succeeds("an empty batch can be put", backend.put_many(&[]).await)?;
 
+    // The batch has one block twice, and one that is stored already.
     let mut blocks = edge_case_blocks();
     blocks.push(blocks[2].clone());
     succeeds("a block can be put", backend.put(&blocks[1]).await)?;
@@ -179,6 +185,10 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
         require("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
 
+    stores_a_prefix_of_a_refused_batch(backend).await
+}
+
+async fn stores_a_prefix_of_a_refused_batch(backend: &dyn Backend) -> Check {
     // The third block is rejected, so the stored blocks must be a prefix of the batch.
     let batch = [
         random_block(10, 10),
@@ -223,21 +233,23 @@ fn leaves_of(blocks: &[Block], readable: &[Block]) -> Leaves {
 
 async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     let blocks: Vec<Block> = (0..12).map(|seed| random_block(200 + seed, 100_000)).collect();
-    let leaves = leaves_of(&blocks[..9], &blocks);
+    let (first_upload, second_upload) = blocks.split_at(9);
+    let leaves = leaves_of(first_upload, &blocks);
     succeeds("leaves can be put while they are read", backend.put_leaves(&leaves).await)?;
     succeeds("they can be put again", backend.put_leaves(&leaves).await)?;
-    for block in &blocks[..9] {
+    for block in first_upload {
         let data = succeeds("a stored leaf can be read", backend.get(&block.cid, None).await)?;
         require("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
 
-    let partly_unreadable = leaves_of(&blocks[9..], &blocks[9..11]);
+    let (readable, unreadable) = second_upload.split_at(2);
+    let partly_unreadable = leaves_of(second_upload, readable);
     let rule = "a leaf that cannot be read ends the put with the reason";
     fails_with(rule, backend.put_leaves(&partly_unreadable).await, ErrorKind::Invalid)?;
-    let presence = succeeds("presence answers", backend.presence(&[blocks[11].cid]).await)?;
+    let presence = succeeds("presence answers", backend.presence(&[unreadable[0].cid]).await)?;
     equal("an unreadable leaf is absent", &presence, &vec![Presence::Absent])?;
 
-    succeeds("the remaining leaves can be put", backend.put_many(&blocks[9..]).await)?;
+    succeeds("the remaining leaves can be put", backend.put_many(second_upload).await)?;
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     let found = succeeds("presence answers", backend.presence(&cids).await)?;
     equal("all leaves are present", &found, &vec![Presence::Present(100_000); 12])?;
@@ -297,6 +309,10 @@ async fn deletes(backend: &dyn Backend) -> Check {
     let data = succeeds("a block put again can be read", backend.get(&deleted.cid, None).await)?;
     require("a read gives the bytes that were put", data == deleted.data, deleted.cid)?;
 
+    deletes_in_batches(backend).await
+}
+
+async fn deletes_in_batches(backend: &dyn Backend) -> Check {
     let many: Vec<Block> = (3..9).map(|seed| random_block(seed, 20)).collect();
     succeeds("blocks can be put", backend.put_many(&many).await)?;
     // One CID is repeated, and the last one is not stored.

@@ -36,8 +36,8 @@ named_enum! {
     pub const ALL: [Self; 11];
 }
 
-/// A specific cause of a [`BackendError`], attached as its source. The released [`ErrorKind`]
-/// cannot gain variants for these.
+/// A specific cause of a [`BackendError`], attached as its source. These are not variants of
+/// [`ErrorKind`], because adding one to that public enum would break its users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Condition {
     #[error("the disk is unplugged")]
@@ -50,6 +50,7 @@ pub(crate) enum Condition {
 }
 
 impl Condition {
+    /// Creates an [`ErrorKind::Unavailable`] error with this condition as its source.
     pub fn error(self, message: impl Into<String>) -> BackendError {
         BackendError::new(ErrorKind::Unavailable, message).caused_by(self)
     }
@@ -85,8 +86,8 @@ impl BackendError {
         Self::new(ErrorKind::Invalid, cause.to_string())
     }
 
-    /// Adds the user's next step. It becomes part of the message, because this released struct can
-    /// gain no field.
+    /// Adds the user's next step. It becomes part of the message, because adding a field to this
+    /// public struct would break its users.
     pub(crate) fn with_hint(self, hint: &str) -> Self {
         Self { message: text_with_hint(&self.message, hint), ..self }
     }

@@ -1,4 +1,5 @@
-//! The warnings about backends that show more than their user may expect.
+//! Warns about backends that expose more data than their user may expect: those that anyone can
+//! read, and those that get plaintext in a volume whose other backends are encrypted.
 
 use super::open::parse;
 use super::registry::setting::Setting;
@@ -45,8 +46,9 @@ pub(crate) fn plaintext_warning(spec: &BackendSpec, others: &[BackendSpec]) -> O
     ))
 }
 
-/// Returns whether `note` is a [`plaintext_warning`]. The response of `cairn backend add` is released
-/// with its notes as a list of texts.
+/// Returns whether `note` is a [`plaintext_warning`]. ///
+/// The text is all there is to go by: the response of `cairn backend add` lists its notes as plain
+/// strings, and that format is stable.
 pub(crate) fn is_plaintext_warning(note: &str) -> bool {
     note.contains(PLAINTEXT)
 }

@@ -51,7 +51,8 @@ pub trait JournalStore: Send + Sync {
     /// Returns the strongest way in which this store can write.
     fn mode(&self) -> JournalMode;
 
-    /// Returns false if segments could never be deleted. The journal is then only read and fenced.
+    /// Returns false if segments could never be deleted. No records are then written, and the
+    /// journal is only read, or used to *fence* a former writer: to stop its further writes.
     fn takes_records(&self) -> bool {
         true
     }
@@ -62,7 +63,8 @@ pub trait JournalStore: Send + Sync {
         None
     }
 
-    /// Returns the store as a voter, if it refuses the writes of former leaders by itself.
+    /// Returns the store's interface for cluster elections. Only a store that itself refuses the
+    /// writes of former leaders has one.
     fn voter(&self) -> Option<&dyn vote::Voter> {
         None
     }

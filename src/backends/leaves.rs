@@ -1,4 +1,7 @@
 //! Leaf blocks that are read lazily during an upload, to bound memory use.
+//!
+//! A *leaf* is a block that holds file data and links to no other block. A *row* is the CID and the
+//! length of one leaf.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +34,8 @@ pub struct Leaves {
     trailer: Arc<Trailer>,
 }
 
-/// The blocks that the caller uploads after the leaves. A backend may store them with those instead.
+/// The blocks that the caller would upload after the leaves. To save a request, a backend may store
+/// them together with the leaves, and then sets `is_stored`.
 #[derive(Default)]
 struct Trailer {
     blocks: Vec<Block>,

@@ -1,8 +1,8 @@
 //! The marker file `cairn-backend.json`, which identifies an initialised backend.
 //!
 //! It distinguishes the backend from the empty mountpoint of an unplugged disk, from an empty
-//! prefix, and from a different backend at the same address. Nothing can be read without it, so it has
-//! a checksum and a second copy.
+//! prefix, and from a different backend at the same address. Nothing can be read without it, so it
+//! has a checksum and a second copy.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -16,6 +16,8 @@ pub(crate) const MARKER: &str = "cairn-backend.json";
 pub(crate) const SECOND_MARKER: &str = "cairn-backend-2.json";
 /// Version of the backend's storage layout.
 const FORMAT: u32 = 1;
+/// The number of bytes of the SHA-256 digest that form the checksum.
+const CHECKSUM_BYTES: usize = 8;
 /// Size limit in bytes. A real marker has about 120 bytes.
 pub(super) const MARKER_MAX: usize = 64 * 1024;
 
@@ -28,7 +30,7 @@ pub(super) struct Marker {
     /// Creation time in seconds since the Unix epoch.
     #[serde(default)]
     created: i64,
-    /// Covers the format and the ID. Releases up to 95125673 wrote none.
+    /// Covers the format and the ID. A marker that an early release wrote has none.
     #[serde(default)]
     checksum: Option<String>,
 }
@@ -37,7 +39,7 @@ pub(super) struct Marker {
 pub(super) type MarkerCopy = Result<Option<Marker>, BackendError>;
 
 fn checksum_of(id: Uuid) -> String {
-    hex(&cid::sha256(format!("{FORMAT} {id}").as_bytes())[..8])
+    hex(&cid::sha256(format!("{FORMAT} {id}").as_bytes())[..CHECKSUM_BYTES])
 }
 
 /// Returns whether a copy is known to be missing or damaged. A failed request shows neither.
@@ -61,6 +63,8 @@ pub(super) struct MarkerRepair {
 }
 
 impl MarkerRepair {
+    /// Plans to rewrite each copy that is lost, has another ID or lacks a checksum.
+    ///
     /// Fails unless the copies identify the backend `id`, since another disk may be at `location`.
     pub fn plan(
         id: Uuid,
@@ -129,6 +133,8 @@ impl Marker {
         let marker = serde_json::from_value::<Self>(value);
         let is_verified =
             marker.as_ref().is_ok_and(|parsed| parsed.checksum == Some(checksum_of(parsed.id)));
+        // The checksum covers this release's format number. If it matches, a higher number in the
+        // file is damage, and not the work of a newer release.
         if format > u64::from(FORMAT) && !is_verified {
             let message = format!(
                 "{location} has format {format}, but this version supports up to {FORMAT}: use a \

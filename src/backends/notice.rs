@@ -14,18 +14,28 @@ named_enum! {
     /// The subject of a [`Notice`].
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     pub enum Topic {
+        /// The bucket keeps earlier versions of its objects.
         Versioned = "versioned",
+        /// The backend does not support conditional writes.
         Unconditional = "unconditional",
+        /// A Filecoin backend signs with the wallet's own key, and not with a session key.
         WalletKey = "wallet_key",
+        /// A lifecycle rule has moved objects to archive storage.
         Archived = "archived",
+        /// The retention of locked objects cannot be extended.
         LockRenewal = "lock_renewal",
         PastVersions = "past_versions",
+        /// A Filecoin wallet needs a deposit.
         Funds = "funds",
+        /// A Filecoin provider is not proving that it has the data.
         Proofs = "proofs",
+        /// A Filecoin session key needs to be authorized again.
         SigningKey = "signing_key",
+        /// The server may acknowledge writes that are not on its disk yet.
         Unflushed = "unflushed",
         UncheckedUploads = "unchecked_uploads",
         UnreadableNames = "unreadable_names",
+        /// Garbage collection fails.
         Collection = "gc",
         Trimming = "trim",
     }

@@ -38,6 +38,9 @@ use crate::types::{BackendId, ByteSize, printable};
 /// A server that does not complete the requests of opening within this time is unreachable.
 const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 
+/// The length to which a derived backend ID is cut.
+const MAX_DERIVED_ID_CHARS: usize = 48;
+
 /// An error from parsing a backend URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("backend `{url}`: {reason}")]
@@ -72,13 +75,16 @@ fn without_secrets(text: &str) -> Cow<'_, str> {
     };
 
     let Some(query) = query else { return format!("{scheme}://{rest}").into() };
-    let shown = query.split('&').map(|pair| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let is_secret = is_secret_name(key) && SecretSource::parse(value).is_none();
-        let hide = is_secret || pair.contains('@') || pair.contains("%40");
-        if hide { format!("{key}=***").into() } else { Cow::from(pair) }
-    });
-    format!("{scheme}://{rest}?{}", shown.collect::<Vec<_>>().join("&")).into()
+    let parameters: Vec<_> = query.split('&').map(redact_parameter).collect();
+    format!("{scheme}://{rest}?{}", parameters.join("&")).into()
+}
+
+/// Replaces the value of a `key=value` pair by `***`, if it may be a secret.
+fn redact_parameter(pair: &str) -> Cow<'_, str> {
+    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+    let is_secret = is_secret_name(key) && SecretSource::parse(value).is_none();
+    let hide = is_secret || pair.contains('@') || pair.contains("%40");
+    if hide { format!("{key}=***").into() } else { pair.into() }
 }
 
 /// A parsed and validated backend URL.
@@ -117,7 +123,7 @@ impl Parsed {
 fn as_id(name: &str) -> String {
     let plain = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
     let clean: String = name.chars().map(plain).collect();
-    let clean: String = clean.trim_matches('-').chars().take(48).collect();
+    let clean: String = clean.trim_matches('-').chars().take(MAX_DERIVED_ID_CHARS).collect();
     if clean.is_empty() || clean == "local" { "dir".to_owned() } else { clean }
 }
 
@@ -146,7 +152,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
         return Err(invalid(CONTROL_CHARACTER.into()));
     }
 
-    let or_sftp = |reason: String| match as_sftp_url(text) {
+    let invalid_with_sftp_hint = |reason: String| match as_sftp_url(text) {
         Some(url) => invalid(format!("for a directory on an SSH server, write {url}")),
         None => invalid(reason),
     };
@@ -155,7 +161,9 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
         Url::from_file_path(text).map_err(|()| invalid("it is not an absolute path".into()))?
     } else {
         Url::parse(text).map_err(|parse_error| {
-            or_sftp(format!("not a URL ({parse_error}): write /path or file:///path"))
+            invalid_with_sftp_hint(format!(
+                "not a URL ({parse_error}): write /path or file:///path"
+            ))
         })?
     };
     if url.fragment().is_some() {
@@ -163,7 +171,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     }
 
     let Some(kind) = table::kind_for_scheme(url.scheme()) else {
-        return Err(or_sftp(table::unknown_scheme_error(url.scheme())));
+        return Err(invalid_with_sftp_hint(table::unknown_scheme_error(url.scheme())));
     };
     let mut config = (kind.parse)(&url).map_err(invalid)?;
 
@@ -224,6 +232,7 @@ fn apply_settings(
             ("read_only", "true" | "") => options.read_only = true,
             ("read_only", "false") => options.read_only = false,
             ("read_only", _) => options.read_only = flag(&key, &value)?,
+            // These two are only validated here. `UrlOptions` reads their values.
             ("complete", _) => _ = flag(&key, &value)?,
             ("scrub_budget", _) => _ = size()?,
             ("as_is", _) => options.as_is = flag(&key, &value)?,
@@ -327,8 +336,8 @@ pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<ObjectLock>, Back
     settings.object_lock()
 }
 
-/// Returns `spec` with the `lock=` that was last renewed at its address, if it has none of its own and
-/// those locks have not ended. May send a request.
+/// Returns `spec` with the `lock=` that was last renewed at its address, if it has none of its own
+/// and those locks have not ended. May send a request.
 pub(crate) fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpec>, BackendError> {
     let parsed = parse_spec(spec)?;
     let Some(settings) = parsed.writable_s3_settings() else { return Ok(None) };
@@ -429,8 +438,10 @@ fn open_encoded(
     let encrypt = options.is_encrypted();
     let compress = options.is_compressed();
     let own_dir = dir.map(|dir| dir.join(spec.id.as_str()));
-    // An IPFS backend keeps its own index. Elsewhere, the encoded layout replaces the plain one.
-    let (plain_dir, index) = match (encrypt || compress, parsed.kind.is_on_ipfs) {
+    // Decide which layer caches its index in `own_dir`. Encryption or compression normally replaces
+    // the plain layout, and takes over its directory. On IPFS the plain layer stays in use and has
+    // an index too, so the encrypted layer gets a second directory.
+    let (plain_dir, encoded_dir) = match (encrypt || compress, parsed.kind.is_on_ipfs) {
         (false, _) => (own_dir, None),
         (true, false) => (None, own_dir),
         (true, true) => (own_dir, dir.map(|dir| dir.join(format!("{}.encrypted", spec.id)))),
@@ -453,11 +464,11 @@ fn open_encoded(
     let plain = open_parsed(spec, parsed, plain_request)?;
 
     match state {
-        Some(state) if encrypt => return plain.encrypted(state, compress, index.as_deref()),
+        Some(state) if encrypt => return plain.encrypted(state, compress, encoded_dir.as_deref()),
         Some(state) => plain.refuse_encrypted(&state)?,
         None => {}
     }
-    if compress { plain.compressed(index.as_deref()) } else { Ok(plain.backend) }
+    if compress { plain.compressed(encoded_dir.as_deref()) } else { Ok(plain.backend) }
 }
 
 /// Opens a backend without its compression or encryption, to reach its key files.

@@ -1,5 +1,7 @@
-//! Detects nested directories. A backend inside the mountpoint would deadlock on its own filesystem
-//! (restic#5234, rclone#4103).
+//! Detects directories that lie inside each other.
+//!
+//! A backend inside the mountpoint would deadlock: each upload would be a write to the filesystem
+//! that is waiting for that upload.
 
 use std::io::{Error, ErrorKind as IoKind};
 use std::os::unix::fs::MetadataExt;
@@ -26,14 +28,19 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
         return Ok(true);
     }
 
+    overlap_on_device(&a.path, &b.path)
+}
+
+/// Returns whether two paths are on one filesystem, and are nested relative to its root.
+fn overlap_on_device(a: &Path, b: &Path) -> std::io::Result<bool> {
     let mounts = match Mount::all() {
         Ok(mounts) => mounts,
         // Without /proc, rely on the inode comparison alone.
         Err(error) if error.kind() == IoKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
-    let Some(a) = DevicePath::locate(&a.path, &mounts) else { return Ok(false) };
-    let Some(b) = DevicePath::locate(&b.path, &mounts) else { return Ok(false) };
+    let Some(a) = DevicePath::locate(a, &mounts) else { return Ok(false) };
+    let Some(b) = DevicePath::locate(b, &mounts) else { return Ok(false) };
     Ok(a.device == b.device && (a.path.starts_with(&b.path) || b.path.starts_with(&a.path)))
 }
 
@@ -49,6 +56,7 @@ pub(crate) fn mount_point_of(path: &Path) -> std::io::Result<PathBuf> {
 /// A path whose existing prefix is canonicalised, with the missing components appended.
 struct Resolved {
     path: PathBuf,
+    /// The longest prefix of `path` that exists.
     existing: PathBuf,
 }
 
@@ -89,6 +97,7 @@ impl Resolved {
 
     /// Returns whether this directory is an ancestor of `inner`, by device and inode.
     fn contains(&self, inner: &Self) -> std::io::Result<bool> {
+        // A directory that does not exist has no inode to compare.
         if self.path != self.existing {
             return Ok(false);
         }

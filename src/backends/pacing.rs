@@ -1,7 +1,8 @@
 //! The rate limits, the priority and the counters of a backend call.
 //!
 //! The middleware in `wrap` sees calls, but a call makes any number of HTTP requests. It therefore
-//! passes these to the HTTP clients as task-local state.
+//! passes these to the HTTP clients as task-local state: a `with_*` function sets a value for the
+//! duration of a call, and the `admit_*` functions consult it for each request and response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -53,7 +54,7 @@ impl Priority {
     }
 }
 
-/// Lets the uploads of `call` pass those that wait for bandwidth or for a permit.
+/// Marks `call` as *express*: its uploads pass those that wait for bandwidth or for a permit.
 pub(super) fn as_express<F: Future>(call: F) -> impl Future<Output = F::Output> {
     EXPRESS.scope((), call)
 }
@@ -68,6 +69,7 @@ pub(crate) fn is_express() -> bool {
 #[derive(Debug, Default)]
 pub(super) struct BillableUsage {
     pub requests: AtomicU64,
+    /// The bytes that have left the provider, which is what Cairn has downloaded.
     pub bytes_out: AtomicU64,
     /// Set at the first HTTP request.
     pub is_measured: AtomicBool,
@@ -211,6 +213,8 @@ impl Rate {
         let now = Instant::now();
         bucket.refill(now.saturating_duration_since(*last_refill));
         *last_refill = now;
+        // The bucket goes into debt. This reservation starts once the earlier debt is paid off, and
+        // its own amount delays only those after it.
         let start = now.checked_add(bucket.time_until(0)).unwrap_or(now);
         bucket.take(amount);
         start

@@ -2,6 +2,7 @@
 //!
 //! They fall into two groups. [`PlaceSettings`] tell the volume how to use a backend.
 //! [`PlaceOptions`] change the backend's own behaviour, and are passed to it when it is opened.
+//! In both names, a *place* is a backend.
 
 use std::time::Duration;
 
@@ -25,6 +26,18 @@ const DEFAULT_ALARM_BYTES: u64 = 100_000_000_000;
 const DEFAULT_PRIORITY: u32 = 100;
 /// Upper limit for `gather=`. A file has one replica fewer while its upload is delayed.
 const GATHER_MAX: Duration = Duration::from_hours(1);
+
+/// The range of `parallel=`.
+const MIN_PARALLEL: usize = 2;
+const MAX_PARALLEL: usize = 64;
+/// The number of concurrent puts that a backend is assumed to handle well.
+const DEFAULT_PARALLEL_PUTS: usize = 4;
+/// The longest label or failure domain.
+const MAX_NAME_CHARS: usize = 64;
+/// Prices are per decimal gigabyte.
+const BYTES_PER_GB: u128 = 1_000_000_000;
+const MICROS_PER_UNIT: u64 = 1_000_000;
+const DECIMAL_PLACES: usize = 6;
 
 /// An amount of money in millionths of the user's currency unit.
 #[derive(
@@ -109,7 +122,7 @@ impl PlaceOptions {
             durable: true,
             read_only: self.read_only,
             failure_domain: self.domain_or(domain),
-            parallel_puts: 4,
+            parallel_puts: DEFAULT_PARALLEL_PUTS,
         }
     }
 
@@ -163,14 +176,14 @@ impl Price {
     /// Returns the cost of storing `bytes` for one month.
     #[must_use]
     pub fn of_month(&self, bytes: u64) -> Micros {
-        let micros = u128::from(self.gb_month.0) * u128::from(bytes) / 1_000_000_000;
+        let micros = u128::from(self.gb_month.0) * u128::from(bytes) / BYTES_PER_GB;
         Micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
     /// Returns the cost of downloading `bytes_out` and making `requests` requests.
     #[must_use]
     pub fn of_use(&self, bytes_out: u64, requests: u64) -> Micros {
-        let download_cost = u128::from(self.gb_out.0) * u128::from(bytes_out) / 1_000_000_000;
+        let download_cost = u128::from(self.gb_out.0) * u128::from(bytes_out) / BYTES_PER_GB;
         let request_cost = u128::from(self.request.0) * u128::from(requests);
         Micros(u64::try_from(download_cost.saturating_add(request_cost)).unwrap_or(u64::MAX))
     }
@@ -181,29 +194,35 @@ impl Micros {
     /// decimal places.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (whole, part) = text.split_once('.').unwrap_or((text, ""));
-        let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        if !digits(whole) || part.len() > 6 || (text.contains('.') && !digits(part)) {
+        let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+        let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        if !is_digits(whole)
+            || fraction.len() > DECIMAL_PLACES
+            || (text.contains('.') && !is_digits(fraction))
+        {
             return None;
         }
-        let part: u64 = format!("{part:0<6}").parse().ok()?;
-        Some(Self(whole.parse::<u64>().ok()?.checked_mul(1_000_000)?.checked_add(part)?))
+
+        // Padding with zeros on the right turns the fraction into millionths.
+        let fraction_micros: u64 = format!("{fraction:0<DECIMAL_PLACES$}").parse().ok()?;
+        let whole_micros = whole.parse::<u64>().ok()?.checked_mul(MICROS_PER_UNIT)?;
+        Some(Self(whole_micros.checked_add(fraction_micros)?))
     }
 }
 
 impl std::fmt::Display for Micros {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.0 / 1_000_000)?;
-        let part = format!("{:06}", self.0 % 1_000_000);
-        let part = part.trim_end_matches('0');
-        if part.is_empty() { Ok(()) } else { write!(f, ".{part}") }
+        write!(f, "{}", self.0 / MICROS_PER_UNIT)?;
+        let padded = format!("{:0DECIMAL_PLACES$}", self.0 % MICROS_PER_UNIT);
+        let fraction = padded.trim_end_matches('0');
+        if fraction.is_empty() { Ok(()) } else { write!(f, ".{fraction}") }
     }
 }
 
 /// Returns whether `value` has 1 to 64 characters from letters, digits and `-_.:/`.
 pub(super) fn is_name(value: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
-    !value.is_empty() && value.len() <= 64 && value.chars().all(plain)
+    !value.is_empty() && value.len() <= MAX_NAME_CHARS && value.chars().all(plain)
 }
 
 /// Parses a boolean setting, which must be `1` or `0`.
@@ -269,10 +288,12 @@ fn parse_gather(value: &str) -> Result<Duration> {
 /// Parses the number of concurrent uploads. The value 1 is raised to 2.
 fn parse_parallel(value: &str) -> Result<usize> {
     let uploads: usize = parse_positive("parallel", value)?;
-    if uploads > 64 {
-        return Err(usage(format!("parallel={value}: write a number from 2 to 64")));
+    if uploads > MAX_PARALLEL {
+        return Err(usage(format!(
+            "parallel={value}: write a number from {MIN_PARALLEL} to {MAX_PARALLEL}"
+        )));
     }
-    Ok(uploads.max(2))
+    Ok(uploads.max(MIN_PARALLEL))
 }
 
 impl PlaceSettings {

@@ -39,8 +39,8 @@ const CREDENTIAL_KEYS: [&str; 9] = [
     "known_hosts",
     "program",
 ];
-/// Minimum time allowed for creating a backend. Its disk may have to spin up, and is flushed several
-/// times.
+/// Minimum time allowed for creating a backend. Its disk may have to spin up, and is flushed
+/// several times.
 const CREATE_DEADLINE: Duration = Duration::from_mins(1);
 
 /// The URL key for the bytes that may be downloaded in a month before the scrub stops reading data.
@@ -85,22 +85,24 @@ impl BackendSpec {
     pub fn parse(text: &str, taken: &[BackendId]) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(text, reason);
         let parsed = parse_input(text)?;
-        let base =
+        let base_id =
             parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
         let is_taken = |text: &str| text == "local" || taken.iter().any(|id| id.as_str() == text);
-        if parsed.id.is_some() && is_taken(&base) {
-            let problem = if base == "local" {
+        if parsed.id.is_some() && is_taken(&base_id) {
+            let problem = if base_id == "local" {
                 "is reserved for the volume's local store"
             } else {
                 "is taken"
             };
-            return Err(invalid(format!("the id `{base}` {problem}: choose another one with id=")));
+            return Err(invalid(format!(
+                "the id `{base_id}` {problem}: choose another one with id="
+            )));
         }
 
-        let mut name = base.clone();
+        let mut name = base_id.clone();
         let mut number = 2;
         while is_taken(&name) {
-            name = format!("{base}-{number}");
+            name = format!("{base_id}-{number}");
             number += 1;
         }
 
@@ -164,7 +166,8 @@ impl BackendSpec {
         self.with_filtered_query(|key| key != "read_only", &[("read_only".into(), "1".into())])
     }
 
-    /// Returns a copy that opens only the directory with this marker.
+    /// Returns a copy that is *pinned* to one disk with `disk=`: it opens only the directory whose
+    /// marker file has the ID `marker`.
     pub(crate) fn pinned(&self, marker: Uuid) -> Self {
         self.with_filtered_query(|key| key != DISK.key, &[(DISK.key.into(), disk_id(marker))])
     }
@@ -414,19 +417,20 @@ impl BackendSpec {
     #[must_use]
     pub fn with_auth_of(&self, other: &Self) -> Self {
         let Ok(from) = Url::parse(&other.url) else { return self.clone() };
-        // This URL may come from a backend, and must not choose who receives the credentials.
-        let is_foreign = |key: &str| {
+        // This URL may come from a backend, and must not choose who receives the credentials. So a
+        // setting that names a server is copied too, if the two URLs disagree on it.
+        let names_other_server = |key: &str| {
             other.names_server(key)
                 && self.settings_where(|name| name == key)
                     != other.settings_where(|name| name == key)
         };
-        let is_taken = |key: &str| other.is_access_setting(key) || is_foreign(key);
-        let taken: Vec<(String, String)> = from
+        let is_copied = |key: &str| other.is_access_setting(key) || names_other_server(key);
+        let copied: Vec<(String, String)> = from
             .query_pairs()
-            .filter(|(key, _)| is_taken(key))
+            .filter(|(key, _)| is_copied(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        self.with_filtered_query(|key| !self.is_access_setting(key) && !is_taken(key), &taken)
+        self.with_filtered_query(|key| !self.is_access_setting(key) && !is_copied(key), &copied)
     }
 
     /// Returns this backend with the address and settings of `other`. Settings that `other` omits,
@@ -463,12 +467,16 @@ impl BackendSpec {
     /// [`InvalidBackendUrl`] for an unknown setting, an invalid value, or a change that would
     /// address different storage.
     pub fn with(&self, settings: &BTreeMap<String, String>) -> Result<Self, InvalidBackendUrl> {
-        self.with_exactly(settings).or_else(|error| {
-            let stored: BTreeMap<String, String> =
-                settings.iter().map(|(key, value)| url_input::setting(key, value)).collect();
-            // Two spellings of one key must not hide each other.
-            if stored.len() == settings.len() { self.with_exactly(&stored) } else { Err(error) }
-        })
+        let error = match self.with_exactly(settings) {
+            Ok(changed) => return Ok(changed),
+            Err(error) => error,
+        };
+
+        // The user may have spelled a key or a value differently, so retry with the stored forms.
+        let normalised: BTreeMap<String, String> =
+            settings.iter().map(|(key, value)| url_input::setting(key, value)).collect();
+        // Two spellings of one key must not hide each other.
+        if normalised.len() == settings.len() { self.with_exactly(&normalised) } else { Err(error) }
     }
 
     /// Like [`Self::with`], but does not normalise the spelling of keys and values.

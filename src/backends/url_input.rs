@@ -41,15 +41,21 @@ pub(super) fn parse_input(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     // The settings are left out of this error, because they may hold a credential.
     let address = text.split('?').next().unwrap_or(text);
     let url = as_url(text).map_err(|reason| InvalidBackendUrl::new(address, reason))?;
-    parse(&url).or_else(|error| {
-        let Some(mut changed) = Url::parse(&url).ok().filter(|url| url.query().is_some()) else {
-            return Err(error);
-        };
-        let typed: Vec<_> =
-            changed.query_pairs().map(|(key, value)| setting(&key, &value)).collect();
-        changed.query_pairs_mut().clear().extend_pairs(typed);
-        parse(changed.as_str()).map_err(|later| InvalidBackendUrl { url: error.url, ..later })
-    })
+    let error = match parse(&url) {
+        Ok(parsed) => return Ok(parsed),
+        Err(error) => error,
+    };
+
+    // The settings may only be spelled differently, so retry with their stored forms. An error
+    // still quotes the URL as it was before that.
+    let Some(mut normalised) = Url::parse(&url).ok().filter(|url| url.query().is_some()) else {
+        return Err(error);
+    };
+    let settings: Vec<_> =
+        normalised.query_pairs().map(|(key, value)| setting(&key, &value)).collect();
+    normalised.query_pairs_mut().clear().extend_pairs(settings);
+    parse(normalised.as_str())
+        .map_err(|retry_error| InvalidBackendUrl { url: error.url, ..retry_error })
 }
 
 /// Converts a path to an absolute URL. Any other text is only trimmed.
@@ -66,6 +72,7 @@ fn as_url(typed: &str) -> Result<String> {
         Some((address, query)) if looks_like_settings(query) => (address, Some(query)),
         _ => (text, None),
     };
+    // A URL such as `file://~/disk` is treated as a path, so that its `~` is expanded.
     let in_home = address.split_once("://").filter(|(scheme, path)| {
         path.starts_with('~') && matches!(keyword(scheme).as_str(), "file" | "car" | "parquet")
     });
@@ -83,6 +90,7 @@ fn as_url(typed: &str) -> Result<String> {
     let path = std::path::absolute(path).map_err(usage)?;
     let mut url = Url::from_file_path(path).map_err(|()| usage("it is not a valid path"))?;
     url.set_query(query);
+    // `Url` can only build a `file:` URL from a path, so swap in the user's scheme.
     Ok(format!("{scheme}{}", &url.as_str()["file".len()..]))
 }
 
@@ -128,16 +136,16 @@ pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<()>
         |dir: &&Path| dir.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
     let Some(parent) = missing.first() else { return Ok(()) };
-    let Some(topmost) = missing.last() else { return Ok(()) };
-    let may_be_disk = topmost.parent() == Some(Path::new("/"))
-        || MOUNT_ROOTS.iter().any(|root| topmost.starts_with(root));
+    let Some(topmost_missing) = missing.last() else { return Ok(()) };
+    let may_be_disk = topmost_missing.parent() == Some(Path::new("/"))
+        || MOUNT_ROOTS.iter().any(|root| topmost_missing.starts_with(root));
     if has_domain && missing.len() == 1 && !may_be_disk {
         return Ok(());
     }
 
     Err(usage(format!(
         "the directory {} does not exist; mount the disk if it is not mounted, or create {} first",
-        topmost.display(),
+        topmost_missing.display(),
         parent.display()
     )))
 }

@@ -11,7 +11,8 @@ use crate::types::ByteSize;
 use crate::types::input::duration::parse_duration;
 use crate::types::input::timetable::Timetable;
 
-/// The parsed query of a URL. Each field is named after its key, and `None` means that it is unset.
+/// The parsed query of a URL. A field is named after its key, and `None` means that the key is
+/// absent. `has_lock` and `has_domain` only record that `lock=` and `domain=` are present.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate setting")]
 #[derive(Default)]
 pub(crate) struct UrlOptions {
@@ -30,6 +31,7 @@ pub(crate) struct UrlOptions {
     pub scrub_is_full: Option<bool>,
     pub scrub_budget: Option<ByteSize>,
     pub bandwidth: Option<Timetable>,
+    /// How long a removable disk may stay unplugged before it is overdue.
     pub max_away: Option<Duration>,
     pub disk: Option<String>,
     pub endpoint: Option<String>,
@@ -42,6 +44,7 @@ impl UrlOptions {
         for (key, value) in Url::parse(url).iter().flat_map(Url::query_pairs) {
             let is_on = matches!(&*value, "1" | "true" | "");
             match &*key {
+                // If the key is repeated, a later `encrypt=0` does not turn encryption off.
                 "encrypt" => options.encrypt = Some(is_on || options.is_encrypted()),
                 "compress" => options.compress = Some(value == "zstd"),
                 "packs" => options.packs = Some(value != "0"),

@@ -48,9 +48,9 @@ impl Around for Watched {
         }
 
         self.0.all.fetch_add(1, Ordering::SeqCst);
-        let now = self.0.now.fetch_add(1, Ordering::SeqCst) + 1;
-        self.0.most.fetch_max(now, Ordering::SeqCst);
-        let _end = InFlightRead(&self.0);
+        let in_flight = self.0.now.fetch_add(1, Ordering::SeqCst) + 1;
+        self.0.most.fetch_max(in_flight, Ordering::SeqCst);
+        let _read = InFlightRead(&self.0);
         let delay = *self.0.delay.lock();
         tokio::time::sleep(delay).await;
         attempt().await

@@ -1,6 +1,7 @@
 //! Shows the alarms of a mount on its user's desktop, once for each condition.
 //!
-//! The conditions that were shown are kept in the volume directory, so a restart does not repeat them.
+//! A *condition* is an alarm, or a mass change of files that a restore point can still undo. The
+//! conditions that were shown are kept in the volume directory, so a restart does not repeat them.
 //! A notification names no file, because a locked screen may show it.
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use crate::volume::Volume;
 use crate::volume::safety::{MASS_CHANGE_TITLE, alarm_title};
 
 const FILE: &str = "notified.json";
+const FILE_MODE: u32 = 0o600;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failed notification doubles up to this. Failures can be permanent: a server
 /// may have a session bus, but nothing that shows messages.
@@ -31,6 +33,7 @@ fn conditions_of(volume: &Volume) -> Conditions {
         conditions.insert(title.clone(), title);
     }
 
+    // After a mass change, the restore point before it is held, and records the lost files.
     let points = volume.namespace.points.list();
     let held = points.all.iter().filter(|point| point.is_held(points.clock.seconds()));
     for point in held.filter(|point| point.lost_files.is_some()) {
@@ -60,8 +63,8 @@ impl Notifier {
             return Ok(());
         }
 
-        let new = present.iter().filter(|(key, _)| !self.shown.contains_key(*key));
-        let mut lines: Vec<String> = new.map(|(_, title)| format!("{title}.")).collect();
+        let unshown = present.iter().filter(|(key, _)| !self.shown.contains_key(*key));
+        let mut lines: Vec<String> = unshown.map(|(_, title)| format!("{title}.")).collect();
         if !lines.is_empty() {
             let name = self.mountpoint.file_name().unwrap_or_default().to_string_lossy();
             let status = Suggestion::cairn("status").path(&self.mountpoint);
@@ -73,7 +76,7 @@ impl Notifier {
         if self.shown.is_empty() {
             return if_exists(std::fs::remove_file(&self.file)).map(drop);
         }
-        replace_file(&self.file, &serde_json::to_vec(&self.shown)?, 0o600)
+        replace_file(&self.file, &serde_json::to_vec(&self.shown)?, FILE_MODE)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Routes each request to the operation that implements it.
 //!
 //! Most operations need only the open volume, and are in [`crate::admin`]. This module runs those
-//! that need the daemon's own state, such as its cluster node, its tokens or its mount, and adds the
-//! cluster's part to the responses of the others.
+//! that need the daemon's own state, such as its cluster node, its tokens or its mount, and adds
+//! the cluster's part to the responses of the others.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ use crate::protocol::request::{Message, Request, decode, encode};
 use crate::types::error::{Error, Result, failed, usage};
 use crate::volume::Volume;
 
-/// The requests whose effect a recovery restores from the owner's record.
+/// The requests that change settings. After each, the settings are stored on the backends, from
+/// where a recovery restores them.
 const SETTINGS_REQUESTS: [&str; 7] = [
     SetSettings::NAME,
     ConfirmSettings::NAME,
@@ -48,6 +49,7 @@ const SETTINGS_REQUESTS: [&str; 7] = [
 ];
 
 impl DaemonState {
+    /// Returns the cluster's node, or the error for a mount outside a cluster.
     fn member(&self) -> Result<&Arc<Node>> {
         self.node().ok_or_else(|| {
             usage("the volume is not mounted in a cluster; see `cairn mount --help`")
@@ -64,7 +66,8 @@ impl DaemonState {
         // These wait for other nodes, and must not keep a replaced session open meanwhile.
         match message.name() {
             GetCluster::NAME => {
-                // The dashboard polls, which must cost the backends nothing.
+                // Client 0 is no local process, but for example the dashboard. That polls, so it
+                // gets the status that sends no request to the backends.
                 let status = if client == 0 { Node::status } else { Node::checked_status };
                 return message
                     .serve(|GetCluster {}| Ok::<_, Error>(self.node().map(|node| status(node))));

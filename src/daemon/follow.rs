@@ -1,4 +1,7 @@
-//! Streams events to the clients that follow them.
+//! Streams a volume's events to clients as they happen, for `cairn events --follow`.
+//!
+//! A *follower* here is such a client. Its sink receives each event as `Some`, and `None` after
+//! each page. The sink returns `false` once the client has disconnected.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -37,9 +40,9 @@ impl DaemonState {
             return Err(usage(text));
         }
 
-        let before = self.followers.fetch_add(1, Ordering::AcqRel);
+        let other_followers = self.followers.fetch_add(1, Ordering::AcqRel);
         let _slot = SlotGuard(&self.followers);
-        if before >= MAX_FOLLOWERS {
+        if other_followers >= MAX_FOLLOWERS {
             return Err(busy(format!(
                 "{MAX_FOLLOWERS} clients are already following events; stop one of them"
             )));
@@ -48,8 +51,8 @@ impl DaemonState {
         let mut query = request.query;
         let ended =
             || Ok(EventsResponse::Ended { ended: "the volume is being unmounted".to_owned() });
-        let mut contents = HashSet::new();
-        let mut resolved_at = None;
+        let mut filter_cids = HashSet::new();
+        let mut commits_at_resolution = None;
         loop {
             let Some(volume) = self.volume.lock().clone() else { return ended() };
             let events = volume.events.clone();
@@ -57,15 +60,16 @@ impl DaemonState {
             let paths = Arc::clone(&volume.paths);
             events.flush();
 
-            // A file that is written while it is followed gets a new CID.
+            // Events identify files by CID, and a file gets a new CID when it is written. So the
+            // query's filter is resolved again whenever there has been a commit.
             let commits = Some(volume.namespace.commits());
-            if resolved_at != commits {
-                contents = resolve_filter(&volume, &query)?;
-                resolved_at = commits;
+            if commits_at_resolution != commits {
+                filter_cids = resolve_filter(&volume, &query)?;
+                commits_at_resolution = commits;
             }
             drop(volume);
 
-            let page = read_page(&log, &paths, &query, &contents)?;
+            let page = read_page(&log, &paths, &query, &filter_cids)?;
             drop((log, paths));
             let is_caught_up = !page.more || page.events.is_empty();
             for event in page.events {

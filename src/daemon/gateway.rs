@@ -209,7 +209,7 @@ impl FileTree {
         let mut record = volume.vfs.attributes(Ino::ROOT).map_err(backend_error)?;
         let mut remaining = component_stack(path);
         let mut ancestors = Vec::new();
-        let mut links = 0;
+        let mut followed_links = 0;
         while let Some(part) = remaining.pop() {
             if part.is_empty() || part == b"." {
                 continue;
@@ -232,26 +232,27 @@ impl FileTree {
             let name = Name::new(part).map_err(|_| not_found())?;
             let entry = volume.vfs.namespace().lookup(ino, &name);
             let child = entry.map_err(|error| backend_error(error.into()))?.ino;
-            let next = volume.vfs.attributes(child).map_err(backend_error)?;
-            if next.kind == FileKind::Symlink {
-                links += 1;
-                if links > MAX_SYMLINKS || next.target.starts_with(b"/") {
+            let child_record = volume.vfs.attributes(child).map_err(backend_error)?;
+            if child_record.kind == FileKind::Symlink {
+                followed_links += 1;
+                if followed_links > MAX_SYMLINKS || child_record.target.starts_with(b"/") {
                     let message = "the symlink points outside the volume or forms a loop";
                     return Err(BackendError::new(ErrorKind::NotFound, message));
                 }
-                remaining.extend(component_stack(&next.target));
+                remaining.extend(component_stack(&child_record.target));
                 continue;
             }
 
             ancestors.push(ino);
             ino = child;
-            record = next;
+            record = child_record;
         }
 
         Ok(Resolved { ino, record })
     }
 
-    /// Describes the target of the symbolic link `name` in `directory`, if the link can be followed.
+    /// Describes the target of the symbolic link `name` in `directory`, if the link can be
+    /// followed.
     fn link_target(&self, volume: &Volume, directory: &[u8], name: &[u8]) -> Option<Found> {
         let link = [directory, b"/", name].concat();
         let Resolved { ino, record } = self.resolve(volume, &link).ok()?;
@@ -318,6 +319,7 @@ impl Tree for FileTree {
         }
 
         let volume = self.volume.upgrade()?;
+        // `near` runs the read with local data only, and reports if it would have to wait.
         let step =
             volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, max_bytes));
         if let Some(last) = Arc::into_inner(volume) {
@@ -394,9 +396,9 @@ impl DaemonState {
         let listen: SocketAddr = request.listen.parse().map_err(|error| {
             usage(format!("--listen {}: {error}; expected ADDRESS:PORT", request.listen))
         })?;
-        let before = self.gateways.fetch_add(1, Ordering::AcqRel);
+        let other_gateways = self.gateways.fetch_add(1, Ordering::AcqRel);
         let _slot = super::follow::SlotGuard(&self.gateways);
-        if before >= MAX_GATEWAYS {
+        if other_gateways >= MAX_GATEWAYS {
             return Err(busy(format!(
                 "{MAX_GATEWAYS} gateways are already running; stop one of them"
             )));
@@ -416,6 +418,8 @@ impl DaemonState {
         };
 
         let scheme = if request.tls.is_some() { "https" } else { "http" };
+        // Both callbacks use the sink. The first announces the URLs, and the second is polled to
+        // find out whether the gateway should go on.
         let sink = RefCell::new(sink);
         let served = serve_gateway_with(
             gateway,

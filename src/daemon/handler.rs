@@ -4,6 +4,9 @@
 //! In a cluster, it forwards them and then catches up, so that the client can read its own change.
 //! The leader responds to a change only after it has waited for the replication that a failover
 //! needs.
+//!
+//! A *follower* is a mount that shows the changes of another machine, which in a cluster is the
+//! *leader*. To *catch up* is to apply all of that machine's changes so far.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -67,6 +70,8 @@ impl DaemonState {
         let is_local_run = runs_local_schedule(&*self.volume()?, message)?;
         let placement = if is_local_run { Placement::Here } else { placement(message) };
         let forwards_writes = self.node().is_some_and(|node| node.forwards_writes());
+        // An export or a local schedule reads this node's own tree, which may lag behind what a
+        // forwarding mount shows. So have the leader publish its changes, and catch up first.
         if forwards_writes
             && (exports_files(message) || is_local_run)
             && let Some(node) = self.forwarder(message.name())?
@@ -81,7 +86,9 @@ impl DaemonState {
             }
             Placement::Here => None,
             Placement::LeaderIfAny if self.node().is_none() => None,
-            _ => self.forwarder(message.name())?,
+            Placement::Leader | Placement::LeaderIfAny | Placement::OnlyOnLeader => {
+                self.forwarder(message.name())?
+            }
         };
 
         let Some(node) = forwarder else { return self.call_here(message, client, progress) };
@@ -136,8 +143,8 @@ impl DaemonState {
         }
     }
 
-    /// In a cluster, waits until the backends have the changes to the tree, so that a failover keeps
-    /// them.
+    /// In a cluster, waits until the backends have the changes to the tree, so that a failover
+    /// keeps them.
     fn replicate_tree(&self, volume: &Volume) -> Result<()> {
         if self.node().is_none() {
             return Ok(());
@@ -160,8 +167,9 @@ impl DaemonState {
             self.completed_commands.fetch_add(1, Ordering::Release);
         }
 
-        let changes = || matches!(placement(message), Placement::Leader | Placement::OnlyOnLeader);
-        if response.is_ok() && self.node().is_some() && changes() {
+        let is_change =
+            || matches!(placement(message), Placement::Leader | Placement::OnlyOnLeader);
+        if response.is_ok() && self.node().is_some() && is_change() {
             self.replicate_change(message)?;
         }
         response
@@ -180,6 +188,7 @@ impl DaemonState {
             })?;
         }
 
+        // A change outside the tree, such as a setting, reaches the other nodes in a checkpoint.
         let voting = &volume.registry.voting;
         if changes_tree(message) {
             self.replicate_tree(&volume)?;
@@ -218,12 +227,12 @@ impl DaemonState {
             return self.upload_here(&target);
         };
         let state = self.weak_self.clone();
-        let finished = move || {
+        let on_success = move || {
             if let Some(state) = state.upgrade() {
                 state.await_forwarded_change();
             }
         };
-        node.forward_upload(target, Box::new(finished))
+        node.forward_upload(target, Box::new(on_success))
     }
 }
 

@@ -33,6 +33,7 @@ use crate::volume::{Volume, record_event};
 const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which to check whether the client has disconnected.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum lifetime of a token. It keeps the expiry within the years that RFC 3339 can express.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_hours(24 * 365 * 5000);
 
@@ -77,10 +78,11 @@ fn dashboard_url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String
 fn wait_for_address(listen: SocketAddr) {
     let start = Instant::now();
     let pause = Shutdown::default();
-    while TcpListener::bind(listen).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        && start.elapsed() < ADDRESS_IN_USE_TIMEOUT
-        && !pause.wait(Duration::from_millis(50))
-    {}
+    while TcpListener::bind(listen).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+        if start.elapsed() >= ADDRESS_IN_USE_TIMEOUT || pause.wait(ADDRESS_POLL_INTERVAL) {
+            return;
+        }
+    }
 }
 
 /// Starts the HTTP server if an address is set, and runs it until the volume closes. `listen`
@@ -157,6 +159,7 @@ fn provider(daemon_state: &Arc<DaemonState>, volume: &Volume, serve: &Serve) -> 
     let site = Site {
         hosts: config.hosts.clone(),
         is_secure: serve.tls.is_some(),
+        // Cookies are not separated by port, so the name includes a part of the volume's ID.
         cookie: format!("cairn_{}", id.split('-').next_back().unwrap_or_default()),
         rate: config.rate,
         gateway: config.gateway.trim_end_matches('/').to_owned(),
@@ -186,12 +189,12 @@ fn summarize(token: &Token) -> TokenSummary {
 }
 
 impl DaemonState {
-    /// Creates a token that expires no later than `limit`.
+    /// Creates a token that expires no later than `latest_expiry`.
     pub(super) fn create_token(
         &self,
         volume: &Volume,
         CreateToken { name, role, lasts_s, user }: CreateToken,
-        limit: Option<Timestamp>,
+        latest_expiry: Option<Timestamp>,
     ) -> Result<CreatedToken> {
         if let Some(user) = &user {
             User::find(user).map_err(usage)?;
@@ -202,12 +205,14 @@ impl DaemonState {
             return Err(usage("the lifetime is too long; omit it for a token that never expires"));
         }
 
-        let expires = lifetime.map(|lifetime| self.auth.until(lifetime)).or(limit);
-        if let Some(limit) = limit.filter(|limit| expires > Some(*limit)) {
+        let expires = lifetime.map(|lifetime| self.auth.until(lifetime)).or(latest_expiry);
+        if let Some(latest_expiry) =
+            latest_expiry.filter(|latest_expiry| expires > Some(*latest_expiry))
+        {
             let text = format!(
                 "the new token would outlive the caller's own, which expires at {}; shorten or \
                  omit `lasts`",
-                format_time(limit)
+                format_time(latest_expiry)
             );
             return Err(Error::new(ErrorCode::Denied, text));
         }
@@ -224,10 +229,11 @@ impl DaemonState {
         DelegateToken { token, creator }: DelegateToken,
     ) -> Result<CreatedToken> {
         let Some(creator) = creator else { return self.create_token(volume, token, None) };
-        let Some(own) = self.auth.tokens()?.into_iter().find(|own| own.name == creator) else {
+        let Some(parent) = self.auth.tokens()?.into_iter().find(|stored| stored.name == creator)
+        else {
             return Err(Error::new(ErrorCode::Denied, format!("token `{creator}` was revoked")));
         };
-        self.create_token(volume, token, own.expires)
+        self.create_token(volume, token, parent.expires)
     }
 
     pub(super) fn list_tokens(&self) -> Result<Tokens> {
@@ -269,6 +275,7 @@ impl DaemonState {
             thread
         };
 
+        // `sink(None)` sends nothing, and returns whether the client is still connected.
         while !thread.is_finished() && sink(None) && !ended.wait(POLL_INTERVAL) {}
         let stopped_early = thread.is_finished();
         ended.trigger();
@@ -286,8 +293,8 @@ impl DaemonState {
         Ok(ServerStopped { ended: is_closed.then(|| "the volume was unmounted".into()) })
     }
 
-    /// Returns the URL of a dashboard on a free port of the loopback interface. The first call starts
-    /// it, and it runs until the unmount.
+    /// Returns the URL of a dashboard on a free port of the loopback interface. The first call
+    /// starts it, and it runs until the unmount.
     fn url_on_demand(&self) -> Result<String> {
         if self.mountpoint.is_none() {
             return Err(usage("the volume is not mounted")

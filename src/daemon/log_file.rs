@@ -11,7 +11,7 @@ use rustix::stdio::{dup2_stderr, stderr};
 use crate::runtime::Worker;
 use crate::volume::Volume;
 
-/// A larger log replaces `daemon.log.1`.
+/// A log above this size is rotated: it is renamed to `daemon.log.1`, replacing the previous one.
 const MAX_BYTES: u64 = 16 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -30,9 +30,7 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
 /// Rotates the log while the volume is open, unless standard error goes elsewhere.
 pub(super) fn start_rotation(volume: &Volume) -> io::Result<()> {
     let path = path_in(&volume.dir);
-    let identity = |stat: rustix::fs::Stat| (stat.st_dev, stat.st_ino);
-    let log = rustix::fs::stat(&path).map(identity);
-    if log.is_err() || log != rustix::fs::fstat(stderr()).map(identity) {
+    if !is_standard_error(&path) {
         return Ok(());
     }
 
@@ -44,6 +42,13 @@ pub(super) fn start_rotation(volume: &Volume) -> io::Result<()> {
             }
         }
     })
+}
+
+/// Returns whether the standard error of this process is the file at `path`.
+fn is_standard_error(path: &Path) -> bool {
+    let Ok(file) = rustix::fs::stat(path) else { return false };
+    let Ok(stream) = rustix::fs::fstat(stderr()) else { return false };
+    file.st_dev == stream.st_dev && file.st_ino == stream.st_ino
 }
 
 fn rotate_if_large(path: &Path) -> io::Result<()> {

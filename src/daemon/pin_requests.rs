@@ -1,7 +1,8 @@
 //! The request queue of the IPFS Pinning Service API (`/psa`).
 //!
-//! A Kubo backend of the volume fetches the requested DAG from its peers. The DAG is then imported
-//! as a file or directory in `pinned/` and replicated according to the policy.
+//! To *pin* a CID is to keep its DAG, which is that block and all blocks below it. A backend of the
+//! volume that is a Kubo IPFS node fetches the requested DAG from its peers. The DAG is then
+//! imported as a file or directory in `pinned/` and replicated according to the policy.
 //!
 //! Registering the CID of a file that the volume already has needs no Kubo. Such a request is
 //! `pinned` without a path of its own, so removing it never removes the file.
@@ -50,6 +51,11 @@ const MAX_REQUESTS: usize = 10_000;
 const FOLDER: &str = "pinned";
 /// Maximum length of a request name in bytes, as specified by the API.
 const MAX_NAME_BYTES: usize = 255;
+/// The length to which a name is cut for a file. It leaves space for the suffix that distinguishes
+/// duplicate names.
+const MAX_FILE_NAME_BYTES: usize = 200;
+const QUEUE_FILE_MODE: u32 = 0o600;
+const FOLDER_MODE: u32 = 0o755;
 /// The time for which the Kubo node's addresses are cached.
 const ADDRESS_CACHE_TTL: Duration = Duration::from_mins(5);
 /// Timeout for querying the Kubo node's addresses.
@@ -197,8 +203,7 @@ impl StoredRequest {
         let name = self.pin.name.as_deref().unwrap_or_default().trim();
         let name: String =
             name.chars().map(|c| if c == '/' || c.is_control() { '_' } else { c }).collect();
-        // Leave space for the suffix that distinguishes duplicate names.
-        let end = name.floor_char_boundary(200);
+        let end = name.floor_char_boundary(MAX_FILE_NAME_BYTES);
         match &name[..end] {
             "" | "." | ".." => {
                 parse_cid(&self.pin.cid).map_or_else(|_| self.id.clone(), |id| id.to_string())
@@ -240,7 +245,7 @@ impl PinRequestQueue {
         let changed = work(&mut requests).and_then(|value| {
             let text =
                 serde_json::to_vec(&RequestFile { format: FORMAT, requests: requests.clone() });
-            replace_file(&self.path, &text.map_err(failed)?, 0o600).map_err(failed)?;
+            replace_file(&self.path, &text.map_err(failed)?, QUEUE_FILE_MODE).map_err(failed)?;
             Ok(value)
         });
         *stored = Some(if changed.is_ok() { requests } else { before });
@@ -296,7 +301,8 @@ impl PinRequestQueue {
         }
     }
 
-    /// Describes a request for the API. A pinned request whose files have changed is reported as failed.
+    /// Describes a request for the API. A pinned request whose files have changed is reported as
+    /// failed.
     fn to_response(volume: &Volume, request: &StoredRequest, delegates: &[String]) -> PinRequest {
         let mut state = request.state;
         let mut details = request.details.clone();
@@ -354,9 +360,11 @@ impl PinRequestQueue {
 
         let now = volume.clock.now().as_nanos();
         let added = self.change(|requests| {
-            let last = requests.iter().map(|request| request.created).max().unwrap_or_default();
+            // Clients page through the requests by their creation times, so each gets a distinct
+            // one.
+let last_created = requests.iter().map(|request| request.created).max().unwrap_or_default();
             let mut added = Vec::new();
-            for (pin, created) in pins.into_iter().zip(now.max(last + 1)..) {
+            for (pin, created) in pins.into_iter().zip(now.max(last_created + 1)..) {
                 let exists = existing.contains(&pin.cid);
                 // Registering an existing file again returns the same request.
                 let same = |old: &&StoredRequest| old.refers_to_existing_files() && old.pin == pin;
@@ -417,6 +425,8 @@ impl PinRequestQueue {
         })?;
         found.sort_by_key(|request| std::cmp::Reverse(request.created));
         let delegates = if found.is_empty() { Vec::new() } else { self.delegates(volume) };
+        // Only the response shows whether a pinned request has failed since, so filter again. The
+        // count includes the matches beyond the limit.
         let current = found.iter().map(|stored| Self::to_response(volume, stored, &delegates));
         let mut current = current.filter(|request| filter.states.contains(&request.status));
         let results: Vec<_> = current.by_ref().take(filter.limit).collect();
@@ -550,7 +560,15 @@ fn ensure_folder(volume: &Volume) -> Result<()> {
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
     let _making = volume.vfs.begin_making(Ino::ROOT, &folder);
-    match volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), (uid, gid), b"") {
+    let rdev = 0;
+    match volume.vfs.make(
+        Ino::ROOT,
+        &folder,
+        FileKind::Directory,
+        (FOLDER_MODE, rdev),
+        (uid, gid),
+        b"",
+    ) {
         // The directory may have been created concurrently.
         Ok(_) | Err(VfsError::Metadata(MetadataError::Exists)) => Ok(()),
         Err(error) => Err(vfs_failure(error, FOLDER)),

@@ -3,6 +3,9 @@
 //! Permissions apply to paths, so a CID is served only while a world-readable path has it. There is
 //! no index from CIDs to paths: the tree is searched, and the result is cached. Cached paths are
 //! only candidates, which every request verifies.
+//!
+//! The *origin* of a CID is the public path that justifies serving it. A block inside a DAG has the
+//! origin of that DAG's root.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -31,6 +34,8 @@ const HINT_CACHE_ENTRIES: usize = 65_536;
 /// Timeout for one search, and separately for the wait before it starts.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(30);
 const PAGE_ENTRIES: usize = 1024;
+/// A value of [`Origin::verified_at`] that equals no real commit count.
+const NEVER_VERIFIED: u64 = u64::MAX;
 
 /// The path that makes a DAG public.
 struct Origin {
@@ -100,6 +105,17 @@ fn visible_inode(volume: &Volume, ino: Ino) -> Result<Option<InodeRecord>, Backe
     if_visible(volume.namespace.inode(ino).map_err(metadata_error))
 }
 
+/// Returns the form of `id`, in either CID version, that is the content of some file.
+fn file_content(volume: &Volume, id: Cid) -> Result<Option<Cid>, BackendError> {
+    for form in [Some(id), cid::other_version(&id)].into_iter().flatten() {
+        let record = volume.namespace.content(&form).map_err(metadata_error)?;
+        if record.is_some_and(|record| record.refs > 0) {
+            return Ok(Some(form));
+        }
+    }
+    Ok(None)
+}
+
 fn hint_key(id: &Cid) -> u64 {
     xxh3_64(id.hash().digest())
 }
@@ -150,7 +166,7 @@ impl PublicCids {
         path: Vec<u8>,
         root: Cid,
     ) -> Result<Option<Arc<Origin>>, BackendError> {
-        let origin = Origin { path, root, verified_at: AtomicU64::new(u64::MAX) };
+        let origin = Origin { path, root, verified_at: AtomicU64::new(NEVER_VERIFIED) };
         Ok(self.is_valid(volume, &origin)?.then(|| Arc::new(origin)))
     }
 
@@ -167,17 +183,7 @@ impl PublicCids {
 
     /// Returns the kind of entry that could have this CID, or `None` if no path can.
     async fn classify(self: &Arc<Self>, id: Cid) -> Result<Option<Wanted>, BackendError> {
-        let content = self.blocking(move |_, volume| {
-            for form in [Some(id), cid::other_version(&id)].into_iter().flatten() {
-                let record = volume.namespace.content(&form).map_err(metadata_error)?;
-                if record.is_some_and(|record| record.refs > 0) {
-                    return Ok(Some(form));
-                }
-            }
-
-            Ok(None)
-        });
-        if let Some(content) = content.await? {
+        if let Some(content) = self.blocking(move |_, volume| file_content(volume, id)).await? {
             return Ok(Some(Wanted::File(content)));
         }
         if id.codec() == cid::RAW {
@@ -216,6 +222,7 @@ impl PublicCids {
             if !is_searchable.map_err(metadata_error)? {
                 continue;
             }
+            // Looking up one name is a cheap filter before the directory's CID is computed.
             if let Wanted::Directory(name) = wanted
                 && name.as_ref().is_none_or(|name| namespace.lookup(directory, name).is_ok())
                 && let Some(origin) = self.try_path(volume, path.clone(), id)?
@@ -223,8 +230,8 @@ impl PublicCids {
                 return Ok(Some(origin));
             }
 
-            let mut after = Some(0);
-            while let Some(cookie) = after {
+            let mut next_cookie = Some(0);
+            while let Some(cookie) = next_cookie {
                 if start.elapsed() > SEARCH_DEADLINE || volume.shutdown.is_triggered() {
                     return Err(search_timeout());
                 }
@@ -232,7 +239,7 @@ impl PublicCids {
                 let page = namespace
                     .read_directory(directory, cookie, PAGE_ENTRIES)
                     .map_err(metadata_error)?;
-                after =
+                next_cookie =
                     if page.last { None } else { page.entries.last().map(|(_, last)| last.cookie) };
                 for (name, entry) in page.entries {
                     let child_path = [&path, &b"/"[..], name.as_bytes()].concat();
@@ -253,8 +260,8 @@ impl PublicCids {
         Ok(None)
     }
 
-    /// Returns whether the file `ino` may have the CID `id`. The path of a file with other content is
-    /// kept as a hint for later requests.
+    /// Returns whether the file `ino` may have the CID `id`. The path of a file with other content
+    /// is kept as a hint for later requests.
     fn is_candidate(
         &self,
         volume: &Volume,

@@ -44,6 +44,9 @@ use crate::volume::{Volume, VolumeMode};
 /// the remaining work.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The interval at which a stopping daemon checks whether commands still use the volume.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The parameters of a mount.
 #[derive(Debug, Clone)]
 pub struct MountRequest {
@@ -154,7 +157,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Ends changes of the session, and returns the last one, marked as closing.
+    /// Stops the elections, since each may replace the open volume, and returns the volume that is
+    /// open now. Marks it as closing.
     fn last_session(&self) -> Result<Arc<Volume>> {
         if let Some(cluster) = &self.cluster {
             cluster.stop_elections();
@@ -264,7 +268,8 @@ fn mount(
     let volume = daemon.state.volume()?;
     let is_shared = volume.follower.is_some() || matches!(sharing, Sharing::Cluster(_));
     let forwards = matches!(sharing, Sharing::Cluster(cluster) if cluster.forwards);
-    // A mount that forwards looks after the kernel's caches itself.
+    // The tree of a shared mount changes without the kernel's knowledge. A mount that forwards is
+    // the exception here, because it keeps the kernel's caches valid itself.
     let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared && !forwards);
     let mut options = mount_options(request, mode, &volume);
     match sharing {
@@ -322,7 +327,8 @@ fn mount_options(request: &MountRequest, mode: &VolumeMode, volume: &Volume) -> 
     options
 }
 
-/// Lets later mounts and commands find the cluster. The mount works without that, as on a full disk.
+/// Saves the cluster's options for later mounts and commands. A failure, as on a full disk, is only
+/// logged, because this mount does not need them.
 fn remember_cluster(dir: &Path, cluster: &ClusterOptions, kernel_options: &[String]) {
     let mut restrictions = kernel_options.to_vec();
     restrictions.retain(|flag| RESTRICTIONS.contains(&flag.as_str()));
@@ -338,8 +344,11 @@ fn remember_cluster(dir: &Path, cluster: &ClusterOptions, kernel_options: &[Stri
     }
 }
 
-/// Closes the directory that the mount of an adopted folder covers, and watches it. The mount works
-/// without that, as on a filesystem that has no modes. Returns whether it is the volume's folder.
+/// Removes the permissions of the directory that the mount of an adopted folder covers, and watches
+/// it for hidden files. An *adopted* folder is one that `cairn adopt` has turned into a mount.
+///
+/// A failure, as on a filesystem without modes, is only logged. Returns whether `mountpoint` is the
+/// volume's adopted folder.
 fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal) -> bool {
     let watched = AdoptedFolder::close_for_mount(&volume.dir, mountpoint).and_then(|covered| {
         let Some(covered) = covered else { return Ok(()) };
@@ -502,7 +511,7 @@ fn wait_for_sole_owner(mut volume: Arc<Volume>) -> Volume {
             volume.replicator.stop();
         }
 
-        if pause.wait(Duration::from_millis(50)) {
+        if pause.wait(RELEASE_POLL_INTERVAL) {
             tracing::trace!("still waiting");
         }
     }
@@ -519,7 +528,8 @@ pub(crate) fn tell(ready: &Path, text: &str) -> std::io::Result<()> {
 fn on_signals(volume: &Volume, stop: impl FnOnce() + Send + 'static) {
     use tokio::signal::unix::{SignalKind, signal};
 
-    // Before the caller reports that it is ready, or an early signal would kill the process.
+    // The handlers are installed synchronously, before the caller reports that it is ready.
+    // Otherwise an early signal would kill the process.
     let install = async { (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) };
     let (Ok(mut terminate), Ok(mut interrupt)) = volume.bridge.block_on(install) else {
         tracing::error!("cannot install signal handlers; use `cairn umount`");

@@ -42,11 +42,15 @@ impl ServiceManager {
         if matches!(self, Self::None) || std::env::var_os("NOTIFY_SOCKET").is_none() {
             return;
         }
-        // A line break would start another assignment.
+        // The protocol has one assignment per line, so a line break in the path must be escaped.
         let mounted = format!("Mounted at {}", printable(&mountpoint.to_string_lossy()));
         self.notify(&[NotifyState::Ready, NotifyState::Status(&mounted)]);
         self.start_watchdog(state);
+        self.start_status_updates(state, mounted);
+    }
 
+    /// Starts the thread that reports each change of the volume's state, after the text `mounted`.
+    fn start_status_updates(self, state: &DaemonState, mounted: String) {
         let volume = state.volume_ref();
         let stop = state.stop_signal.triggered.clone();
         let started = Worker::new("cairn-notify").run(move || {
@@ -73,8 +77,8 @@ impl ServiceManager {
         }
     }
 
-    /// Reports that the daemon is alive for as long as its mount responds. That needs no backend, so
-    /// a slow one cannot get the daemon killed.
+    /// Reports that the daemon is alive for as long as its mount responds. That needs no backend,
+    /// so a slow one cannot get the daemon killed.
     fn start_watchdog(self, state: &Arc<DaemonState>) {
         let Some(limit) = sd_notify::watchdog_enabled() else { return };
         let state = Arc::clone(state);

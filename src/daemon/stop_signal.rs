@@ -14,6 +14,7 @@ pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Records whether and when the daemon was asked to stop.
 #[derive(Clone, Default)]
 pub(super) struct StopSignal {
+    /// When the shutdown began.
     since: Arc<Mutex<Option<Instant>>>,
     pub(super) triggered: Shutdown,
 }

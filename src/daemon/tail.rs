@@ -1,4 +1,8 @@
 //! The thread that applies the writer's changes to a follower.
+//!
+//! A *follower* shows a volume that another machine writes. Each *update* reads that machine's new
+//! changes from the backends. In a cluster, the leader announces changes, so updates follow them
+//! closely. Otherwise the follower polls, and does so less often while it is idle.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +27,9 @@ const USE_CHECK: Duration = Duration::from_millis(500);
 
 /// Slows the polling of a follower while nothing changes and nobody reads.
 struct Idleness {
+    /// When the follower last changed, failed or was used.
     since: Instant,
+    /// The number of the last checkpoint or journal record in the tree, after the last update.
     sequence: Option<u64>,
 }
 
@@ -45,9 +51,9 @@ impl Idleness {
 
             let idle_time = started.saturating_duration_since(self.since);
             let interval = (idle_time / IDLE_DIVISOR).clamp(shortest, IDLE_INTERVAL);
-            let left = interval.saturating_sub(started.elapsed());
-            let has_stopped = state.stop_signal.triggered.wait(left.min(USE_CHECK));
-            if has_stopped || left <= USE_CHECK {
+            let remaining = interval.saturating_sub(started.elapsed());
+            let has_stopped = state.stop_signal.triggered.wait(remaining.min(USE_CHECK));
+            if has_stopped || remaining <= USE_CHECK {
                 return has_stopped;
             }
         }
@@ -87,7 +93,9 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
             is_failing = updated.is_err();
 
             let pause = match (state.node(), follower, updated) {
+                // This node does not follow now, or its update was incomplete: check again soon.
                 (_, None, _) | (Some(_), _, Ok(false)) => Pause::Fixed(MIN_INTERVAL * 2),
+                // The tree is current. The guard blocks until the leader announces a change.
                 (Some(node), Some(follower), Ok(true))
                     if node.await_change(&mut last_position, &follower) =>
                 {
@@ -98,6 +106,7 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
                     }
                 }
                 (Some(node), ..) if node.has_left() => Pause::AtLeast(LEADERLESS_INTERVAL),
+                // The update has failed, or no leader responds.
                 (Some(_), ..) => Pause::Fixed(LEADERLESS_INTERVAL),
                 (None, ..) => interval.map_or(Pause::AtLeast(DEFAULT_INTERVAL), |interval| {
                     Pause::Fixed(interval.max(MIN_INTERVAL))

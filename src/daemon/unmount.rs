@@ -4,6 +4,9 @@
 //! If replication cannot complete, the unmount is refused unless it is forced or waiting is known
 //! to be useless. The queue is durable, so the next mount resumes whatever remains. A final
 //! checkpoint is written before the filesystem is unmounted.
+//!
+//! The queue has one entry per *pin*: a file's content, identified by its root CID. Identical files
+//! share one pin, but messages call pins files.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -53,7 +56,8 @@ struct QueueSample {
 /// A summary of the pins that still need replicas.
 #[derive(Default)]
 struct Pending {
-    contents: u64,
+    /// The number of queued pins.
+    pins: u64,
     /// Unavailable backends, each with its state and last error.
     backends: Vec<String>,
     /// Errors of the first queue entries.
@@ -64,10 +68,10 @@ struct Pending {
 
 impl Pending {
     fn collect(volume: &Volume) -> Result<Self> {
-        let contents = volume.replicator.progress().pending;
-        let files = if contents == 0 { Vec::new() } else { pending_paths(volume)? };
+        let pins = volume.replicator.progress().pending;
+        let files = if pins == 0 { Vec::new() } else { pending_paths(volume)? };
         Ok(Self {
-            contents,
+            pins,
             backends: unavailable_backends(volume),
             errors: queue_errors(volume)?,
             files,
@@ -78,7 +82,7 @@ impl Pending {
     fn refusal(&self) -> Error {
         let text = format!(
             "{} still waiting for copies: {}.{}",
-            counted(self.contents, "file is", "files are"),
+            counted(self.pins, "file is", "files are"),
             reasons(&self.backends, &self.errors),
             self.files_suffix(),
         );
@@ -89,12 +93,12 @@ impl Pending {
 
     /// Returns the note for an unmount that leaves these pins in the queue, if there are any.
     fn note(&self) -> Option<String> {
-        if self.contents == 0 {
+        if self.pins == 0 {
             return None;
         }
         Some(format!(
             "{} queued, waiting for copies: {}.{} The next mount resumes replication",
-            counted(self.contents, "file stays", "files stay"),
+            counted(self.pins, "file stays", "files stay"),
             reasons(&self.backends, &self.errors),
             self.files_suffix(),
         ))
@@ -104,7 +108,7 @@ impl Pending {
         if self.files.is_empty() {
             return String::new();
         }
-        let more = if self.contents > self.files.len() as u64 { ", .." } else { "" };
+        let more = if self.pins > self.files.len() as u64 { ", .." } else { "" };
         format!(" Files: {}{more}.", self.files.join(", "))
     }
 }
@@ -234,29 +238,31 @@ fn busy_error(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> E
         .with_hint(format!("close those files and leave those directories, then run {umount}"))
 }
 
-/// Drains the replication queue, which had `start` pins, and returns the result of
-/// [`Volume::drain`]. While the queue does not shrink, the progress report names the cause.
+/// Drains the replication queue, which had `initial_pins`, and returns whether it is empty now.
+///
+/// While the queue does not shrink, the progress report names the cause.
 fn drain_with_progress(
     volume: &Volume,
-    start: u64,
+    initial_pins: u64,
     deadline: Option<Duration>,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<bool, Failure> {
     // The stall timer starts at the first report, after open files have been committed.
     let mut last = None;
-    let mut waiting = None;
+    let mut stall_label = None;
     volume.drain(deadline, &mut |replication| {
         let since = match last {
             Some(QueueSample { pending, since }) if pending == replication.pending => since,
             _ => {
-                waiting = None;
+                stall_label = None;
                 Instant::now()
             }
         };
         last = Some(QueueSample { pending: replication.pending, since });
 
-        if waiting.is_none() && replication.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
-            waiting = Some(waiting_label(&format!(
+        if stall_label.is_none() && replication.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY
+        {
+            stall_label = Some(waiting_label(&format!(
                 "{} not replicated yet: {}; --force leaves the work to the next mount",
                 counted(replication.pending, "file is", "files are"),
                 reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
@@ -264,9 +270,9 @@ fn drain_with_progress(
         }
 
         let pace = pace_suffix(volume.replicator.pace());
-        let what = waiting.clone().unwrap_or_else(|| format!("files replicated{pace}"));
-        let done = start.saturating_sub(replication.pending);
-        progress(ProgressReport { what, done, total: Some(start.max(replication.pending)) });
+        let what = stall_label.clone().unwrap_or_else(|| format!("files replicated{pace}"));
+        let done = initial_pins.saturating_sub(replication.pending);
+        progress(ProgressReport { what, done, total: Some(initial_pins.max(replication.pending)) });
     })
 }
 
@@ -278,11 +284,11 @@ pub(super) fn umount(
     &Unmount { force, timeout_s }: &Unmount,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Unmounted> {
-    let start = volume.replicator.progress().pending;
+    let initial_pins = volume.replicator.progress().pending;
     let deadline = if force { Some(Duration::ZERO) } else { timeout_s.map(Duration::from_secs) };
 
     let started = Instant::now();
-    let drained = drain_with_progress(volume, start, deadline, progress);
+    let drained = drain_with_progress(volume, initial_pins, deadline, progress);
 
     let has_timed_out = deadline.is_some_and(|limit| started.elapsed() >= limit);
     let pending =
@@ -323,7 +329,7 @@ pub(super) fn umount(
 
     Ok(Unmounted {
         mountpoint: mountpoint.map(|path| path.display().to_string()),
-        pending: pending.contents,
+        pending: pending.pins,
         waiting_for: pending.backends,
         files: pending.files,
         note,

@@ -1,5 +1,7 @@
-//! Reads a block by any of its CIDs. It may be stored under the other CID version, or as a leaf of
-//! a block file.
+//! Reads a block by any of its CIDs.
+//!
+//! The same bytes can be stored under several CIDs, called *forms*, which differ in their version
+//! or codec. A client may request any of them, so each form is tried, the likeliest first.
 
 use bytes::Bytes;
 
@@ -7,7 +9,8 @@ use super::handle::Volume;
 use crate::replication::{ReplicationError, Wanted};
 use crate::types::{Cid, cid};
 
-/// Returns the position of the form to fetch first: one that is local, or else one that is a pin.
+/// Returns the position of the form to fetch first: one that is in the local store, or else one
+/// that is the content of a file, or else the first.
 fn likeliest_form(volume: &Volume, forms: &[Cid]) -> Result<usize, ReplicationError> {
     for (position, form) in forms.iter().enumerate() {
         if volume.replicator.is_here(form)? {
@@ -25,6 +28,7 @@ fn likeliest_form(volume: &Volume, forms: &[Cid]) -> Result<usize, ReplicationEr
 
 /// Returns the verified block, from the local store or a backend.
 pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError> {
+    // The empty block need not be stored anywhere.
     if cid::verify(id, b"") == cid::Verdict::Match {
         return Ok(Bytes::new());
     }

@@ -10,8 +10,8 @@ use crate::replication::Progress;
 use crate::runtime::{Shutdown, failpoint};
 use crate::types::error::{Failure, Result, failed};
 
-/// The time that `close` waits for the final checkpoint to reach the backends. The next open resumes
-/// an unfinished upload.
+/// The time that `close` waits for the final checkpoint to reach the backends. The next open
+/// resumes an unfinished upload.
 const FINAL_CHECKPOINT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The number of times that `stop` checks whether the background threads have exited.
@@ -39,8 +39,10 @@ impl Volume {
         Ok(self.replicator.drain(deadline, progress))
     }
 
-    /// Makes the present state the whole point of each backend that has all of it. The next
-    /// checkpoint records that. After a failure, those backends keep their earlier whole points.
+    /// Makes the present state the *whole point* of each backend that has all of it. That is the
+    /// newest restore point which the backend could restore alone. The next checkpoint records it.
+    ///
+    /// After a failure, those backends keep their earlier whole points.
     pub(crate) fn advance_whole_points(&self) {
         if let Err(error) = self.try_advance_whole_points() {
             tracing::warn!(%error, "cannot advance the last whole state of the backends");

@@ -1,4 +1,8 @@
 //! Finds a recorded conflict and copies its checkpoint.
+//!
+//! A *conflict* arises when two copies of a volume have both changed. The other side's metadata is
+//! kept as a checkpoint until the user chooses a side. A *leftover* is a conflict that only holds
+//! changes that a cluster's former leader never acknowledged.
 
 use std::fs;
 use std::path::Path;

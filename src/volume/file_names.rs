@@ -1,10 +1,16 @@
 //! Adds file paths next to the CIDs in events and alarms.
+//!
+//! The lower layers know a file only by its *root*, which is the CID of its content. Users think in
+//! paths, so these functions look the paths up when a message is shown.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::metadata::{EventRecord, PathFinder};
 use crate::replication::{Alarm, AlarmKind};
 use crate::types::{Cid, printable};
+
+/// The length of the shortest CID in text form, which is a version 0 CID (`Qm…`).
+const MIN_CID_CHARS: usize = 46;
 
 /// Number of example paths in an alarm that concerns many files.
 const MAX_EXAMPLE_PATHS: usize = 3;
@@ -23,10 +29,11 @@ pub(crate) fn paths_at_risk(detail: &str) -> Option<&str> {
     detail.find(EXAMPLE_PATHS_PREFIX).map(|start| &detail[start..])
 }
 
-/// Returns the CIDs that `text` mentions. Stored events and alarms name contents only in their text.
+/// Returns the CIDs that `text` mentions. Stored events and alarms name contents only in their
+/// text.
 pub(crate) fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric());
-    words.filter(|word| word.len() >= 46).filter_map(|word| word.parse().ok())
+    words.filter(|word| word.len() >= MIN_CID_CHARS).filter_map(|word| word.parse().ok())
 }
 
 /// Returns the paths of `roots`. A message is still useful without paths, so a failed lookup is
@@ -59,6 +66,7 @@ pub(crate) fn name_in_events(finder: &PathFinder, events: &mut [&mut EventRecord
     for event in events {
         let listed: Vec<Cid> = cids_in(&event.detail).collect();
         event.detail = with_paths(&event.detail, &paths);
+        // If the detail does not mention the event's subject, put that file's path first.
         let subject = cids_in(&event.subject).next().filter(|cid| !listed.contains(cid));
         if let Some(path) = subject.and_then(|cid| paths.get(&cid)) {
             let colon = if event.detail.is_empty() { "" } else { ": " };

@@ -11,7 +11,10 @@ use crate::types::{Cid, FileKind, Ino, InvalidName, Name};
 use crate::vfs::{HandleId, OpenOptions, VfsError};
 
 /// Bytes per read or write call, which is also the largest request of a mount.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
+
+const DIRECTORY_MODE: u32 = 0o755;
+const FILE_MODE: u32 = 0o644;
 
 /// Paths start at the volume's root, with or without a leading `/`. They may not contain `..`,
 /// and symbolic links are not followed. [`Volume::vfs`] has the other POSIX operations.
@@ -21,7 +24,7 @@ impl Volume {
     /// # Errors
     /// Fails if the path exists or its parent does not.
     pub fn create_dir(&self, path: impl AsRef<Path>) -> Result<(), VfsError> {
-        self.create_node(&names(path.as_ref())?, FileKind::Directory, 0o755).map(drop)
+        self.create_node(&names(path.as_ref())?, FileKind::Directory, DIRECTORY_MODE).map(drop)
     }
 
     /// Replaces the content of a file in place, then waits as `fsync` does. A missing file is
@@ -34,15 +37,15 @@ impl Volume {
         let names = names(path.as_ref())?;
         let ino = match self.vfs.resolve(&names) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
-                self.create_node(&names, FileKind::File, 0o644)?
+                self.create_node(&names, FileKind::File, FILE_MODE)?
             }
             found => found?,
         };
 
         let options = OpenOptions { write: true, truncate: true, ..OpenOptions::default() };
         self.with_file(ino, options, |handle| {
-            for (index, chunk) in data.chunks(CHUNK).enumerate() {
-                self.vfs.write(handle, (index * CHUNK) as u64, chunk)?;
+            for (index, chunk) in data.chunks(CHUNK_BYTES).enumerate() {
+                self.vfs.write(handle, (index * CHUNK_BYTES) as u64, chunk)?;
             }
             self.vfs.fsync(handle)
         })
@@ -56,7 +59,7 @@ impl Volume {
         let ino = self.vfs.resolve(&names(path.as_ref())?)?;
         self.with_file(ino, OpenOptions::default(), |handle| {
             let mut data = Vec::new();
-            let mut chunk = vec![0; CHUNK];
+            let mut chunk = vec![0; CHUNK_BYTES];
             loop {
                 match self.vfs.read(handle, data.len() as u64, &mut chunk)? {
                     0 => return Ok(data),
@@ -105,6 +108,7 @@ impl Volume {
     }
 }
 
+/// Splits a path into the names of its components. Fails for an invalid name, such as `..`.
 fn names(path: &Path) -> Result<Vec<Name>, Errno> {
     let parts = path.components().filter(|c| !matches!(c, Component::RootDir | Component::CurDir));
     let name = |part: Component<'_>| match Name::new(part.as_os_str().as_bytes()) {
@@ -127,7 +131,7 @@ mod tests {
         let dir = temp.path().join("volume");
         Volume::create(&dir, &CreateOptions::new(Vec::new())).unwrap();
         let volume = Volume::open(&dir, &VolumeMode::default()).unwrap();
-        let large: Vec<u8> = (0..2 * CHUNK + 7).map(|n| (n % 251) as u8).collect();
+        let large: Vec<u8> = (0..2 * CHUNK_BYTES + 7).map(|n| (n % 251) as u8).collect();
         volume.create_dir("a").unwrap();
         volume.write_file("/a/b", &large).unwrap();
         assert!(volume.read_file("./a/b").unwrap() == large);

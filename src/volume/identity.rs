@@ -28,14 +28,14 @@ pub(super) const RECOVERY_MARKER: &str = "recovering";
 const DEFAULT_VOLUME: &str = "cairn/default";
 
 /// Number of retries when the lock is held, `LOCK_PAUSE` apart.
-const LOCK_TRIES: u32 = 10;
+const LOCK_RETRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// The time to wait for a lock holder that is shutting down.
 const CLOSING_TIMEOUT: Duration = Duration::from_mins(1);
 /// Written after the pid in the lock file when the holder is shutting down.
 const CLOSING_MARKER: &str = "ending";
-/// The newest volume folder format. Format 2 adds a write-ahead log to `meta/` that fjall does not
-/// manage.
+/// The newest volume folder format. Format 2 adds Cairn's own write-ahead log to `meta/`, beside
+/// the files of the metadata engine.
 const FORMAT: u32 = 2;
 
 /// The identity of a volume folder, stored in `volume.json`.
@@ -199,20 +199,32 @@ impl Lock {
             .open(&path)
             .map_err(failed)?;
 
-        // Retry, because `is_held` in another process takes the lock briefly.
+        Self::acquire(&mut file, volume, &path)?;
+
+        let lock = Self { file };
+        lock.write(&format!("{}\n", std::process::id())).map_err(failed)?;
+        Ok(lock)
+    }
+
+    /// Locks the open lock file of `volume`, which is at `path`.
+    ///
+    /// It always retries briefly, because [`Self::is_held`] in another process takes the lock for a
+    /// moment. It waits longer if the file says that its holder is shutting down.
+    fn acquire(file: &mut File, volume: &Path, path: &Path) -> Result<(), Error> {
         let pause = Shutdown::default();
         let start = Instant::now();
         let mut retries = 0;
         let mut has_logged = false;
         loop {
-            match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => break,
+            match rustix::fs::flock(&*file, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) => return Ok(()),
                 Err(Errno::WOULDBLOCK | Errno::INTR) => {}
-                Err(errno) => return Err(unsupported(volume, "file locks", errno).into()),
+                Err(errno) => return Err(unsupported(volume, "file locks", errno)),
             }
 
             let mut holder = String::new();
-            file.rewind().and_then(|()| file.read_to_string(&mut holder)).map_err(failed)?;
+            let read = file.rewind().and_then(|()| file.read_to_string(&mut holder));
+            read.map_err(|error| io_failure(path, &error))?;
             let mut fields = holder.split_whitespace();
             let pid = fields.next().unwrap_or("?");
             let is_closing = fields.next() == Some(CLOSING_MARKER);
@@ -223,16 +235,12 @@ impl Lock {
             }
 
             let keep_waiting =
-                retries < LOCK_TRIES || (is_closing && start.elapsed() < CLOSING_TIMEOUT);
+                retries < LOCK_RETRIES || (is_closing && start.elapsed() < CLOSING_TIMEOUT);
             if !keep_waiting || pause.wait(LOCK_PAUSE) {
-                return Err(Self::busy_error(volume, pid, is_closing).into());
+                return Err(Self::busy_error(volume, pid, is_closing));
             }
             retries += 1;
         }
-
-        let lock = Self { file };
-        lock.write(&format!("{}\n", std::process::id())).map_err(failed)?;
-        Ok(lock)
     }
 
     fn busy_error(volume: &Path, pid: &str, is_closing: bool) -> Error {

@@ -2,8 +2,11 @@
 //! checkpoints and the event log.
 //!
 //! Opening locks the folder, runs the [`Startup`] sequence to obtain the metadata and the backends,
-//! and then starts the [`Stages`] above them. It ends by assuming the session's [`Role`]. If any step
-//! fails, the shutdown signal stops the threads that have already started.
+//! and then starts the [`Stages`] above them. It ends by assuming the session's [`Role`]. If any
+//! step fails, the shutdown signal stops the threads that have already started.
+//!
+//! A *session* lasts from opening a volume to closing it. When a cluster's node changes its role,
+//! it opens a new session, and the old one passes on its lock and its stores in a *handover*.
 
 mod role;
 mod stages;
@@ -37,10 +40,15 @@ use crate::store::space_reserve;
 use crate::types::error::{Error, ErrorCode, Failure, Result, busy, failed, usage};
 use crate::types::{VolumeId, WriterId};
 
-/// The time that opening a volume waits for its backends to be claimed and compared.
+/// The threads of the async runtime that runs the volume's backend calls.
+const RUNTIME_THREADS: usize = 2;
+
+/// The time that opening a volume waits to take ownership of its backends, and to compare their
+/// checkpoints with its own.
 pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Gives a failure the code for damage, if the metadata of the volume in `dir` is known to have any.
+/// Gives a failure the code for damage, if the metadata of the volume in `dir` is known to have
+/// any.
 pub(crate) fn blame_damaged_metadata(dir: &Path, mut failure: Error) -> Error {
     if failure.code == ErrorCode::Failed && EmbeddedEngine::has_met_damage(&dir.join("meta")) {
         failure.code = ErrorCode::Damaged;
@@ -92,7 +100,7 @@ impl Volume {
         let config = Settings::load(dir).map_err(usage)?;
         let memory = MemoryPlan::of_this_process(&config).map_err(usage)?;
 
-        // Checked before the volume is taken from another owner.
+        // Validate the options now, so that a mistake cannot take the volume from another owner.
         config.policy().overridden_by(&mode.policy_override).map_err(usage)?;
         let profile: Profile = identity.profile.parse().map_err(failed)?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
@@ -185,11 +193,13 @@ impl Volume {
             lock,
         };
 
+        // If a backend was already slow during the startup, do not wait for it a second time.
         let deadline = if slow { Duration::ZERO } else { RECONCILE_DEADLINE };
         volume.assume_role(role, start, deadline)
     }
 
-    /// The last stage: waits up to `deadline` for the backends, and ends what an earlier session left.
+    /// The last stage: waits up to `deadline` for the backends, and ends what an earlier session
+    /// left.
     fn assume_role(self, role: Role, start: &StartOptions, deadline: Duration) -> Result<Self> {
         let handover = start.handover();
         self.start_following(start.intent)?;
@@ -197,8 +207,8 @@ impl Volume {
         let is_standby = role.is_standby();
         if let Role::Writer { promoted: Some(follower) } = role {
             // After a handover, the previous session still reads the follower's files.
-            let unused = handover.is_none().then_some(&follower);
-            self.complete_promotion(unused)?;
+            let former_follower = handover.is_none().then_some(&follower);
+            self.complete_promotion(former_follower)?;
         }
 
         self.checkpointer.await_reconciled(deadline);
@@ -251,7 +261,7 @@ impl LockedDirectory {
         if start.intent.writes() && start.node.is_none() {
             super::follow::leftovers::remove_marker(dir)?;
         }
-        Ok(Self { lock, bridge: Bridge::start(2).map_err(failed)? })
+        Ok(Self { lock, bridge: Bridge::start(RUNTIME_THREADS).map_err(failed)? })
     }
 }
 

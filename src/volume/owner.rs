@@ -1,10 +1,12 @@
 //! Decides whose volume a directory is.
 //!
-//! Whoever can change a volume's directory chooses the commands that its process runs, and the files
-//! that it writes. So a process uses only a volume of its own user, or of root. The owner is that of
-//! the opened directory. If another user could replace that, root keeps it open and uses a path
-//! through the descriptor, so that the decision stays true. So does every user for a volume that a
-//! rename above its folder would take along.
+//! Whoever can change a volume's directory chooses the commands that its process runs, and the
+//! files that it writes. A process therefore uses only a volume of its own user, or of root.
+//!
+//! The decision is made on the opened directory, and must stay true afterwards. In two cases the
+//! path could come to name another directory: if root uses a path that another user can replace,
+//! and if the volume lies beside its mounted folder, whose parent may be renamed. The directory is
+//! then kept open, and used through a path that leads through its descriptor.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -17,6 +19,11 @@ use super::mountpoint::beside::is_beside_folder;
 use crate::runtime::{Directory, Mount, is_replaceable};
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{DirectoryId, Suggestion, named_path, pin_directory, printable};
+
+const ROOT_UID: u32 = 0;
+/// The write permission of a file's group and of other users.
+const GROUP_AND_OTHER_WRITE: u32 = 0o022;
+const PRIVATE_MODE: u32 = 0o700;
 
 /// The entries whose owner shows who has created or run the volume.
 const OWNER_ENTRIES: [&str; 5] = ["volume.json", "cairn.toml", "meta", "store", "checkpoints"];
@@ -52,7 +59,7 @@ fn cannot_open(dir: &Path, error: io::Error) -> Error {
 /// filesystem prove nothing, because that user can make it report any.
 fn fuse_user(device: u64) -> Option<u32> {
     let mount = Mount::of_device(device)?;
-    mount.path_option("user_id")?.to_str()?.parse().ok().filter(|user| *user != 0)
+    mount.path_option("user_id")?.to_str()?.parse().ok().filter(|user| *user != ROOT_UID)
 }
 
 /// An entry of the volume's directory, and its owner.
@@ -73,6 +80,22 @@ fn hand_to_root(dir: &Path) -> Suggestion {
     Suggestion::program("chown -R root").path(dir)
 }
 
+/// Returns the error for a volume that root has run, although its directory belongs to `owner`.
+fn root_volume_in_user_directory(dir: &Path, owner: u32) -> Error {
+    usage(format!(
+        "root has been running the volume {}, but its directory belongs to {}, who could \
+         make root run any command",
+        display_path(dir),
+        user_name(owner),
+    ))
+    .with_hint(format!(
+        "check its cairn.toml, and run {}; or give that user the backends, the mountpoint \
+         and the mounted files, and then the volume with {}",
+        hand_to_root(dir),
+        Suggestion::program("chown -R").arg(owner).path(dir)
+    ))
+}
+
 /// Decides whose the existing directory `dir` is.
 ///
 /// # Errors
@@ -81,26 +104,15 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
     let directory = Directory::open(dir).map_err(|error| cannot_open(dir, error))?;
     let stat = rustix::fs::fstat(&directory).map_err(|errno| cannot_open(dir, errno.into()))?;
     let caller = geteuid().as_raw();
-    let is_trusted = |user: u32| user == caller || user == 0;
+    let is_trusted = |user: u32| user == caller || user == ROOT_UID;
     let owner = fuse_user(stat.st_dev).filter(|user| !is_trusted(*user)).unwrap_or(stat.st_uid);
 
     if !is_trusted(owner) {
-        if caller == 0
+        if caller == ROOT_UID
             && owner == stat.st_uid
-            && entry_owners(&directory).any(|entry| entry.user == 0)
+            && entry_owners(&directory).any(|entry| entry.user == ROOT_UID)
         {
-            return Err(usage(format!(
-                "root has been running the volume {}, but its directory belongs to {}, who could \
-                 make root run any command",
-                display_path(dir),
-                user_name(owner),
-            ))
-            .with_hint(format!(
-                "check its cairn.toml, and run {}; or give that user the backends, the mountpoint \
-                 and the mounted files, and then the volume with {}",
-                hand_to_root(dir),
-                Suggestion::program("chown -R").arg(owner).path(dir)
-            )));
+            return Err(root_volume_in_user_directory(dir, owner));
         }
         return Ok(Ownership::Other(owner));
     }
@@ -119,8 +131,8 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
         )));
     }
 
-    let others_can_write = stat.st_mode & 0o022 != 0;
-    if caller == 0 && others_can_write && Identity::exists(&directory.itself()) {
+    let others_can_write = stat.st_mode & GROUP_AND_OTHER_WRITE != 0;
+    if caller == ROOT_UID && others_can_write && Identity::exists(&directory.itself()) {
         return Err(usage(format!(
             "other users can write to the volume {}, and could make root run any command",
             display_path(dir),
@@ -132,7 +144,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
         )));
     }
 
-    let may_move = is_beside_folder(dir) || (caller == 0 && is_replaceable(dir));
+    let may_move = is_beside_folder(dir) || (caller == ROOT_UID && is_replaceable(dir));
     if !may_move {
         return Ok(Ownership::Own(dir.to_owned()));
     }
@@ -153,7 +165,8 @@ pub(crate) fn foreign_volume(dir: &Path, owner: u32) -> Error {
     ))
 }
 
-/// Returns the path by which this process may use the volume in `dir`, and fails for another user's.
+/// Returns the path by which this process may use the volume in `dir`, and fails for another
+/// user's.
 pub(crate) fn own_volume(dir: &Path) -> Result<PathBuf> {
     match ownership(dir)? {
         Ownership::Own(path) => Ok(path),
@@ -165,7 +178,7 @@ pub(crate) fn own_volume(dir: &Path) -> Result<PathBuf> {
 /// first, root creates it now.
 pub(crate) fn own_new_volume(dir: &Path) -> Result<PathBuf> {
     if geteuid().is_root() && is_replaceable(dir) {
-        Directory::create_all(dir, 0o700)
+        Directory::create_all(dir, PRIVATE_MODE)
             .map_err(|error| failed(format!("{}: {error}", display_path(dir))))?;
     } else if !dir.is_dir() {
         return Ok(dir.to_owned());
@@ -175,6 +188,7 @@ pub(crate) fn own_new_volume(dir: &Path) -> Result<PathBuf> {
 
 /// Returns the status's warning about a volume of root in a directory that another user controls.
 pub(crate) fn replaceable_warning(dir: &Path) -> Option<String> {
+    // The paths differ if `dir` leads through a descriptor, as `ownership` arranges.
     let named = named_path(dir);
     (named != dir).then(|| {
         format!(

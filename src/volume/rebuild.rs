@@ -3,6 +3,10 @@
 //! This serves a fast-forward, a switch to the other side of a conflict, and the repair of damaged
 //! metadata. The new files are built in `rebuild/`. The file `rebuild/ready` is the commit point:
 //! without it the next open discards them, and with it the next open moves them into place.
+//!
+//! A *fast-forward* adopts a newer checkpoint that contains all of this folder's changes. A *head*
+//! is the newest checkpoint on a backend, and a *survey* has the heads of all reachable backends. A
+//! *pin* is a file's content, with the records of its replicas.
 
 pub(crate) mod repair;
 
@@ -43,6 +47,7 @@ const SAME_TREE: &str = "same-tree";
 
 /// The content of [`READY`] that discards the old metadata.
 const DISCARD_OLD: &str = "";
+const READY_MODE: u32 = 0o600;
 /// The cache size of the metadata engine while new metadata is built, in bytes.
 const ENGINE_CACHE: u64 = 64 << 20;
 
@@ -136,7 +141,7 @@ impl Stage {
         drop(namespace);
         File::open(&dir).and_then(sync_filesystem).map_err(failed)?;
         failpoint::reach("rebuild.staged");
-        replace_file(&dir.join(READY), keep_old_as.as_bytes(), 0o600).map_err(failed)
+        replace_file(&dir.join(READY), keep_old_as.as_bytes(), READY_MODE).map_err(failed)
     }
 
     fn discard(self) -> Result<()> {
@@ -224,6 +229,8 @@ impl Stage {
             Config::set_definition(&self.dir, name, text).map_err(failed)?;
         }
 
+        // A backend that the new head lacks is dropped only if the old head listed it. Otherwise it
+        // was added on this machine since.
         let before = newest_local_head(&volume.join("checkpoints")).map_err(failed)?;
         let was_listed =
             |id: &str| before.as_ref().is_some_and(|old| old.manifest.backends.contains_key(id));
@@ -253,17 +260,11 @@ impl Stage {
         let mut stranded = 0;
         let mut failure = None;
 
-        // The journal has replicated these, so the new tree descends from them.
-        let mut journaled = BTreeMap::new();
-        for (ino, chain) in old.chains.all() {
-            let inode =
-                old.tree.linked_inode(ino)?.filter(|inode| chain.ends_at(inode.size, inode.mtime));
-            if let Some(root) = inode.and_then(|inode| inode.content) {
-                *journaled.entry(root).or_insert(0) += 1;
-            }
-        }
+        let journaled = journaled_references(old)?;
 
         old.each_content(&mut |root, record| {
+            // Files that the journal has replicated are not stranded: the new tree descends from
+            // them.
             if record.refs > journaled.get(root).copied().unwrap_or(0)
                 && !record.is_elsewhere()
                 && !is_self_contained(root)
@@ -282,6 +283,22 @@ impl Stage {
             None => Ok(stranded),
         }
     }
+}
+
+/// Counts, for each content, the files that have it and whose present state is in the journal.
+fn journaled_references(namespace: &Namespace) -> Result<BTreeMap<Cid, u64>, ReplicationError> {
+    let mut references = BTreeMap::new();
+    // A file's *chain* is the sequence of its changes in the journal.
+    for (ino, chain) in namespace.chains.all() {
+        let inode = namespace
+            .tree
+            .linked_inode(ino)?
+            .filter(|inode| chain.ends_at(inode.size, inode.mtime));
+        if let Some(root) = inode.and_then(|inode| inode.content) {
+            *references.entry(root).or_insert(0) += 1;
+        }
+    }
+    Ok(references)
 }
 
 /// Copies the records of the good local replicas, since the block store is kept.

@@ -4,6 +4,10 @@
 //! checkpoints. It loads the newest complete checkpoint and the journal, and reports the files that
 //! the backends cannot supply. The identity is written last, so an interrupted recovery never looks
 //! like a volume.
+//!
+//! A *head* is the newest checkpoint on a backend, and a *survey* has the heads of all backends
+//! that were reached. A backend's *marker* holds its unique ID. The *journal* has the changes that
+//! are newer than the last checkpoint.
 
 mod fit;
 pub(crate) mod held_folders;
@@ -160,7 +164,8 @@ pub(crate) fn recover(
     let dir = &super::owner::own_new_volume(dir)?;
     let lock = unfinished::begin(dir)?;
 
-    // Anyone who knows a public key can make a keyring that its private key opens.
+    // Anyone who knows a public key can make a keyring that its private key opens. Unlocking with
+    // such a key therefore does not authenticate the saved settings, as a passphrase does.
     let used_private_key = Cell::new(false);
     let prompt = || {
         let credential = prompt()?;
@@ -205,7 +210,8 @@ pub(crate) fn complete_folder(
         ..StartOptions::new(Intent::Inspect)
     };
     let volume = Volume::start(dir, &VolumeMode::default(), &options)?;
-    // Sealing the replayed files fetches the rest of the leaves that they changed.
+    // Committing *seals* the files that the journal has changed, which turns those changes into
+    // blocks. For that it fetches the unchanged parts of the affected blocks.
     let sealed = volume.vfs.commit_all();
     // Other file data is downloaded later, by the mount.
     volume.replicator.stop();
@@ -245,6 +251,27 @@ fn cannot_load(error: ReplicationError) -> Error {
     }
 }
 
+/// Converts the error of choosing a volume on `source`, which is at `url`. If that holds backups
+/// instead of volumes, the error says so.
+fn cannot_choose_volume(
+    error: ReplicationError,
+    source: &RecoverSource,
+    url: &str,
+    bridge: &Bridge,
+) -> Error {
+    if !matches!(error, ReplicationError::NoCheckpoint { .. }) {
+        return cannot_load(error);
+    }
+
+    let is_empty =
+        volumes_on_backend(&source.backend, bridge).is_ok_and(|volumes| volumes.is_empty());
+    if is_empty && let Some(mut explained) = wrong_source::explain_backups(url) {
+        explained.code = ErrorCode::NotFound;
+        return explained;
+    }
+    not_found(error)
+}
+
 /// A volume's backends, as found from the one that the user named.
 pub(super) struct Discovered {
     named: BackendSpec,
@@ -271,18 +298,8 @@ impl Discovered {
 
         let bridge = Bridge::start(2).map_err(failed)?;
         let source = RecoverSource { backend, volume: options.volume_id };
-        let volume = choose_volume(&source, &bridge).map_err(|error| {
-            if !matches!(error, ReplicationError::NoCheckpoint { .. }) {
-                return cannot_load(error);
-            }
-            let is_empty = volumes_on_backend(&source.backend, &bridge)
-                .is_ok_and(|volumes| volumes.is_empty());
-            if is_empty && let Some(mut explained) = wrong_source::explain_backups(&options.from) {
-                explained.code = ErrorCode::NotFound;
-                return explained;
-            }
-            not_found(error)
-        })?;
+        let volume = choose_volume(&source, &bridge)
+            .map_err(|error| cannot_choose_volume(error, &source, &options.from, &bridge))?;
 
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
         let mut survey = Survey { volume, bridge, backends: vec![first.map_err(cannot_load)?] };
@@ -294,7 +311,8 @@ impl Discovered {
             );
         }
 
-        // Disks that take turns at one path differ only in their markers.
+        // Removable disks that are mounted at one path in turn differ only in their markers. If the
+        // volume ties any URL to a disk, tie the named one to the disk that is there now.
         let pins_disks = (survey.heads().iter())
             .any(|head| head.manifest.backends.iter().any(|(_, url)| pinned_disk(url).is_some()));
         let named = match source.backend.id() {
@@ -315,8 +333,8 @@ impl Discovered {
         }
     }
 
-    /// Returns the error for a backend that has archived objects. Missing data may be in them, so it
-    /// must be neither rolled back nor reported as lost.
+    /// Returns the error for a backend that has archived objects. Missing data may be in them, so
+    /// it must be neither rolled back nor reported as lost.
     fn archive_error(&self) -> Option<Error> {
         let mut backends = self.addresses.iter().zip(&self.survey.backends);
         let (spec, surveyed) =
@@ -573,7 +591,8 @@ fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, Metad
     Ok(bytes)
 }
 
-/// Begins to look for all blocks. Returns the number of files that are left to the mount.
+/// Starts to check that the backends have every block of each file. Returns the number of files
+/// that the next mount still has to check.
 fn check_blocks(namespace: &Namespace, survey: &Survey) -> Result<u64, MetadataError> {
     BlockCheck::begin(namespace)?;
     let files = BlockCheck::remaining_files(namespace)?;
@@ -676,7 +695,7 @@ fn discover(
     let mut tried = vec![named.clone()];
     for _ in 0..DISCOVERY_ROUNDS {
         let Some(best) = survey.heads().into_iter().next() else { break };
-        let mut new = Vec::new();
+        let mut untried = Vec::new();
         let tombstones = survey.backends.iter().flat_map(|surveyed| &surveyed.heads.tombstone);
         let successors = tombstones.flat_map(|tombstone| &tombstone.remaining.backends);
         for (id, url) in best.manifest.backends.iter().chain(successors) {
@@ -684,22 +703,23 @@ fn discover(
             let spec = BackendSpec { id, url: url.clone() }.without_auth();
             if !tried.iter().any(|known| known.is_same_place(&spec)) {
                 tried.push(spec.clone());
-                new.push(spec);
+                untried.push(spec);
             }
         }
 
-        if new.is_empty() {
+        if untried.is_empty() {
             break;
         }
-        unlock_others(&new, &keys, prompt)?;
+        unlock_others(&untried, &keys, prompt)?;
 
-        // Pack indexes are cached by id, and an id may be that of the named backend.
+        // Pack indexes are cached by backend id, and one of these ids may equal that of the named
+        // backend. So each round caches them in a directory of its own.
         let scratch = dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len()));
-        let opened = open_readers(&new, &scratch, &keys);
+        let opened = open_readers(&untried, &scratch, &keys);
         for surveyed in
             Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends
         {
-            addresses.extend(new.iter().find(|spec| spec.id == surveyed.id).cloned());
+            addresses.extend(untried.iter().find(|spec| spec.id == surveyed.id).cloned());
             survey.backends.push(surveyed);
         }
     }
@@ -709,8 +729,8 @@ fn discover(
 
 impl Volume {
     /// Creates a volume from the newest complete checkpoint on a backend and on the other backends
-    /// that it lists. Writes to none of them, so a running owner is not disturbed. The passphrase of an
-    /// encrypted backend is read from `CAIRN_PASSPHRASE`.
+    /// that it lists. Writes to none of them, so a running owner is not disturbed. The passphrase
+    /// of an encrypted backend is read from `CAIRN_PASSPHRASE`.
     ///
     /// # Errors
     /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.

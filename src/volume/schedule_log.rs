@@ -23,6 +23,12 @@ const FORMAT: u32 = 1;
 const MAX_RUNS: usize = 100;
 /// The delay after a first failure. It doubles with each further one, up to the interval.
 const RETRY_DELAY: Duration = Duration::from_mins(15);
+/// The most times that the delay doubles, which keeps the shift from overflowing.
+const MAX_DOUBLINGS: u32 = 16;
+/// The time by which a run may lie more than one interval ahead, as after a change of the time
+/// zone's offset.
+const CLOCK_TOLERANCE: Duration = Duration::from_hours(2);
+const FILE_MODE: u32 = 0o600;
 /// The least time by which a run must be late to count as overdue.
 const MIN_LATENESS: Duration = Duration::from_mins(1);
 
@@ -93,14 +99,15 @@ impl ScheduleRecord {
                 add_seconds(failed_at, timing.every)
             }
             Some((failed_at, count)) => {
-                let delay = RETRY_DELAY.saturating_mul(1 << count.saturating_sub(1).min(16));
+                let doublings = count.saturating_sub(1).min(MAX_DOUBLINGS);
+                let delay = RETRY_DELAY.saturating_mul(1 << doublings);
                 add_seconds(failed_at, delay.min(timing.every))
             }
             None => self.due(task, timing, &TimeZone::system()),
         };
 
         // Further ahead than one interval means that the clock was set back.
-        let limit = add_seconds(now, timing.every + Duration::from_hours(2));
+        let limit = add_seconds(now, timing.every + CLOCK_TOLERANCE);
         if next.seconds > limit.seconds { now } else { next }
     }
 
@@ -201,8 +208,11 @@ impl ScheduleLog {
         Self { path, records, remote: Mutex::new(stored.remote), active: Mutex::default() }
     }
 
-    /// Changes the record of a schedule, and stores it if `change` returns true. A schedule that is
-    /// new, or has another task, directory or target, starts with an empty record.
+    /// Changes the record of a schedule. `change` returns the result of this call, and whether the
+    /// record must be stored.
+    ///
+    /// A schedule that is new, or has another task, directory or target, starts with an empty
+    /// record.
     pub fn update<T>(
         &self,
         spec: &ScheduleSpec,
@@ -313,7 +323,7 @@ impl ScheduleLog {
         let stored =
             ScheduleFile { format: FORMAT, schedules: records.clone(), remote: self.remote() };
         let json = serde_json::to_vec(&stored).map_err(io::Error::from);
-        if let Err(error) = json.and_then(|json| replace_file(&self.path, &json, 0o600)) {
+        if let Err(error) = json.and_then(|json| replace_file(&self.path, &json, FILE_MODE)) {
             tracing::warn!(%error, "cannot save the history of the schedules");
         }
     }

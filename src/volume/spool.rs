@@ -1,4 +1,4 @@
-//! Temporary directories for exports and imports.
+//! *Spool* directories, which hold the temporary files of exports and imports.
 //!
 //! An import builds its tree under a hidden name and renames it when complete. It records that name
 //! in its spool directory before creating anything. After a crash, the next open removes the
@@ -122,11 +122,11 @@ impl Volume {
     /// Recursively removes a file or directory that the kernel has never looked up.
     pub(crate) fn remove_tree(&self, parent: Ino, name: &Name) -> Result<()> {
         let fs_error = |error| vfs_failure(error, "clean-up of an import");
-        let (top, row) = match self.vfs.lookup(parent, name) {
+        let (top, record) = match self.vfs.lookup(parent, name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(()),
             found => found.map_err(fs_error)?,
         };
-        if row.kind != FileKind::Directory {
+        if record.kind != FileKind::Directory {
             return self.vfs.remove_unannounced(parent, name).map_err(fs_error);
         }
 
@@ -138,6 +138,7 @@ impl Volume {
                 continue;
             }
 
+            // Visit the directory again after its children, to remove its next page or itself.
             stack.push(PendingRemoval { parent, name, ino });
             for (child, dentry) in page.entries {
                 if dentry.kind == FileKind::Directory {
@@ -193,7 +194,7 @@ mod tests {
         spool.record(Ino(7), ".cairn-import-x").unwrap();
 
         tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::new(), || {
-            spool.leave()
+            spool.leave();
         });
         assert!(read_target(&path).unwrap().is_some());
     }

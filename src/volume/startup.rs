@@ -3,9 +3,14 @@
 //!
 //! The backends may have changed while this folder was closed. A session therefore *surveys* them
 //! first, reading their ownership records and newest checkpoints. A writer then takes ownership, so
-//! that no other machine can go on writing. If the backends are ahead of this folder, its metadata is
-//! rebuilt from their checkpoint. A follower's folder takes a separate path, on which a writing
+//! that no other machine can go on writing. If the backends are ahead of this folder, its metadata
+//! is rebuilt from their checkpoint. A follower's folder takes a separate path, on which a writing
 //! session *promotes* it.
+//!
+//! To *fence* another writer is to stop it from acknowledging further writes. A *head* is the
+//! newest checkpoint on a backend. A *patch* is a change to a file that is stored in the backends'
+//! journal, and to *seal* a file is to turn its patches into blocks. In a cluster, the *voters* are
+//! the nodes' own disks, of which a leader needs a majority.
 
 mod alias_search;
 
@@ -80,7 +85,8 @@ pub(crate) struct Handover {
     /// A run may outlast the session that has started it.
     pub schedule_log: Arc<ScheduleLog>,
     pub bridge: Bridge,
-    /// Whether the old session uses the spare pack indexes. The next one uses the others.
+    /// Whether the old session uses the spare folder of pack indexes. Both sessions are open for a
+    /// moment, so the next one uses the other folder.
     pub uses_spare_indexes: bool,
     pub following: Option<RunningFollower>,
 }
@@ -197,7 +203,8 @@ impl Startup<'_> {
         let mut session = self.session(config, &namespace)?;
         let reachable = reachable(&backends);
         if self.options.intent == Intent::Inspect {
-            // This session seals the staged files too.
+            // Even a session that only inspects seals the files that a crash left open, so it needs
+            // their patches.
             let survey = || Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
             session.has_unread_journal =
                 !self.fetch_staged_patches(&namespace, &history, backends.len(), survey)?;
@@ -276,7 +283,8 @@ impl Startup<'_> {
         self.options.node.as_ref().is_some_and(|node| node.epoch.is_some())
     }
 
-    /// An elected node needs only the claims, because it reads the rest once it has fenced the backends.
+    /// Surveys the backends before ownership is taken. An elected node reads only their ownership
+    /// records, because it reads the rest once it has fenced the previous leader.
     fn first_survey(&self, backends: &[(BackendId, Arc<dyn Backend>)]) -> Survey {
         let volume = self.identity.id;
         if self.is_elected() {
@@ -440,11 +448,10 @@ impl Startup<'_> {
     /// Returns the folder that has this session's pack indexes. The session that it replaces still
     /// uses its own, so it gets a copy. Otherwise a failover would have to read every pack.
     fn index_folder(&self) -> PathBuf {
-        let mut own = self.dir.to_owned();
-        let mut other = self.dir.join(PACK_INDEX_DIR).join(".spare");
-        if self.options.uses_spare_indexes() {
-            std::mem::swap(&mut own, &mut other);
-        }
+        let main = self.dir.to_owned();
+        let spare = self.dir.join(PACK_INDEX_DIR).join(".spare");
+        let (own, other) =
+            if self.options.uses_spare_indexes() { (spare, main) } else { (main, spare) };
 
         if self.options.handover().is_some()
             && let Err(error) = copy_indexes(&other.join(PACK_INDEX_DIR), &own.join(PACK_INDEX_DIR))
@@ -465,9 +472,9 @@ impl Startup<'_> {
         let indexes = self.index_folder();
         let keys = KeyStore::of_volume(self.dir);
 
-        // Without voters, an election fails if any backend times out.
+        // Without voters, an election fails if any backend times out, so each gets more time.
         let needs_all = self.is_elected() && !self.registry.voting.has_voters();
-        let silence = if needs_all { SURVEY_DEADLINE } else { OPEN_DEADLINE };
+        let stall_timeout = if needs_all { SURVEY_DEADLINE } else { OPEN_DEADLINE };
         let attach = |spec: &BackendSpec| {
             let record = stored_records.get(&spec.id).cloned().unwrap_or_default();
             if self.is_deferred(spec) {
@@ -486,7 +493,7 @@ impl Startup<'_> {
                 keys.clone(),
                 mountpoint,
                 create,
-                silence,
+                stall_timeout,
             )?;
 
             let opened = opened.map(|backend| wrap::for_spec(backend, deadline, spec));
@@ -566,8 +573,8 @@ impl Startup<'_> {
         }
     }
 
-    /// Claims the backends for this session, and fences their previous owner. Returns the election, if
-    /// the volume has voters.
+    /// Claims the backends for this session, and fences their previous owner. Returns the election,
+    /// if the volume has voters.
     fn take_ownership(
         &self,
         survey: &mut Survey,
@@ -599,6 +606,7 @@ impl Startup<'_> {
             own_sessions.extend(BackendNote::load(namespace, &surveyed.id).map_err(failed)?.claim);
         }
 
+        // The user is told only once, however many backends have an owner to wait for.
         let once = std::sync::Once::new();
         let on_wait = |owner: &OwnerRecord, timeout: Duration| {
             once.call_once(|| {
@@ -621,14 +629,14 @@ impl Startup<'_> {
         }
     }
 
-    /// Downloads the patches that this folder lacks, as after a repair of its metadata, or a recovery
-    /// during which a backend was unreachable.
+    /// Downloads the patches that this folder lacks, as after a repair of its metadata, or a
+    /// recovery during which a backend was unreachable.
     fn fetch_patches(
         &self,
         namespace: &Namespace,
         history: &LocalHistory,
         survey: &mut Survey,
-        configured: usize,
+        configured_backends: usize,
     ) -> Result<(), ReplicationError> {
         let checkpoints = self.dir.join("checkpoints");
         if namespace.chains.unreplayed_chains()?.is_empty()
@@ -639,7 +647,7 @@ impl Startup<'_> {
 
         let journal = survey.read_journal();
         journal.copy.save_patches(&history.vector, &checkpoints)?;
-        if journal.failures.is_empty() && survey.backends.len() == configured {
+        if journal.failures.is_empty() && survey.backends.len() == configured_backends {
             let lost = SavedPatches::open(&checkpoints)?.settle_incomplete(&namespace.chains)?;
             if lost > 0 {
                 let files = counted(lost as u64, "file", "files");
@@ -650,12 +658,12 @@ impl Startup<'_> {
     }
 
     /// Downloads the patches of the staging files that a crash left, so that a damaged one does not
-    /// replace them. Returns false if one of the `configured` backends may have further patches.
+    /// replace them. Returns false if one of the `configured_backends` may have further patches.
     fn fetch_staged_patches(
         &self,
         namespace: &Namespace,
         history: &LocalHistory,
-        configured: usize,
+        configured_backends: usize,
         survey: impl FnOnce() -> Survey,
     ) -> Result<bool> {
         let checkpoints = self.dir.join("checkpoints");
@@ -676,7 +684,7 @@ impl Startup<'_> {
             tracing::warn!(%error, "cannot save the journal to check the files that were open");
             return Ok(false);
         }
-        Ok(journal.failures.is_empty() && survey.backends.len() == configured)
+        Ok(journal.failures.is_empty() && survey.backends.len() == configured_backends)
     }
 
     /// Names the files whose latest changes the other writer had not uploaded.

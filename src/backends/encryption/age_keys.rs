@@ -1,4 +1,7 @@
 //! Parses and generates age keys, and encrypts small documents with them.
+//!
+//! age is a file encryption format. It calls a private key an *identity*, and a public key a
+//! *recipient*. A key is either *classic* (X25519) or post-quantum.
 #![allow(deprecated, reason = "X25519 keys are the ones that Debian's `age` reads")]
 
 use std::io::{Read, Write};
@@ -27,6 +30,7 @@ pub(super) struct KeyPair {
 }
 
 impl KeyPair {
+    /// Parses a classic or a post-quantum private key. Returns `None` for any other text.
     pub fn parse(text: &str) -> Option<Self> {
         if let Ok(identity) = text.parse::<age::x25519::Identity>() {
             let recipient = identity.to_public();

@@ -1,7 +1,11 @@
 //! The backend below the pack layout of an encrypted backend: its names and its journal.
 //!
 //! It stores no block. Requests for blocks would show their CIDs to the provider, so they are
-//! passed on only while a conversion is unfinished.
+//! passed on only while a *conversion* is unfinished: the encryption of a backend that already
+//! holds plaintext.
+//!
+//! Each key belongs to a numbered *epoch*. After a key rotation, the data is rewritten with the new
+//! key, and only then are the older epochs rejected.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,8 +34,8 @@ const NAMES_PER_STEP: usize = 16;
 
 /// Publishing never lowers the oldest accepted epoch, so this value leaves it unchanged.
 const KEEP_OLDEST_EPOCH: u32 = 0;
-/// The lengths of the journal objects that can hold records. Shorter objects are fences, and longer
-/// ones are never read.
+/// The lengths of the journal objects that can hold records. A shorter object is a *fence*, which
+/// only stops a former writer, and a longer one is never read.
 const SEGMENT_BYTES: Range<u64> = 8..128 << 20;
 
 /// The inner backend of an encrypted [`Backend`]. It encrypts the values of names and the journal's
@@ -107,12 +111,12 @@ impl EncryptedBase {
     }
 
     /// Returns whether the journal holds records that are not encrypted with the key of this ID.
-    async fn has_outdated_segment(&self, key: &str) -> Result<bool> {
+    async fn has_outdated_segment(&self, key_id: &str) -> Result<bool> {
         let Some(store) = self.base().journal() else { return Ok(false) };
         for (name, len) in store.list_segments().await? {
             if SEGMENT_BYTES.contains(&len)
                 && let Some(segment) = store.read_segment(&name, len).await?
-                && journal::is_outdated(&segment, key)
+                && journal::is_outdated(&segment, key_id)
             {
                 return Ok(true);
             }
@@ -141,6 +145,7 @@ impl Backend for EncryptedBase {
         Capabilities { verifies: false, range_reads: true, ..self.base().capabilities() }
     }
 
+    /// Always fails. The pack layout above passes on only the blocks that it cannot store itself.
     async fn put(&self, block: &Block) -> Result<()> {
         self.refuse_writes()?;
         let text = format!(
@@ -278,6 +283,9 @@ impl PackEncryption for EncryptedBase {
         self.session.storage.ipfs.is_none().then(|| self.base())
     }
 
+    /// Stops accepting older epochs, now that all blocks are encrypted with the key `id`. This
+    /// waits for a later call if there has been another rotation, or if the journal still needs old
+    /// keys.
     async fn blocks_converted(&self, id: &str) -> Result<()> {
         let key = self.session.key();
         if key.id != id

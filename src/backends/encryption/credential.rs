@@ -11,6 +11,9 @@ use crate::types::{Secret, printable_path};
 const IDENTITY_PREFIX: &str = "AGE-SECRET-KEY-";
 
 /// A secret with which a user opens the keyring.
+///
+/// The keyring holds a volume's encryption keys, and each of its *slots* grants access to one
+/// credential. An *identity* is a private key in the format of the `age` encryption tool.
 #[derive(Debug, Clone)]
 pub(crate) enum Credential {
     Passphrase(Passphrase),
@@ -20,6 +23,7 @@ pub(crate) enum Credential {
 impl Credential {
     /// Interprets the answer to a passphrase prompt, which may be a recovery key.
     pub fn typed(text: Passphrase) -> Result<Self> {
+        // A recovery key is an identity, which the user may type in groups and in lower case.
         let key = text.given().split_whitespace().collect::<String>().to_uppercase();
         if !key.starts_with(IDENTITY_PREFIX) {
             return Ok(Self::Passphrase(text));

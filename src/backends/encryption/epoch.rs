@@ -18,8 +18,9 @@ pub(super) struct EpochKeys {
     pub id: String,
     classic: KeyPair,
     post_quantum: KeyPair,
+    /// The HMAC key, from which `names` is derived too.
     secret: hmac::Key,
-    /// Encrypts the values of names.
+    /// Encrypts the values of names, which are a backend's small mutable pointers to CIDs.
     pub names: aead::LessSafeKey,
 }
 
@@ -35,15 +36,15 @@ impl EpochKeys {
     fn new(epoch: &Epoch) -> Result<Self, BackendError> {
         let damaged = || failure(format!("epoch {} of the keyring is damaged", epoch.number));
         let secret = hmac::Key::new(hmac::HMAC_SHA256, epoch.secret.as_bytes());
-        let names =
-            aead::UnboundKey::new(&aead::CHACHA20_POLY1305, mac(&secret, "name key", b"").as_ref());
+        let name_key_bytes = mac(&secret, "name key", b"");
+        let name_key = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, name_key_bytes.as_ref());
         Ok(Self {
             number: epoch.number,
             id: epoch.id.clone(),
             classic: KeyPair::parse(&epoch.classic).ok_or_else(damaged)?,
             post_quantum: KeyPair::parse(&epoch.post_quantum).ok_or_else(damaged)?,
             secret,
-            names: aead::LessSafeKey::new(names.map_err(|_| damaged())?),
+            names: aead::LessSafeKey::new(name_key.map_err(|_| damaged())?),
         })
     }
 
@@ -57,11 +58,13 @@ impl EpochKeys {
         subtle::ConstantTimeEq::ct_eq(self.mac(purpose, data).as_ref(), tag).into()
     }
 
+    /// Returns the public key to encrypt to: the post-quantum one, or else the classic one.
     pub fn recipient(&self, post_quantum: bool) -> Recipient {
         let pair = if post_quantum { &self.post_quantum } else { &self.classic };
         pair.recipient.clone()
     }
 
+    /// Returns both private keys, since data may be encrypted to either public key.
     pub fn identities(&self) -> Vec<Identity> {
         vec![self.classic.identity.clone(), self.post_quantum.identity.clone()]
     }

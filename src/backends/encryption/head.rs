@@ -1,7 +1,11 @@
 //! Authenticates the pack head, and detects an older one that was put back.
 //!
-//! A head that fails is read as an empty one, under which every stored block is live. That loses
-//! nothing: garbage collection deletes the dead blocks again.
+//! The *head* is the one mutable object of the pack layout, and records which blocks are deleted.
+//! Here it is signed, together with a *generation* that grows with each write. This machine
+//! remembers the highest generation that it has seen, so an older head is recognised as a replay.
+//!
+//! A head that fails these checks is read as an empty one, under which every stored block is live.
+//! That loses nothing: garbage collection deletes the dead blocks again.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::age_keys::failure;
-use super::session::Session;
+use super::session::{PLAINTEXT_EPOCH, Session};
 use super::signed::Signed;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, empty_head};
@@ -86,9 +90,12 @@ impl AuthenticatedStore {
                     });
                 }
             }
-            None if oldest_epoch == 0 && known_generation == 0 => {
+            // An unsigned head is valid only while plaintext is accepted and no signed one was
+            // seen.
+            None if oldest_epoch == PLAINTEXT_EPOCH && known_generation == 0 => {
                 return Ok(CheckedHead::outdated(HeadState::Is(bytes, tag)));
             }
+            // The signature is wrong, or missing where one is required.
             _ => {}
         }
 
@@ -178,7 +185,7 @@ impl PackStore for AuthenticatedStore {
         self.inner().hold(bytes);
     }
 
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<()> {
-        self.inner().refuse_beyond_capacity(more).await
+    async fn refuse_beyond_capacity(&self, additional_bytes: u64) -> Result<()> {
+        self.inner().refuse_beyond_capacity(additional_bytes).await
     }
 }

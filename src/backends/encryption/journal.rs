@@ -22,25 +22,31 @@ use crate::backends::layout::pack::encoded::frames::{self, FrameWriter};
 
 const MAGIC: &[u8; 8] = b"CAIRNENC";
 const PURPOSE: &str = "journal";
+const KEY_ID_BYTES: usize = 8;
+const HMAC_BYTES: usize = 32;
+/// Records are padded in steps of this many bytes, so that an envelope hides their exact size.
 const PADDING_STEP: usize = 1 << 10;
 /// The limit for the decompressed records of one envelope. It is more than a writer ever queues.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 /// The fields of an envelope that has been parsed, but not authenticated.
 struct Envelope<'b> {
-    key: &'b str,
+    key_id: &'b str,
+    /// The HMAC of `file`.
     tag: &'b [u8],
     file: &'b [u8],
+    /// The length of the whole envelope, in bytes.
     len: usize,
 }
 
 impl<'b> Envelope<'b> {
     fn parse(bytes: &'b [u8]) -> Option<Self> {
-        let (key, rest) = bytes.strip_prefix(MAGIC)?.split_at_checked(8)?;
-        let (tag, rest) = rest.split_at_checked(32)?;
-        let (len, rest) = rest.split_first_chunk()?;
-        let (file, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-        Some(Self { key: std::str::from_utf8(key).ok()?, tag, file, len: bytes.len() - rest.len() })
+        let (key_id, rest) = bytes.strip_prefix(MAGIC)?.split_at_checked(KEY_ID_BYTES)?;
+        let (tag, rest) = rest.split_at_checked(HMAC_BYTES)?;
+        let (file_len, rest) = rest.split_first_chunk()?;
+        let (file, rest) = rest.split_at_checked(u32::from_le_bytes(*file_len) as usize)?;
+        let key_id = std::str::from_utf8(key_id).ok()?;
+        Some(Self { key_id, tag, file, len: bytes.len() - rest.len() })
     }
 }
 
@@ -73,8 +79,9 @@ impl EnvelopeWriter {
     pub fn encrypt(&self, session: &Session, records: &[u8]) -> Result<Vec<u8>, BackendError> {
         let key = session.key();
         let prepared = self.next.lock().take().filter(|prepared| prepared.key_id == key.id);
+        // The capacity is a generous estimate for incompressible records, padding and the header.
         let mut file = Vec::with_capacity(records.len() + records.len() / 16 + 4 * PADDING_STEP);
-        let fill = |out: &mut Vec<u8>| {
+        let write_plaintext = |out: &mut Vec<u8>| {
             let start = out.len();
             FrameWriter::new(self.compress)?
                 .append(records, out)
@@ -85,7 +92,7 @@ impl EnvelopeWriter {
             Some(prepared) => Ok(prepared.header),
             None => NewFile::new(&key.recipient(session.uses_post_quantum())),
         };
-        header.and_then(|header| header.write(&mut file, fill)).map_err(failure)?;
+        header.and_then(|header| header.write(&mut file, write_plaintext)).map_err(failure)?;
         let len = u32::try_from(file.len()).map_err(failure)?.to_le_bytes();
         Ok([MAGIC, key.id.as_bytes(), key.mac(PURPOSE, &file).as_ref(), &len, &file].concat())
     }
@@ -96,27 +103,27 @@ impl EnvelopeWriter {
 pub(super) fn decrypt(session: &Session, bytes: &[u8]) -> Option<(Vec<u8>, usize)> {
     let envelope = Envelope::parse(bytes)?;
     let keys = session.keys();
-    if keys.find(envelope.key).is_none() {
+    let Some(key) = keys.find(envelope.key_id) else {
         session.note_unknown_key();
+        return None;
+    };
+    if key.number < session.oldest_epoch() || !key.verifies(PURPOSE, envelope.file, envelope.tag) {
+        return None;
     }
-
-    let key = keys.find(envelope.key).filter(|key| {
-        key.number >= session.oldest_epoch() && key.verifies(PURPOSE, envelope.file, envelope.tag)
-    })?;
     let frames = zstd::Decoder::new(age_keys::open(envelope.file, &key.identities())?).ok()?;
     let mut records = Vec::new();
     frames.take(MAX_RECORD_BYTES).read_to_end(&mut records).ok()?;
     Some((records, envelope.len))
 }
 
-/// Returns whether a segment has plaintext records, or envelopes of another key than `key`.
-pub(super) fn is_outdated(mut segment: &[u8], key: &str) -> bool {
+/// Returns whether a segment has plaintext records, or envelopes of another key than `key_id`.
+pub(super) fn is_outdated(mut segment: &[u8], key_id: &str) -> bool {
     while let Some(envelope) = Envelope::parse(segment) {
-        if envelope.key != key {
+        if envelope.key_id != key_id {
             return true;
         }
         segment = &segment[envelope.len..];
     }
-    // A torn record is plaintext too.
+    // Only the magic is checked, because a partly written record exposes plaintext too.
     segment.starts_with(RECORD_MAGIC)
 }

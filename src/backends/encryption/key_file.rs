@@ -1,6 +1,8 @@
 //! The key files of a backend: two copies of the keyring, encrypted once for each slot.
 //!
-//! They let a machine that has only the backend and one credential recover all keys.
+//! They let a machine that has only the backend and one credential recover all keys. A *slot* is
+//! the public key of one credential, such as a passphrase. An *epoch* is the set of keys that
+//! encrypts data between two key rotations.
 
 use std::collections::HashSet;
 
@@ -39,8 +41,10 @@ struct StoredSlot {
 pub(super) struct Body {
     /// The number of this copy. It makes the copies differ, so that they share no block on IPFS.
     copy: usize,
+    /// The ID of the keyring.
     pub keyring: Uuid,
     pub revision: u64,
+    /// Data of earlier epochs is no longer accepted from this backend.
     pub oldest_epoch: u32,
     slots: Vec<StoredSlot>,
     /// The keyring, encrypted to its own newest epoch. Machines that have that epoch learn of new
@@ -89,6 +93,17 @@ impl KeyFile {
     }
 }
 
+/// Reads one copy of the key file. Returns `None` if it is missing or damaged.
+async fn read_copy(store: &dyn PackStore, name: &str) -> Result<Option<Signed>> {
+    let len = store.length(name).await?.filter(|len| (1..=MAX_BYTES).contains(len));
+    let Some(len) = len else { return Ok(None) };
+    match store.read(name, Some(0..len)).await {
+        Ok(Some(bytes)) => Signed::decode(&bytes),
+        Err(error) if error.kind != ErrorKind::Corrupt => Err(error),
+        Ok(None) | Err(_) => Ok(None),
+    }
+}
+
 /// The intact key files of one backend, newest first.
 #[derive(Default)]
 pub(crate) struct KeyFiles(pub(super) Vec<KeyFile>);
@@ -97,17 +112,9 @@ impl KeyFiles {
     pub(super) const COPIES: usize = NAMES.len();
 
     pub(super) async fn read(store: &dyn PackStore) -> Result<Self> {
-        let read = |name| async move {
-            let len = store.length(name).await?.filter(|len| (1..=MAX_BYTES).contains(len));
-            let Some(len) = len else { return Ok(None) };
-            match store.read(name, Some(0..len)).await {
-                Ok(Some(bytes)) => Signed::decode(&bytes),
-                Err(error) if error.kind != ErrorKind::Corrupt => Err(error),
-                _ => Ok(None),
-            }
-        };
-
-        let (first, second) = tokio::try_join!(read(NAMES[0]), read(NAMES[1]))?;
+        let [first_name, second_name] = NAMES;
+        let (first, second) =
+            tokio::try_join!(read_copy(store, first_name), read_copy(store, second_name))?;
         let mut files: Vec<_> =
             first.into_iter().chain(second).filter_map(KeyFile::parse).collect();
         files.sort_by_key(|file| std::cmp::Reverse(file.body.revision));
@@ -127,8 +134,8 @@ impl KeyFiles {
         for slot in &keyring.slots {
             let recipient = age_keys::parse_recipient(&slot.recipient);
             let recipient = recipient.ok_or_else(|| failure("a slot's key is damaged"))?;
-            let keyring = age_keys::encrypt(recipient.as_ref(), &text)?;
-            slots.push(StoredSlot { identity: slot.identity.clone(), keyring });
+            let encrypted = age_keys::encrypt(recipient.as_ref(), &text)?;
+            slots.push(StoredSlot { identity: slot.identity.clone(), keyring: encrypted });
         }
 
         let current = age_keys::encrypt(keys.newest.recipient(post_quantum).as_ref(), &text)?;

@@ -3,6 +3,9 @@
 //! The volume folder holds every file in plaintext, so locking the keyring there would protect
 //! nothing, and mounts could not start unattended.
 //!
+//! The keyring has *slots*, one for each credential that opens it, and *epochs*, one for each key
+//! rotation. To *endorse* a rotation is to authenticate it with the secrets of the slots.
+//!
 //! The daemon and `cairn key` may both change the files. Each change therefore reads the file and
 //! replaces it atomically while it holds an exclusive lock on the folder.
 
@@ -21,6 +24,9 @@ use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
 use crate::runtime::{if_exists, replace_file};
 
 pub(crate) const FOLDER: &str = "keys";
+/// Only the volume's owner may read the keys.
+const FOLDER_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
 const KEYRING: &str = "keyring.json";
 /// The [`SlotSecret`]s of this folder. They never reach a backend.
 const SLOT_SECRETS: &str = "slot-secrets.json";
@@ -94,7 +100,8 @@ impl KeyStore {
         if_exists(fs::read_to_string(self.path(name))).map_err(|error| self.storage_error(error))
     }
 
-    /// Replaces a file under the folder's lock. `edit` receives its current content.
+    /// Replaces a file under the folder's lock. `edit` receives its current content, or `None`
+    /// if it does not exist, and returns the new content and the result of this call.
     pub(super) fn edit<T>(
         &self,
         name: &str,
@@ -111,14 +118,14 @@ impl KeyStore {
 
     fn write(&self, name: &str, text: &str) -> Result<()> {
         let path = self.path(name);
-        let written = replace_file(&path, text.as_bytes(), 0o600);
+        let written = replace_file(&path, text.as_bytes(), FILE_MODE);
         written.and_then(|()| adopt_owner(&path)).map_err(|error| self.storage_error(error))
     }
 
     /// Creates the folder if necessary, and locks it until the returned file is closed.
     fn lock(&self) -> io::Result<File> {
         if !self.dir.exists() {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+            fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(&self.dir)?;
             adopt_owner(&self.dir)?;
             File::open(self.dir.join(".."))?.sync_all()?;
         }
@@ -141,9 +148,11 @@ impl KeyStore {
         self.read(KEYRING)?.map(|text| self.decode(&text)).transpose()
     }
 
-    /// Returns the secrets of the slots of `keyring`, after storing the `new` ones. Needs the lock.
+    /// Returns the secrets of the slots of `keyring`, after storing the `new` ones. The caller must
+    /// hold the folder's lock.
     fn slot_secrets(&self, keyring: &Keyring, new: &[&SlotSecret]) -> Result<Vec<SlotSecret>> {
-        // Without them, only the merge of diverged keyrings needs more from the user.
+        // A damaged file counts as empty. The only cost is that the user may have to confirm a
+        // later merge of diverged keyrings.
         let stored = self.read(SLOT_SECRETS)?.and_then(|text| serde_json::from_str(&text).ok());
         let stored: Vec<SlotSecret> = stored.unwrap_or_default();
         let mut secrets = stored.clone();
@@ -180,6 +189,7 @@ impl KeyStore {
             added.iter().try_for_each(|new| keyring.add(new.slot.clone()))?;
             let new: Vec<_> = added.iter().filter_map(|new| new.secret.as_ref()).collect();
             let secrets = self.slot_secrets(&keyring, &new)?;
+            // The edits that add no slot are those that have started a new epoch.
             if added.is_empty() {
                 keyring.endorse(&secrets);
             }

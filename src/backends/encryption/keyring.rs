@@ -1,7 +1,8 @@
 //! The keyring, which holds all encryption keys of a volume.
 //!
 //! An *epoch* has the keys for the data that is written between two rotations. A *slot* is one way
-//! for a user to open the keyring: a passphrase, an age identity or a recovery key.
+//! for a user to open the keyring: a passphrase, an age identity or a recovery key. As in the age
+//! format, an *identity* is a private key, and a *recipient* is a public key.
 
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -20,6 +21,11 @@ const FORMAT: u32 = 1;
 /// Limits that keep a key file below 4 MiB.
 const MAX_SLOTS: usize = 16;
 const MAX_EPOCHS: usize = 256;
+const MAX_LABEL_CHARS: usize = 64;
+/// The random bytes in the ID of an epoch or a slot, which is written in hex.
+const ID_BYTES: usize = 4;
+const SECRET_BYTES: usize = 32;
+const FINGERPRINT_BYTES: usize = 16;
 /// Far more changes than a keyring ever sees, and far from an overflow.
 const MAX_REVISION: u64 = 1 << 48;
 
@@ -123,7 +129,7 @@ pub(crate) struct NewSlot {
 
 impl NewSlot {
     fn new(kind: SlotKind, label: &str, recipient: String) -> Result<Self> {
-        let id = random_hex::<4>()?;
+        let id = random_hex::<ID_BYTES>()?;
         let slot = Slot {
             id,
             kind,
@@ -218,7 +224,7 @@ impl Keyring {
     fn is_well_formed(&self) -> bool {
         let is_valid = |epoch: &Epoch| {
             (1..=MAX_EPOCHS).contains(&(epoch.number as usize))
-                && epoch.id.len() == 8
+                && epoch.id.len() == 2 * ID_BYTES
                 && epoch.id.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
         !self.epochs.is_empty() && self.epochs.iter().all(is_valid) && self.revision < MAX_REVISION
@@ -236,7 +242,7 @@ impl Keyring {
     pub fn fingerprint(&self) -> String {
         let slots: Vec<_> = self.slots.iter().map(|slot| &slot.recipient).collect();
         let text = serde_json::json!([self.epochs_text(), slots]).to_string();
-        hex(&cid::sha256(text.as_bytes())[..16])
+        hex(&cid::sha256(text.as_bytes())[..FINGERPRINT_BYTES])
     }
 
     pub(super) fn has_slot(&self, recipient: &str) -> bool {
@@ -266,11 +272,11 @@ impl Keyring {
 
         self.epochs.push(Epoch {
             number: self.epoch() + 1,
-            id: random_hex::<4>()?,
+            id: random_hex::<ID_BYTES>()?,
             created: now_unix_seconds(),
             classic: age_keys::generate_classic(),
             post_quantum: age_keys::generate_post_quantum(),
-            secret: random_hex::<32>()?,
+            secret: random_hex::<SECRET_BYTES>()?,
         });
 
         self.endorsements.clear();
@@ -289,8 +295,8 @@ impl Keyring {
         if self.slots.len() >= MAX_SLOTS {
             return Err(invalid(format!("a keyring holds at most {MAX_SLOTS} slots; remove one")));
         }
-        if slot.label.chars().count() > 64 {
-            return Err(invalid("a label has at most 64 characters"));
+        if slot.label.chars().count() > MAX_LABEL_CHARS {
+            return Err(invalid(format!("a label has at most {MAX_LABEL_CHARS} characters")));
         }
 
         self.slots.push(slot);

@@ -1,9 +1,12 @@
 //! Decides what another copy of the keyring may change in this one. See
 //! `src/docs/design/storage.md`.
 //!
-//! The slots of the result receive every epoch. They are therefore taken only from a copy whose
-//! author already had all of ours. A copy that has diverged may come from the holder of a removed
-//! slot, so it needs other evidence.
+//! A keyring has *epochs*, which are its keys for data, and *slots*, which are the credentials that
+//! open it. Whoever has a slot in the merged keyring can read every epoch. Slots are therefore only
+//! taken from a copy whose author already had all of our epochs.
+//!
+//! Two copies have *diverged* if each has an epoch that the other lacks. The other copy may then
+//! come from the holder of a removed slot, so it is accepted only with further [`Evidence`].
 
 use super::keyring::{Epoch, Keyring, Slot, SlotSecret, invalid};
 use crate::backends::error::{BackendError, ErrorKind};
@@ -56,38 +59,26 @@ pub(super) fn merge(
         return Err(invalid("the backend is encrypted with the keys of another volume"));
     }
 
-    let is_confirmed = evidence.fingerprint.map(|text| text == other.fingerprint());
-    if is_confirmed == Some(false) {
+    if evidence.fingerprint.is_some_and(|text| text != other.fingerprint()) {
         let text = "its keyring has another fingerprint than --trust; nothing was changed";
         return Err(BackendError::new(ErrorKind::Denied, text));
     }
 
     let epochs = all_epochs(own, other)?;
     if contains_epochs(other, own) {
-        let is_later = !contains_epochs(own, other)
-            || other.revision > own.revision
-            || evidence.is_from_leader && other != own;
-        if !is_later {
-            return Ok(Merged::Unchanged);
-        }
-
-        // A higher revision makes the backends that have ours outdated.
-        let revision = other.revision.max(own.revision + u64::from(!evidence.is_from_leader));
-        other.clone_into(own);
-        own.epochs = epochs;
-        own.revision = revision;
-        return Ok(Merged::Replaced);
+        return Ok(replace_if_later(own, other, epochs, evidence));
     }
 
     if contains_epochs(own, other) {
         return Ok(Merged::Unchanged);
     }
 
+    // The copies have diverged. A fingerprint, if there is one, has been checked above.
     let is_endorsed = |slot: &SlotSecret| own.has_slot(&slot.recipient) && slot.has_endorsed(other);
-    if !evidence.is_from_leader
-        && is_confirmed.is_none()
-        && !evidence.opened.is_some_and(is_endorsed)
-    {
+    let is_authentic = evidence.is_from_leader
+        || evidence.fingerprint.is_some()
+        || evidence.opened.is_some_and(is_endorsed);
+    if !is_authentic {
         return Err(unauthenticated());
     }
 
@@ -99,6 +90,30 @@ pub(super) fn merge(
     own.post_quantum |= other.post_quantum;
     own.revision = own.revision.max(other.revision);
     own.rotate().map(|()| Merged::Joined { dropped })
+}
+
+/// Replaces `own` if `other`, which has all of its epochs, is a later version. `epochs` are those
+/// of both.
+fn replace_if_later(
+    own: &mut Keyring,
+    other: &Keyring,
+    epochs: Vec<Epoch>,
+    evidence: Evidence<'_>,
+) -> Merged {
+    let is_later = !contains_epochs(own, other)
+        || other.revision > own.revision
+        || evidence.is_from_leader && other != own;
+    if !is_later {
+        return Merged::Unchanged;
+    }
+
+    // The revision must grow, so that the key files with the old keyring count as outdated. A
+    // cluster's node skips that increment, because its keyring should equal the leader's.
+    let min_revision = if evidence.is_from_leader { own.revision } else { own.revision + 1 };
+    other.clone_into(own);
+    own.epochs = epochs;
+    own.revision = other.revision.max(min_revision);
+    Merged::Replaced
 }
 
 /// Returns the epochs of both keyrings, oldest first. Fails if two of them share an ID.
@@ -117,8 +132,8 @@ fn all_epochs(own: &Keyring, other: &Keyring) -> Result<Vec<Epoch>, BackendError
 
 /// Selects the slots that remain when two diverged keyrings are joined.
 fn slots_to_keep(own: &Keyring, other: &Keyring, evidence: Evidence<'_>) -> Vec<Slot> {
-    // A slot that only one copy has may have been removed from the other.
-    // The user vouches for the one that has opened a trusted keyring.
+    // A slot that only one copy has may have been removed from the other, so it is dropped.
+    // The exceptions are the leader's slots, and the slot that the user has just opened.
     let is_opened =
         |slot: &Slot| evidence.opened.is_some_and(|opened| opened.recipient == slot.recipient);
     let is_kept =

@@ -1,13 +1,17 @@
 //! Encrypts the CIDs that names point to, and binds each to its name.
 //!
-//! A value is an identity CID that holds a nonce and a ChaCha20-Poly1305 ciphertext, so it takes no
-//! further request. The nonce is an HMAC of the name and the CID, which lets a script that has no
-//! cipher find the CID among the stored blocks.
+//! A *name* is a small mutable entry on a backend, whose value must be a CID. The encrypted value
+//! is therefore an *identity CID*, which contains its data in place of a hash. That data is a nonce
+//! and a ChaCha20-Poly1305 ciphertext, so reading it takes no further request.
+//!
+//! The nonce is an HMAC of the name and the target. A recovery script that cannot decrypt can thus
+//! still find the target, by computing that HMAC for each stored block.
 
 use multihash::Multihash;
 use ring::aead::{Aad, NONCE_LEN, Nonce};
 
 use super::epoch::{EpochKeys, Keys};
+use super::session::PLAINTEXT_EPOCH;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, cid};
 
@@ -43,10 +47,13 @@ pub(super) fn decrypt<'k>(
     value: &Cid,
 ) -> Option<DecryptedName<'k>> {
     if value.hash().code() != cid::IDENTITY {
-        return (oldest_epoch == 0).then_some(DecryptedName { target: *value, key_id: "" });
+        // The value is not encrypted, which is valid only while the backend is being converted.
+        return (oldest_epoch == PLAINTEXT_EPOCH)
+            .then_some(DecryptedName { target: *value, key_id: "" });
     }
 
     let (nonce, ciphertext) = value.hash().digest().split_first_chunk::<NONCE_LEN>()?;
+    // The value does not identify its key, so try each accepted one, newest first.
     keys.epochs.iter().rev().filter(|key| key.number >= oldest_epoch).find_map(|key| {
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let mut data = ciphertext.to_vec();

@@ -1,7 +1,8 @@
 //! Reads the passphrases of backends and of backups, and derives the text that a key is made from.
 //!
-//! A new key uses the *canonical* form, so that the same words open it however they were saved.
-//! Release 00105881 used the text as it was, so the other forms are tried as well.
+//! A new key uses the *canonical* form of the text: without trailing whitespace, and in Unicode
+//! normalization form C. The same words then open it, however they were typed or saved. An earlier
+//! release used the text unchanged, so other forms are tried as well when a key is opened.
 
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
 
@@ -16,6 +17,7 @@ const COMMAND_VARIABLE: &str = "CAIRN_PASSPHRASE_COMMAND";
 /// The variables that supply the passphrase of backends, in the order of their precedence.
 pub(crate) const BACKEND_VARIABLES: [&str; 3] = [BACKEND_VARIABLE, FILE_VARIABLE, COMMAND_VARIABLE];
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
 const COMMENT_MARKS: [&str; 3] = ["#", ";", "//"];
 const EMPTY: &str = "the passphrase is empty";
 
@@ -56,14 +58,19 @@ impl Passphrase {
 
     /// Takes the first line of a file's content, which is UTF-8 or UTF-16.
     pub fn of_file(bytes: &[u8]) -> Result<Self> {
-        match std::str::from_utf8(bytes) {
-            // Decoding would drop a carriage return that is part of a released key.
-            Ok(text) if !text.contains('\0') => {
-                Self::of_file_text(text.trim_start_matches('\u{feff}'))
-            }
-            utf8 => Self::of_file_text(
-                &decode_text(bytes).or_else(|reason| utf8.map(Into::into).or(Err(reason)))?,
-            ),
+        let utf8 = std::str::from_utf8(bytes);
+        // UTF-8 bypasses `decode_text`, which would drop a carriage return that may be part of an
+        // existing passphrase. A NUL suggests that the file is UTF-16 instead.
+        if let Ok(text) = utf8
+            && !text.contains('\0')
+        {
+            return Self::of_file_text(text.trim_start_matches(BYTE_ORDER_MARK));
+        }
+
+        match decode_text(bytes) {
+            Ok(text) => Self::of_file_text(&text),
+            // The file may still be UTF-8 that really contains a NUL.
+            Err(reason) => Self::of_file_text(utf8.map_err(|_| reason)?),
         }
     }
 

@@ -2,6 +2,10 @@
 //!
 //! Data is only ever encrypted with a key that the backend's key files already hold. Otherwise a
 //! machine that is lost just after a rotation would leave data that nobody can read.
+//!
+//! The *key files* are the backend's own signed copies of the keyring. Each key rotation starts a
+//! numbered *epoch*, and each change of the keyring increments its *revision*. A local state file
+//! remembers the latest of both, so that older data which is put back is detected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +22,7 @@ use super::storage::Storage;
 use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
 
 /// The epoch number that stands for unencrypted data. Real epochs count from 1.
-const PLAINTEXT_EPOCH: u32 = 0;
+pub(super) const PLAINTEXT_EPOCH: u32 = 0;
 
 /// The keys, and the version of the file that they came from.
 struct LoadedKeys {
@@ -215,7 +219,7 @@ impl Session {
             return Err(self.unknown_key());
         }
 
-        let oldest = self.saved_state()?.map_or(0, |state| state.oldest_epoch);
+        let oldest = self.saved_state()?.map_or(PLAINTEXT_EPOCH, |state| state.oldest_epoch);
         Ok(ours.into_iter().filter(|file| file.is_authentic(&keys, oldest)).collect())
     }
 
@@ -235,11 +239,15 @@ impl Session {
         let epoch_of = |id: &str| keys.find(id).map(|key| key.number);
         self.update_state(|state| {
             for file in files {
-                let oldest_epoch = file.body.oldest_epoch.min(epoch_of(file.key()).unwrap_or(0));
+                // A file cannot make this machine reject the epoch that has signed it.
+                let oldest_epoch =
+                    file.body.oldest_epoch.min(epoch_of(file.key()).unwrap_or(PLAINTEXT_EPOCH));
                 state.oldest_epoch = state.oldest_epoch.max(oldest_epoch);
+                // A file with an older key may be forged, so it cannot claim the current revision.
                 if is_trusted(file) || file.body.revision < keys.keyring.revision {
                     state.revision = state.revision.max(file.body.revision);
                 }
+                // New data uses the newest key that the backend is known to hold.
                 if epoch_of(file.key()) > epoch_of(&state.key) {
                     file.key().clone_into(&mut state.key);
                 }

@@ -1,7 +1,9 @@
-//! The authenticated form of the pack head and the key files.
+//! The authenticated form of two kinds of document on an encrypted backend: its key files, and the
+//! *head* that describes its packs.
 //!
-//! It is a line of JSON and that line's SHA-256, like a plain head with a newer format, so older
-//! releases refuse the backend. The checksum tells damage from a key that is not known yet.
+//! A document is a line of JSON, followed by a line with its SHA-256. An unencrypted head has the
+//! same form with a lower format number, so older releases refuse an encrypted backend. The
+//! checksum distinguishes a damaged document from one whose HMAC was made with an unknown key.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +13,12 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{cid, hex};
 
 const FORMAT: u64 = 2;
+
+/// Returns the first line of a document, if it matches the checksum in the second.
+fn intact_line(document: &[u8]) -> Option<&str> {
+    let (line, checksum) = std::str::from_utf8(document).ok()?.split_once('\n')?;
+    (checksum.trim_end() == hex(&cid::sha256(line.as_bytes()))).then_some(line)
+}
 
 /// A JSON `body` with its HMAC, and the ID of the key that made the HMAC.
 #[derive(Serialize, Deserialize)]
@@ -23,6 +31,8 @@ pub(super) struct Signed {
 }
 
 impl Signed {
+    /// Signs `body` and returns the document. `purpose` is covered by the HMAC, so that one kind of
+    /// document cannot pass for another.
     pub fn encode(
         key: &EpochKeys,
         purpose: &str,
@@ -37,12 +47,8 @@ impl Signed {
 
     /// Parses a document without verifying it. Returns `None` if it is damaged or not signed.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, BackendError> {
-        let lines = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
-        let intact =
-            lines.filter(|(line, sum)| sum.trim_end() == hex(&cid::sha256(line.as_bytes())));
-        let value =
-            intact.and_then(|(line, _)| serde_json::from_str::<serde_json::Value>(line).ok());
-        let Some(value) = value else { return Ok(None) };
+        let Some(line) = intact_line(bytes) else { return Ok(None) };
+        let Ok(value) = serde_json::from_str::<serde_json::Value>(line) else { return Ok(None) };
         if value["format"].as_u64() > Some(FORMAT) {
             let text = "the backend has a newer encryption format: use a newer cairn";
             return Err(BackendError::new(ErrorKind::Unsupported, text));
@@ -50,10 +56,10 @@ impl Signed {
         Ok(serde_json::from_value(value).ok())
     }
 
-    /// Returns whether the document was signed for `purpose`, by an epoch from `oldest` on.
-    pub fn is_authentic(&self, keys: &Keys, purpose: &str, oldest: u32) -> bool {
+    /// Returns whether the document was signed for `purpose`, by an epoch from `oldest_epoch` on.
+    pub fn is_authentic(&self, keys: &Keys, purpose: &str, oldest_epoch: u32) -> bool {
         let tag = data_encoding::HEXLOWER.decode(self.mac.as_bytes()).unwrap_or_default();
-        let key = keys.find(&self.key).filter(|key| key.number >= oldest);
+        let key = keys.find(&self.key).filter(|key| key.number >= oldest_epoch);
         key.is_some_and(|key| key.verifies(purpose, self.body.as_bytes(), &tag))
     }
 }

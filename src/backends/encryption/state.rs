@@ -1,10 +1,15 @@
 //! The local state of an encrypted backend, which is used to detect a rollback.
+//!
+//! Signatures cannot reveal that a provider has put back older, authentic data. This machine
+//! therefore records the newest state that it has seen of each backend, in a file in the volume's
+//! `keys` folder. An *epoch* is the period between two key rotations.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::age_keys::failure;
 use super::key_store::KeyStore;
+use super::session::PLAINTEXT_EPOCH;
 use crate::backends::error::BackendError;
 use crate::backends::kinds::dir::removable::{disk_id, pinned_disk};
 use crate::backends::url_options::UrlOptions;
@@ -50,6 +55,9 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
+    /// Selects the file for `url`, which is named after a digest of the backend's address. Several
+    /// removable disks can share an address, so a URL that is *pinned* to one disk has its own
+    /// file.
     pub fn new(keys: KeyStore, url: &str) -> Self {
         let endpoint = UrlOptions::of(url).endpoint;
         let address = [url.split('?').next().unwrap_or(url), &endpoint.unwrap_or_default()];
@@ -59,20 +67,25 @@ impl StateFile {
         let Some(disk) = pinned_disk(url) else { return of_address };
         let of_disk = Self { name: format!("{stem}-{disk}.json"), ..of_address.clone() };
 
-        // A disk keeps the state that it had before its URL was pinned. A read error is reported
-        // when the file is used.
-        let is_first = !of_disk.path().exists()
-            && of_address
-                .load()
-                .map_or(true, |state| state.is_some_and(|state| disk_id(state.backend) == disk));
-        if is_first { of_address } else { of_disk }
+        if of_disk.path().exists() {
+            return of_disk;
+        }
+
+        // A disk keeps the file that it had before its URL was pinned.
+        match of_address.load() {
+            Ok(Some(state)) if disk_id(state.backend) == disk => of_address,
+            Ok(_) => of_disk,
+            // The error is reported when the file is used.
+            Err(_) => of_address,
+        }
     }
 
     pub(super) fn path(&self) -> std::path::PathBuf {
         self.keys.path(&self.name)
     }
 
-    /// Returns the state. A damaged file counts as none, because the backend's key files restore it.
+    /// Returns the state. A damaged file counts as none, because the backend's key files restore
+    /// it.
     pub(super) fn load(&self) -> Result<Option<State>, BackendError> {
         Ok(self.keys.read(&self.name)?.and_then(|text| serde_json::from_str(&text).ok()))
     }
@@ -94,7 +107,7 @@ impl StateFile {
 
     /// Returns whether the backend has been read, and everything on it must be authentic.
     pub fn rejects_plaintext(&self) -> bool {
-        matches!(self.load(), Ok(Some(state)) if state.oldest_epoch > 0)
+        matches!(self.load(), Ok(Some(state)) if state.oldest_epoch > PLAINTEXT_EPOCH)
     }
 
     /// Returns how far the backend is encrypted, and whether its key files and head are current.
@@ -108,7 +121,7 @@ impl StateFile {
             Err(_) => return (EncryptionState::Converting, false),
         };
         let progress = match state.oldest_epoch {
-            0 => EncryptionState::Converting,
+            PLAINTEXT_EPOCH => EncryptionState::Converting,
             epoch if epoch < keyring.epoch() => EncryptionState::Rotating,
             _ => EncryptionState::Encrypted,
         };

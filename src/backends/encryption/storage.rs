@@ -1,4 +1,7 @@
 //! The storage below an encrypted backend. It only ever receives ciphertext.
+//!
+//! An encrypted backend keeps its blocks in *packs*, which are large objects of many blocks. Most
+//! kinds of backend store packs and names directly. On IPFS, both go through a [`UnixfsStore`].
 
 use std::sync::Arc;
 
@@ -15,7 +18,9 @@ pub(super) struct Storage {
     /// Holds the names and the journal, and the blocks of an earlier unencrypted layout.
     pub base: Arc<dyn Backend>,
     pub packs: Arc<dyn PackStore>,
+    /// In bytes.
     pub pack_size: usize,
+    /// The backend's ID, or the nil UUID if it has none.
     pub id: Uuid,
     /// Set if packs are files on IPFS. Then the blocks of `base` are ciphertext.
     pub ipfs: Option<Arc<UnixfsStore>>,
@@ -56,6 +61,7 @@ impl Storage {
         }
     }
 
+    /// Returns whether the storage has no name, no pack and no block.
     pub async fn is_empty(&self) -> Result<bool> {
         Ok(self.base.names("").await?.is_empty()
             && self.packs.list("", 1).await?.is_empty()

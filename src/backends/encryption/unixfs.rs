@@ -20,9 +20,13 @@ use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 use crate::content::{Node, Profile, import_file, parse_node};
 use crate::types::{Block, Cid, cid};
 
-/// The prefix of the objects' names. A pack's name ends in `.<length>`, so a listing needs no reads.
+/// The prefix of the objects' names. A pack's name ends in `.<length>`, so a listing needs no
+/// reads.
 const PREFIX: &str = "cairn-packs/";
+/// The name of the pack layout's one mutable object.
 const HEAD: &str = "head";
+/// The page size for listings. The backend lists all names at once, so pages are made large.
+const PAGE_PACKS: usize = 1 << 20;
 const CACHE_ENTRIES: usize = 4096;
 const CONCURRENCY: usize = 8;
 /// The number of times that a read may look up the root of an object.
@@ -109,7 +113,9 @@ impl UnixfsStore {
         Ok(block.filter(Block::is_intact).map(|block| block.data))
     }
 
-    /// Returns the leaves of an object, or `None` if its root is lost. One node can link 1 GiB.
+    /// Returns the leaves of an object, or `None` if its root is lost.
+    ///
+    /// One node can link 1 GiB of leaves, so the root is either a leaf or links to them directly.
     async fn leaves(&self, root: Cid) -> Result<Option<Leaves>> {
         if let Some(leaves) = self.leaves.get(&root) {
             return Ok(Some(leaves));
@@ -136,21 +142,22 @@ impl UnixfsStore {
         Ok(Some(leaves))
     }
 
-    /// Reads a range of a file. A lost leaf reads as zeros, which fail authentication like any other
-    /// damage.
+    /// Reads a range of a file. A lost leaf reads as zeros, which fail authentication like any
+    /// other damage.
     async fn read_file(&self, root: Cid, range: &Range<u64>) -> Result<RangeData> {
         let Some(leaves) = self.leaves(root).await? else {
             return Ok(RangeData { data: Bytes::new(), is_complete: false });
         };
         let mut reads = Vec::new();
-        let mut start = 0;
+        let mut leaf_start = 0;
         for leaf in leaves.iter().copied() {
-            let within = |offset: u64| offset.saturating_sub(start).min(leaf.len);
-            let part = within(range.start)..within(range.end);
+            // Translate the range to offsets in this leaf. It is empty if they do not overlap.
+            let offset_in_leaf = |offset: u64| offset.saturating_sub(leaf_start).min(leaf.len);
+            let part = offset_in_leaf(range.start)..offset_in_leaf(range.end);
             if !part.is_empty() && leaf.len <= Block::MAX_LEN as u64 {
                 reads.push(self.read_leaf(leaf, part));
             }
-            start = start.saturating_add(leaf.len);
+            leaf_start = leaf_start.saturating_add(leaf.len);
         }
 
         let parts: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
@@ -171,7 +178,7 @@ impl UnixfsStore {
     /// Stores a file and points a name at it. Then deletes the file that it replaces.
     async fn store(&self, stored: &str, bytes: Bytes) -> Result<Cid> {
         check::name(stored)?;
-        let split = move || {
+        let split_into_blocks = move || {
             let mut blocks = Vec::new();
             let link = import_file(&Profile::UNIXFS_V1_2025, &mut &bytes[..], &mut |cid, data| {
                 blocks.push(Block { cid, data });
@@ -180,8 +187,8 @@ impl UnixfsStore {
             link.map(|link| (link.cid, blocks))
         };
 
-        let split = tokio::task::spawn_blocking(split).await.map_err(failure)?;
-        let (root, blocks) = split.map_err(failure)?;
+        let imported = tokio::task::spawn_blocking(split_into_blocks).await.map_err(failure)?;
+        let (root, blocks) = imported.map_err(failure)?;
         let old = self.target(stored).await?;
         self.backend.put_many(&blocks).await?;
         self.backend.put_name(stored, &root).await?;
@@ -276,9 +283,11 @@ impl PackStore for UnixfsStore {
             }
 
             let Some(current) = self.find(name).await? else { return Ok(None) };
-            if root.replace(current.root) == Some(current.root) {
+            if root == Some(current.root) {
+                // The object is unchanged, so its missing blocks are lost.
                 break;
             }
+            root = Some(current.root);
         }
 
         if let Some(root) = root
@@ -299,9 +308,8 @@ impl PackStore for UnixfsStore {
         Ok(self.leaves(root).await?.map(|leaves| leaves.iter().map(|leaf| leaf.len).sum()))
     }
 
-    /// Every page lists all names.
     fn page(&self) -> usize {
-        1 << 20
+        PAGE_PACKS
     }
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
@@ -330,7 +338,8 @@ impl PackStore for UnixfsStore {
         Ok(self.read(HEAD, None).await?.map_or(HeadState::None, |head| HeadState::Is(head, tag)))
     }
 
-    /// IPFS has no conditional write, so this relies on fencing through names, as SFTP does.
+    /// IPFS has no conditional write, so the comparison and the write are not atomic. Concurrent
+    /// writers are kept apart by the volume's ownership protocol instead, as on SFTP.
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
         let current = self.find(HEAD).await?.map(|object| Tag(object.root.to_string()));
         if current.as_ref() != before {

@@ -75,7 +75,8 @@ pub(crate) fn builder_with_identity(
     Ok(builder)
 }
 
-/// Builds a client for a server on a Unix socket. It keeps no connections, so any runtime may use it.
+/// Builds a client for a server on a Unix socket. It keeps no connections, so any runtime may use
+/// it.
 ///
 /// # Errors
 /// Fails if the TLS library cannot be initialized.
@@ -187,8 +188,8 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
     let mut next = Some(error);
     while let Some(cause) = next {
         chain.push(cause);
-        let hidden = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        next = match hidden {
+        let inner_error = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        next = match inner_error {
             Some(inner) => Some(inner as &(dyn Error + 'static)),
             None => cause.source(),
         };
@@ -219,14 +220,15 @@ pub(crate) fn retry_after_ms(headers: &HeaderMap) -> Option<u64> {
 /// Converts an HTTP date such as `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110, 5.6.7) to
 /// `1994-11-06T08:49:37Z`.
 fn rfc3339(date: &str) -> Option<String> {
-    const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
+    const MONTHS: [&str; 12] =
+        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let (_weekday, rest) = date.split_once(", ")?;
     let mut fields = rest.strip_suffix(" GMT")?.split(' ');
     let day = fields.next()?;
     let month = fields.next()?;
     let year = fields.next()?;
     let time = fields.next()?;
-    let month = MONTHS.find(month).filter(|index| index % 3 == 0 && month.len() == 3)? / 3 + 1;
+    let month = MONTHS.iter().position(|name| *name == month)? + 1;
     Some(format!("{year}-{month:02}-{day}T{time}Z"))
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn of_status(
     status: StatusCode,
     retry_after_ms: Option<u64>,
 ) -> BackendError {
-    let (kind, advice) = match status.as_u16() {
+    let (kind, hint) = match status.as_u16() {
         401 | 403 => (ErrorKind::Denied, hints.denied),
         404 | 405 => (ErrorKind::Invalid, hints.other),
         300..=399 => (ErrorKind::Invalid, hints.redirected),
@@ -61,7 +61,7 @@ pub(crate) fn of_status(
         _ => (ErrorKind::Other, "it failed"),
     };
 
-    let mut error = BackendError::new(kind, format!("{location} answered {status}: {advice}"));
+    let mut error = BackendError::new(kind, format!("{location} answered {status}: {hint}"));
     if matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable) {
         error.retry_after_ms = retry_after_ms;
     }
@@ -75,9 +75,10 @@ pub(crate) fn of_transport(
     error: reqwest::Error,
 ) -> BackendError {
     // If reading the request body failed locally, report that error.
-    let ours = causes(&error).into_iter().find_map(|cause| cause.downcast_ref::<BackendError>());
-    if let Some(ours) = ours {
-        return ours.duplicate();
+    let body_error =
+        causes(&error).into_iter().find_map(|cause| cause.downcast_ref::<BackendError>());
+    if let Some(body_error) = body_error {
+        return body_error.duplicate();
     }
 
     let (failure, text) = TransportFailure::of(error);
@@ -88,7 +89,7 @@ pub(crate) fn of_transport(
     BackendError::new(failure.kind(), format!("{location}: {text}; {hint}"))
 }
 
-/// Maps an error text from a server whose texts carry no usable classification.
+/// Wraps an error message from a server whose messages do not reveal the kind of failure.
 pub(crate) fn of_message(location: &str, text: &str) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("{location} reported: {}", printable_excerpt(text)))
 }

@@ -1,8 +1,8 @@
 //! Resends a request that the HTTP client has lost before writing it.
 //!
 //! hyper passes a request to its connection through a channel. If the server closes a pooled
-//! connection at that moment, the request can stay in the closed channel, and neither a response nor
-//! an error ever arrives.
+//! connection at that moment, the request can stay in the closed channel, and neither a response
+//! nor an error ever arrives.
 
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
@@ -24,6 +24,8 @@ pub(crate) async fn execute(client: &Client, request: Request) -> reqwest::Resul
     resend_if_lost(request, |request| client.execute(request)).await
 }
 
+/// Sends a copy of `request` first. If no connection takes that within [`START_TIMEOUT`], abandons
+/// it and sends the original. Nothing of a lost request was written, so resending it is safe.
 async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F) -> F::Output {
     if let Some(mut first) = request.try_clone() {
         let (unstarted, started) = oneshot::channel();
@@ -32,14 +34,15 @@ async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F
 
         let mut response = pin!(send(first));
         tokio::select! {
-            biased;
-            response = &mut response => return response,
-            started = tokio::time::timeout(START_TIMEOUT, started) => {
-                if started.is_ok() {
-                    return response.await;
+                    biased;
+                    response = &mut response => return response,
+                    started = tokio::time::timeout(START_TIMEOUT, started) => {
+        // Nothing is ever sent on the channel: its closing is the signal.
+                        if started.is_ok() {
+                            return response.await;
+                        }
+                    }
                 }
-            }
-        }
         tracing::debug!("the HTTP client has not started a request; resending it");
     }
 
@@ -49,6 +52,7 @@ async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F
 /// A body that shows when a connection takes its request: it is then read or, if empty, dropped.
 struct WatchedBody {
     inner: Body,
+    /// Dropped at the first read, which wakes the receiver.
     unstarted: Option<oneshot::Sender<()>>,
 }
 

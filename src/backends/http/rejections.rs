@@ -1,7 +1,8 @@
 //! Keeps a password or an SSH key that a server has rejected from being sent again for a while.
 //!
-//! Nextcloud blocks a whole address after ten failed logins in 30 minutes, and fail2ban after five. The
-//! rejections are process-wide, because each probe reopens an unreachable backend.
+//! Nextcloud blocks a whole address after ten failed logins in 30 minutes, and fail2ban after five.
+//! An unreachable backend is reopened for every health probe, so the backend object cannot remember
+//! a rejection. They are kept in a process-wide table instead.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ pub(crate) const PAUSE_NOTE: &str = "(tried again only after some minutes, or on
 
 const FIRST_PAUSE: Duration = Duration::from_mins(3);
 const LONGEST_PAUSE: Duration = Duration::from_mins(30);
-const MAX_RECORDS: usize = 256;
+const MAX_REJECTIONS: usize = 256;
 
 /// When a login was last rejected, and for how long it is not tried again.
 struct Rejection {
@@ -43,18 +44,20 @@ impl Login {
     pub fn note_rejection(self) {
         let mut rejections = REJECTIONS.lock();
         let pause = match rejections.get(&self) {
-            // This request was in flight together with the first.
+            // The pause has begun, so this request was sent before it and is no new attempt.
             Some(last) if last.at.elapsed() < last.pause => return,
             Some(last) => LONGEST_PAUSE.min(2 * last.pause),
             None => FIRST_PAUSE,
         };
 
-        if rejections.len() >= MAX_RECORDS {
+        if rejections.len() >= MAX_REJECTIONS {
+            // The keys are digests, so this evicts an arbitrary entry.
             rejections.pop_first();
         }
         rejections.insert(self, Rejection { at: Instant::now(), pause });
     }
 
+    /// Forgets earlier rejections, so that the next one starts with [`FIRST_PAUSE`] again.
     pub fn note_acceptance(self) {
         REJECTIONS.lock().remove(&self);
     }

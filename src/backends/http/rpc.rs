@@ -1,7 +1,8 @@
 //! A streaming HTTP client for the Kubo RPC API and similar services.
 //!
-//! All Kubo calls use POST. A 200 response can still end in an error, reported in the
-//! `X-Stream-Error` trailer or in a line of the body. A truncated body is a transport error.
+//! Kubo is the reference IPFS node. All its calls use POST. A 200 response can still end in an
+//! error, reported in the `X-Stream-Error` trailer or in a line of the body. A truncated body is a
+//! transport error.
 //! Dropping a future closes its connection.
 
 use std::future::poll_fn;
@@ -62,9 +63,9 @@ fn offline<'a>(arguments: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
 }
 
 /// Builds the header value from `bearer:TOKEN`, `basic:USER:PASSWORD` or a bare token. With
-/// `is_key`, the secret is used verbatim.
-fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue> {
-    if is_key {
+/// `is_verbatim`, the secret is used unchanged instead.
+fn header(secret: &Secret, is_verbatim: bool) -> Result<HeaderValue> {
+    if is_verbatim {
         client::secret_header(secret.expose().trim())
     } else {
         client::authorization(secret)
@@ -74,11 +75,11 @@ fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue> {
 /// Reads the secret from `source`, if there is one, and builds its header value. May block.
 fn load_secret(
     source: Option<&SecretSource>,
-    is_key: bool,
+    is_verbatim: bool,
     location: &str,
 ) -> Result<Option<HeaderValue>, BackendError> {
     let Some(source) = source else { return Ok(None) };
-    let secret = source.read_token().and_then(|secret| header(&secret, is_key));
+    let secret = source.read_token().and_then(|secret| header(&secret, is_verbatim));
     secret.map(Some).map_err(|reason| {
         BackendError::new(
             ErrorKind::Denied,
@@ -163,9 +164,9 @@ impl Rpc {
 
         let source = source.clone();
         let location = self.location.clone();
-        let is_key = self.key_header.is_some();
+        let is_verbatim = self.key_header.is_some();
         let reloaded =
-            tokio::task::spawn_blocking(move || load_secret(Some(&source), is_key, &location))
+            tokio::task::spawn_blocking(move || load_secret(Some(&source), is_verbatim, &location))
                 .await;
         let reloaded =
             reloaded.map_err(|cause| BackendError::new(ErrorKind::Other, cause.to_string()))?;
@@ -277,8 +278,8 @@ impl Rpc {
         }
 
         if let Some(timeout) = self.timeout {
-            let for_data = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
-            request = request.timeout(timeout + for_data);
+            let transfer_time = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
+            request = request.timeout(timeout + transfer_time);
         }
 
         admit_request().await;
@@ -415,7 +416,8 @@ impl RpcResponse {
         let mut body = BytesMut::new();
         let mut transfer = Transfer::begin();
         while let Some(piece) = self.piece().await? {
-            // A response that arrives at once may be one of an endless series of polls.
+            // The first piece does not count as progress. Otherwise a call that polls the server
+            // forever, with short responses, would never time out.
             if !body.is_empty() {
                 transfer.received(piece.len());
             }
@@ -456,20 +458,21 @@ impl RpcResponse {
 
     /// Parses the next non-blank line as JSON. Returns `None` at the end of the body.
     pub async fn line<T: DeserializeOwned>(&mut self) -> Result<Option<T>, BackendError> {
-        let mut searched = 0;
+        let mut searched_bytes = 0;
         loop {
-            if let Some(end) = self.buffer[searched..].iter().position(|byte| *byte == b'\n') {
-                let line = self.buffer.split_to(searched + end);
+            if let Some(end) = self.buffer[searched_bytes..].iter().position(|byte| *byte == b'\n')
+            {
+                let line = self.buffer.split_to(searched_bytes + end);
                 self.buffer.advance(1);
                 if line.iter().all(u8::is_ascii_whitespace) {
-                    searched = 0;
+                    searched_bytes = 0;
                     continue;
                 }
                 return parse(self.hints, &self.location, &line).map(Some);
             }
 
-            searched = self.buffer.len();
-            if searched > LINE_MAX {
+            searched_bytes = self.buffer.len();
+            if searched_bytes > LINE_MAX {
                 let message = format!("{} sent an unterminated response line", self.location);
                 return Err(BackendError::new(ErrorKind::Other, message));
             }

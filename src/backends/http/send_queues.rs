@@ -1,7 +1,7 @@
 //! Reports the progress of uploads from the kernel's TCP send queues.
 //!
-//! The HTTP client cannot tell how far an upload is. It hands megabytes to the kernel at once, and a
-//! slow line then takes minutes to carry them.
+//! The HTTP client cannot tell how far an upload is. It hands megabytes to the kernel at once, and
+//! a slow line then takes minutes to carry them.
 //!
 //! Each connection therefore registers its ports when it opens. While an upload waits for its
 //! response, the kernel's socket tables are sampled, and a change in the number of unacknowledged
@@ -29,6 +29,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// not stay alive because other uploads are moving.
 const MIN_BODY_BYTES: u64 = 64 << 10;
 const SOCKET_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
+/// The column of a socket table that has the socket's inode number, counting from 0.
 const INODE_COLUMN: usize = 9;
 /// A queue of another process counts as an upload from this size on. Fewer bytes may be a request
 /// without a body.
@@ -47,9 +48,9 @@ struct Samples {
     /// The unacknowledged bytes of each connection. Closed ones are dropped at the next sample, and
     /// until then the range of ports bounds their number.
     queued: HashMap<Ports, u64>,
-    sampled: Option<Instant>,
+    sampled_at: Option<Instant>,
     /// When a sample last found that a queue had moved.
-    moved: Option<Instant>,
+    moved_at: Option<Instant>,
 }
 
 /// Watches the send queues of the connections that one backend's clients have opened.
@@ -98,21 +99,25 @@ impl SendQueues {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.sample_if_due().await;
-            let moved = self.samples.lock().moved;
-            if moved > last_reported {
-                last_reported = moved;
+            let moved_at = self.samples.lock().moved_at;
+            if moved_at > last_reported {
+                last_reported = moved_at;
                 progress::report();
             }
         }
     }
 
+    /// Samples the queues, unless another upload has done so within the last half interval.
     async fn sample_if_due(&self) {
         let watched: Vec<Ports> = {
             let mut samples = self.samples.lock();
-            if samples.sampled.is_some_and(|sampled| sampled.elapsed() < SAMPLE_INTERVAL / 2) {
+            if samples
+                .sampled_at
+                .is_some_and(|sampled_at| sampled_at.elapsed() < SAMPLE_INTERVAL / 2)
+            {
                 return;
             }
-            samples.sampled = Some(Instant::now());
+            samples.sampled_at = Some(Instant::now());
             samples.queued.keys().copied().collect()
         };
 
@@ -129,18 +134,19 @@ impl SendQueues {
 }
 
 impl Samples {
-    /// Stores the queue sizes that were `found` for the `watched` connections, and notes any movement.
+    /// Stores the queue sizes that were `found` for the `watched` connections, and notes any
+    /// movement.
     fn update(&mut self, watched: &[Ports], found: &HashMap<Ports, u64>) {
         for ports in watched {
             let Some(&bytes) = found.get(ports) else {
                 // The table is not read atomically, and can skip a connection that is still busy.
-                if self.queued.remove(ports).is_some_and(|before| before > 0) {
+                if self.queued.remove(ports).is_some_and(|previous| previous > 0) {
                     self.queued.insert(*ports, 0);
                 }
                 continue;
             };
-            if self.queued.insert(*ports, bytes).is_some_and(|before| before != bytes) {
-                self.moved = Some(Instant::now());
+            if self.queued.insert(*ports, bytes).is_some_and(|previous| previous != bytes) {
+                self.moved_at = Some(Instant::now());
             }
         }
     }
@@ -148,14 +154,14 @@ impl Samples {
 
 /// Reports progress while a send queue of the child process `pid` moves.
 pub(crate) async fn report_uploads_of(pid: u32) -> std::convert::Infallible {
-    let mut before = HashMap::new();
+    let mut previous = HashMap::new();
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let sampled = tokio::task::spawn_blocking(move || busy_queues_of(pid)).await;
-        match sampled.map_err(std::io::Error::other).flatten() {
-            Ok(current) if current != before => {
+        let sample = tokio::task::spawn_blocking(move || busy_queues_of(pid)).await;
+        match sample.map_err(std::io::Error::other).flatten() {
+            Ok(current) if current != previous => {
                 progress::report();
-                before = current;
+                previous = current;
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(pid, %error, "cannot read the send queues"),
@@ -187,7 +193,8 @@ fn parse_row(row: &str) -> Option<(Ports, u64)> {
     let mut fields = row.split_whitespace().skip(1);
     let local = parse_port(fields.next()?)?;
     let remote = parse_port(fields.next()?)?;
-    let (queued, _received) = fields.nth(1)?.split_once(':')?;
+    let _state = fields.next()?;
+    let (queued, _received) = fields.next()?.split_once(':')?;
     Some((Ports { local, remote }, u64::from_str_radix(queued, 16).ok()?))
 }
 

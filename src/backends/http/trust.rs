@@ -1,7 +1,7 @@
 //! Trusts the certificates in a `ca` file as curl does.
 //!
-//! rustls alone rejects a server's own certificate if it is marked as an authority, which `openssl req
-//! -x509` does by default, and ignores the common name.
+//! rustls alone differs in two ways. It rejects a server's own certificate if that is marked as an
+//! authority, which `openssl req -x509` does by default. It also ignores the common name.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -78,39 +78,42 @@ impl Trust {
     /// Checks the certificates with which `host` has completed a handshake.
     pub fn verify_chain(&self, host: &str, chain: Vec<Vec<u8>>) -> Result<(), Error> {
         let chain: Vec<CertificateDer<'_>> = chain.into_iter().map(Into::into).collect();
-        let (own, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        let (end_entity, intermediates) =
+            chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         let name = ServerName::try_from(host).map_err(|_| Error::UnsupportedNameType)?;
-        self.verify_server_cert(own, others, &name, &[], UnixTime::now()).map(drop)
+        self.verify_server_cert(end_entity, intermediates, &name, &[], UnixTime::now()).map(drop)
     }
 }
 
 impl ServerCertVerifier for Trust {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verdict = if self.certificates.contains(own) {
-            let validity = parse(own)?.validity().clone();
+        let verdict = if self.certificates.contains(end_entity) {
+            let validity = parse(end_entity)?.validity().clone();
             let now = now.as_secs().cast_signed();
             if now < validity.not_before.timestamp() {
                 return Err(CertificateError::NotValidYet.into());
             } else if now > validity.not_after.timestamp() {
                 return Err(CertificateError::Expired.into());
             }
-            verify_server_name(&ParsedCertificate::try_from(own)?, name)
+            verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)
         } else {
-            // It checks the name last.
-            self.verifier.verify_server_cert(own, others, name, ocsp, now).map(drop)
+            // The standard verifier checks the name last, so a name error means that the chain is
+            // otherwise valid.
+            self.verifier.verify_server_cert(end_entity, intermediates, name, ocsp, now).map(drop)
         };
 
+        // A name mismatch is forgiven if the host is the certificate's common name.
         match verdict {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if has_common_name(&parse(own)?, name) => {}
+            )) if has_common_name(&parse(end_entity)?, name) => {}
             verdict => verdict?,
         }
         Ok(ServerCertVerified::assertion())

@@ -26,8 +26,8 @@ pub(crate) struct PutGuard<'t> {
 impl Drop for PutGuard<'_> {
     fn drop(&mut self) {
         let mut locked = self.locks.locked.lock();
-        for id in &self.cids {
-            locked.remove(id);
+        for cid in &self.cids {
+            locked.remove(cid);
         }
         self.locks.released.notify_waiters();
     }
@@ -43,17 +43,17 @@ impl PutLocks {
     pub async fn lock_cids(&self, cids: Vec<Cid>) -> PutGuard<'_> {
         loop {
             // Register for the notification before checking, so that no release is missed.
-            let changed = self.released.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
+            let released = self.released.notified();
+            tokio::pin!(released);
+            released.as_mut().enable();
             {
                 let mut locked = self.locked.lock();
-                if !cids.iter().any(|id| locked.contains(id)) {
+                if !cids.iter().any(|cid| locked.contains(cid)) {
                     locked.extend(&cids);
                     return PutGuard { locks: self, cids };
                 }
             }
-            changed.await;
+            released.await;
         }
     }
 }

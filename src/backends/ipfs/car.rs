@@ -1,5 +1,8 @@
 //! Builds the request body for `dag/import`: a `CARv1` in a multipart form, without copying block
 //! data.
+//!
+//! `dag/import` is the call by which Kubo, an IPFS node, accepts blocks. A CAR is the IPFS archive
+//! format: a header, and then one *section* per block, with its length, its CID and its data.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -20,17 +23,18 @@ pub(crate) fn archive<'b>(
     blocks: impl Iterator<Item = (Cid, &'b Bytes)>,
 ) -> Result<VecDeque<Bytes>, CarError> {
     let mut pieces = VecDeque::new();
-    let mut next = encode_header(roots)?;
+    // The bytes to send before the next block's data. The first of them start with the header.
+    let mut framing = encode_header(roots)?;
     for (id, data) in blocks {
-        put_section_head(&mut next, &id, data.len() as u64)?;
-        pieces.push_back(Bytes::from(std::mem::take(&mut next)));
+        put_section_head(&mut framing, &id, data.len() as u64)?;
+        pieces.push_back(Bytes::from(std::mem::take(&mut framing)));
         if !data.is_empty() {
             pieces.push_back(data.clone());
         }
     }
 
-    if !next.is_empty() {
-        pieces.push_back(Bytes::from(next));
+    if !framing.is_empty() {
+        pieces.push_back(Bytes::from(framing));
     }
     Ok(pieces)
 }
@@ -51,22 +55,7 @@ pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
     let mut levels: Vec<Vec<&Block>> = Vec::new();
     for block in blocks {
         let id = raw(&block.cid);
-        let level = if block.cid.codec() == cid::RAW {
-            0
-        } else {
-            let children = parse_node(&block.cid, &block.data).map(|node| node.children());
-            match children {
-                Ok(children) => children
-                    .iter()
-                    .filter_map(|child| level_of.get(&raw(child)))
-                    .map(|level| level + 1)
-                    .max()
-                    .unwrap_or(1)
-                    .max(1),
-                // The links are unknown, so order this block after all preceding ones.
-                Err(_) => levels.len().max(1),
-            }
-        };
+        let level = dependency_level(block, &level_of, levels.len());
 
         level_of.entry(id).and_modify(|known| *known = level.max(*known)).or_insert(level);
         if levels.len() <= level {
@@ -76,6 +65,22 @@ pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
     }
 
     levels
+}
+
+/// Returns the level of `block`, given the levels of the blocks before it and how many levels they
+/// fill. Level 0 is reserved for raw blocks. Any other block goes above all of its children.
+fn dependency_level(block: &Block, level_of: &HashMap<Cid, usize>, level_count: usize) -> usize {
+    if block.cid.codec() == cid::RAW {
+        return 0;
+    }
+    let Ok(node) = parse_node(&block.cid, &block.data) else {
+        // The links are unknown, so order this block after all preceding ones.
+        return level_count.max(1);
+    };
+
+    let children = node.children();
+    let highest_child = children.iter().filter_map(|child| level_of.get(&raw(child))).max();
+    highest_child.map_or(1, |level| level + 1)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Encodes blocks and names as IPFS pins.
 //!
+//! A *pin* keeps an IPFS node such as Kubo from deleting a block. A *folder* is the namespace that
+//! separates the volumes which share a node.
+//!
 //! A block is never pinned under its own CID. Kubo keeps one pin per CID, so Cairn and a user who
 //! pins the same content could remove each other's pin. Instead, Cairn pins a *holder*: a tiny
 //! dag-pb node that links to the block and identifies its folder. The holder is inlined in its CID
@@ -38,11 +41,25 @@ const MARK: &[u8; 5] = b"cairn";
 /// Prefix of every pin name.
 const NAME_MARK: &str = "cairn";
 
+/// The length of the tag that identifies a folder or a name.
+const TAG_BYTES: usize = 8;
+
+// The protobuf encoding of a holder, as shown in the module documentation.
+const NODE_LINK_FIELD: u8 = 0x12;
+const NODE_DATA_FIELD: u8 = 0x0a;
+const LINK_CID_FIELD: u8 = 0x0a;
+/// The link's empty name, and the key of the field that holds the length.
+const EMPTY_NAME_AND_LENGTH_FIELD: [u8; 3] = [0x12, 0, 0x18];
+/// A field's key and its length take one byte each.
+const FIELD_HEADER_BYTES: usize = 2;
+/// The node's data consists of the mark, the codec and the folder's tag.
+const DATA_HEADER: [u8; 2] = [NODE_DATA_FIELD, (MARK.len() + 1 + TAG_BYTES) as u8];
+
 /// Builds and recognises the holders that belong to one folder.
 #[derive(Debug, Clone)]
 pub(crate) struct Holders {
     /// Identifies the folder in each holder.
-    tag: [u8; 8],
+    tag: [u8; TAG_BYTES],
     /// Prefix of this folder's pin names.
     prefix: String,
     /// Codec of the holders for names.
@@ -73,10 +90,10 @@ struct HolderFields {
 }
 
 /// Returns the first 8 bytes of the sha2-256 of `text`.
-fn tag(text: &str) -> [u8; 8] {
+fn tag(text: &str) -> [u8; TAG_BYTES] {
     let hash = cid::sha256(text.as_bytes());
-    let mut tag = [0; 8];
-    tag.copy_from_slice(&hash[..8]);
+    let mut tag = [0; TAG_BYTES];
+    tag.copy_from_slice(&hash[..TAG_BYTES]);
     tag
 }
 
@@ -196,11 +213,16 @@ impl Holders {
         let link = link.to_bytes();
         let mut buffer = encode::u64_buffer();
         let len = encode::u64(len, &mut buffer);
-        let mut node = vec![0x12, (2 + link.len() + 3 + len.len()) as u8, 0x0a, link.len() as u8];
+        let link_message_len =
+            FIELD_HEADER_BYTES + link.len() + EMPTY_NAME_AND_LENGTH_FIELD.len() + len.len();
+
+        let mut node =
+            vec![NODE_LINK_FIELD, link_message_len as u8, LINK_CID_FIELD, link.len() as u8];
         node.extend_from_slice(&link);
-        node.extend_from_slice(&[0x12, 0, 0x18]);
+        node.extend_from_slice(&EMPTY_NAME_AND_LENGTH_FIELD);
         node.extend_from_slice(len);
-        node.extend_from_slice(&[0x0a, (MARK.len() + 1 + 8) as u8]);
+
+        node.extend_from_slice(&DATA_HEADER);
         node.extend_from_slice(MARK);
         node.push(codec);
         node.extend_from_slice(&self.tag);
@@ -209,10 +231,11 @@ impl Holders {
 
     /// Decodes `holder`, if it belongs to this folder and its link has `link_codec`.
     fn decode_node(&self, link_codec: u64, holder: &Cid) -> Option<HolderFields> {
-        let mut rest = holder.hash().digest().get(4..)?;
+        // Skip the headers of the link and of its CID.
+        let mut rest = holder.hash().digest().get(2 * FIELD_HEADER_BYTES..)?;
         let link = Cid::read_bytes(&mut rest).ok().filter(|link| link.codec() == link_codec)?;
-        let (len, rest) = decode::u64(rest.strip_prefix(&[0x12, 0, 0x18])?).ok()?;
-        let codec = *rest.strip_prefix(&[0x0a, 14])?.strip_prefix(MARK)?.first()?;
+        let (len, rest) = decode::u64(rest.strip_prefix(&EMPTY_NAME_AND_LENGTH_FIELD)?).ok()?;
+        let codec = *rest.strip_prefix(&DATA_HEADER)?.strip_prefix(MARK)?.first()?;
         // Accept only the exact encoding that `encode_node` produces.
         (self.encode_node(&link, len, codec)? == *holder).then_some(HolderFields {
             link,

@@ -5,6 +5,9 @@
 //!
 //! If the stream is lost, the listing restarts and skips past the cursor. This requires pins to
 //! arrive in the order of the server's index; any other order is an error.
+//!
+//! A pin does not name a block directly, but its *holder*: a small node that links to the block and
+//! identifies the backend's folder on the server. See the module `holder`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -195,6 +198,7 @@ impl Listings {
         let cursor_key = after.map(|id| store.order(id));
         let mut previous_key = Vec::new();
         while let Some((holder, id, len)) = pins.next(store.holders()).await? {
+            // Skipping to the cursor is correct only if the keys ascend, so verify that they do.
             if let Some(cursor_key) = &cursor_key {
                 let key = store.order(&holder);
                 if previous_key >= key {

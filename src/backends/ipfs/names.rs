@@ -1,4 +1,8 @@
-//! Stores names as named direct pins. See `holder` for the encoding.
+//! Stores a backend's *names*, its mutable pointers to CIDs, as IPFS pins.
+//!
+//! A pin cannot be changed, so each value of a name has a pin of its own with a version number, and
+//! the highest number is current. The pinned CID, called the *holder*, encodes the number and the
+//! target. See the module `holder` for that encoding.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +41,7 @@ pub(crate) async fn point(store: &dyn NameStore, name: &str, target: &Cid) -> Re
     };
 
     let holder = store.holders().of_name(name, number, target)?;
+    // If the name already has this target, its pin exists. It is confirmed, and must stay.
     let is_listed = newest.as_ref().is_some_and(|newest| newest.holder == holder);
     store.pin_name(&store.holders().pin_name(name), &holder, is_listed).await?;
 

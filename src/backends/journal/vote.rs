@@ -3,6 +3,9 @@
 //! A node remembers the newest leader's [`Term`], so that it can refuse the writes of former
 //! leaders. It also remembers the [`InSyncSet`], which tells a new leader which nodes have every
 //! acknowledged write.
+//!
+//! A *store* is one node's storage. A *voter* is a store that counts towards the majority which a
+//! leader needs. To *fence* a term is to refuse its requests from then on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,9 +34,12 @@ pub struct Term {
 /// The voters of a volume, and those of them that have every acknowledged write.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InSyncSet {
+    /// Orders the sets, together with `version`.
     pub epoch: u64,
+    /// Orders the sets of one epoch.
     pub version: u64,
     pub voters: Stores,
+    /// The store IDs of the voters that have every acknowledged write.
     pub members: BTreeSet<Uuid>,
     /// The journal streams of the recent leaders whose acknowledged writes the members have.
     pub streams: Vec<WriterId>,
@@ -47,7 +53,7 @@ impl InSyncSet {
         }
     }
 
-    /// Returns the number of voters that form a majority.
+    /// Returns the number of voters that form a majority, or 0 if there are no voters.
     pub fn majority(&self) -> usize {
         (self.voters.len() / 2 + 1).min(self.voters.len())
     }
@@ -67,7 +73,8 @@ impl Vote {
     }
 
     /// Returns whether a request of `term` is accepted: it must be the known term, or have a later
-    /// epoch. An epoch thus belongs to one session, even if a restored etcd hands it out again.
+    /// epoch. An epoch thus belongs to one session, even if etcd, which assigns the epochs, is
+    /// restored from a backup and assigns one a second time.
     pub fn admits(&self, term: &Term) -> bool {
         self.term.is_none_or(|own| own == *term || own.epoch < term.epoch)
     }

@@ -1,8 +1,8 @@
 //! [`BackendKind`]: the descriptor of one kind of backend.
 //!
-//! The rest of Cairn learns what it needs about a kind from its descriptor: which URL schemes select
-//! it, which settings it accepts, and how the dashboard presents it. A descriptor is built in a
-//! constant expression, so each kind can declare its own in a `static`.
+//! The rest of Cairn learns what it needs about a kind from its descriptor: which URL schemes
+//! select it, which settings it accepts, and how the dashboard presents it. A descriptor is built
+//! in a constant expression, so each kind can declare its own in a `static`.
 
 use std::time::Duration;
 
@@ -40,14 +40,16 @@ pub struct BackendKind {
     /// Whether the probe writes nothing and renews credentials, so that it also runs while the
     /// volume is idle.
     pub(crate) has_read_only_probe: bool,
-    /// The default `gather=`, if the kind delays small uploads.
+    /// The default for `gather=`: how long small uploads wait so that they can share a request. It
+    /// applies only if [`BackendConfig::delays_small_uploads`] is true.
     pub(crate) gather: Duration,
     /// The time that a write may wait for a confirmation, in addition to its transfer.
     pub(crate) confirmation_time: Duration,
     /// The notice about fees that `cairn backend add` shows.
     pub(crate) fees: Option<&'static str>,
-    /// The time allowed for opening and for creating a backend, if the usual one is too short.
+    /// The time allowed for opening a backend. It applies only if it exceeds the usual one.
     open_deadline: Duration,
+    /// Like `open_deadline`, for creating a backend.
     create_deadline: Duration,
 }
 

@@ -3,6 +3,7 @@
 /// The treatment of a setting when a URL is copied between machines or addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SettingRole {
+    /// The setting is copied unchanged.
     Ordinary,
     /// See [`Setting::connection`].
     Connection,
@@ -20,7 +21,7 @@ pub struct Setting {
     pub(crate) help: &'static str,
     pub(crate) is_expert: bool,
     pub(crate) role: SettingRole,
-    /// Its value can decide which server receives the credentials.
+    /// Whether the setting's value can decide which server receives the credentials.
     pub(crate) names_server: bool,
 }
 

@@ -1,4 +1,7 @@
 //! The process-wide table of backend kinds: registration and lookup.
+//!
+//! A *kind*, such as S3 or SFTP, is one implementation of a backend together with its URL schemes
+//! and settings. The built-in kinds are fixed at compile time, and a program can [`register`] more.
 
 use parking_lot::RwLock;
 
@@ -80,14 +83,16 @@ pub enum RegisterError {
 pub fn register(kind: &'static BackendKind) -> Result<(), RegisterError> {
     validate(kind)?;
     let mut registered = REGISTERED.write();
-    let known = || BUILT_IN.iter().chain(registered.iter());
+    let known_kinds = || BUILT_IN.iter().chain(registered.iter());
     for (scheme, _) in kind.schemes {
-        if feature_for_scheme(scheme).is_some() || known().any(|other| other.has_scheme(scheme)) {
+        if feature_for_scheme(scheme).is_some()
+            || known_kinds().any(|other| other.has_scheme(scheme))
+        {
             return Err(RegisterError::SchemeTaken(scheme));
         }
     }
 
-    if known().any(|other| other.name == kind.name) {
+    if known_kinds().any(|other| other.name == kind.name) {
         return Err(RegisterError::NameTaken(kind.name));
     }
     registered.push(kind);

@@ -141,11 +141,11 @@ impl<A: Around> Backend for Wrapped<A> {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        let max = range
+        let max_bytes = range
             .as_ref()
             .map_or(Block::MAX_LEN as u64, |range| range.end.saturating_sub(range.start));
         let attempt = || self.inner.get(cid, range.clone());
-        let data = self.around.around(Operation::Get, max, &attempt).await?;
+        let data = self.around.around(Operation::Get, max_bytes, &attempt).await?;
         Ok(self.around.received(data))
     }
 
@@ -185,6 +185,7 @@ impl<A: Around> Backend for Wrapped<A> {
     }
 
     async fn probe(&self) -> Result<()> {
+        // A probe may write, so a backend that is closed to writes is checked with a read instead.
         if self.around.is_closed() {
             return self.usage().await.map(drop);
         }

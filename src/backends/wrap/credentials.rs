@@ -20,6 +20,20 @@ const NO_NAMES: &str = "access-check/";
 /// Reports a denied call as [`ErrorKind::Unavailable`] unless the backend can still be read.
 pub(super) struct CredentialCheck(pub Arc<dyn Backend>);
 
+impl CredentialCheck {
+    /// Refines the `error` of a denied `operation`, by testing whether the backend allows a read.
+    async fn classify_denial(&self, operation: Operation, error: BackendError) -> BackendError {
+        let Self(backend) = self;
+        if backend.names(NO_NAMES).await.is_err() {
+            return BackendError { kind: ErrorKind::Unavailable, ..error };
+        }
+
+        let is_deletion =
+            matches!(operation, Operation::Delete | Operation::DeleteMany | Operation::DeleteName);
+        if is_deletion { error.caused_by(Condition::DeletionRefused) } else { error }
+    }
+}
+
 #[async_trait]
 impl Around for CredentialCheck {
     async fn around<T: Send + 'static>(
@@ -29,24 +43,16 @@ impl Around for CredentialCheck {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         match attempt().await {
-            Err(mut error) if error.kind == ErrorKind::Denied => {
-                if self.0.names(NO_NAMES).await.is_err() {
-                    error.kind = ErrorKind::Unavailable;
-                } else if matches!(
-                    operation,
-                    Operation::Delete | Operation::DeleteMany | Operation::DeleteName
-                ) {
-                    error = error.caused_by(Condition::DeletionRefused);
-                }
-                Err(error)
+            Err(error) if error.kind == ErrorKind::Denied => {
+                Err(self.classify_denial(operation, error).await)
             }
             result => result,
         }
     }
 }
 
-/// Deletes a damaged block before it is uploaded again. Where the keys allow no deletions, that upload
-/// overwrites it.
+/// Deletes a damaged block before it is uploaded again. If the credentials allow no deletions,
+/// this succeeds anyway, and the upload overwrites the block.
 pub(crate) async fn discard_damaged(backend: &dyn Backend, cid: &Cid) -> Result<(), BackendError> {
     match backend.delete(cid).await {
         Err(error) if Condition::DeletionRefused.is_cause_of(&error) => Ok(()),

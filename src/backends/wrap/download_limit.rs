@@ -1,4 +1,8 @@
 //! Limits the rate at which a backend is read.
+//!
+//! The limit follows a timetable, so it can vary with the time of day. The HTTP client applies it
+//! to responses while they arrive. Any other backend is charged for each read once that has ended,
+//! and the next read waits until the charge has been paid off.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -52,8 +56,10 @@ impl Around for DownloadLimit {
             _ => return call().await,
         };
 
-        // The reads that hold the permits have timeouts of their own.
+        // Waiting for a permit does not count as a stall, because the reads that hold the permits
+        // have timeouts of their own.
         let _permit = progress::paused(self.reads.acquire()).await.ok();
+        // Acquiring no bytes waits for the charges of earlier reads. `received` charges this one.
         rate.acquire(0).await;
         call().await
     }

@@ -1,4 +1,7 @@
-//! Applies middleware to a backend's journal. Its writes count as operations on names.
+//! Applies middleware to a backend's journal, in which it keeps recent changes.
+//!
+//! [`Operation`] has no variants for the journal. The middleware therefore sees a read as a `Get`,
+//! and the other calls as the corresponding operations on names.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -22,7 +22,8 @@ pub struct Limit {
     bytes: Option<Rate>,
 }
 
-// Release 37b5821 had this by its fields. A panic leaves none of them inconsistent.
+// Earlier releases of this public type were unwind-safe, so it has to stay so. A panic leaves none
+// of its fields inconsistent.
 impl std::panic::UnwindSafe for Limit {}
 
 impl Limit {
@@ -33,12 +34,13 @@ impl Limit {
         Self { permits, urgent_permits: Semaphore::new(0), requests: None, bytes: None }
     }
 
+    /// Allows `calls` further concurrent calls, which only those of [`Priority::Urgent`] may use.
     pub(super) fn with_urgent_calls(self, calls: usize) -> Self {
         Self { urgent_permits: Semaphore::new(calls), ..self }
     }
 
-    /// Sets the request rate limit. It counts the HTTP requests of the built-in kinds, and the calls
-    /// of any other backend.
+    /// Sets the request rate limit. It counts the HTTP requests of the built-in kinds, and the
+    /// calls of any other backend.
     #[must_use]
     pub fn requests_per_second(mut self, requests: u32) -> Self {
         self.requests = Some(Arc::new(RequestRate::new(requests)));
@@ -82,7 +84,8 @@ impl Around for Limit {
             }
         };
 
-        // The calls that hold the permits have timeouts of their own.
+        // Waiting for a permit does not count as a stall, because the calls that hold the permits
+        // have timeouts of their own.
         let _permit = progress::paused(permit).await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;

@@ -12,6 +12,10 @@ use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
 use crate::telemetry;
 
+/// The metrics labels for the outcome of a call. A failed call has the name of its error kind.
+const OUTCOME_OK: &str = "ok";
+const OUTCOME_CANCELLED: &str = "cancelled";
+
 /// Counters for one operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OperationStats {
@@ -45,35 +49,41 @@ impl Metered {
         self.stats.lock().clone()
     }
 
-    fn record(&self, operation: Operation, outcome: &'static str, sent: u64, elapsed: Duration) {
+    fn record(
+        &self,
+        operation: Operation,
+        outcome: &'static str,
+        sent_bytes: u64,
+        elapsed: Duration,
+    ) {
         let metrics = telemetry::metrics();
         metrics.backend_call(self.kind, operation.as_str(), outcome, elapsed);
-        metrics.backend_sent(self.kind, sent);
+        metrics.backend_sent(self.kind, sent_bytes);
 
         let mut stats = self.stats.lock();
         let entry = stats.entry(operation).or_default();
         match outcome {
-            "ok" => entry.succeeded += 1,
-            "cancelled" => entry.cancelled += 1,
+            OUTCOME_OK => entry.succeeded += 1,
+            OUTCOME_CANCELLED => entry.cancelled += 1,
             _ => entry.failed += 1,
         }
-        entry.bytes += sent;
+        entry.bytes += sent_bytes;
         entry.busy += elapsed;
     }
 }
 
 /// Guard that records a call as cancelled if it is dropped before completion.
-struct Running<'a> {
+struct RunningCall<'a> {
     metered: &'a Metered,
     operation: Operation,
     start: Instant,
     ended: bool,
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningCall<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            self.metered.record(self.operation, "cancelled", 0, self.start.elapsed());
+            self.metered.record(self.operation, OUTCOME_CANCELLED, 0, self.start.elapsed());
         }
     }
 }
@@ -86,15 +96,17 @@ impl Around for Metered {
         bytes: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
-        let mut running = Running { metered: self, operation, start: Instant::now(), ended: false };
+        let mut running =
+            RunningCall { metered: self, operation, start: Instant::now(), ended: false };
         let result = attempt().await;
         running.ended = true;
-        let (outcome, sent) = match &result {
-            Ok(_) if operation == Operation::Get => ("ok", 0),
-            Ok(_) => ("ok", bytes),
-            Err(error) => (error.kind.as_str(), 0),
+        let outcome = match &result {
+            Ok(_) => OUTCOME_OK,
+            Err(error) => error.kind.as_str(),
         };
-        self.record(operation, outcome, sent, running.start.elapsed());
+        // The bytes of a read are counted in `received`.
+        let sent_bytes = if result.is_ok() && operation != Operation::Get { bytes } else { 0 };
+        self.record(operation, outcome, sent_bytes, running.start.elapsed());
         result
     }
 

@@ -8,6 +8,9 @@ use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 
+/// The most times that the bound on the delay doubles, which keeps the shift from overflowing.
+const MAX_DOUBLINGS: u32 = 16;
+
 /// Retries transient failures with full jitter: each delay is random up to a bound that doubles, so
 /// that callers do not retry in lockstep.
 pub struct Retry {
@@ -28,8 +31,9 @@ impl Default for Retry {
 impl Retry {
     /// Returns the delay before the next attempt, or `None` if the backend requests a delay above
     /// `longest`. The caller's queue handles such long waits.
-    fn pause(&self, attempt: u32, error: &BackendError) -> Option<Duration> {
-        let bound = self.first.saturating_mul(1 << attempt.min(16)).min(self.longest);
+    fn pause(&self, earlier_retries: u32, error: &BackendError) -> Option<Duration> {
+        let factor = 1 << earlier_retries.min(MAX_DOUBLINGS);
+        let bound = self.first.saturating_mul(factor).min(self.longest);
         let jitter = bound.mul_f64(fastrand::f64());
         match error.retry_after_ms.map(Duration::from_millis) {
             Some(requested) if requested > self.longest => None,

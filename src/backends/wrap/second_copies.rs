@@ -1,4 +1,7 @@
-//! Applies middleware to the calls for second copies.
+//! Applies middleware to the calls of [`SecondCopies`], by which one backend stores some of its
+//! data twice and repairs a damaged copy from the other.
+//!
+//! [`Operation`] has no variants for these calls, so each is presented as the most similar one.
 
 use async_trait::async_trait;
 

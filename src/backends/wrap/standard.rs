@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::around::Wrapped;
+use super::credentials::CredentialCheck;
 use super::download_limit::DownloadLimit;
 use super::limit::Limit;
 use super::metered::Metered;
@@ -13,7 +14,8 @@ use crate::backends::registry::table::kind_named;
 use crate::backends::settings::PlaceSettings;
 use crate::backends::spec::BackendSpec;
 
-/// Journal records and names that may be in flight beyond the other calls.
+/// How many writes of journal records and names may run in addition to the usual limit, so that
+/// they do not queue behind transfers.
 const URGENT_CALLS: usize = 2;
 
 /// Like [`standard`], with the download limit of the URL.
@@ -41,14 +43,15 @@ pub fn standard(
     call_deadline: std::time::Duration,
     settings: &PlaceSettings,
 ) -> Arc<dyn Backend> {
-    let parallel = inner.capabilities().parallel_puts.max(1) * 2;
+    let max_calls = inner.capabilities().parallel_puts.max(1) * 2;
     let kind = inner.kind();
     let confirmation_time = kind_named(kind).map(|kind| kind.confirmation_time).unwrap_or_default();
     let timeout = Timeout::new(call_deadline).with_confirmation_time(confirmation_time);
+    // Each layer wraps the previous one, so the innermost comes first.
     let timed = Arc::new(Wrapped::new(inner, timeout));
-    let check = super::credentials::CredentialCheck(Arc::clone(&timed) as Arc<dyn Backend>);
+    let check = CredentialCheck(Arc::clone(&timed) as Arc<dyn Backend>);
     let checked = Arc::new(Wrapped::new(timed, check));
-    let mut limit = Limit::new(parallel).with_urgent_calls(URGENT_CALLS);
+    let mut limit = Limit::new(max_calls).with_urgent_calls(URGENT_CALLS);
     if let Some(requests) = settings.requests {
         limit = limit.requests_per_second(requests);
     }

@@ -11,13 +11,13 @@ use crate::backends::operation::Operation;
 use crate::runtime::progress::{SharedProgress, unless_stalled};
 
 /// The slowest rate for the part of a transfer that reports no progress, such as a disk write.
-const BYTES_PER_SECOND: u64 = 256 * 1024;
+const MIN_BYTES_PER_SECOND: u64 = 256 * 1024;
 
 /// Maximum deadline for `probe` and `usage`.
-const PROBE: Duration = Duration::from_secs(10);
+const MAX_PROBE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Extra time for one compaction step, which reads and writes 64 MiB.
-const COMPACT: Duration = Duration::from_mins(10);
+const COMPACTION_ALLOWANCE: Duration = Duration::from_mins(10);
 
 /// Applies a deadline to each call, scaled by its size. It counts from the last progress.
 pub struct Timeout {
@@ -26,7 +26,8 @@ pub struct Timeout {
     progress: Arc<SharedProgress>,
 }
 
-// The released type is unwind-safe, and a panic cannot leave a time of progress inconsistent.
+// Earlier releases of this public type were unwind-safe, so it has to stay so. Its only mutable
+// state records when calls last made progress, which a panic cannot leave inconsistent.
 impl std::panic::UnwindSafe for Timeout {}
 impl std::panic::RefUnwindSafe for Timeout {}
 
@@ -37,7 +38,8 @@ impl Timeout {
         Self { base, confirmation_time: Duration::ZERO, progress: Arc::default() }
     }
 
-    /// Extends the deadline of writes, which may queue behind one that awaits its confirmation.
+    /// Extends the deadline of writes by the time that the backend may take to confirm one. A write
+    /// may have to queue behind another that is still waiting for its confirmation.
     pub(super) fn with_confirmation_time(self, confirmation_time: Duration) -> Self {
         Self { confirmation_time, ..self }
     }
@@ -52,9 +54,9 @@ impl Around for Timeout {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         let deadline = match operation {
-            Operation::Probe | Operation::Usage => self.base.min(PROBE),
-            Operation::Compact => self.base + COMPACT,
-            _ => self.base + Duration::from_secs(bytes / BYTES_PER_SECOND),
+            Operation::Probe | Operation::Usage => self.base.min(MAX_PROBE_DEADLINE),
+            Operation::Compact => self.base + COMPACTION_ALLOWANCE,
+            _ => self.base + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND),
         };
         let deadline =
             if operation.writes() { deadline + self.confirmation_time } else { deadline };

@@ -2,6 +2,9 @@
 //!
 //! Any node can run these commands. It reads the cluster's state from etcd, and sends requests to
 //! the nodes that are concerned.
+//!
+//! A *view* is a snapshot of that state. A *successor* is a node that could take over from the
+//! leader. A node with the role *leecher* only reads, and never leads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +17,8 @@ use super::peer::client::Peer;
 use super::peer::messages::{PeerRequest, Reply};
 use super::stores;
 use crate::protocol::operations::status::cluster::{
-    ClusterNode, ClusterRole, ClusterStatus, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
+    ClusterNode, ClusterRole, ClusterStatus, ClusterStore, LeaveCluster, Left, NodeState,
+    PromoteNode, Promoted,
 };
 use crate::types::error::{Result, busy, not_found, usage};
 use crate::types::printable;
@@ -24,7 +28,8 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Covers a handover, and the wait for the successor.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(3);
-/// The time that a successor may take to be elected. Its takeover ends when a backend falls silent.
+/// The time that a successor may take to be elected. Its takeover of the backends may take longer,
+/// since that fails by itself if a backend stops responding.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -62,13 +67,7 @@ impl Node {
         };
 
         let leader = nodes.iter().find(is_leader).map(|node| node.id.clone());
-        let mut stores = Vec::new();
-        for node in &mut nodes {
-            let reported = std::mem::take(&mut node.stores);
-            if node.state == NodeState::Leader || (node.id == self.id && stores.is_empty()) {
-                stores = reported;
-            }
-        }
+        let stores = self.take_stores(&mut nodes);
 
         ClusterStatus {
             stores,
@@ -80,6 +79,19 @@ impl Node {
             etcd_error: if has_lease { None } else { self.lease_error.lock().clone() },
             nodes,
         }
+    }
+
+    /// Removes the list of stores from the report of each node, and returns the one to show: the
+    /// leader's, or else this node's own.
+    fn take_stores(&self, nodes: &mut [ClusterNode]) -> Vec<ClusterStore> {
+        let mut stores = Vec::new();
+        for node in nodes {
+            let reported = std::mem::take(&mut node.stores);
+            if node.state == NodeState::Leader || (node.id == self.id && stores.is_empty()) {
+                stores = reported;
+            }
+        }
+        stores
     }
 
     /// Like [`Node::status`], but the possible successors first check their backends. An idle node
@@ -145,9 +157,11 @@ impl Node {
             let checked = self.bridge.block_on(peer.call::<()>(&check, CANDIDATE_TIMEOUT));
             checked.map_err(|error| error.after(&format!("node \"{id}\" cannot lead")))?;
             let successor = Successor { node: id, force: request.force };
-            if view.leader.is_some()
-                || !self.bridge.block_on(self.directory.vacate(&view, Some(&successor)))?
-            {
+            // Without a leader, the next election is reserved directly in etcd. That fails if a
+            // leader has been elected meanwhile, which must then hand over.
+            let is_reserved = view.leader.is_none()
+                && self.bridge.block_on(self.directory.vacate(&view, Some(&successor)))?;
+            if !is_reserved {
                 self.send_to_leader(&PeerRequest::HandOver(successor))?;
             }
         }

@@ -1,5 +1,8 @@
 //! A cluster's keys in etcd, below `/cairn/NAME/`. Their values are JSON and hold no secret.
 //!
+//! A *lease* is etcd's timer: a key that is attached to one is deleted unless the lease is renewed.
+//! The *epoch* counts the elections. A node's *store* is its own disk, used as a backend.
+//!
 //! | key | value | expires |
 //! |---|---|---|
 //! | `volume` | [`VolumeRecord`] | never |
@@ -33,7 +36,8 @@ use crate::types::{VolumeId, WriterId};
 use crate::volume::Volume;
 use crate::volume::backend::membership::public_urls;
 
-/// The lifetime of the reservation to create the volume. It bounds the wait for a founder that died.
+/// The lifetime of the reservation to create the volume. It bounds the wait for a founder that
+/// died.
 pub(super) const FOUNDER_LEASE: Duration = Duration::from_mins(1);
 /// The period after a handover in which only the successor may be elected.
 const SUCCESSOR_LEASE: Duration = Duration::from_secs(10);
@@ -133,7 +137,7 @@ pub(super) struct View {
 struct KeyVersion {
     /// The revision of the key's last change.
     revision: i64,
-    /// The lease that the key expires with, or 0.
+    /// The lease that the key expires with, or [`NO_LEASE`].
     lease: i64,
 }
 
@@ -162,6 +166,7 @@ impl View {
             ("members", id) => {
                 self.members.extend(parse(entry).map(|member| (id.to_owned(), member)));
             }
+            // For `guests/` and `founder`, only the existence of the key matters.
             _ => {}
         }
     }
@@ -243,8 +248,8 @@ impl Directory {
         Ok(self.etcd.transact(&[self.unchanged(view, "leader")], &[put]).await?.is_some())
     }
 
-    /// Reserves the creation of the cluster's volume. Returns the lease of the reservation, or `None`
-    /// if another node has it or has finished.
+    /// Reserves the creation of the cluster's volume. Returns the lease of the reservation, or
+    /// `None` if another node has it or has finished.
     pub async fn reserve_founding(&self, view: &View) -> Result<Option<i64>, EtcdError> {
         if view.versions.contains_key("founder") {
             return Ok(None);
@@ -279,14 +284,15 @@ impl Directory {
         Ok(self.etcd.transact(&[self.unchanged(view, &name)], &changes).await?.is_some())
     }
 
-    /// Removes a node that holds no lease.
+    /// Removes a node from the cluster. Returns `false` if it is running, and so holds a lease.
     pub async fn forget(&self, id: &str) -> Result<bool, EtcdError> {
         let absent = Precondition::absent(self.key(&format!("members/{id}")));
         let delete = Change::Delete(self.key(&format!("nodes/{id}")));
         Ok(self.etcd.transact(&[absent], &[delete]).await?.is_some())
     }
 
-    /// Makes `leader` the leader. Returns the revision of that change.
+    /// Makes `leader` the leader. Returns the revision of that change, or `None` if an election
+    /// or a handover has happened since `view`.
     pub async fn campaign(
         &self,
         view: &View,

@@ -6,6 +6,10 @@
 //!
 //! A follower that wins an election becomes the leader. A standby may win again while the backends
 //! have nothing newer than its tree, and otherwise becomes a follower.
+//!
+//! A node also has a fixed role. A *master* is preferred in elections, a *worker* may lead too, and
+//! a *leecher* never does. A *session* is the open volume in one state, so each change of state
+//! replaces it. A *voter* is a node's own disk that counts towards the majority which writes need.
 
 mod duties;
 
@@ -262,12 +266,14 @@ impl Elector {
             return successor.node == node.id;
         }
 
-        // It still leads if no other node does, so that the user can remove the obstacle.
+        // A node with a disk problem lets all others go first. It still leads if none of them does,
+        // so that the user can remove the problem.
         if !node.candidates().is_empty() && volume.disk_obstacle().is_some() {
             return since.elapsed() >= WORKER_DELAY * 2;
         }
 
-        // A standby may have changes that are on no backend, which another leader would make a conflict.
+        // A standby is preferred too. It may have changes that are on no backend, and those would
+        // become a conflict if another node were elected.
         let has_master = view.members.values().any(|member| member.role == ClusterRole::Master);
         let is_preferred = role == ClusterRole::Master || !has_master || volume.follower.is_none();
         is_preferred || since.elapsed() >= WORKER_DELAY
@@ -283,17 +289,19 @@ impl Elector {
     fn campaign(&self, progress: &mut ElectorState, view: &View, volume: &Volume) -> Result<()> {
         let node = &self.node;
         let force = view.successor.as_ref().is_some_and(|successor| successor.force);
-        let highest = volume.check_backends(force).map_err(cannot_lead)?;
+        let highest_backend_epoch = volume.check_backends(force).map_err(cannot_lead)?;
         let is_reachable =
             |id: &String| id.parse().is_ok_and(|id| volume.registry.get(&id).is_some());
-        let newer =
+        let newer_backend_list =
             registered_backends(view, volume).filter(|list| volume.is_before(list.sequence));
-        if force && newer.is_some_and(|list| !list.backends.keys().any(is_reachable)) {
+        // etcd may list other backends than this node knows. If none of those is reachable, the
+        // node would lead from backends that have been removed from the volume.
+        if force && newer_backend_list.is_some_and(|list| !list.backends.keys().any(is_reachable)) {
             return Err(cannot_lead(failed(Tombstone::ONLY_REMOVED)));
         }
 
         let Some(lease) = node.valid_lease() else { return Ok(()) };
-        let epoch = view.epoch.max(highest) + 1;
+        let epoch = view.epoch.max(highest_backend_epoch) + 1;
         let leader = Leader { node: node.id.clone(), epoch };
         let won = node.bridge.block_on(node.directory.campaign(view, &leader, lease))?;
         let Some(revision) = won else {
@@ -362,9 +370,10 @@ impl Elector {
             *self.node.conflict.lock() = conflict;
         }
 
-        // The kernel may still have the names that it was given while this node led.
-        let frozen = progress.frozen_at.map_or(SHARED_TTL, |since| since.elapsed());
-        self.node.pause(SHARED_TTL.saturating_sub(frozen))?;
+        // The kernel may still cache directory entries from the time when this node led. Wait until
+        // they have expired, before the tree changes under them.
+        let frozen_for = progress.frozen_at.map_or(SHARED_TTL, |since| since.elapsed());
+        self.node.pause(SHARED_TTL.saturating_sub(frozen_for))?;
         volume.quiesce();
         Follower::begin(&volume.namespace, None).map_err(failed)?;
         self.switch(volume, NodeOptions::default())?;
@@ -394,17 +403,12 @@ impl Elector {
 
         let minority = volume.possible_election(None).and_then(|election| election.obstacle());
         if let Some(cause) = minority {
-            let since = progress.in_minority_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= MINORITY_TIMEOUT {
-                progress.in_minority_since = None;
-                volume.checkpointer.fence(cause);
-                return self.resign();
-            }
-            return Ok(());
+            return self.resign_if_long_in_minority(progress, volume, cause);
         }
         progress.in_minority_since = None;
 
-        // With a lease but without its backends, a leader blocks all writes.
+        // A leader that reaches etcd but not its backends keeps its lease, and so would block all
+        // writes in the cluster. It steps down if another node does reach them.
         let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
             || volume.registry.reachable().is_empty();
         let force = true;
@@ -417,6 +421,24 @@ impl Elector {
         }
 
         self.yield_if_blocked(progress, volume)
+    }
+
+    /// Handles a check at which this leader reaches no majority of the voters, because of `cause`.
+    /// Once that has lasted for [`MINORITY_TIMEOUT`], it stops writing and resigns.
+    fn resign_if_long_in_minority(
+        &self,
+        progress: &mut ElectorState,
+        volume: &Volume,
+        cause: String,
+    ) -> Result<()> {
+        let since = progress.in_minority_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < MINORITY_TIMEOUT {
+            return Ok(());
+        }
+
+        progress.in_minority_since = None;
+        volume.checkpointer.fence(cause);
+        self.resign()
     }
 
     /// Hands over if this leader's disk or credentials have stopped its writes.
@@ -485,7 +507,9 @@ impl Elector {
         let volume = self.state.volume()?;
         announce(&self.node);
         let mount = self.mount.upgrade();
-        // A drain ends the locks of the nodes that cannot resume, so a refusal should come before it.
+        // Draining the forwarded mounts, below, ends the file locks of the nodes that cannot resume
+        // their sessions. So try the flush first, while they are only paused: if it fails, the
+        // handover is refused and they have lost nothing.
         if let Some(mount) = &mount {
             let flush = || volume.flush_for_successor().map(|()| volume.vfs.set_frozen(false));
             mount.host.while_paused(flush).ok_or_else(|| {
@@ -563,7 +587,7 @@ impl Elector {
         let is_electable = node.options.role != ClusterRole::Leecher;
         let obstacle = if is_electable { self.leadership_obstacle(&volume, state) } else { None };
 
-        // An election fails for the reason that the obstacle gives.
+        // Without a majority of the voters, the last step's error only repeats `obstacle`.
         let mut problem = self.problem();
         if problem.is_some()
             && state != NodeState::Leader

@@ -88,7 +88,8 @@ impl Change {
         }
     }
 
-    /// Returns whether `pair`, which is null for a missing key, is the result of this change.
+    /// Returns whether a key-value `pair` from etcd is the result of this change. `pair` is null
+    /// for a missing key.
     fn is_reflected_in(&self, pair: &Value) -> bool {
         match self {
             Self::Put { value, lease, .. } => {
@@ -113,7 +114,7 @@ fn decode(value: &Value) -> Vec<u8> {
     value.as_str().and_then(|text| Base::Base64Pad.decode(text).ok()).unwrap_or_default()
 }
 
-/// The gateway sends 64-bit integers as strings, and omits zeros.
+/// Decodes an integer. The gateway sends 64-bit integers as strings, and omits zeros.
 fn integer(value: &Value) -> i64 {
     value.as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
@@ -124,7 +125,8 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
 
 /// Returns the range of the keys below `folder`, which ends in a slash.
 fn range(folder: &str) -> Value {
-    // `0` is the character after `/`.
+    // The end is exclusive. `0` is the character after `/`, so the range has exactly the keys
+    // that start with `folder`.
     let end = format!("{}0", folder.trim_end_matches('/'));
     json!({ "key": encode(folder), "range_end": encode(end) })
 }
@@ -168,7 +170,8 @@ impl Etcd {
         request
     }
 
-    /// Returns the current revision, and the keys below `folder` relative to it. Linearizable.
+    /// Returns the current revision, and the keys below `folder` without that prefix. The read is
+    /// linearizable.
     pub async fn list(&self, folder: &str) -> Result<Snapshot, EtcdError> {
         let reply = self.call("kv/range", range(folder)).await?;
         let entry = |pair: &Value| Entry {
@@ -181,12 +184,14 @@ impl Etcd {
         Ok(Snapshot { revision: integer(&reply["header"]["revision"]), entries })
     }
 
-    /// Applies `changes` if all `preconditions` hold. Returns the new revision, or `None` if one fails.
+    /// Applies `changes` if all `preconditions` hold. Returns the new revision, or `None` if one
+    /// fails.
     pub async fn transact(
         &self,
         preconditions: &[Precondition],
         changes: &[Change],
     ) -> Result<Option<i64>, EtcdError> {
+        // If a precondition fails, etcd runs the `failure` list, which reads the affected keys.
         let read = |change: &Change| json!({ "key": encode(change.key()) });
         let read_back = |change| json!({ "request_range": read(change) });
         let body = json!({
@@ -197,7 +202,8 @@ impl Etcd {
 
         let probe = changes.first().map(read).unwrap_or_default();
         let Reply { value, is_repeated } = self.members.transact(&body, &probe).await?;
-        // An attempt whose response was lost may have applied the changes.
+        // An attempt whose response was lost may have applied the changes, which makes the
+        // preconditions of the repeated one fail. The keys that were read back reveal that.
         let is_applied = |(index, change): (usize, &Change)| {
             change.is_reflected_in(&value["responses"][index]["response_range"]["kvs"][0])
         };

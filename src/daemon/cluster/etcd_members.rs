@@ -24,9 +24,10 @@ use crate::types::Secret;
 use crate::types::error::{Result, usage};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The time in which an unanswered request is sent to every member. While etcd's leader hangs, so do
-/// the requests that the others pass on to it, and only a new request reaches its successor.
+/// The time in which an unanswered request is sent to every member. While etcd's leader hangs, so
+/// do the requests that the others pass on to it, and only a new request reaches its successor.
 const ROUND: Duration = Duration::from_secs(1);
+/// The most addresses that are learned from the members, in addition to those in the URL.
 const MAX_ADVERTISED: usize = 9;
 const NO_GATEWAY: &str = "it has no JSON gateway; if it is started with --config-file, add \
                           `enable-grpc-gateway: true` there";
@@ -165,6 +166,34 @@ async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
     Err(if is_refusal { EtcdError::Refused(text) } else { EtcdError::Unreachable(text) })
 }
 
+/// The failures of the attempts of one call, reduced to the one that is reported.
+#[derive(Default)]
+struct Failures {
+    /// The first refusal by any member.
+    refusal: Option<EtcdError>,
+    /// Why the first member in the URL is unreachable. It stands for all of them.
+    unreachable_cause: String,
+}
+
+impl Failures {
+    /// Records the `error` of `member`, which has the position `index` among the endpoints.
+    fn record(&mut self, index: usize, member: &Url, error: EtcdError) {
+        match error {
+            EtcdError::Unreachable(text) if index == 0 => {
+                self.unreachable_cause = format!("{}: {text}", member.authority());
+            }
+            EtcdError::Unreachable(_) => {}
+            refusal @ EtcdError::Refused(_) => {
+                self.refusal.get_or_insert(refusal);
+            }
+        }
+    }
+
+    fn into_error(self) -> EtcdError {
+        self.refusal.unwrap_or(EtcdError::Unreachable(self.unreachable_cause))
+    }
+}
+
 /// The members of one etcd cluster.
 pub(super) struct Members {
     url: ClusterUrl,
@@ -267,12 +296,14 @@ impl Members {
         let attempt = || send(self.authorized(self.request(member, path, body)).timeout(timeout));
         if !matches!(*self.login.lock(), Login::Pending) {
             match attempt().await {
+                // The token may have expired, so sign in again below.
                 Err(EtcdError::Refused(_)) => {}
                 other => return other,
             }
         }
 
         match self.sign_in(member).await {
+            // The password may have been changed since it was read.
             Err(EtcdError::Refused(_)) => {
                 self.reload_credentials()
                     .await
@@ -327,13 +358,15 @@ impl Members {
 
         let mut pending = FuturesUnordered::new();
         let mut foreign_ids = HashMap::new();
-        let mut cause = String::new();
-        let mut refusal = None;
+        let mut failures = Failures::default();
         let mut sent = 0;
         let mut is_overdue = false;
         loop {
-            let should_repeat =
-                refusal.is_none() && start.elapsed() < TIMEOUT && (is_overdue || sent < 2 * count);
+            // Every member is tried once. Unless one has refused, the attempts then go on until the
+            // timeout: at once for a second round, and after that only when members stay silent.
+            let should_repeat = failures.refusal.is_none()
+                && start.elapsed() < TIMEOUT
+                && (is_overdue || sent < 2 * count);
             if sent < count || should_repeat {
                 pending.push(attempt((first + sent) % count));
                 sent += 1;
@@ -343,7 +376,7 @@ impl Members {
             is_overdue = next.is_err();
             let Ok(next) = next else { continue };
             let Some((index, reply)) = next else {
-                return Err(refusal.unwrap_or(EtcdError::Unreachable(cause)));
+                return Err(failures.into_error());
             };
             let member = &endpoints[index];
             let checked = reply.and_then(|value| {
@@ -355,11 +388,7 @@ impl Members {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(MemberReply { member: member.clone(), value });
                 }
-                Err(EtcdError::Unreachable(text)) if index == 0 => {
-                    cause = format!("{}: {text}", member.authority());
-                }
-                Err(EtcdError::Unreachable(_)) => {}
-                Err(refused) => refusal = refusal.or(Some(refused)),
+                Err(error) => failures.record(index, member, error),
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Finds out whether strangers can reach the cluster's etcd, and when its certificates expire.
 //!
-//! Whoever can write to etcd can become a member. The URL shows only what this node offers, not what
-//! etcd demands, so the node also tries each port of etcd without credentials.
+//! Whoever can write to etcd can become a member. The URL shows only what this node offers, not
+//! what etcd demands, so the node also tries each port of etcd without credentials.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ use crate::types::input::time::rfc3339;
 use crate::types::{Timestamp, printable};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A protected etcd logs each probe that it rejects.
+/// Probes are rare, because a protected etcd logs each one that it rejects.
 const PROBE_INTERVAL: Duration = Duration::from_mins(15);
 /// The time before a certificate's end from which the status warns.
 const EXPIRY_NOTICE_S: i64 = 60 * 86_400;
@@ -54,11 +54,29 @@ fn open_reason_in(url: &ClusterUrl) -> Option<String> {
     is_anonymous.then(|| "it asks for no certificate and no password".to_owned())
 }
 
-/// Returns the end of the first certificate in a PEM file. Connecting reports an unreadable file.
+/// Returns when the first certificate in a PEM file expires. An unreadable file gives `None`,
+/// because connecting to etcd reports that.
 fn expiry_of(path: &Path) -> Option<Timestamp> {
     let der = CertificateDer::from_pem_file(path).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
     Some(Timestamp { seconds: certificate.validity().not_after.timestamp(), nanoseconds: 0 })
+}
+
+/// Returns a warning if the certificate at `path` has expired, or will soon.
+fn expiry_warning(path: &Path, now: Timestamp) -> Option<String> {
+    let expiry = expiry_of(path)?;
+    if expiry.seconds - now.seconds >= EXPIRY_NOTICE_S {
+        return None;
+    }
+
+    let verb = if expiry < now { "expired" } else { "expires" };
+    let problem = format!(
+        "the certificate {} {verb} at {}, and the cluster needs it to write",
+        printable(&path.to_string_lossy()),
+        rfc3339(expiry)
+    );
+    let remedy = "run `cairn cluster certs --renew`, and install the new files on each machine";
+    Some(ClusterStatus::warning(&problem, remedy))
 }
 
 async fn is_accepted(request: reqwest::RequestBuilder) -> bool {
@@ -146,39 +164,28 @@ impl Exposure {
 
     /// Returns the warnings that `cairn mount`, `cairn doctor` and the status show.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if let Some(open_reason) = self.open_reason() {
-            let rights = if self.is_network_trusted() {
-                "read and change every file and, with access.trust_network, run programs here"
-            } else {
-                "read and change every file"
-            };
-            let problem = format!(
-                "the cluster's etcd is open ({open_reason}), so any machine or account that reaches it \
-                 can {rights}"
-            );
-            let remedy = "secure it with `cairn cluster certs HOST...`";
-            warnings.push(ClusterStatus::warning(&problem, remedy));
-        }
-
+        let mut warnings = Vec::from_iter(self.open_warning());
         let now = SystemClock.now();
-        for path in
-            self.url.identity.iter().map(|identity| &identity.certificate).chain(&self.url.ca)
-        {
-            let Some(end) = expiry_of(path) else { continue };
-            if end.seconds - now.seconds < EXPIRY_NOTICE_S {
-                let verb = if end < now { "expired" } else { "expires" };
-                let problem = format!(
-                    "the certificate {} {verb} at {}, and the cluster needs it to write",
-                    printable(&path.to_string_lossy()),
-                    rfc3339(end)
-                );
-                let remedy =
-                    "run `cairn cluster certs --renew`, and install the new files on each machine";
-                warnings.push(ClusterStatus::warning(&problem, remedy));
-            }
+        let own_certificate = self.url.identity.iter().map(|identity| &identity.certificate);
+        for path in own_certificate.chain(&self.url.ca) {
+            warnings.extend(expiry_warning(path, now));
         }
-
         warnings
+    }
+
+    /// Returns the warning that etcd is open, if it is.
+    fn open_warning(&self) -> Option<String> {
+        let open_reason = self.open_reason()?;
+        let rights = if self.is_network_trusted() {
+            "read and change every file and, with access.trust_network, run programs here"
+        } else {
+            "read and change every file"
+        };
+        let problem = format!(
+            "the cluster's etcd is open ({open_reason}), so any machine or account that reaches it \
+         can {rights}"
+        );
+        let remedy = "secure it with `cairn cluster certs HOST...`";
+        Some(ClusterStatus::warning(&problem, remedy))
     }
 }

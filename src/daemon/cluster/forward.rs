@@ -52,6 +52,8 @@ pub(super) struct LeaderResponse {
 
 impl Node {
     /// Waits for a reply from the leader, unless another node is elected meanwhile.
+    ///
+    /// The outer error reports that election. The inner result is the outcome of the request.
     async fn await_reply(
         &self,
         leader: &Peer,
@@ -111,11 +113,11 @@ impl Node {
         self.send_to_leader(&PeerRequest::Remove(target)).map(drop)
     }
 
-    /// Starts an upload to the leader. `finished` is called after it has succeeded.
+    /// Starts an upload to the leader. `on_success` is called after it has succeeded.
     pub(crate) fn forward_upload(
         self: &Arc<Self>,
         target: UploadTarget,
-        finished: Box<dyn FnOnce() + Send>,
+        on_success: Box<dyn FnOnce() + Send>,
     ) -> Result<Box<dyn Upload>> {
         let leader = self.send_to_leader(&PeerRequest::CheckUpload(target.clone()))?.leader;
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
@@ -129,7 +131,7 @@ impl Node {
             node: Arc::clone(self),
             chunks,
             reply: Some(reply),
-            finished,
+            on_success,
         }))
     }
 
@@ -148,8 +150,8 @@ impl Node {
         self.view().leader.as_ref().map(|leader| leader.node.clone())
     }
 
-    /// Waits until the leader has published something since `last_position`, which is updated. Returns
-    /// `false` if no leader responds.
+    /// Waits until the leader has published something since `last_position`, which is updated.
+    /// Returns `false` if no leader responds.
     pub(crate) fn await_change(
         &self,
         last_position: &mut Option<Position>,
@@ -169,6 +171,7 @@ impl Node {
             let is_new = last_position.replace(position) != Some(position);
             match follower.upgrade() {
                 Some(follower) if !is_new => follower.confirm_current(Instant::now()),
+                // There is a change, or the follower is gone.
                 _ => break,
             }
         }
@@ -176,7 +179,8 @@ impl Node {
         true
     }
 
-    /// Updates a follower. A deposed leader may still respond, so etcd is asked who leads.
+    /// Applies the leader's changes to a follower's tree, and returns the result of
+    /// [`Volume::catch_up`]. A deposed leader may still respond, so etcd is first asked who leads.
     pub(crate) fn catch_up(&self, volume: &Volume) -> Result<bool> {
         if volume.registry.voting.has_voters() && !self.has_left() {
             self.bridge.block_on(self.refresh())?;
@@ -199,7 +203,8 @@ enum Chunk {
     End,
 }
 
-/// A request body that is complete only after [`Chunk::End`], so that a dropped upload is discarded.
+/// A request body that is complete only after [`Chunk::End`], so that a dropped upload is
+/// discarded.
 struct ChunkBody {
     receiver: mpsc::Receiver<Chunk>,
 }
@@ -225,7 +230,7 @@ struct ForwardedUpload {
     node: Arc<Node>,
     chunks: mpsc::Sender<Chunk>,
     reply: Option<JoinHandle<Result<Uploaded>>>,
-    finished: Box<dyn FnOnce() + Send>,
+    on_success: Box<dyn FnOnce() + Send>,
 }
 
 impl ForwardedUpload {
@@ -237,7 +242,9 @@ impl ForwardedUpload {
     /// Queues a chunk. If the request has already ended, returns the leader's error.
     fn send(&mut self, chunk: Chunk) -> Result<()> {
         let sent = self.node.bridge.wait(CHUNK_TIMEOUT, self.chunks.send(chunk));
-        if sent.map_err(|late| failed(format!("cannot send to the leader: {late}")))?.is_ok() {
+        let queued =
+            sent.map_err(|timeout| failed(format!("cannot send to the leader: {timeout}")))?;
+        if queued.is_ok() {
             return Ok(());
         }
         Err(self.await_reply().err().unwrap_or_else(|| failed("the leader ended the upload early")))
@@ -252,7 +259,7 @@ impl Upload for ForwardedUpload {
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
         self.send(Chunk::End)?;
         let Uploaded { info, tag, is_new } = self.await_reply()?;
-        (self.finished)();
+        (self.on_success)();
         Ok(Written { info, tag, is_new })
     }
 }

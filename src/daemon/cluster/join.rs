@@ -2,6 +2,9 @@
 //!
 //! The first node *founds* the cluster: it creates or opens the volume, and registers it in etcd. A
 //! later node reads that record, and builds its own folder from one of the volume's backends.
+//!
+//! A node's *store* is a directory on its own disk that the other nodes use as a backend. The
+//! stores that count in elections are the *voters*.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use super::store_access::as_guest;
 pub(crate) use super::store_access::reach_stores;
 use crate::backends::journal::vote::InSyncSet;
 use crate::backends::peer::members::{Route, node_of, set_route, url_of};
-use crate::backends::{BackendSpec, open};
+use crate::backends::{Backend, BackendSpec, open};
 use crate::config::{Config, LocalChange, Settings};
 use crate::node::stored_vote;
 use crate::protocol::operations::status::cluster::ClusterRole;
@@ -43,8 +46,8 @@ pub(crate) fn has_joined(dir: &Path) -> bool {
     dir.join(NODE_FOLDER).exists()
 }
 
-/// Returns whether a folder has been a cluster's node, and has the nodes' stores among its backends.
-/// Outside the cluster it cannot fence their writer, and would become a second one.
+/// Returns whether a folder has been a cluster's node, and has the nodes' stores among its
+/// backends. Outside the cluster it cannot fence their writer, and would become a second one.
 pub(crate) fn needs_cluster(dir: &Path) -> Result<bool> {
     if !has_joined(dir) {
         return Ok(false);
@@ -68,6 +71,26 @@ pub(crate) fn refuse_outside_cluster(dir: &Path) -> Result<()> {
     ))
 }
 
+/// Ends the voting of an earlier cluster, if `store` has been part of one.
+///
+/// A recovered store still names the voters of its former cluster, which have no say in this one.
+/// An empty in-sync set of a later epoch supersedes them, as in a forced promotion.
+fn end_former_voting(
+    store: &dyn Backend,
+    volume: &VolumeRecord,
+    directory: &Directory,
+    bridge: &Bridge,
+    view: &View,
+) -> Result<()> {
+    let Some(journal) = store.journal() else { return Ok(()) };
+    let vote = bridge.block_on(stored_vote(journal, volume.id)).map_err(failed)?;
+    let empty_set = InSyncSet { epoch: vote.epoch() + 1, ..InSyncSet::default() };
+    if vote.in_sync.is_some() && !bridge.block_on(directory.set_in_sync(view, &empty_set))? {
+        return Err(busy("another node has just been elected; mount again"));
+    }
+    Ok(())
+}
+
 /// A node that is about to join.
 pub(crate) struct Joining<'j> {
     pub dir: &'j Path,
@@ -75,6 +98,7 @@ pub(crate) struct Joining<'j> {
     /// The backends of a new volume, or else this node's credentials for the volume's.
     pub backends: &'j [String],
     pub local: LocalChange,
+    /// Prompts the user for the credential of an encrypted backend.
     pub ask: CredentialPrompt<'j>,
     pub start: &'j StartOptions,
 }
@@ -189,23 +213,17 @@ impl Joining<'_> {
             own_store = Some(store);
         }
 
-        let unconverted = self.convert_store()?;
+        let backends_before_conversion = self.convert_store()?;
         let published = prepare_volume(&backends).and_then(|()| self.publish());
         if published.is_err()
-            && let Some(specs) = unconverted
+            && let Some(specs) = backends_before_conversion
         {
             Config::set_backends(self.dir, &specs).map_err(failed)?;
         }
         let volume = published?;
 
-        // A recovered store still names the voters of its former cluster, which have no say in this
-        // one. An empty set of a later epoch ends their voting, as a forced promotion does.
-        if let Some(journal) = own_store.as_ref().and_then(|store| store.journal()) {
-            let vote = bridge.block_on(stored_vote(journal, volume.id)).map_err(failed)?;
-            let ended = InSyncSet { epoch: vote.epoch() + 1, ..InSyncSet::default() };
-            if vote.in_sync.is_some() && !bridge.block_on(directory.set_in_sync(view, &ended))? {
-                return Err(busy("another node has just been elected; mount again"));
-            }
+        if let Some(store) = &own_store {
+            end_former_voting(store.as_ref(), &volume, directory, bridge, view)?;
         }
 
         if bridge.block_on(directory.set_volume(view, &volume))? {
@@ -216,8 +234,9 @@ impl Joining<'_> {
         check_volume(&view, &self.options.url.name, volume.id, was_member)
     }
 
-    /// Turns the directory backend at `--store`, which a recovery leaves, into this node's store. The
-    /// other nodes would look for that path on their own disks. Returns the previous backends if it did.
+    /// Turns the directory backend at `--store`, which a recovery leaves, into this node's store.
+    /// The other nodes would look for that path on their own disks. Returns the previous backends
+    /// if it did.
     fn convert_store(&self) -> Result<Option<Vec<BackendSpec>>> {
         let Some(store) = &self.options.store else { return Ok(None) };
         if !Identity::exists(self.dir) {

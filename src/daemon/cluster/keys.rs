@@ -19,11 +19,11 @@ use crate::types::error::{Error, Result};
 use crate::volume::backend::keys::key_failure;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Covers a fetch, and the flush of the keyring on the node.
+/// Long enough for the other node to fetch the keyring and to flush it to its disk.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Node {
-    /// Has the other nodes fetch this leader's keyring. Returns those that have not.
+    /// Has the other nodes fetch this leader's keyring. Returns the IDs of those that did not.
     pub(crate) fn announce_keys(&self) -> Vec<String> {
         let announce = async |id: &String| {
             let Some(peer) = self.peer(id) else { return Some(id.clone()) };
@@ -52,12 +52,15 @@ impl Elector {
         match node.leader() {
             _ if node.has_left() => Ok(()),
             Some(leader) if leader.id == node.id => Ok(()),
-            Some(leader) => self.fetch_keys_of(&leader, true),
+            Some(leader) => {
+                let evidence = Evidence { is_from_leader: true, ..Evidence::default() };
+                self.fetch_keys_of(&leader, evidence)
+            }
             None => {
                 // Every node is contacted, and the first error is returned.
                 let mut result = Ok(());
                 for peer in node.candidates() {
-                    let fetched = self.fetch_keys_of(&peer, false);
+                    let fetched = self.fetch_keys_of(&peer, Evidence::default());
                     result = result.and(fetched);
                 }
                 result
@@ -65,7 +68,9 @@ impl Elector {
         }
     }
 
-    fn fetch_keys_of(&self, peer: &Peer, is_from_leader: bool) -> Result<()> {
+    /// Merges the keyring of `peer` into this node's, if they differ. `evidence` is the reason to
+    /// trust that keyring.
+    fn fetch_keys_of(&self, peer: &Peer, evidence: Evidence) -> Result<()> {
         let keys = KeyStore::of_volume(&self.state.volume()?.dir);
         let fingerprint =
             || Ok::<_, Error>(keys.load().map_err(key_failure)?.map(|own| own.fingerprint()));
@@ -74,7 +79,7 @@ impl Elector {
         let found: Option<Keyring> =
             self.node.bridge.block_on(peer.call(&request, FETCH_TIMEOUT))?;
         let Some(keyring) = found else { return Ok(()) };
-        let evidence = Evidence { is_from_leader, ..Evidence::default() };
+
         keys.import(&keyring, evidence).map_err(key_failure)?;
 
         if fingerprint()? != known {

@@ -25,8 +25,9 @@ const VIEW_INTERVAL: Duration = Duration::from_millis(50);
 const DISCOVERY_INTERVAL: Duration = Duration::from_mins(1);
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Fails if the cluster of `view` serves a volume other than `volume`. If the folder `was_member`, it
-/// may have the cluster's only files.
+/// Fails if the cluster of `view` serves a volume other than `volume`. `was_member` says that the
+/// folder has been a node of this cluster. It may then have the only copy of the files, so the hint
+/// warns against discarding it.
 pub(super) fn check_volume(
     view: &View,
     cluster: &str,
@@ -112,7 +113,8 @@ impl Node {
         let Some(lease) = lease else { return self.register().await };
         let is_alive = self.directory.etcd.keep_alive(lease).await?;
 
-        // A term ends at the first lapse, even if etcd has extended the lease meanwhile.
+        // `leading_epoch` ends this node's term as the leader if its lease has lapsed. That must
+        // happen before the new validity is stored, even if etcd has extended the lease meanwhile.
         self.leading_epoch();
         *self.lease.lock() = is_alive.then(|| self.lease_from(lease, requested));
         if !is_alive {
@@ -159,7 +161,7 @@ impl Node {
 
     /// Reads the view whenever it may have changed, and from time to time the members of etcd.
     async fn follow_view(self: Arc<Self>) {
-        let mut discovered: Option<Instant> = None;
+        let mut discovered_at: Option<Instant> = None;
         while self.is_running() {
             // The renewal reports the cause of a failure.
             let Ok(view) = self.refresh().await else {
@@ -167,8 +169,8 @@ impl Node {
                 continue;
             };
 
-            if discovered.is_none_or(|last| last.elapsed() >= DISCOVERY_INTERVAL) {
-                discovered = Some(Instant::now());
+            if discovered_at.is_none_or(|last| last.elapsed() >= DISCOVERY_INTERVAL) {
+                discovered_at = Some(Instant::now());
                 if let Err(error) = self.directory.etcd.discover_members().await {
                     tracing::debug!(%error, "cannot list the members of etcd");
                 }
@@ -183,6 +185,7 @@ impl Node {
     /// Fences the session soon after its term has ended, even while a renewal hangs.
     async fn watch_term(self: Arc<Self>) {
         while self.is_running() {
+            // This is called for its side effect, which is to stop the writes of an ended term.
             self.leading_epoch();
             sleep(EXPIRY_CHECK_INTERVAL).await;
         }

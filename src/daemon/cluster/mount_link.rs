@@ -2,7 +2,7 @@
 //!
 //! Such a mount sends its filesystem calls to the leader over a *link*, so that programs on every
 //! node can write. This file replaces the link when the leader changes. On the leader, it also
-//! admits the links of the other nodes.
+//! admits the links of the other nodes: the [`Host`] is the leader's end of them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -152,14 +152,14 @@ impl MountLink {
             ))
         })?;
 
-        // The lease's runtime must not carry file data.
+        // Use the volume's runtime. File data on the node's own could delay renewing the lease.
         self.bridge.block_on(peer.connect_mount(&self.node.access.authorization)).map(Link::Remote)
     }
 
     /// Replaces the link whenever it has ended or its target has changed, until the mount stops.
     fn run(&self) {
-        let mut linked = None;
-        let mut last_linked = Instant::now();
+        let mut linked_target = None;
+        let mut last_linked_at = Instant::now();
         while !self.stop.wait(TICK) {
             if let Err(error) = self.lead() {
                 tracing::warn!(%error, "cannot load the list of the mounts; retrying");
@@ -170,8 +170,8 @@ impl MountLink {
 
             let target = self.target();
             if self.is_linked() {
-                last_linked = Instant::now();
-                if target == linked {
+                last_linked_at = Instant::now();
+                if target == linked_target {
                     continue;
                 }
                 self.fs.current_link().ended().cancel();
@@ -180,20 +180,26 @@ impl MountLink {
             let connected = target.as_ref().map(|target| self.connect(target)).transpose();
             *self.problem.lock() = connected.as_ref().err().map(ToString::to_string);
             let is_overdue = self.node.has_left()
-                || last_linked.elapsed() >= self.node.options.url.lease + FAILOVER_WAIT;
+                || last_linked_at.elapsed() >= self.node.options.url.lease + FAILOVER_WAIT;
             if let Ok(Some(link)) = connected {
                 self.fs.set_link(link);
-                linked = target;
-            } else if is_overdue
-                && self.fs.current_link().ended().is_cancelled()
-                && let Ok(link) = own_tree(&self.host, &self.node)
-            {
-                tracing::warn!(
-                    cause = self.problem(),
-                    "the mount is read-only until it reaches a leader"
-                );
-                self.fs.set_link(link);
+                linked_target = target;
+            } else if is_overdue {
+                self.fall_back_to_own_tree();
             }
+        }
+    }
+
+    /// Replaces a link that has ended by a read-only one to this node's own tree.
+    fn fall_back_to_own_tree(&self) {
+        if self.fs.current_link().ended().is_cancelled()
+            && let Ok(link) = own_tree(&self.host, &self.node)
+        {
+            tracing::warn!(
+                cause = self.problem(),
+                "the mount is read-only until it reaches a leader"
+            );
+            self.fs.set_link(link);
         }
     }
 }

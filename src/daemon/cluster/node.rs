@@ -31,6 +31,7 @@ use crate::types::error::{Error, Result, busy, failed, usage};
 use crate::volume::Volume;
 use crate::volume::follow::cluster::RememberedCluster;
 
+/// How long to wait for a mount with `writes=forward` to connect to a new leader.
 const LINK_WAIT: Duration = Duration::from_secs(10);
 const LINK_POLL: Duration = Duration::from_millis(20);
 
@@ -62,6 +63,7 @@ pub(super) struct Term {
     pub lease: i64,
     /// The etcd revision of the election.
     pub revision: i64,
+    /// The checkpointer of the term's session, through which its writes are stopped.
     pub checkpointer: Weak<Checkpointer>,
 }
 
@@ -151,7 +153,8 @@ impl Node {
         let revision_before = self.view().revision;
         let term = self.term.lock().clone();
         let view = Arc::new(self.directory.read().await?);
-        // This read began after the election, so an earlier revision means that etcd has forgotten it.
+        // This read began after the election, so an earlier revision means that etcd has forgotten
+        // it.
         if let Some(term) = term
             && view.revision < term.revision
             && let Some(checkpointer) = term.checkpointer.upgrade()
@@ -160,9 +163,11 @@ impl Node {
         }
 
         let mut peers = self.peers.lock();
-        // A concurrent read may have been later. Otherwise a lower revision means a restored etcd.
-        let current = self.view().revision;
-        if view.revision > current || current == revision_before {
+        // Keep the stored view only if a concurrent read has replaced it with one that is at least
+        // as new. Without such a read, a lower revision means that etcd was restored, and is
+        // adopted.
+        let stored_revision = self.view().revision;
+        if view.revision > stored_revision || stored_revision == revision_before {
             *peers = self.connect_members(&view, &peers);
             self.access.update(&view, &self.id);
             self.view.send_replace(Arc::clone(&view));
@@ -171,8 +176,8 @@ impl Node {
         Ok(view)
     }
 
-    /// Returns a connection to each member of `view`. An existing one is reused unless the member has a
-    /// new certificate.
+    /// Returns a connection to each member of `view`. An existing one is reused unless the member
+    /// has a new certificate.
     fn connect_members(
         &self,
         view: &View,

@@ -5,7 +5,7 @@
 //! elections stop first, and the lease is released only after the volume has been closed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
@@ -35,7 +35,9 @@ use crate::volume::follow::cluster::NODE_FOLDER;
 
 /// The time that a new mount waits to become the leader or a follower of one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval of the periodic tasks, and the timeout for connecting to a node that may be dead.
 const PEER_INTERVAL: Duration = Duration::from_secs(2);
+const PRIVATE_FILE_MODE: u32 = 0o600;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The daemon's handle on its cluster membership. The daemon calls [`Self::join`],
@@ -74,21 +76,34 @@ struct PeerServer {
     certificate: String,
 }
 
+/// A self-signed certificate, and the files that hold it and its key.
+struct OwnCertificate {
+    pem: String,
+    certificate_path: PathBuf,
+    key_path: PathBuf,
+}
+
+/// Creates a self-signed certificate, and stores it in the volume folder `dir`.
+fn create_certificate(dir: &Path) -> Result<OwnCertificate> {
+    let generated = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(failed)?;
+    let folder = dir.join(NODE_FOLDER);
+    let pem = generated.cert.pem();
+    let certificate_path = folder.join("certificate.pem");
+    let key_path = folder.join("key.pem");
+
+    let write = |path: &Path, text: &str| replace_file(path, text.as_bytes(), PRIVATE_FILE_MODE);
+    std::fs::create_dir_all(&folder)
+        .and_then(|()| write(&certificate_path, &pem))
+        .and_then(|()| write(&key_path, &generated.signing_key.serialize_pem()))
+        .map_err(|error| failed(format!("{}: {error}", folder.display())))?;
+    Ok(OwnCertificate { pem, certificate_path, key_path })
+}
+
 /// Creates a certificate and starts the peer server.
 fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<PeerServer> {
     let node = Arc::clone(&elector.node);
     let listen = node.options.url.peer.map_or_else(|| address_towards(&node.options.url), Ok)?;
-    let generated = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(failed)?;
-    let folder = dir.join(NODE_FOLDER);
-    let certificate = generated.cert.pem();
-    let certificate_path = folder.join("certificate.pem");
-    let key_path = folder.join("key.pem");
-    std::fs::create_dir_all(&folder)
-        .and_then(|()| replace_file(&certificate_path, certificate.as_bytes(), 0o600))
-        .and_then(|()| {
-            replace_file(&key_path, generated.signing_key.serialize_pem().as_bytes(), 0o600)
-        })
-        .map_err(|error| failed(format!("{}: {error}", folder.display())))?;
+    let OwnCertificate { pem: certificate, certificate_path, key_path } = create_certificate(dir)?;
 
     let tls = Some((certificate_path, key_path));
     let options = Serve { listen, tls, tokens: None, insecure: false };
@@ -112,7 +127,8 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<PeerServer> {
     Ok(PeerServer { address, certificate })
 }
 
-/// Returns whether the leader has this node's store among the volume's backends now.
+/// Asks the leader, if there is one, to add this node's store to the volume's backends. Returns
+/// whether that has succeeded.
 fn try_to_enlist(node: &Node) -> bool {
     if node.leader().is_none() {
         return false;
@@ -146,6 +162,7 @@ fn register_after_namesake(node: &Node, address: SocketAddr) -> Result<()> {
     }
 }
 
+/// Finds out whether etcd accepts clients without credentials.
 fn probe_etcd(elector: &Elector) -> Result<()> {
     let node = &elector.node;
     node.bridge.block_on(node.exposure.refresh(&node.directory))
@@ -192,7 +209,8 @@ impl ClusterService {
         Ok(service)
     }
 
-    /// Starts the peer server, and registers this node in etcd. An unreachable etcd is not an error.
+    /// Starts the peer server, and registers this node in etcd. An unreachable etcd is not an
+    /// error.
     fn register(&self, volume: &Volume) -> Result<()> {
         let node = &self.elector.node;
         let options = &node.options;
@@ -275,6 +293,7 @@ impl ClusterService {
             return Ok(());
         }
 
+        // Retry until the store has been added, or the node stops.
         let retry = move || while !node.stop.wait(PEER_INTERVAL) && !try_to_enlist(&node) {};
         Worker::new("cairn-enlist").run(retry).map_err(failed)
     }
@@ -361,7 +380,8 @@ impl ClusterService {
         Ok(format!("follows node \"{leader}\", and {access}{warning}"))
     }
 
-    /// Keeps the current session. The lease is still renewed, so that a leader can upload its changes.
+    /// Keeps the current session. The lease is still renewed, so that a leader can upload its
+    /// changes.
     pub fn stop_elections(&self) {
         self.elector.stop();
         if let Some(mount) = self.mount.lock().take() {

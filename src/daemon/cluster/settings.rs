@@ -1,7 +1,11 @@
 //! Exchanges the shared settings and the history of the schedules between masters and workers.
 //!
 //! A node announces a change before its command returns, and one that has missed that finds it by
-//! polling. Leechers keep their own settings. While etcd is open, some changes wait for the owner.
+//! polling. Leechers, the nodes that only read, keep their own settings. If etcd is *open* to
+//! clients without credentials, some changes wait until the owner confirms them.
+//!
+//! Each node makes an *offer* of its state to the others. In it, the settings are *registers*:
+//! values with a version, so that two nodes' states can be merged.
 //!
 //! A schedule whose target is a directory stays on its node. The others learn only its deadline.
 
@@ -51,7 +55,7 @@ pub(super) struct Offer {
 #[derive(Default)]
 pub(super) struct SettingsExchange {
     /// The digest of each running node's last offer.
-    merged: Mutex<BTreeMap<String, String>>,
+    merged_digests: Mutex<BTreeMap<String, String>>,
     /// The error of the last attempt to apply the settings, if it failed.
     problem: Mutex<Option<String>>,
 }
@@ -70,8 +74,9 @@ impl SettingsExchange {
         let mut shared = before.clone();
         shared.scan(dir, &node.id, node.options.role == ClusterRole::Master, volume.clock.now())?;
         let registers = offers.iter().map(|offer| offer.registers.clone());
-        let held = Unconfirmed::merge(dir, &mut shared, registers, node.exposure.trusts_members())?;
-        for name in held.names() {
+        let unconfirmed =
+            Unconfirmed::merge(dir, &mut shared, registers, node.exposure.trusts_members())?;
+        for name in unconfirmed.names() {
             record_event(volume, EventKind::SettingChanged, &name, Unconfirmed::EVENT);
         }
 
@@ -126,12 +131,13 @@ impl SettingsExchange {
             return Ok(());
         }
 
-        // Whether an offer is held is decided once, so etcd must have been examined.
+        // Whether an offer needs the owner's confirmation is decided only once, and depends on
+        // whether etcd is open. So no offer is fetched until that is known.
         let peers = if node.exposure.is_known() { node.candidates() } else { Vec::new() };
-        let mut merged = self.merged.lock().clone();
-        merged.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
+        let mut merged_digests = self.merged_digests.lock().clone();
+        merged_digests.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         let fetch = async |peer: &Arc<Peer>| {
-            let request = PeerRequest::Settings { known: merged.get(&peer.id).cloned() };
+            let request = PeerRequest::Settings { known: merged_digests.get(&peer.id).cloned() };
             peer.call::<Option<Offer>>(&request, FETCH_TIMEOUT).await
         };
 
@@ -141,7 +147,7 @@ impl SettingsExchange {
         for (peer, reply) in peers.iter().zip(replies) {
             match reply {
                 Ok(Some(offer)) => {
-                    merged.insert(peer.id.clone(), offer.digest.clone());
+                    merged_digests.insert(peer.id.clone(), offer.digest.clone());
                     store_deadlines(&volume, &peer.id, &offer.deadlines);
                     offers.push(offer);
                 }
@@ -153,9 +159,10 @@ impl SettingsExchange {
         forget_departed_nodes(node, &volume);
         self.update(node, &volume, &offers).inspect_err(|error| self.set_problem(Some(error)))?;
 
-        // The session that replaces this one may have read the files already.
+        // If this session is being replaced, the next one may have read the files before this
+        // update. The digests are then not stored, so that the same offers are fetched again.
         if !volume.shutdown.is_triggered() {
-            *self.merged.lock() = merged;
+            *self.merged_digests.lock() = merged_digests;
         }
         Ok(())
     }

@@ -2,7 +2,8 @@
 //!
 //! A *store* is a directory that one node serves to the others as a backend. Members authenticate
 //! with their own tokens. A process that is not a member yet, or only reads, registers its token in
-//! etcd for a short time as a *guest*.
+//! etcd for a short time as a *guest*. A *route* tells this process how to reach a node's store:
+//! through that node's server, or directly on the local disk.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,6 +27,7 @@ use crate::types::Secret;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::volume::follow::cluster::RememberedCluster;
 
+const TOKEN_BYTES: usize = 32;
 const GUEST_LEASE: Duration = Duration::from_mins(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that a reader waits for the stores of the nodes that etcd lists as running.
@@ -40,6 +42,7 @@ const GUEST_ID: &str = "";
 /// The owner of the routes that [`reach_stores`] has set last.
 static READER: Mutex<Option<Reader>> = Mutex::new(None);
 
+/// A process that only reads the stores. Dropping it removes its routes.
 struct Reader {
     /// `None` if etcd was unreachable.
     guest: Option<Guest>,
@@ -63,7 +66,7 @@ pub(super) struct StoreAccess {
 impl StoreAccess {
     /// Creates this process's token.
     pub fn new() -> Result<Self> {
-        let mut random = [0; 32];
+        let mut random = [0; TOKEN_BYTES];
         getrandom::fill(&mut random).map_err(failed)?;
         let token = Secret::new(cid::multibase::Base::Base16Lower.encode(random));
         Ok(Self {
@@ -81,8 +84,8 @@ impl StoreAccess {
         );
     }
 
-    /// Updates the tokens and routes of the other nodes from `view`. The record of the node `own_id`
-    /// is skipped, because it may still be that of an earlier mount.
+    /// Updates the tokens and routes of the other nodes from `view`. The record of the node
+    /// `own_id` is skipped, because it may still be that of an earlier mount.
     pub fn update(&self, view: &View, own_id: &str) {
         let mut digests = self.digests.lock();
         digests.retain(|id, _| view.nodes.contains_key(id));
@@ -120,7 +123,8 @@ async fn admit(directory: &Directory, access: &StoreAccess) -> Result<i64, EtcdE
     Ok(lease)
 }
 
-/// Renews a guest's admission and its routes. Returns its lease, which is new if the old one has expired.
+/// Renews a guest's admission and its routes. Returns its lease, which is new if the old one has
+/// expired.
 async fn renew(directory: &Directory, access: &StoreAccess, lease: i64) -> Result<i64, EtcdError> {
     access.update(&directory.read().await?, GUEST_ID);
     if directory.etcd.keep_alive(lease).await? { Ok(lease) } else { admit(directory, access).await }
@@ -168,6 +172,7 @@ impl Guest {
         let start = Instant::now();
         loop {
             let mut opened = in_parallel(&waiting, store_id).into_iter();
+            // The results are in the order of `waiting`. Keep the stores that have not responded.
             waiting.retain(|_| opened.next().flatten().is_none());
             if waiting.is_empty()
                 || start.elapsed() >= ADMISSION_WAIT
@@ -248,8 +253,9 @@ fn no_store_responds(url: &ClusterUrl) -> Error {
 }
 
 /// Lets this process read the stores of the cluster that the folder `dir` remembers: those of the
-/// running nodes, and this machine's own from its disk. It is for sessions that write to no backend,
-/// in a process that is no node. A store that it cannot reach stays an unreachable backend.
+/// running nodes, and this machine's own from its disk. It is for sessions that write to no
+/// backend, in a process that is no node. A store that it cannot reach stays an unreachable
+/// backend.
 pub(crate) fn reach_stores(dir: &Path) {
     let mut reader = READER.lock();
     *reader = None;
@@ -272,6 +278,7 @@ fn add_routes(dir: &Path, reader: &mut Option<Reader>) -> Result<()> {
     let reader = reader.insert(Reader { guest: None });
     let view =
         Guest::enter(&url).and_then(|guest| reader.guest.insert(guest).await_admission(&stores));
+    // If no mount on this machine serves its store, read that directly from the disk.
     if let Some(store) = &cluster.store
         && !view.as_ref().is_ok_and(|view| is_served(view, &node))
     {

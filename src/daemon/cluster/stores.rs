@@ -1,4 +1,8 @@
 //! Serves a node's own store, adds it to the volume, and describes the voters for the status.
+//!
+//! A node's *store* is a directory on its own disk, which the other nodes use as a backend. A store
+//! is filled with the volume's data and then becomes a *voter*: it counts towards the majority that
+//! writes and elections need.
 
 use std::time::Duration;
 
@@ -27,14 +31,17 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens or creates a store, and returns its routes.
 pub(super) fn serve(spec: &BackendSpec) -> Result<Router> {
-    let store = open(spec, true).map_err(|error| failed(format!("--store: {error}")))?;
+    let create_if_missing = true;
+    let store =
+        open(spec, create_if_missing).map_err(|error| failed(format!("--store: {error}")))?;
     store_routes(wrap::standard(store, DISK_DEADLINE, &spec.settings())).map_err(failed)
 }
 
 /// Returns the backend that etcd lists as the store of `node`.
 pub(super) fn backend_of(view: &View, node: &str) -> Option<BackendId> {
     let mut backends = view.volume.as_ref()?.list.backends.iter();
-    backends.find(|(_, url)| node_of(url) == Some(node))?.0.parse().ok()
+    let (id, _) = backends.find(|(_, url)| node_of(url) == Some(node))?;
+    id.parse().ok()
 }
 
 /// The fields of a listed backend that a leader of any release reports.
@@ -92,7 +99,7 @@ pub(super) fn enlist(node: &Node) -> Result<()> {
     }
 }
 
-/// Has the leader remove the store of the node `id`, if it has one.
+/// Has the leader remove the store of the node `id`. Returns `false` if it has none.
 pub(super) fn remove(node: &Node, id: &str) -> Result<bool> {
     let Some(backend) = current_backend_of(node, id) else { return Ok(false) };
     node.forward(&Message::new(&RemoveBackend { id: backend.to_string(), force: false })?)?;
@@ -104,15 +111,17 @@ pub(super) fn describe(volume: &Volume) -> Vec<ClusterStore> {
     let voting = &volume.registry.voting;
     let set = voting.newest_set().unwrap_or_default();
     let filling = voting.filling();
-    let markers = volume.registry.markers();
-    let absent = volume.dispensable_backends(false);
+    let store_ids = volume.registry.markers();
+    let is_forced = false;
+    let absent = volume.dispensable_backends(is_forced);
     let mut stores = Vec::new();
     for status in volume.registry.statuses() {
         let voter = set.voters.iter().find(|(_, id)| **id == status.id).map(|(store, _)| store);
         let state = match voter {
             None if !filling.contains_key(&status.id) => continue,
             _ if absent.contains(&status.id) => StoreState::Unreachable,
-            _ if voter != markers.get(&status.id) => StoreState::Joining,
+            // The backend's present store is not a voter yet: it is new, or it has been wiped.
+            _ if voter != store_ids.get(&status.id) => StoreState::Joining,
             Some(store) if set.members.contains(store) => StoreState::InSync,
             _ => StoreState::Behind,
         };

@@ -58,6 +58,34 @@ impl ClusterUrl {
         let name = check_name("node", &Host::current().name);
         name.map_err(|error| error.followed_by("; set node=NAME in the cluster's URL"))
     }
+
+    /// Applies the `KEY=VALUE` pairs of the URL's query.
+    fn apply_settings(&mut self, query: &str) -> Result<(), String> {
+        let mut cert = None;
+        let mut key = None;
+        for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
+            match &*name {
+                "ca" => self.ca = Some(absolute_path("ca", &value)?),
+                "cert" => cert = Some(absolute_path("cert", &value)?),
+                "key" => key = Some(absolute_path("key", &value)?),
+                "auth" => self.auth = Some(http_client::auth(&value, CREDENTIALS)?),
+                "node" => self.node = Some(check_name("node", &value)?),
+                "peer" => self.peer = Some(peer_address(&value)?),
+                "lease" => self.lease = lease(&value)?,
+                "user" | "password" => return Err(http_client::secret_in_url_error(CREDENTIALS)),
+                _ => {
+                    let known = "ca, cert, key, auth, node, peer, lease";
+                    return Err(format!("unknown setting `{}`; known: {known}", printable(&name)));
+                }
+            }
+        }
+
+        if cert.is_some() != key.is_some() {
+            return Err("cert= and key= must be given together".to_owned());
+        }
+        self.identity = cert.zip(key).map(|(certificate, key)| ClientIdentity { certificate, key });
+        Ok(())
+    }
 }
 
 /// Checks the name of a cluster or a node, which is part of etcd keys.
@@ -73,6 +101,7 @@ pub(crate) fn check_name(kind: &str, name: &str) -> Result<String> {
 }
 
 fn endpoint(scheme: &str, host: &str) -> Result<Url> {
+    // The colons inside the brackets of an IPv6 address do not introduce a port.
     let has_port = host.rsplit(']').next().is_some_and(|rest| rest.contains(':'));
     let port = if has_port { String::new() } else { format!(":{DEFAULT_PORT}") };
     let parsed = Url::parse(&format!("{scheme}://{host}{port}/"));
@@ -87,6 +116,7 @@ fn absolute_path(key: &str, value: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
+/// Parses `IP:PORT`, or a bare IP address, for which the system then chooses a port.
 fn peer_address(value: &str) -> Result<SocketAddr> {
     let address = value.parse().or_else(|_| value.parse().map(|ip| SocketAddr::new(ip, 0)));
     address.ok().filter(|address| !address.ip().is_unspecified()).ok_or_else(|| {
@@ -141,30 +171,7 @@ impl FromStr for ClusterUrl {
             lease: DEFAULT_LEASE,
         };
 
-        let mut cert = None;
-        let mut key = None;
-        for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
-            match &*name {
-                "ca" => url.ca = Some(absolute_path("ca", &value)?),
-                "cert" => cert = Some(absolute_path("cert", &value)?),
-                "key" => key = Some(absolute_path("key", &value)?),
-                "auth" => url.auth = Some(http_client::auth(&value, CREDENTIALS)?),
-                "node" => url.node = Some(check_name("node", &value)?),
-                "peer" => url.peer = Some(peer_address(&value)?),
-                "lease" => url.lease = lease(&value)?,
-                "user" | "password" => return Err(http_client::secret_in_url_error(CREDENTIALS)),
-                _ => {
-                    let known = "ca, cert, key, auth, node, peer, lease";
-                    return Err(format!("unknown setting `{}`; known: {known}", printable(&name)));
-                }
-            }
-        }
-
-        if cert.is_some() != key.is_some() {
-            return Err("cert= and key= must be given together".to_owned());
-        }
-
-        url.identity = cert.zip(key).map(|(certificate, key)| ClientIdentity { certificate, key });
+        url.apply_settings(query)?;
         if scheme == "http" && (url.ca.is_some() || url.identity.is_some()) {
             return Err("ca=, cert= and key= need TLS; use etcd+https://".to_owned());
         }

@@ -1,4 +1,8 @@
 //! Copies a leader's journal records to the workers, and reads blocks from their local stores.
+//!
+//! A *worker* here is any other node that could be elected, not a thread. The *journal* has the
+//! leader's recent changes as numbered records. This file counts how many workers have stored each
+//! record, so that the acknowledgement of a write can wait for them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::directory::Leader;
-use super::etcd_members::EtcdError;
+
 use super::node::Node;
 use super::peer::messages::PeerRequest;
 use crate::backends::journal::vote::InSyncSet;
@@ -53,6 +57,7 @@ impl Peers for Workers {
     async fn block(&self, id: &Cid) -> Option<Bytes> {
         let view = self.node.view();
         let mut peers = self.node.candidates();
+        // Ask the leader, and a random choice of the others.
         fastrand::shuffle(&mut peers);
         peers.sort_by_key(|peer| !view.is_led_by(&peer.id));
         peers.truncate(BLOCK_SOURCES);
@@ -75,7 +80,9 @@ impl Peers for Workers {
         }
 
         for peer in self.node.candidates() {
+            // A peer that already has too many records in flight misses this one.
             let Ok(permit) = Arc::clone(&peer.record_permits).try_acquire_owned() else { continue };
+            // A peer that failed last time still gets the record, but nothing waits for it.
             let is_expected = !peer.is_failing.load(Ordering::Acquire);
             by_record.entry(sequence).or_default().reachable += usize::from(is_expected);
             let copies = Arc::clone(&self.copies);
@@ -83,7 +90,8 @@ impl Peers for Workers {
             self.node.bridge.spawn(async move {
                 let stored = peer.store_record(record, RECORD_TIMEOUT).await;
                 drop(permit);
-                if !peer.is_failing.swap(stored.is_err(), Ordering::AcqRel)
+                let was_failing = peer.is_failing.swap(stored.is_err(), Ordering::AcqRel);
+if !was_failing
                     && let Err(error) = &stored
                 {
                     tracing::info!(node = peer.id, %error, "a worker is not storing journal records");
@@ -114,11 +122,15 @@ impl Peers for Workers {
 
     fn commit_in_sync_set(&self, set: &InSyncSet) -> io::Result<()> {
         let node = &self.node;
-        let own = Some(Leader { node: node.id.clone(), epoch: set.epoch });
+        let this_leader = Some(Leader { node: node.id.clone(), epoch: set.epoch });
         let commit = async {
-            let known = node.view();
-            let view = if known.leader == own { known } else { node.refresh().await? };
-            Ok::<_, EtcdError>(view.leader == own && node.directory.set_in_sync(&view, set).await?)
+            // Just after an election, the cached view may not show this node as the leader yet.
+            let cached = node.view();
+            let view = if cached.leader == this_leader { cached } else { node.refresh().await? };
+            if view.leader != this_leader {
+                return Ok(false);
+            }
+            node.directory.set_in_sync(&view, set).await
         };
         let is_committed = node.bridge.block_on(commit).map_err(io::Error::other)?;
         if !is_committed {

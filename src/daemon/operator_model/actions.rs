@@ -2,8 +2,11 @@
 //!
 //! The model runs several folders of one volume against a shared set of backends. Each step draws a
 //! weighted action, such as a write, a takeover or the rollback of a backend. It then checks two
-//! invariants: no acknowledged file is deleted from its last backend, and whenever a status is `ok`,
-//! a recovery from a reachable backend returns the acknowledged files.
+//! invariants: no acknowledged file is deleted from its last backend, and whenever a status is
+//! `ok`, a recovery from a reachable backend returns the acknowledged files.
+//!
+//! Folders, backends and files are identified by numbers. Each action returns a description of what
+//! it did, for the trace that a failure prints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -62,13 +65,13 @@ struct Folder {
     volume: Option<Volume>,
     /// Whether the backends are unchanged since this folder last probed them.
     has_probed: bool,
-    /// Another folder has claimed every backend since this one was mounted.
-    replaced: bool,
+    /// Whether another folder has taken ownership of every backend since this one was mounted.
+    is_replaced: bool,
 }
 
 impl Folder {
     fn new(dir: PathBuf) -> Self {
-        Self { dir, volume: None, has_probed: false, replaced: false }
+        Self { dir, volume: None, has_probed: false, is_replaced: false }
     }
 
     fn kill(&mut self) {
@@ -89,7 +92,7 @@ struct BackendBackup {
 
 /// The state of one randomised run.
 pub struct Model {
-    /// Dropped before the site.
+    /// Declared first, so that the volumes are dropped before the site deletes their directories.
     folders: Vec<Folder>,
     site: Site,
     random: fastrand::Rng,
@@ -293,10 +296,10 @@ impl Model {
             Ok(volume) => {
                 self.invalidate_probes();
                 for other in &mut self.folders {
-                    other.replaced |= self.site.revoked.is_empty();
+                    other.is_replaced |= self.site.revoked.is_empty();
                 }
                 self.folders[folder].volume = Some(volume);
-                self.folders[folder].replaced = false;
+                self.folders[folder].is_replaced = false;
                 format!("mounted ({intent:?})")
             }
             Err(failure) if failure.code == ErrorCode::Busy => "mount refused".into(),
@@ -342,7 +345,7 @@ impl Model {
             format!("write {file}: {result:?}")
         });
 
-        if self.folders[folder].replaced && self.ledger.is_acknowledged(file) {
+        if self.folders[folder].is_replaced && self.ledger.is_acknowledged(file) {
             self.violation = Some(format!("a replaced owner acknowledged file {file}"));
         }
         outcome
@@ -385,7 +388,8 @@ impl Model {
             let stop = backend.draining;
             let request = DrainBackend { id: backend.id.to_string(), stop, wait: false };
 
-            drain::set_draining(volume, &request, 0, &mut |_| {}).unwrap();
+            let client = 0;
+            drain::set_draining(volume, &request, client, &mut |_| {}).unwrap();
             volume.replicator.rescan_all();
             await_repairs(volume);
             format!("drain {}, stop: {stop}", backend.id)
@@ -456,7 +460,7 @@ impl Model {
         self.site.restore(backend, &backup);
 
         // The backup contains an old ownership record.
-        self.folders.iter_mut().for_each(|folder| folder.replaced = false);
+        self.folders.iter_mut().for_each(|folder| folder.is_replaced = false);
         self.ledger.roll_back(&self.site, backend, step, &uploaded);
         self.invalidate_probes();
         format!("rolled b{backend} back to step {step}")
@@ -494,6 +498,7 @@ impl Model {
         format!("all backends are back; {}", self.collect(folder))
     }
 
+    /// Revokes or restores access to each backend, so that exactly those that are `reachable` work.
     fn set_reachable(&mut self, reachable: impl Fn(usize) -> bool) {
         for backend in 0..BACKENDS {
             if self.site.revoked.contains(&backend) == reachable(backend) {

@@ -1,11 +1,15 @@
-//! The model's own record of which files must not be lost.
+//! The operator model's own record of which files must not be lost.
+//!
+//! The model is a test that acts as an operator, in numbered *steps*. Files and backends are
+//! identified by numbers, and a *tree* is the set of files that the volume has at some moment.
+//! A file reaches a backend as a block, or before that as a *patch* that carries its bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::site::{Form, Site};
 
 #[derive(Default)]
-struct Entry {
+struct FileHistory {
     /// The step at which each backend was first seen with a checkpoint that names the file.
     checkpointed_at: BTreeMap<usize, usize>,
     /// The operator deleted the file, or discarded a history that has it.
@@ -17,12 +21,12 @@ struct Entry {
 /// Every file whose `fsync` succeeded. Files are never overwritten, so a number identifies one.
 #[derive(Default)]
 pub struct Ledger {
-    files: BTreeMap<u64, Entry>,
+    files: BTreeMap<u64, FileHistory>,
 }
 
 impl Ledger {
     pub fn acknowledge(&mut self, file: u64) {
-        self.files.insert(file, Entry::default());
+        self.files.insert(file, FileHistory::default());
     }
 
     pub fn is_acknowledged(&self, file: u64) -> bool {
@@ -52,8 +56,8 @@ impl Ledger {
         self.files.keys().copied().filter(|file| site.has(*file, Form::Block)).collect()
     }
 
-    /// Records that `backend` was restored from a backup made in `step`. The patches of the files that
-    /// were `uploaded` before that are obsolete, so they do not count as copies.
+    /// Records that `backend` was restored from a backup made in `step`. The patches of the files
+    /// that were `uploaded` before that are obsolete, so they do not count as copies.
     pub fn roll_back(
         &mut self,
         site: &Site,
@@ -74,7 +78,7 @@ impl Ledger {
 
     /// Returns the files that the backends must have.
     pub fn protected(&self) -> impl Iterator<Item = u64> + '_ {
-        let is_protected = |entry: &Entry| !entry.discarded && !entry.rolled_back;
+        let is_protected = |entry: &FileHistory| !entry.discarded && !entry.rolled_back;
         self.files.iter().filter(move |(_, entry)| is_protected(entry)).map(|(file, _)| *file)
     }
 }

@@ -35,25 +35,26 @@ fn acknowledged_files_survive_operator_actions_on_encrypted_backends() {
 }
 
 fn run_seeds(seeds: u64, is_encrypted: bool) {
-    let first = env_or("CAIRN_SEED", 1);
+    let first_seed = env_or("CAIRN_SEED", 1);
     let count = env_or("CAIRN_SEEDS", seeds);
-    let next_seed = AtomicU64::new(first);
+    let next_seed = AtomicU64::new(first_seed);
     let recoveries_checked = AtomicU64::new(0);
 
-    // A seed mostly waits for its volumes' threads.
+    // A run mostly waits for its volumes' threads, so several run in parallel.
     let workers = env_or("CAIRN_WORKERS", 2);
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 loop {
                     let seed = next_seed.fetch_add(1, Ordering::Relaxed);
-                    if seed >= first + count {
+                    if seed >= first_seed + count {
                         return;
                     }
 
                     let mut model = Model::new(seed, is_encrypted);
                     if let Err(violation) = (0..STEPS).try_for_each(|_| model.step()) {
-                        next_seed.store(first + count, Ordering::Relaxed);
+                        // Keep the other workers from starting further seeds.
+                        next_seed.store(first_seed + count, Ordering::Relaxed);
                         panic!("seed {seed}: {violation}\n{}", model.trace());
                     }
                     recoveries_checked.fetch_add(model.recoveries_checked(), Ordering::Relaxed);

@@ -1,8 +1,9 @@
 //! The backends and folders on disk, and the files that the model writes.
 //!
-//! A [`Site`] keeps every backend, volume folder and backup in one temporary directory. It simulates
-//! an operator's actions with renames and copies, and searches the backends' storage directly to
-//! find out whether a file's bytes still exist. A file's name and content derive from its number.
+//! A [`Site`] keeps every backend, volume folder and backup in one temporary directory. It
+//! simulates an operator's actions with renames and copies, and searches the backends' storage
+//! directly to find out whether a file's bytes still exist. A file's name and content derive from
+//! its number.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,16 +23,18 @@ use crate::vfs::{OpenOptions, VfsError};
 use crate::volume::Volume;
 
 pub const BACKENDS: usize = 3;
-/// One block, and a size that no metadata block has.
+/// The size of every file. It fits into one block, and no metadata block has the same size.
 const FILE_BYTES: usize = 97;
 
 /// The form in which a backend stores a file's bytes.
 #[derive(Clone, Copy)]
 pub enum Form {
     Block,
+    /// The bytes are inside a record of the journal, and not in a block of their own yet.
     Patch,
 }
 
+/// The temporary directory with all backends, volume folders and backups of one run.
 pub struct Site {
     root: tempfile::TempDir,
     /// Backends that refuse every request.
@@ -116,7 +119,8 @@ impl Site {
 
     /// Returns whether any backend has the file's bytes, in a block or in the journal.
     pub fn has_bytes_of(&self, file: u64) -> bool {
-        // Blocks last as well: a patch may be sealed and trimmed during the search.
+        // Search the blocks twice: during the search, a patch may become a block and then be
+        // deleted from the journal.
         [Form::Block, Form::Patch, Form::Block].into_iter().any(|form| self.has(file, form))
     }
 

@@ -28,6 +28,7 @@ pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<
     let (first_spec, first) = a;
     let (second_spec, second) = b;
     let foreign_layout = first_spec.options().as_is || second_spec.options().as_is;
+    // A backend with `as_is` was not laid out by Cairn, so it is never merged with another.
     if foreign_layout || first.id() != second.id() {
         return Some(false);
     }
@@ -38,6 +39,7 @@ pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<
         return Some(false);
     }
 
+    // The ids are equal, but one backend may be a copy of the other. Only a write can show that.
     let (writer, reader) = if !first.capabilities().read_only {
         (first, second)
     } else if !second.capabilities().read_only {
@@ -80,6 +82,8 @@ async fn shows_writes_of(
 /// Moves the replica records of `duplicate` to `keeper` and removes it from the settings. Nothing
 /// is deleted on the backend. All its copies become suspect, because garbage collection under one
 /// name may have deleted what the other counted on. A crash only repeats the merge.
+///
+/// Returns a notice for the user.
 pub(crate) fn merge(
     dir: &Path,
     namespace: &Namespace,
@@ -95,6 +99,8 @@ pub(crate) fn merge(
     });
     moved.map_err(failed)?;
 
+    // A copy is suspect if it is older than `trusted_since`. The clock may have gone back, so that
+    // time must also be later than the newest copy.
     let records = namespace.backend_records().map_err(failed)?;
     let record = records.into_iter().find(|(id, _)| id == keeper).map(|(_, record)| record);
     let newest = namespace.stats().newest.get(keeper).copied().unwrap_or_default();

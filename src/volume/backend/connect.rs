@@ -52,7 +52,8 @@ pub(crate) fn open_backend(
     open_backend_with(spec, volume, KeyStore::of_volume(volume), mountpoint, create)
 }
 
-/// Opens a backend read-only, with the retries and the limits that a mount would give it.
+/// Opens a backend read-only, with the retries and the limits that a mount would give it. The two
+/// levels of the result are those of [`open_backend`].
 pub(crate) fn open_reader(
     spec: &BackendSpec,
     volume: &Path,
@@ -75,17 +76,17 @@ pub(crate) fn open_backend_with(
     open_backend_within(spec, volume, keys, mountpoint, create, OPEN_DEADLINE)
 }
 
-/// Like [`open_backend_with`], with a choice of how long the backend may be silent.
+/// Like [`open_backend_with`], but gives up after `stall_timeout` without progress.
 pub(crate) fn open_backend_within(
     spec: &BackendSpec,
     volume: &Path,
     keys: KeyStore,
     mountpoint: Option<&Path>,
     create: bool,
-    silence: Duration,
+    stall_timeout: Duration,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
     let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
-    let deadline = spec.open_deadline(silence, create);
+    let deadline = spec.open_deadline(stall_timeout, create);
 
     let spec = spec.clone();
     let volume = volume.to_owned();

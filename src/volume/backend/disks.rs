@@ -1,8 +1,11 @@
 //! Finds the physical disks below the local store and the directory backends.
 //!
-//! If the volume has enough independent disks for its target, the planner counts disks, and moves
-//! copies accordingly. Otherwise it counts filesystems, so that writes go on, and only the status
-//! reports the shortage.
+//! A *location* is the local store or a backend. Copies in one *failure domain* count as one, and
+//! by default each filesystem is a domain. Two filesystems may share a physical disk, however.
+//!
+//! If there are enough independent disks for the wanted number of copies, the planner of replicas
+//! counts disks, and moves copies accordingly. Otherwise it counts filesystems, so that writes go
+//! on, and only the status reports the shortage.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -76,10 +79,8 @@ impl DiskWatcher {
             let medium = medium_of(&location.id, &location.domain, location.path.as_deref());
             disks_by_domain.push(DomainDisks { domain: &location.domain, disks: medium.disks });
         }
-        self.registry
-            .backend_table()
-            .write()
-            .set_shared_disks(find_shared_disks(&disks_by_domain, target));
+        let shared_disks = find_shared_disks(&disks_by_domain, target);
+        self.registry.backend_table().write().set_shared_disks(shared_disks);
 
         self.last_target = target;
         self.last_locations = locations;
@@ -119,6 +120,7 @@ fn find_shared_disks(locations: &[DomainDisks<'_>], target: usize) -> SharedDisk
     let mut groups: Vec<DomainDisks<'_>> = Vec::new();
     for DomainDisks { domain, disks } in locations {
         if disks.is_empty() {
+            // The location is in memory.
             shared.volatile.insert((*domain).to_owned());
             continue;
         }

@@ -59,6 +59,7 @@ impl Membership {
 
         let mut backends = public_urls(&self.registry.specs());
         let url = backends.remove(id.as_str()).unwrap_or_default();
+        // The new list of backends applies from the next checkpoint on.
         let sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence) + 1;
         let markers = self.registry.markers();
         let tombstone = Tombstone { url, remaining: BackendList { sequence, backends, markers } };
@@ -69,8 +70,8 @@ impl Membership {
 
     /// Removes a backend from the volume.
     ///
-    /// A crash may leave rows that refer to the backend. They are ignored, and `add` clears them
-    /// before it reuses the id.
+    /// A crash may leave metadata records that refer to the backend. They are ignored, and `cairn
+    /// backend add` clears them before it reuses the id.
     pub fn forget(&self, id: &BackendId) -> Result<()> {
         if let Err(error) = self.write_tombstone(id) {
             tracing::warn!(%error, backend = %id, "cannot mark the backend as removed");

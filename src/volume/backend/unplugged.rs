@@ -18,6 +18,7 @@ pub(crate) fn disks(registry: &Registry, namespace: &Namespace) -> Vec<Unplugged
     disks
 }
 
+/// Returns `None` unless the backend is an unplugged disk that is still expected to return.
 fn describe(
     spec: &BackendSpec,
     registry: &Registry,
@@ -25,12 +26,12 @@ fn describe(
 ) -> Option<UnpluggedDisk> {
     let id = &spec.id;
     let absence = registry.unplugged_for(id)?;
-    let missing = namespace
+    let missing_files = namespace
         .holdings
         .coverage()
         .files(|holders| holders.copies.iter().all(|copy| copy.id != *id));
-    let lacks = if missing > 0 && Removable::of(&spec.url)?.is_complete {
-        format!(" and lacks {}", counted(missing, "file", "files"))
+    let lacks_clause = if missing_files > 0 && Removable::of(&spec.url)?.is_complete {
+        format!(" and lacks {}", counted(missing_files, "file", "files"))
     } else {
         String::new()
     };
@@ -43,12 +44,12 @@ fn describe(
         ("unplugged", format!("Plug in disk \"{id}\" ({path}); a mounted volume then updates it."))
     };
 
-    let detail = format!("Disk \"{id}\" has been {state} for {}{lacks}.", rough(absence));
+    let detail = format!("Disk \"{id}\" has been {state} for {}{lacks_clause}.", rough(absence));
     Some(UnpluggedDisk {
         id: id.to_string(),
         detail,
         remedy,
         away_s: absence.as_secs(),
-        missing_files: missing,
+        missing_files,
     })
 }

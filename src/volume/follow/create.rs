@@ -61,7 +61,8 @@ fn load_follower(
     let loaded =
         load_head(&head, &namespace, &checkpoints, is_own_checkpoint).map_err(failed)?.recovered;
 
-    // A follower reads patches from its own copy of the journal.
+    // The checkpoint's file of patches, which are changes to files that are not in blocks yet, is
+    // not needed: a follower reads them from its own copy of the journal.
     if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
     namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
     namespace.holdings.save_coverage().map_err(failed)?;
@@ -93,10 +94,12 @@ pub(crate) fn set_credentials<'u>(
         let is_addressed =
             |spec: &BackendSpec| spec.is_same_place(&given) || Some(&spec.id) == id.as_ref();
         match specs.iter_mut().find(|spec| is_addressed(spec)) {
-            Some(known) if !known.is_same_place(&given) => *known = known.moved_to(&given),
+            Some(configured) if !configured.is_same_place(&given) => {
+                *configured = configured.moved_to(&given);
+            }
             // A URL without credentials keeps those that the folder has.
             Some(_) if given.without_auth() == given => {}
-            Some(known) => *known = known.with_auth_of(&given),
+            Some(configured) => *configured = configured.with_auth_of(&given),
             None => {
                 let ids: Vec<&str> = before.iter().map(|spec| spec.id.as_str()).collect();
                 let problem =

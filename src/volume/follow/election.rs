@@ -3,6 +3,10 @@
 //! The new leader must fence the previous one, and must see every write that it acknowledged. If
 //! the volume has voting stores, a majority of them suffices. Otherwise the node needs every
 //! writable backend, unless the user forces the takeover.
+//!
+//! To *fence* a leader is to stop it from acknowledging further writes. A *survey* is the state
+//! that was read from each reachable backend. A *voter* is a node's own store, and a *ballot* holds
+//! the responses of the voters. A *tombstone* marks a backend that was removed from the volume.
 
 use std::time::Duration;
 
@@ -49,6 +53,7 @@ pub(super) fn require_quorum(
         match election.obstacle() {
             None => return Ok(Some(election)),
             Some(cause) if !force => return Err(Error::new(ErrorCode::Degraded, cause)),
+            // The user forces the takeover without a majority, so the rule for backends applies.
             Some(_) => {}
         }
     }
@@ -56,6 +61,7 @@ pub(super) fn require_quorum(
 }
 
 /// Fences the previous leader. Afterwards `survey` has the final state of the fenced backends.
+/// The result is that of [`require_quorum`].
 pub(crate) fn seize(
     survey: &mut Survey,
     registry: &Registry,
@@ -85,6 +91,8 @@ pub(crate) fn seize(
     }
 
     survey.seize(ownership, deadline).map_err(busy)?;
+    // Backends may have failed meanwhile, so check again. A takeover that began with a majority
+    // must end with one, even if it is forced.
     let ballot = ballot.begin(survey, &registry.voting, term);
     require_quorum(&ballot, survey, specs, force && election.is_none())
 }

@@ -3,6 +3,10 @@
 //! A node starts a new session whenever its role changes. A leader that hands over uploads all its
 //! changes first. A standby, which is a former leader, compares its tree with the backends to find
 //! out whether it may lead again.
+//!
+//! A *survey* is the state that was read from the reachable backends. The *voters* are the nodes'
+//! own disks, of which a leader needs a majority. A *tombstone* marks a backend that was removed
+//! from the volume, and lists the remaining ones.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -106,7 +110,8 @@ impl Volume {
             }
         }
 
-        // An id that has moved meanwhile was surveyed at its old address.
+        // A tombstone may have given a backend's id a new address. That backend was surveyed at the
+        // old one, so its result is dropped.
         let moved: Vec<_> =
             self.registry.specs().into_iter().filter(|spec| !specs.contains(spec)).collect();
         survey.backends.retain(|surveyed| moved.iter().all(|spec| spec.id != surveyed.id));
@@ -218,8 +223,8 @@ impl Volume {
         coverage.files(|holders| holders.copies.iter().all(|copy| copy.id.is_local()))
     }
 
-    /// Stops a leader's writes, and waits until the backends have all of them. After a failure, writes
-    /// continue.
+    /// Stops a leader's writes, and waits until the backends have all of them. After a failure,
+    /// writes continue.
     pub(crate) fn flush_for_successor(&self) -> Result<()> {
         if !self.wait_until(UPLOAD_DEADLINE, || self.replication_lag() < HANDOVER_LAG) {
             return Err(refusal_to_hand_over("its uploads are too far behind"));
@@ -253,8 +258,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Stops everything that changes the tree or the local store, so that another session can start.
-    /// Reads continue.
+    /// Stops everything that changes the tree or the local store, so that another session can
+    /// start. Reads continue.
     pub(crate) fn quiesce(&self) {
         self.vfs.set_frozen(true);
         if self.shutdown.is_triggered() {
@@ -292,10 +297,11 @@ impl Volume {
         self.checkpointer.retire();
     }
 
-    /// Plans the replicas of a tree that has stopped following. Its pins still have the states that
-    /// the previous writer computed. Deletes the files of `unused`, which nothing reads any more.
-    pub(crate) fn complete_promotion(&self, unused: Option<&Arc<Follower>>) -> Result<()> {
-        if let Some(follower) = unused {
+    /// Plans the replicas of a tree that has stopped following. Until then, its files have the
+    /// replication states that the previous writer computed. Also deletes the journal copies of
+    /// `former_follower`, which nothing reads any more.
+    pub(crate) fn complete_promotion(&self, former_follower: Option<&Arc<Follower>>) -> Result<()> {
+        if let Some(follower) = former_follower {
             follower.remove_files().map_err(failed)?;
         }
 

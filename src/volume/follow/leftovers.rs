@@ -1,7 +1,10 @@
 //! Tells a former leader's unacknowledged changes, its *leftovers*, from a conflict.
 //!
-//! While every acknowledgement waits for the journal of a backend, a successor has all acknowledged
-//! changes. A leader keeps a marker file for as long as that holds.
+//! A former leader may have changes that its successor lacks. If it has acknowledged any of them to
+//! a program, that is a conflict for the user to resolve. Otherwise they may simply expire.
+//!
+//! The successor has all acknowledged changes if every acknowledgement has waited for the journal
+//! of a backend. A leader keeps a marker file for as long as that holds.
 
 use std::fs;
 use std::fs::File;
@@ -44,6 +47,7 @@ fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
     }
     let is_replica = !volume.registry.is_local_cache();
     let locations = volume.registry.specs().len() + usize::from(is_replica);
+    // The write waits for a backend if it needs more copies than the local store provides.
     policy.copies_to_wait_for(locations, is_replica) > usize::from(is_replica)
 }
 
@@ -89,6 +93,8 @@ pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<boo
         return Ok(false);
     }
 
+    // The successor has those changes if the voters have kept this standby's journal, or else if
+    // every backend is reachable and they have taken over its history.
     let mut writers = history.vector.keys().filter_map(|writer| WriterId::parse(writer));
     if writers.any(|writer| volume.registry.voting.covers(writer)) {
         return Ok(true);

@@ -2,6 +2,9 @@
 //!
 //! An *obstacle* is a reason why it cannot, worded as a clause for the user in which "it" is the
 //! node. The functions that look for one return `None` if there is none.
+//!
+//! A *store* is a node's own disk, used as a backend. The stores that count in elections are the
+//! *voters*, and a voter is *in sync* if it has every acknowledged write.
 
 use crate::replication::machine::{Candidate, DomainSet};
 use crate::replication::voting::{Election, MIN_VOTERS};
@@ -76,17 +79,16 @@ impl Volume {
     /// leaving out `lost_store`. Returns `None` if no voters decide who leads.
     pub(crate) fn possible_election(&self, lost_store: Option<&BackendId>) -> Option<Election> {
         let is_forced = false;
-        let absent = self.dispensable_backends(is_forced);
+        let absent_backends = self.dispensable_backends(is_forced);
         let present = self
             .registry
             .markers()
             .into_iter()
-            .filter(|(id, _)| !absent.contains(id) && Some(id) != lost_store);
+            .filter(|(id, _)| !absent_backends.contains(id) && Some(id) != lost_store);
 
-        Election::new(
-            &self.registry.voting.newest_set()?,
-            &present.map(|(id, store)| (store, id)).collect(),
-        )
+        let in_sync_set = self.registry.voting.newest_set()?;
+        let present_stores = present.map(|(id, store)| (store, id)).collect();
+        Election::new(&in_sync_set, &present_stores)
     }
 
     /// Describes a store that the leader keeps in sync, but this node cannot use.

@@ -1,4 +1,7 @@
 //! Copies the writer's policies and backends from a manifest into a follower's `cairn.toml`.
+//!
+//! A *follower* shows the changes of the machine that writes the volume. The *manifest* of each of
+//! that writer's checkpoints records its settings.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,14 +15,25 @@ use crate::types::error::{Result, failed};
 
 /// Updates the file and returns its settings. The URLs of known backends stay this machine's.
 ///
-/// A backend that the manifest lacks is kept while none of the manifest's is `reachable`, because it
-/// may be the mirror that this machine follows.
+/// A backend that the manifest lacks is kept while none of the manifest's is `reachable`, because
+/// it may be the mirror that this machine follows.
 pub(crate) fn adopt_settings(
     dir: &Path,
     manifest: &Manifest,
     reachable: &[BackendId],
 ) -> Result<Config> {
-    let config = Settings::load(dir).map_err(failed)?;
+    let settings = Settings::load(dir).map_err(failed)?;
+    adopt_policies(dir, &settings, manifest)?;
+
+    let specs = merge_backends(&settings.backends, manifest, reachable);
+    if specs != settings.backends {
+        Config::set_backends(dir, &specs).map_err(failed)?;
+    }
+    Ok(Settings::load(dir).map_err(failed)?.config)
+}
+
+/// Writes the default policy and the named policies of `manifest`, where they differ from `config`.
+fn adopt_policies(dir: &Path, config: &Settings, manifest: &Manifest) -> Result<()> {
     let policy: Policy = manifest.policy.parse().map_err(failed)?;
     if config.policy() != policy {
         Config::set_policy(dir, &policy).map_err(failed)?;
@@ -32,8 +46,18 @@ pub(crate) fn adopt_settings(
         }
     }
 
+    Ok(())
+}
+
+/// Returns this machine's backends, updated from the list in `manifest`. Of a backend that both
+/// have, only the switch to encryption is adopted.
+fn merge_backends(
+    own: &[BackendSpec],
+    manifest: &Manifest,
+    reachable: &[BackendId],
+) -> Vec<BackendSpec> {
     let is_listed = |id: &BackendId| manifest.backends.contains_key(id.as_str());
-    let mut specs = config.backends.clone();
+    let mut specs = own.to_vec();
     if reachable.iter().any(is_listed) {
         specs.retain(|spec| is_listed(&spec.id));
     }
@@ -47,13 +71,11 @@ pub(crate) fn adopt_settings(
         }
     }
 
-    if specs != config.backends {
-        Config::set_backends(dir, &specs).map_err(failed)?;
-    }
-    Ok(Settings::load(dir).map_err(failed)?.config)
+    specs
 }
 
-/// Parses the writer's list of backends, which must not choose the credentials that this node sends.
+/// Parses the writer's list of backends, skipping invalid IDs. The sources of credentials are
+/// removed, because another machine must not choose which secrets this one sends.
 pub(crate) fn listed_backends(
     urls: &BTreeMap<String, String>,
 ) -> impl Iterator<Item = BackendSpec> {

@@ -3,8 +3,12 @@
 //! Each update reads the writer's new changes from the backends. A new checkpoint also carries the
 //! writer's policies and list of backends, which the follower adopts.
 //!
-//! In a cluster with voters, the backends may hold changes that were never acknowledged. There an
-//! update stops at the leader's *watermark*, and without a leader the tree stays where it is.
+//! In a cluster, the nodes' own disks may be backends, and are then called *voters*. They may hold
+//! changes that were never acknowledged. An update therefore stops at the leader's *watermark*, the
+//! last change that no failover can take back. Without a leader, the tree stays where it is.
+//!
+//! A *head* is a checkpoint on a backend. A *patch* is a change to a file that is still only in the
+//! journal. A *tombstone* marks a removed backend, and lists the remaining ones.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -182,22 +186,23 @@ impl Volume {
 
         // While etcd is down, only the stores can tell that there are voters.
         let survey = Survey::run(self.identity.id, &open, &self.bridge, SURVEY_DEADLINE);
+        // Reading the ballot records what they report.
         Ballot::read(&survey, &self.registry.voting);
     }
 
     /// Adds or replaces a backend of this session, and opens it in the background.
     fn attach(&self, spec: BackendSpec) {
         let id = spec.id.clone();
-        let closed = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
+        let not_open = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
         if self.registry.specs().iter().any(|own| own.id == id && !own.is_same_place(&spec)) {
             // A change would keep the handle of the old address until the new one opens.
             self.registry.remove(&id);
         }
 
         if self.registry.contains(&id) {
-            self.registry.change(spec, closed);
+            self.registry.change(spec, not_open);
         } else {
-            self.registry.add(spec, BackendRecord::default(), closed);
+            self.registry.add(spec, BackendRecord::default(), not_open);
         }
 
         let replicator = Arc::clone(&self.replicator);
@@ -206,7 +211,8 @@ impl Volume {
         }
     }
 
-    /// Returns whether this tree's last checkpoint is older than the writer's checkpoint `sequence`.
+    /// Returns whether this tree's last checkpoint is older than the writer's checkpoint
+    /// `sequence`.
     pub(crate) fn is_before(&self, sequence: u64) -> bool {
         self.checkpointer.newest().is_none_or(|(manifest, _)| manifest.sequence < sequence)
     }
@@ -230,6 +236,7 @@ impl Volume {
 
         let markers = self.registry.markers();
         for listed in listed_backends(&list.backends) {
+            // Different marker IDs mean that the backend's id now belongs to other storage.
             let is_reused = match (markers.get(&listed.id), list.markers.get(&listed.id)) {
                 (Some(own), Some(theirs)) => own != theirs,
                 _ => false,

@@ -3,6 +3,9 @@
 //! `cairn adopt` moves a folder's files into a volume, which is then mounted at the same path. The
 //! empty directory below the mount is *closed*: its mode denies access. A program that mirrors the
 //! folder while it is not mounted then fails, where it would otherwise delete the mirror.
+//!
+//! An early release, 95125673, adopted folders without recording that. [`was_adopted`] recognises
+//! those by the traces that it left.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -20,6 +23,9 @@ use crate::types::named_path;
 use crate::volume::identity::Identity;
 
 const FILE: &str = "folder.json";
+const FILE_MODE: u32 = 0o644;
+/// The mode of a closed directory, which denies all access.
+const CLOSED_MODE: u32 = 0o000;
 /// The longest time between the end of an adoption and its mount.
 const MAX_MOUNT_DELAY: Duration = Duration::from_mins(1);
 /// The number of store entries that are searched for one that is older than the mountpoint.
@@ -61,7 +67,8 @@ impl AdoptedFolder {
     }
 
     fn is_same(&self, other: &Self) -> bool {
-        // An inode number alone may have been reused.
+        // An inode number may have been reused, so it needs confirmation: by the creation time or,
+        // on a filesystem without one, by the directory's name.
         let is_confirmed =
             self.created.is_some() || self.path().file_name() == other.path().file_name();
         self.path == other.path
@@ -88,7 +95,7 @@ impl AdoptedFolder {
     pub fn close(volume: &Path, directory: &Directory) -> io::Result<()> {
         let folder = Self::describe(directory)?;
         if Self::of_volume(volume).as_ref() != Some(&folder) {
-            replace_file(&volume.join(FILE), &serde_json::to_vec(&folder)?, 0o644)?;
+            replace_file(&volume.join(FILE), &serde_json::to_vec(&folder)?, FILE_MODE)?;
         }
 
         let path = descriptor_path(directory);
@@ -96,16 +103,16 @@ impl AdoptedFolder {
             return Ok(());
         }
         let opened = File::open(path)?;
-        opened.set_permissions(Permissions::from_mode(0o000))?;
+        opened.set_permissions(Permissions::from_mode(CLOSED_MODE))?;
         opened.sync_all()
     }
 
-    /// Closes the mountpoint of an adopted volume, if it is that volume's folder. A volume without a
-    /// folder takes an empty one. Returns the directory that the mount will cover.
+    /// Closes the mountpoint of an adopted volume, if it is that volume's folder. A volume without
+    /// a folder takes an empty one. Returns the directory that the mount will cover.
     pub fn close_for_mount(volume: &Path, mountpoint: &Path) -> io::Result<Option<Directory>> {
         let directory = Directory::open(mountpoint)?;
         let described = Self::describe(&directory)?;
-        // A mode would be stored in that volume.
+        // If the directory lies in a Cairn mount, changing its mode would change that volume.
         let mounts = Mount::all()?;
         if Mount::containing(described.path(), &mounts).is_some_and(Mount::is_cairn) {
             return Ok(None);
@@ -150,14 +157,18 @@ pub(crate) fn was_adopted(volume: &Path, mountpoint: &Path) -> bool {
 fn was_renewed(volume: &Path, volume_created: SystemTime, directory: &Path) -> io::Result<bool> {
     let metadata = directory.metadata()?;
     let created = metadata.created()?;
+    // A modification time before the directory's own creation must have been copied.
     if (volume_created..created).contains(&metadata.modified()?) {
         return Ok(true);
     }
 
-    // Both times may fall into one tick of the kernel's clock, as they do after any `mkdir`.
+    // The two times may also be equal, as they are after any `mkdir`. Then other evidence is
+    // needed: the first mount followed at once, and the store has data from before the directory
+    // existed.
     let birth_of = |name: &str| volume.join(name).metadata()?.created();
     let is_recovered = birth_of(".")? > volume_created;
-    // The first mount creates both. The log is replaced when it has grown large.
+    // The first mount creates both of these files. Either suffices, since the log may have been
+    // rotated.
     let is_mounted_at_once = ["daemon.log", "store.reserve"].into_iter().any(|name| {
         birth_of(name).is_ok_and(|birth| (created..created + MAX_MOUNT_DELAY).contains(&birth))
     });

@@ -18,8 +18,10 @@ pub(crate) fn name_for(folder: &OsStr) -> OsString {
 /// end.
 pub(crate) fn is_beside_folder(volume: &Path) -> bool {
     let name = volume.file_name().unwrap_or_default().as_bytes();
-    let end = name.iter().rposition(|byte| !byte.is_ascii_digit() && *byte != b'-');
-    let stem = &name[..end.map_or(0, |end| end + 1)];
+    // Strip the digits and dashes at the end.
+    let last_stem_byte = name.iter().rposition(|byte| !byte.is_ascii_digit() && *byte != b'-');
+    let stem_len = last_stem_byte.map_or(0, |index| index + 1);
+    let stem = &name[..stem_len];
     stem.starts_with(b".") && stem.ends_with(SUFFIX.as_bytes())
 }
 

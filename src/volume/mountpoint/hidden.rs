@@ -14,6 +14,7 @@ use crate::runtime::{Directory, Mount, Reopened, Shutdown, Worker, descriptor_pa
 use crate::types::{ByteSize, Suggestion, counted, printable};
 
 const FILE: &str = "hidden.json";
+const FILE_MODE: u32 = 0o644;
 /// The most entries that are examined, so that a large tree does not delay the mount.
 const MAX_ENTRIES: u64 = 10_000;
 /// The interval at which the directory below an adopted folder is examined.
@@ -53,7 +54,8 @@ impl HiddenFiles {
             let stored = Self::load(&volume);
             let accepted = false;
             let hidden = Self::count_in(&covered, accepted)?;
-            // Files that arrive in a new subdirectory do not change the time again.
+            // Files that arrive in a new subdirectory do not change this directory's time again. So
+            // the counting is repeated until it has found some.
             if hidden.files > 0 {
                 counted_at = modified_at;
             }
@@ -84,7 +86,7 @@ impl HiddenFiles {
     fn save(&self, volume: &Path) -> io::Result<()> {
         let path = volume.join(FILE);
         if self.files > 0 {
-            replace_file(&path, &serde_json::to_vec(self)?, 0o644)
+            replace_file(&path, &serde_json::to_vec(self)?, FILE_MODE)
         } else if path.exists() {
             fs::remove_file(path)
         } else {

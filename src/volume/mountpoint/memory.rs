@@ -1,8 +1,9 @@
 //! Remembers the volume of each mountpoint, as symbolic links in the user's state directory.
 //!
-//! A mark on the mountpoint itself would let its owner choose the volume, and with it the hooks,
-//! that root runs. A file beside each link has the volume's id, which shows if another volume has
-//! taken its path.
+//! The record is not kept on the mountpoint itself. Its owner could then choose which volume root
+//! mounts there, and with it the hook commands that root runs.
+//!
+//! A file beside each link has the volume's id, which shows if another volume has taken its path.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,6 +20,9 @@ use crate::volume::identity::Identity;
 use crate::volume::owner::{Ownership, own_volume, ownership, user_name};
 
 const ID_EXTENSION: &str = "id";
+const ID_FILE_MODE: u32 = 0o644;
+/// The number of hex digits of the digest that form the name of a link.
+const LINK_NAME_CHARS: usize = 32;
 
 pub(crate) fn state_directory() -> io::Result<PathBuf> {
     base_directory("XDG_STATE_HOME", ".local/state")
@@ -32,11 +36,11 @@ fn link_directory() -> io::Result<PathBuf> {
 /// canonical path.
 fn link_of(mountpoint: &Path) -> io::Result<PathBuf> {
     let digest = blake3::hash(mountpoint.canonicalize()?.as_os_str().as_bytes());
-    Ok(link_directory()?.join(&digest.to_hex()[..32]))
+    Ok(link_directory()?.join(&digest.to_hex()[..LINK_NAME_CHARS]))
 }
 
 /// Returns the id of the volume that was mounted at `mountpoint`, or `None` if it was remembered
-/// without one, as by release 95125673.
+/// without one, as early releases did.
 fn remembered_id(mountpoint: &Path) -> io::Result<Option<String>> {
     if_exists(fs::read_to_string(link_of(mountpoint)?.with_extension(ID_EXTENSION)))
 }
@@ -118,21 +122,23 @@ pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
 
     let link_directory = link_directory()?;
     let link = link_of(mountpoint)?;
-    let named = |error: io::Error| {
+    let with_directory = |error: io::Error| {
         io::Error::new(
             error.kind(),
             format!("{}: {error}", printable(&link_directory.to_string_lossy())),
         )
     };
-    fs::create_dir_all(&link_directory).map_err(named)?;
+    fs::create_dir_all(&link_directory).map_err(with_directory)?;
 
-    // After a crash, a link without an id still works, and one with another volume's would not.
+    // Remove the old id before replacing the link. If a crash follows, a link without an id still
+    // works, whereas one with another volume's id would be refused.
     if_exists(fs::remove_file(link.with_extension(ID_EXTENSION)))?;
-    let new = tempfile::Builder::new().make_in(&link_directory, |path| symlink(&volume, path))?;
-    new.persist(&link).map_err(|failed| failed.error)?;
+    let new_link =
+        tempfile::Builder::new().make_in(&link_directory, |path| symlink(&volume, path))?;
+    new_link.persist(&link).map_err(|failed| failed.error)?;
 
     match id {
-        Some(id) => replace_file(&link.with_extension(ID_EXTENSION), id.as_bytes(), 0o644),
+        Some(id) => replace_file(&link.with_extension(ID_EXTENSION), id.as_bytes(), ID_FILE_MODE),
         None => File::open(link_directory)?.sync_all(),
     }
 }

@@ -1,5 +1,8 @@
 //! Defines the role of a session: whether it writes the volume, follows another machine or only
 //! reads.
+//!
+//! A *session* lasts from opening a volume to closing it. A cluster's node starts a new one
+//! whenever its role changes.
 
 use std::sync::Arc;
 
@@ -12,7 +15,7 @@ use crate::volume::startup::StartOptions;
 pub(super) enum Role {
     /// Owns the volume, and writes to its backends.
     Writer {
-        /// The follower whose tree it has taken over.
+        /// Present if this machine was a follower until now, and continues with that tree.
         promoted: Option<Arc<Follower>>,
     },
     /// Mirrors the tree of another machine.

@@ -3,6 +3,9 @@
 //!
 //! The stages also translate the settings and the memory plan into each component's options, and
 //! apply the changes that were made to the settings while the volume was closed.
+//!
+//! The local store has one of two *roles*. As a replica it holds every file and counts as a copy.
+//! As a cache it may evict data, and does not count.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -87,6 +90,7 @@ impl Stages<'_> {
             Arc::new(WholePoints::new(&replicator, Arc::clone(&checkpointer), Arc::clone(&store)));
         Ok(Components { store, replicator, checkpointer, vfs, collector, evictor, whole_points })
     }
+
     /// Returns whether this session may turn a replica into a cache, or back.
     fn sets_store_role(&self) -> bool {
         !self.mode.read_only || self.role.follower().is_some()
@@ -253,7 +257,8 @@ impl Stages<'_> {
         .map_err(failed)
     }
 
-    /// Opens the filesystem, and starts its commit timer and, for a writer, its sealer.
+    /// Opens the filesystem, and starts its commit timer and, for a writer, its *sealer*: the
+    /// thread that turns changes which are only in the journal into blocks.
     fn open_filesystem(
         &self,
         profile: Profile,
@@ -342,7 +347,8 @@ fn apply_store_role(namespace: &Namespace, is_cache: bool, events: &Events) -> R
     Ok(true)
 }
 
-/// Adds an unverified local replica record for each pin whose root block is in the former cache.
+/// Adds an unverified local replica record for each file content whose root block is in the former
+/// cache.
 ///
 /// The cache may hold a complete copy, possibly the only one. The record counts only after
 /// verification.

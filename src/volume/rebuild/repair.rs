@@ -1,14 +1,17 @@
 //! Rebuilds damaged metadata from what the volume's folder holds, without a backend.
 //!
 //! Damage to the block index alone loses nothing, because the index can be rebuilt from the block
-//! store. For any other damage, the newest intact local checkpoint is loaded into a stage, and the
-//! intact part of the write-ahead log is applied to it. The damaged files are kept.
+//! store. For any other damage, the newest intact local checkpoint is loaded into a *stage*, which
+//! is new metadata beside the old, and the intact part of the write-ahead log is applied to it. The
+//! damaged files are kept.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{ENGINE_CACHE, READY, SAME_TREE, STAGE, Stage, finish, index_of, sync_filesystem};
+use super::{
+    ENGINE_CACHE, READY, READY_MODE, SAME_TREE, STAGE, Stage, finish, index_of, sync_filesystem,
+};
 use crate::content::{Profile, inline_block};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{CopyState, EmbeddedEngine, Namespace, Redone, redo_log};
@@ -30,7 +33,8 @@ pub(crate) enum Tables {
     Damaged,
 }
 
-/// Reads all metadata, and rebuilds a damaged block index from the block store, which loses nothing.
+/// Reads all metadata, and rebuilds a damaged block index from the block store, which loses
+/// nothing.
 ///
 /// # Errors
 /// `Busy` if the volume is in use.
@@ -54,6 +58,7 @@ pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
         return Ok(Tables::Intact);
     }
 
+    // Only the block index is damaged. Copy the other tables, and index the store again.
     let stage = dir.join(STAGE);
     fs::create_dir(&stage).and_then(|()| fs::write(stage.join(SAME_TREE), "")).map_err(failed)?;
     let new = EmbeddedEngine::open(&stage.join("meta"), ENGINE_CACHE).map_err(failed)?;
@@ -64,7 +69,7 @@ pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
     drop((old, index));
 
     File::open(&stage).and_then(sync_filesystem).map_err(failed)?;
-    replace_file(&stage.join(READY), b"", 0o600).map_err(failed)?;
+    replace_file(&stage.join(READY), b"", READY_MODE).map_err(failed)?;
     finish(dir)?;
     Ok(Tables::Repaired("rebuilt the damaged index of local blocks; no change is lost".into()))
 }
@@ -126,12 +131,13 @@ fn index_blocks(dir: &Path, profile: &Profile, new: &Namespace) -> Result<(), Re
     }
 }
 
-/// Empties the manifests that could not be loaded, so that the next checkpoint is a base.
+/// Empties the manifests that could not be loaded, so that the next checkpoint is a full one,
+/// and not a delta on them.
 fn invalidate(manifests: &[PathBuf]) -> Result<()> {
     manifests.iter().try_for_each(|path| replace_file(path, b"", 0o644)).map_err(failed)
 }
 
-fn describe(manifest: &Manifest, redone: Redone, kept: &Path) -> String {
+fn describe(manifest: &Manifest, redone: Redone, damaged_folder: &Path) -> String {
     let outcome = match redone {
         Redone::All => " and the log after it; files that were open may lack their last writes",
         Redone::UpToDamage => {
@@ -144,7 +150,7 @@ fn describe(manifest: &Manifest, redone: Redone, kept: &Path) -> String {
         "rebuilt the metadata from checkpoint {} of {}{outcome}, and the damaged files are in {}",
         manifest.sequence,
         humantime::format_rfc3339_seconds(manifest.created.to_system()),
-        kept.display()
+        damaged_folder.display()
     )
 }
 
@@ -172,10 +178,11 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
         Err(error) => return finish(dir).and(Err(unrepairable(error))),
     };
 
-    let kept = format!("damaged-{}", SystemClock.now().as_nanos() / 1_000_000);
-    let description = describe(&head.manifest, redone, &dir.join(&kept));
+    let now_ms = SystemClock.now().as_nanos() / 1_000_000;
+    let damaged_folder = format!("damaged-{now_ms}");
+    let description = describe(&head.manifest, redone, &dir.join(&damaged_folder));
     invalidate(&skipped)?;
-    stage.commit(&description, &kept)?;
+    stage.commit(&description, &damaged_folder)?;
     finish(dir)?;
     Ok(Rebuilt { description, may_lack_files: redone != Redone::All })
 }

@@ -1,4 +1,7 @@
 //! Chooses the role of a recovered volume's local store if its data does not fit the disk.
+//!
+//! The local store is normally a *replica*, which holds every file. A *cache* holds only recently
+//! used data, and does not count as a copy.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -9,6 +12,8 @@ use crate::runtime::DiskSpace;
 use crate::store::RESERVE_BYTES;
 use crate::types::ByteSize;
 use crate::types::error::{Result, failed};
+
+const MIB: u64 = 1 << 20;
 
 /// Returns the bytes that a local replica of the tree takes, without deduplication between files.
 pub(super) fn stored_bytes(namespace: &Namespace) -> Result<u64, MetadataError> {
@@ -22,8 +27,8 @@ pub(super) fn stored_bytes(namespace: &Namespace) -> Result<u64, MetadataError> 
     Ok(bytes)
 }
 
-/// Makes `local` a cache if `needed` bytes do not fit and the user has chosen no role. Returns what
-/// to tell the user if they do not fit.
+/// Makes `local` a cache if `needed` bytes do not fit and the user has chosen no role. Returns a
+/// notice for the user if they do not fit.
 pub(super) fn fit_to_disk(
     dir: &Path,
     needed: u64,
@@ -46,7 +51,7 @@ pub(super) fn fit_to_disk(
     }
 
     // Half of the free space, rounded down to whole MiB.
-    let half = (free / 2) >> 20 << 20;
+    let half = free / 2 / MIB * MIB;
     let size = ByteSize(half.clamp(LEAST_CACHE, Config::default().store.cache_bytes.into()));
     *local = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(size) };
     Ok(Some(format!(

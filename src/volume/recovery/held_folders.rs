@@ -1,7 +1,7 @@
 //! Lists the volumes whose backends lie in subdirectories of a disk or a bucket.
 //!
 //! A user may give `cairn recover` the top of a disk that protects several folders. This list shows
-//! which ones can be recovered from it.
+//! which ones can be recovered from it. A directory is a backend if it has the marker file.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -38,7 +38,7 @@ pub(crate) struct HeldFolder {
     pub contents: String,
 }
 
-/// Returns the paths of the backends in a bucket, as lists of names.
+/// Searches a bucket breadth first. Returns the path of each backend as a list of its components.
 async fn backends_in(top: &dyn PlainFolder) -> Result<Vec<Vec<String>>, BackendError> {
     let mut found = Vec::new();
     let mut queue = VecDeque::from([Vec::<String>::new()]);
@@ -57,7 +57,7 @@ async fn backends_in(top: &dyn PlainFolder) -> Result<Vec<Vec<String>>, BackendE
     Ok(found)
 }
 
-/// Returns the URLs of the backends below `source`. They have its settings.
+/// Returns the URLs of the backends below `source`. Each inherits the query of its URL.
 fn urls_below(source: &BackendSpec, bridge: &Bridge) -> Result<Vec<Url>> {
     let top = Url::parse(&source.url).map_err(failed)?;
     if let Some(path) = source.path() {
@@ -83,6 +83,8 @@ fn urls_below(source: &BackendSpec, bridge: &Bridge) -> Result<Vec<Url>> {
     Ok(found.into_iter().filter_map(url_of).collect())
 }
 
+/// Describes each volume on the backend at `url`. An encrypted backend cannot be read here, so it
+/// yields one entry without details. `scratch` is an empty directory for temporary files.
 fn folders_on(url: &str, scratch: &Path, bridge: &Bridge) -> Result<Vec<HeldFolder>> {
     let spec = BackendSpec::parse(url, &[]).map_err(failed)?;
     if !key_files(&spec).map_err(failed)?.is_empty() {
@@ -108,8 +110,8 @@ fn folders_on(url: &str, scratch: &Path, bridge: &Bridge) -> Result<Vec<HeldFold
     Ok(folders)
 }
 
-/// Returns the folders below the source of a recovery that has failed with `failure`. There are none
-/// unless it failed because the source is no backend itself.
+/// Returns the folders below the source of a recovery that has failed with `failure`. There are
+/// none unless it failed because the source is no backend itself.
 pub(crate) fn folders_below(source: &str, failure: &Error) -> Result<Vec<HeldFolder>> {
     let Ok(source) = BackendSpec::parse(source, &[]) else { return Ok(Vec::new()) };
     let mut causes =

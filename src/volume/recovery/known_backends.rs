@@ -1,7 +1,8 @@
 //! Matches the backend that the user named for a recovery with those that the checkpoint lists.
 //!
 //! The user may reach a backend under a new address, such as a disk at another mount point. It is
-//! recognised by its id, its address or its marker, and the list is corrected accordingly.
+//! recognised by its id, its address or the unique ID in its *marker* file, and the list is
+//! corrected accordingly.
 
 use crate::backends::BackendSpec;
 use crate::metadata::{BackendRecord, MetadataError, Namespace};
@@ -69,7 +70,7 @@ impl KnownBackends {
             specs.push(added);
         }
 
-        // The checkpoint may predate the backend's conversion.
+        // The backend may have been encrypted after the checkpoint was written.
         for spec in
             specs.iter_mut().filter(|spec| named.is_encrypted() && spec.is_same_place(named))
         {
@@ -78,11 +79,13 @@ impl KnownBackends {
         Ok(Self { specs, moved, dropped })
     }
 
+    /// Deletes the replica records of the backends that turned out to be aliases.
     pub(super) fn forget_dropped(&self, namespace: &Namespace) -> Result<(), MetadataError> {
         self.dropped.iter().try_for_each(|id| namespace.forget_backend(id).map(drop))
     }
 
-    /// A backend at a new address may be an incomplete copy, so its copies are verified.
+    /// Marks the replicas on a backend at a new address as suspect, so that they are verified. It
+    /// may be an incomplete copy of the original.
     pub(super) fn distrust_moved(
         &self,
         namespace: &Namespace,

@@ -17,6 +17,9 @@ use crate::volume::create::prepare_folder;
 use crate::volume::identity::{Identity, Lock, RECOVERY_MARKER};
 use crate::volume::rebuild::remove_all;
 
+/// A failed recovery is worth resuming if it has downloaded a file of at least this size.
+const MIN_RESUMABLE_BYTES: u64 = 1 << 20;
+
 /// Locks an empty folder, or one that an earlier recovery has left, and marks it.
 pub(super) fn begin(dir: &Path) -> Result<Lock> {
     let is_no_volume = || Identity::load(dir).is_err_and(|error| error.code == ErrorCode::NotFound);
@@ -53,7 +56,8 @@ pub(super) fn resumable<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> Resu
     };
 
     let downloads = downloads(&dir.join("checkpoints")).map_err(failed)?;
-    let has_data = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() >= 1 << 20);
+    let has_data =
+        |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() >= MIN_RESUMABLE_BYTES);
     if error.code == ErrorCode::Usage || !downloads.iter().any(has_data) {
         discard(dir, had_keys)?;
         return Err(error);
@@ -101,6 +105,7 @@ fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Returns whether `path` is one of a checkpoint's tables, which are Parquet files.
 fn is_download(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "parquet")
 }

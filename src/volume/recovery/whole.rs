@@ -3,6 +3,9 @@
 //!
 //! The newest state on a backend that lagged has gaps, which a recovery fills file by file. The
 //! result can mix moments: it may keep the deletion of a file, and lack the file that replaced it.
+//!
+//! A restore point is *marked* for each backend that was known to have all of its data. A point
+//! that is *held* does not expire.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +29,9 @@ pub(crate) enum Wanted {
 /// The rollbacks and unreadable files of the newest state.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Gaps {
+    /// Some changes were undone, because the backends lack their data.
     pub has_undone_changes: bool,
+    /// Some of those may have been acknowledged to a program.
     pub has_undone_acknowledged: bool,
     pub has_unreadable_files: bool,
 }
@@ -63,8 +68,10 @@ fn last_marked<'p>(
     points.finished().filter(is_marked).max_by_key(|point| point.number)
 }
 
-/// Returns the newest point without an unreadable file. Damage to old files must not make a much
-/// older point win, so none before the `marked` one is taken.
+/// Returns the point with the fewest unreadable files, and the newest among equals.
+///
+/// Damage to old files must not make a much older point win, so none before the `marked` one is
+/// taken. Without a marked point, only one that has files and can read them all qualifies.
 fn choose<'p>(
     points: &'p Points,
     marked: Option<&RestorePoint>,
@@ -114,13 +121,13 @@ pub(super) fn examine(
     let point = choose(&points, marked, &unreadable);
     let unreadable_in = |point: &RestorePoint| unreadable.get(&point.number).copied().unwrap_or(0);
 
-    // A backend that holds only a share was never expected to have the other files.
+    // Unreadable files show that the backends lagged only if they once had everything. A backend
+    // that holds only a share of the files was never expected to have the others.
     let is_behind = marked.is_some() && point.is_some_and(|point| unreadable_in(point) == 0);
     let is_mixed = gaps.has_undone_acknowledged || (lacks_acknowledged && is_behind);
     if let Some(point) = point {
-        namespace
-            .points
-            .hold(point.number, point.held || (is_mixed && wanted == Wanted::Newest))?;
+        let should_hold = point.held || (is_mixed && wanted == Wanted::Newest);
+        namespace.points.hold(point.number, should_hold)?;
     }
 
     let whole = point.map(|point| WholeState {
@@ -133,7 +140,8 @@ pub(super) fn examine(
     Ok(Wholeness { has_gaps, is_mixed, whole })
 }
 
-/// Does for a fast-forward or a promotion what [`examine`] does for a recovery, and reports a mixed tree.
+/// Does for a fast-forward or a promotion what [`examine`] does for a recovery, and reports a mixed
+/// tree.
 pub(in crate::volume) fn hold_if_mixed(
     namespace: &Namespace,
     survey: &Survey,

@@ -60,17 +60,21 @@ pub(crate) fn unreadable_below(top: &Path) -> Option<String> {
     permission_hint(top).map(|hint| format!("hint: {hint}"))
 }
 
-/// Returns a hint if directories below `top` are closed to this user, as another account's backends are.
+/// Returns a hint if this user may not read some directories below `top`. They may be backends that
+/// another account has created.
 fn permission_hint(top: &Path) -> Option<String> {
-    let mut closed = directories_below(top);
-    closed.retain(|dir| {
+    let mut unreadable = directories_below(top);
+    unreadable.retain(|dir| {
         let is_denied =
             dir.read_dir().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
         is_denied && !dir.ends_with("lost+found")
     });
 
-    let names: Vec<String> =
-        closed.iter().take(MAX_SUGGESTIONS).map(|dir| printable(&dir.to_string_lossy())).collect();
+    let names: Vec<String> = unreadable
+        .iter()
+        .take(MAX_SUGGESTIONS)
+        .map(|dir| printable(&dir.to_string_lossy()))
+        .collect();
     (!names.is_empty()).then(|| {
         format!(
             "you may not read {}; if they are backends of your former account, make them yours \
@@ -80,6 +84,7 @@ fn permission_hint(top: &Path) -> Option<String> {
     })
 }
 
+/// Returns whether `dir` has the file that marks it as a backend.
 pub(super) fn has_marker(dir: &Path) -> bool {
     dir.join(MARKER).exists()
 }
@@ -96,10 +101,10 @@ fn holds_backups(location: &Location) -> bool {
 pub(super) fn directories_below(top: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut queue = VecDeque::from([(top.to_owned(), 1)]);
-    let mut budget = MAX_ENTRIES;
+    let mut remaining_entries = MAX_ENTRIES;
     while let Some((dir, depth)) = queue.pop_front() {
-        for entry in dir.read_dir().into_iter().flatten().flatten().take(budget) {
-            budget -= 1;
+        for entry in dir.read_dir().into_iter().flatten().flatten().take(remaining_entries) {
+            remaining_entries -= 1;
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 if depth < MAX_DEPTH {
                     queue.push_back((entry.path(), depth + 1));

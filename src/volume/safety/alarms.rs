@@ -93,6 +93,7 @@ pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
         _ if subject.starts_with(crate::replication::MASS_CHANGE) => MASS_CHANGE_TITLE,
         _ if subject.starts_with(BACKUP_LOCK_ALARM) => "The locks of a backup were not renewed",
         _ if subject.ends_with(WHOLE_POINT_ALARM) => "A backend cannot catch up",
+        // The subject is `ID/TOPIC`, for an urgent notice of a backend.
         _ if subject.contains('/') => "A backend needs attention",
         ("capacity", "volume") => "The volume has reached its size threshold",
         ("capacity", "cache") => "The cache is over its limit",
@@ -215,6 +216,8 @@ impl NoticeAlarm {
 }
 
 /// Raises and clears the alarms of the conditions.
+///
+/// `delay` is how long a delayed condition must last before its alarm is raised.
 pub(super) fn observe(facts: &SafetyFacts, registry: &Registry, events: &Events, delay: Duration) {
     let conditions = conditions(facts);
     for ConditionAlarm { condition, kind, is_delayed, .. } in ALARMS {

@@ -1,5 +1,9 @@
 //! The inputs of the verdict on a volume's safety. They are plain values, so that the rules in
 //! `verdict` perform no I/O and can be tested without a volume.
+//!
+//! A backend has the metadata as a *checkpoint*, and the changes since then in its *journal*. In a
+//! cluster, a *voter* is a node's own disk, and the *in-sync set* are the voters that have every
+//! acknowledged write.
 
 use crate::protocol::operations::status::safety::Following;
 use crate::types::{BackendId, Timestamp};
@@ -36,7 +40,9 @@ pub(super) struct SafetyFacts {
     pub awaits_a_disk: bool,
     pub is_block_check_pending: bool,
     pub conflicts: u64,
+    /// Why this mount may no longer acknowledge writes, if another writer has replaced it.
     pub fence_reason: Option<String>,
+    /// Present if this mount shows the changes of another machine.
     pub following: Option<Following>,
     /// This node of a cluster is neither the leader nor a follower.
     pub is_standby: bool,

@@ -3,6 +3,10 @@
 //! The [`Assessor`] gathers `facts` from the running volume, and `verdict` judges them. The
 //! judgement performs no I/O, so each rule can be tested on constructed facts. Its result is a list
 //! of *conditions*, which the status shows and from which `alarms` raises alarms.
+//!
+//! A *location* is a backend or the local store. The *holders* of a file are the locations with a
+//! copy of it, and the *coverage* counts the files for each set of holders. A backend's *whole
+//! point* is the newest restore point for which it has all data.
 
 mod alarms;
 mod facts;
@@ -40,6 +44,8 @@ use crate::vfs::Vfs;
 
 /// Maximum number of queue entries that one `cairn status` reads.
 const BACKLOG_SAMPLE: usize = 512;
+/// The permission of a directory's group and of other users to enter it.
+const GROUP_AND_OTHER_SEARCH: u32 = 0o011;
 
 /// Measures the head of the replication queue, and adds the files in it to the lag.
 pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), MetadataError> {
@@ -74,6 +80,13 @@ struct CheckStatus {
     /// The backends whose copies the coverage may count wrongly: their check has not ended, or it
     /// has found damage that is not recorded yet.
     being_checked: Vec<BackendId>,
+}
+
+/// The result of [`Assessor::warnings`].
+struct Warnings {
+    texts: Vec<String>,
+    /// The IDs of the backends that anyone may be able to read.
+    public_backends: Vec<String>,
 }
 
 /// Gathers the safety facts from a running volume, for its status and its alarms.
@@ -133,20 +146,7 @@ impl Assessor {
             Duration::ZERO
         };
 
-        let mut warnings = warnings(&self.registry.locations());
-        let mut public_backends = Vec::new();
-        for spec in self.registry.specs() {
-            if let Some(warning) = public_warning(&spec) {
-                warnings.push(warning);
-                public_backends.push(spec.id.to_string());
-            }
-        }
-        if facts.following.is_some() {
-            warnings.extend(facts.leader_problem.clone());
-        }
-        let notices = self.registry.notices().into_iter();
-        let notices = notices.filter(|(_, notice)| !Topic::URGENT.contains(&notice.topic));
-        warnings.extend(notices.map(|(id, notice)| format!("backend \"{id}\": {notice}")));
+        let Warnings { texts: warnings, public_backends } = self.warnings(&facts);
 
         let oldest_s = uncommitted.oldest.as_secs();
         Safety {
@@ -174,6 +174,28 @@ impl Assessor {
             journal_files: self.namespace.chains.count() as u64,
             following: facts.following,
         }
+    }
+
+    /// Collects the problems that the status shows, but that do not affect its verdict.
+    fn warnings(&self, facts: &SafetyFacts) -> Warnings {
+        let mut texts = warnings(&self.registry.locations());
+        let mut public_backends = Vec::new();
+        for spec in self.registry.specs() {
+            if let Some(warning) = public_warning(&spec) {
+                texts.push(warning);
+                public_backends.push(spec.id.to_string());
+            }
+        }
+
+        if facts.following.is_some() {
+            texts.extend(facts.leader_problem.clone());
+        }
+
+        // Urgent notices raise alarms instead.
+        let notices = self.registry.notices().into_iter();
+        let notices = notices.filter(|(_, notice)| !Topic::URGENT.contains(&notice.topic));
+        texts.extend(notices.map(|(id, notice)| format!("backend \"{id}\": {notice}")));
+        Warnings { texts, public_backends }
     }
 
     /// Raises and clears the alarms of the conditions.
@@ -308,6 +330,8 @@ impl Assessor {
             tracing::error!(%error, "cannot read the records of the backends");
             Vec::new()
         });
+        // If `trusted_since` is later in memory than in the metadata, damage has been found and is
+        // not recorded yet.
         for backend in &locations.all {
             let record = records.iter().find(|(id, _)| *id == backend.id);
             let recorded = record.map(|(_, record)| record.trusted_since).unwrap_or_default();
@@ -318,8 +342,8 @@ impl Assessor {
         CheckStatus { locations, being_checked: unchecked }
     }
 
-    /// Returns whether an unplugged disk lacks any change. A backend that is attached gets some time
-    /// to receive those that nobody has synced, but this one will not receive them.
+    /// Returns whether an unplugged disk lacks any change. A backend that is attached gets some
+    /// time to receive those that nobody has synced, but this one will not receive them.
     fn is_outdated_disk(&self, id: &BackendId) -> bool {
         let has_every_change = || {
             self.checkpointer.has_every_change(id).unwrap_or_else(|error| {
@@ -400,7 +424,8 @@ pub(crate) fn warnings(locations: &Locations) -> Vec<String> {
 /// Returns a warning if other users can enter the volume folder. Its mode, 0700 at creation, is the
 /// only protection of the data in it.
 pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
-    let is_open = std::fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o011 != 0);
+    let is_open = std::fs::metadata(dir)
+        .is_ok_and(|meta| meta.permissions().mode() & GROUP_AND_OTHER_SEARCH != 0);
     is_open.then(|| {
         format!(
             "other users can enter the volume folder and read every file's content there; run {}",

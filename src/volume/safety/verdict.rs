@@ -1,8 +1,8 @@
 //! Judges whether all acknowledged writes would survive the loss of this machine. Performs no I/O.
 //!
-//! Each rule looks at the [`SafetyFacts`] and, if its condition holds, describes it in a sentence for
-//! the user. The volume is `ok` only if no rule applies. [`coverage`] answers the narrower question
-//! of what one backend could restore by itself.
+//! Each rule looks at the [`SafetyFacts`] and, if its condition holds, describes it in a sentence
+//! for the user. The volume is `ok` only if no rule applies. [`coverage`] answers the narrower
+//! question of what one backend could restore by itself.
 
 use super::facts::{BackendFacts, SafetyFacts};
 use crate::protocol::operations::status::safety::{
@@ -56,7 +56,8 @@ pub(super) fn coverage(facts: &SafetyFacts, backend: &BackendFacts) -> BackendCo
     let checkpoint = can_start && (has_changes || !facts.has_content);
     let is_trusted = !is_lost && !backend.is_out_of_sync && !backend.is_being_checked;
 
-    // A disk in a drawer keeps its whole point, even after its copies have stopped counting.
+    // The *whole point* is the newest restore point for which the backend has all data. An
+    // unplugged disk keeps it, even after its copies have stopped counting.
     let whole_as_of = if can_start && !backend.is_wiped { backend.whole_as_of } else { None };
     BackendCoverage {
         id: backend.id.to_string(),
@@ -73,7 +74,8 @@ pub(super) fn coverage(facts: &SafetyFacts, backend: &BackendFacts) -> BackendCo
     }
 }
 
-/// Returns whether a condition ends when the removable disks return, which are not overdue.
+/// Returns whether a condition is only due to removable disks that are unplugged and not overdue,
+/// so that it ends when they return.
 pub(super) fn awaits_disks(facts: &SafetyFacts, condition: ConditionKind) -> bool {
     match condition {
         _ if !facts.awaits_a_disk => false,
@@ -212,11 +214,11 @@ fn backend_unchecked(facts: &SafetyFacts) -> Option<String> {
     if let Some(id) = &facts.unchecked {
         return Some(format!("Backend \"{id}\" is being checked."));
     }
-    let new = facts
+    let new_backend = facts
         .backends
         .iter()
         .find(|backend| facts.has_content && backend.lacks_first_checkpoint)?;
-    Some(format!("Backend \"{}\" has no checkpoint to recover from yet.", new.id))
+    Some(format!("Backend \"{}\" has no checkpoint to recover from yet.", new_backend.id))
 }
 
 fn recovery_check_failed(facts: &SafetyFacts) -> Option<String> {

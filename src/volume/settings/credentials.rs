@@ -1,8 +1,8 @@
 //! Gives a node the sources of credentials with which other nodes of its cluster open a backend.
 //!
-//! A source is a reference, such as `auth=file:PATH`, and the secret must already be on this machine.
-//! Sources travel only between the nodes, never through etcd or a backend. A node keeps its own while
-//! they work, and takes another's only if that works here, for the same servers.
+//! A source is a reference, such as `auth=file:PATH`, and the secret must already be on this
+//! machine. Sources travel only between the nodes, never through etcd or a backend. A node keeps
+//! its own while they work, and takes another's only if that works here, for the same servers.
 
 use super::unconfirmed::Unconfirmed;
 use crate::backends::peer::members::node_of;
@@ -59,14 +59,17 @@ pub(crate) fn refusal(
     let has_sources = |spec: &BackendSpec| !spec.local_sources().is_empty();
     let lacks_sources = !has_sources(own) && others.iter().any(has_sources);
     Ok(failure_to_open(volume, own)?.filter(|error| match error.kind {
-        // The keyring has an exchange of its own.
+        // Missing encryption keys are fetched separately.
         _ if Condition::MissingKey.is_cause_of(error) => false,
+        // These may be an outage. They point to credentials only if this node has none, and others
+        // do.
         ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Throttled => lacks_sources,
         _ => true,
     }))
 }
 
-/// Replaces the sources of `own` with the first of `allowed` that work here. Returns whether any do.
+/// Replaces the sources of `own` with the first of `allowed` that work here. Returns whether any
+/// do.
 pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec]) -> Result<bool> {
     for other in allowed.iter().filter(|other| is_counterpart(own, other)) {
         let changed = own.with_auth_of(other);

@@ -17,7 +17,7 @@ use crate::replication::{Policy, canonical_rule};
 use crate::types::cid::sha256;
 use crate::types::error::{Result, usage};
 
-/// Maximum number of pins in the daily verification sample.
+/// Maximum number of file contents in the daily verification sample.
 const MAX_SAMPLE_CONTENTS: u64 = 4096;
 
 /// Returns how long replicas on an unreachable backend still count. Unlimited if automatic
@@ -37,7 +37,7 @@ pub(crate) fn apply_to_machine(
 ) -> Result<()> {
     let config = &runtime_settings.replication;
     let samples = config.sample_contents.min(MAX_SAMPLE_CONTENTS) as usize;
-    let scrub = Duration::from_hours(24 * config.scrub_days);
+    let scrub_period = Duration::from_hours(24 * config.scrub_days);
 
     options.cost_ceiling = runtime_settings.capacity.ceiling().map_err(usage)?;
     options.probe_interval = Duration::from_secs(config.probe_interval_s);
@@ -47,7 +47,7 @@ pub(crate) fn apply_to_machine(
     options.dedup_proof = Duration::from_secs(config.dedup_proof_s);
     options.scrub_bytes_per_second = config.scrub_bytes_per_second.into();
     options.sample_contents = if config.automatic { samples } else { 0 };
-    options.scrub_period = if config.automatic { scrub } else { Duration::MAX };
+    options.scrub_period = if config.automatic { scrub_period } else { Duration::MAX };
     Ok(())
 }
 
@@ -58,17 +58,18 @@ pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String,
         text.extend(["\n", name, "=", definition]);
     }
     let hash = sha256(text.as_bytes());
+    // The first eight bytes, as a big-endian number.
     hash.iter().take(8).fold(0, |fingerprint, byte| fingerprint << 8 | u64::from(*byte))
 }
 
 /// Returns the mount's policy options that control replica count and placement, omitting those that
 /// control waiting.
 pub(crate) fn mount_rule(options: &str) -> String {
-    let waits = ["level", "wait_on", "on_degraded"];
+    let waiting_keys = ["level", "wait_on", "on_degraded"];
     let options = canonical_rule(options);
     let parts = options
         .split(',')
         .map(str::trim)
-        .filter(|part| part.split_once('=').is_some_and(|(key, _)| !waits.contains(&key)));
+        .filter(|part| part.split_once('=').is_some_and(|(key, _)| !waiting_keys.contains(&key)));
     parts.collect::<Vec<_>>().join(",")
 }

@@ -19,6 +19,7 @@ use crate::types::{counted, printable};
 use crate::volume::workers::hooks::hook_name;
 
 const DISABLED_FILE: &str = "disabled.json";
+const FILE_MODE: u32 = 0o600;
 
 /// A set of schedules, hooks and API tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,11 +40,13 @@ fn describe_hook(hook: &HookConfig) -> String {
 /// Returns whether a hook has text that may be a secret, and not only a reference to one.
 fn may_hold_secret(hook: &HookConfig) -> bool {
     let is_literal = |text: &String| !text.starts_with("env:") && !text.starts_with("file:/");
+    // A URL with only a scheme, a host and a port has no place for a token.
     let is_bare = |url: Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
     if hook.email().is_some() {
         return hook.headers.get("password").is_some_and(is_literal);
     }
     let has_secret_url = is_literal(&hook.webhook) && !Url::parse(&hook.webhook).is_ok_and(is_bare);
+    // Any argument of a command may be a secret.
     hook.command.len() > 1
         || (hook.command.is_empty() && has_secret_url)
         || hook.headers.values().any(is_literal)
@@ -89,7 +92,7 @@ impl Protections {
         let stored = if self.is_empty() {
             if_exists(std::fs::remove_file(&path)).map(drop)
         } else {
-            replace_file(&path, &serde_json::to_vec_pretty(self).map_err(failed)?, 0o600)
+            replace_file(&path, &serde_json::to_vec_pretty(self).map_err(failed)?, FILE_MODE)
         };
         stored.map_err(|error| failed(format!("{}: {error}", path.display())))
     }

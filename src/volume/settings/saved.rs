@@ -4,6 +4,10 @@
 //! On a backend without encryption, anyone with write access can change them, and anyone with read
 //! access can see them. The settings that only the owner may set belong to the machine, so they are
 //! listed but not saved.
+//!
+//! The *protections* are the schedules, hooks and API tokens. They run programs and grant access,
+//! so a recovery enables them only if they come from an encrypted backend, which authenticates
+//! them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -54,7 +58,8 @@ pub(crate) struct SavedSettings {
 /// The size limit of the saved protections. The whole ownership record must fit one block of 2 MiB.
 const MAX_PROTECTION_BYTES: usize = 1 << 20;
 
-/// Keeps the other settings readable if a later release has saved something unknown.
+/// Deserializes protections. If a later release has saved them in an unknown form, they are listed
+/// as omitted, so that the other settings stay readable.
 fn or_omitted<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Protections, D::Error> {
     Ok(serde_json::from_value(Value::deserialize(deserializer)?).unwrap_or_else(|error| {
         let omitted = vec![format!("schedules, hooks and tokens ({error})")];
@@ -160,8 +165,8 @@ impl SavedSettings {
         Ok(saved)
     }
 
-    /// Returns the settings of the latest owner that published any. They are authentic if they equal
-    /// the latest of `authentic_owners`.
+    /// Returns the settings of the latest owner that published any. They are authentic if they
+    /// equal the latest of `authentic_owners`.
     pub fn latest(
         owners: Vec<OwnerRecord>,
         authentic_owners: impl FnOnce() -> Vec<OwnerRecord>,

@@ -20,6 +20,7 @@ use crate::types::error::{Error, Result, failed};
 use crate::types::{Timestamp, cid};
 
 const FILE: &str = "cluster/settings.json";
+const FILE_MODE: u32 = 0o600;
 /// The sections of `cairn.toml` that are shared. The others describe the machine, or travel in the
 /// manifest.
 const SECTIONS: [&str; 6] =
@@ -83,7 +84,7 @@ fn values_of(settings: &Settings) -> BTreeMap<String, Value> {
 fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
     let settings = Settings::load_file(dir).map_err(failed)?;
     if settings.config.backends.is_empty() {
-        // An editor is replacing the file, which deletes nothing.
+        // An editor is probably replacing the file. Its empty state must not count as deletions.
         return Err(failed("cairn.toml lists no backend"));
     }
 
@@ -176,7 +177,7 @@ impl SharedSettings {
     }
 
     pub fn store(&self, dir: &Path) -> Result<()> {
-        replace_file(&dir.join(FILE), json!(self).to_string().as_bytes(), 0o600).map_err(failed)
+        replace_file(&dir.join(FILE), json!(self).to_string().as_bytes(), FILE_MODE).map_err(failed)
     }
 
     pub fn into_registers(self) -> Registers {
@@ -193,6 +194,7 @@ impl SharedSettings {
         let version = if self.local.is_some() {
             now_ms.max(newest.saturating_add(1))
         } else {
+            // This is the first scan: version 1 for a master, and 0 for a worker.
             is_master.into()
         };
 
@@ -223,6 +225,7 @@ impl SharedSettings {
         let deletions = self.registers.values().filter(|register| register.value.is_null());
         let mut versions: Vec<u64> = deletions.map(|register| register.version).collect();
         versions.sort_unstable();
+        // `expired` is the version of the newest deletion beyond the limit.
         if let Some(expired) = versions.iter().nth_back(MAX_DELETIONS) {
             self.registers
                 .retain(|_, register| !register.value.is_null() || register.version > *expired);

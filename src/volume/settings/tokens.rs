@@ -1,8 +1,8 @@
 //! The API tokens of a volume, stored as digests in `tokens.json`.
 //!
 //! The secret of a token is never stored. Every authenticated request looks up a digest, so the
-//! tokens are cached, and the file is read again only when its inode or change time differs. A change
-//! replaces the file first, and the cache only after that has succeeded.
+//! tokens are cached, and the file is read again only when its inode or change time differs. A
+//! change replaces the file first, and the cache only after that has succeeded.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -20,6 +20,7 @@ use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 
 /// Current version of the file format.
 const FORMAT: u32 = 2;
+const FILE_MODE: u32 = 0o600;
 /// Maximum number of tokens. Authentication scans them linearly.
 const MAX_TOKENS: usize = 100;
 /// Maximum length of a token name, in bytes.
@@ -141,7 +142,7 @@ impl TokenFile {
     fn write(&self, tokens: &[Token]) -> Result<()> {
         let text = Tokens { format: FORMAT, tokens: tokens.to_vec() };
         let text = serde_json::to_vec_pretty(&text).map_err(|error| self.file_error(error))?;
-        replace_file(&self.path, &text, 0o600).map_err(|error| self.file_error(error))
+        replace_file(&self.path, &text, FILE_MODE).map_err(|error| self.file_error(error))
     }
 
     /// Calls `work` with the current tokens, while no other thread can change the file.

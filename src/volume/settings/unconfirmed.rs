@@ -1,12 +1,15 @@
 //! Holds the settings that other nodes have sent through an open etcd, until the owner confirms or
 //! discards them.
 //!
-//! Anyone can join a cluster whose etcd is open, so its new hooks, tokens, schedules and sources of
-//! credentials do not take effect at once. They are not passed on to other nodes, and securing etcd
-//! does not release them.
+//! etcd is *open* if it accepts clients without credentials. Anyone can then join the cluster, so
+//! new hooks, tokens, schedules and sources of credentials are *held*: they do not take effect, and
+//! are not passed on to other nodes. Securing etcd does not release them.
+//!
+//! A *register* is one shared setting, with the version of its last change.
 
 use std::path::Path;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -19,6 +22,7 @@ use crate::types::error::{Result, busy, failed};
 use crate::types::{cid, counted, printable};
 
 const FILE: &str = "cluster/unconfirmed.json";
+const FILE_MODE: u32 = 0o600;
 /// The limits on the length of each list and on the size of an item. Items beyond them are not
 /// held.
 const MAX_ITEMS: usize = 256;
@@ -43,16 +47,21 @@ pub(crate) struct Unconfirmed {
     discarded_credentials: Vec<BackendSpec>,
 }
 
-/// Adds the hook, token or schedule of a register to `protections`. Returns `None` if it has none.
-fn add_to(protections: &mut Protections, key: &str, value: &Value) -> Option<()> {
-    let (kind, _) = key.split_once('/')?;
-    match kind {
-        "hook" => protections.hooks.push(Deserialize::deserialize(value).ok()?),
-        "token" => protections.tokens.push(Deserialize::deserialize(value).ok()?),
-        "schedule" => protections.schedules.push(Deserialize::deserialize(value).ok()?),
-        _ => return None,
+/// Adds the hook, token or schedule of a register to `protections`. Returns `false` if the register
+/// holds none of them, or its value cannot be parsed.
+fn add_to(protections: &mut Protections, key: &str, value: &Value) -> bool {
+    fn push_parsed<T: DeserializeOwned>(list: &mut Vec<T>, value: &Value) -> bool {
+        let Ok(item) = T::deserialize(value) else { return false };
+        list.push(item);
+        true
     }
-    Some(())
+
+    match key.split_once('/') {
+        Some(("hook", _)) => push_parsed(&mut protections.hooks, value),
+        Some(("token", _)) => push_parsed(&mut protections.tokens, value),
+        Some(("schedule", _)) => push_parsed(&mut protections.schedules, value),
+        _ => false,
+    }
 }
 
 /// Returns whether a register is a hook, a token or a schedule. Deletions and plain settings grant
@@ -78,7 +87,7 @@ impl Unconfirmed {
     }
 
     fn store(&self, dir: &Path) -> Result<()> {
-        replace_file(&dir.join(FILE), json!(self).to_string().as_bytes(), 0o600).map_err(failed)
+        replace_file(&dir.join(FILE), json!(self).to_string().as_bytes(), FILE_MODE).map_err(failed)
     }
 
     /// Holds a change of the backends for review, unless the same change is held already.
@@ -95,9 +104,9 @@ impl Unconfirmed {
         unconfirmed.store(dir)
     }
 
-    /// Returns the backends whose sources of credentials this node may try: those that the owner has
-    /// confirmed and, if the other nodes are trusted, those `offered`. Otherwise it holds these, and
-    /// passes each that is new to `on_held`.
+    /// Returns the backends whose sources of credentials this node may try: those that the owner
+    /// has confirmed and, if the other nodes are trusted, those `offered`. Otherwise it holds
+    /// these, and passes each that is new to `on_held`.
     pub fn admit_credentials(
         dir: &Path,
         offered: &[BackendSpec],
@@ -126,8 +135,8 @@ impl Unconfirmed {
         Ok(allowed)
     }
 
-    /// Merges the offers of other nodes into `shared`, except for what must be held. Returns what is
-    /// held newly. The caller has the lock of [`SharedSettings::lock`].
+    /// Merges the offers of other nodes into `shared`, except for what must be held. Returns what
+    /// is held newly. The caller has the lock of [`SharedSettings::lock`].
     pub fn merge(
         dir: &Path,
         shared: &mut SharedSettings,
@@ -136,11 +145,11 @@ impl Unconfirmed {
     ) -> Result<Protections> {
         let before = Self::load(dir)?;
         let mut unconfirmed = before.clone();
-        let mut new = Protections::default();
+        let mut newly_held = Protections::default();
         for offer in offers {
             let mut admitted = Registers::new();
             for (key, register) in offer {
-                if unconfirmed.admits(shared, &key, &register, is_trusted, &mut new) {
+                if unconfirmed.admits(shared, &key, &register, is_trusted, &mut newly_held) {
                     admitted.insert(key, register);
                 }
             }
@@ -152,21 +161,22 @@ impl Unconfirmed {
         if unconfirmed.held != before.held || unconfirmed.discarded != before.discarded {
             unconfirmed.store(dir)?;
         }
-        Ok(new)
+        Ok(newly_held)
     }
 
-    /// Returns whether a register may be merged. One that is held newly is added to `new`.
+    /// Returns whether a register may be merged. One that is held newly is added to `newly_held`.
     fn admits(
         &mut self,
         shared: &SharedSettings,
         key: &str,
         register: &Register,
         is_trusted: bool,
-        new: &mut Protections,
+        newly_held: &mut Protections,
     ) -> bool {
         if !needs_confirmation(key, register) || !shared.would_change(key, register) {
             return true;
         }
+        // A value that is already held or discarded stays so, even once the nodes are trusted.
         let mut earlier = self.held.get(key).into_iter().chain(self.discarded.get(key));
         if earlier
             .any(|previous| previous.value == register.value || !register.supersedes(previous))
@@ -178,7 +188,7 @@ impl Unconfirmed {
         }
 
         let fits = self.held.len() < MAX_ITEMS && fits_size_limit(&(key, register));
-        if fits && add_to(new, key, &register.value).is_some() {
+        if fits && add_to(newly_held, key, &register.value) {
             self.held.insert(key.to_owned(), register.clone());
         }
         false
@@ -189,7 +199,7 @@ impl Unconfirmed {
         let mut protections = Protections::default();
         for (key, register) in &self.held {
             let added = add_to(&mut protections, key, &register.value);
-            debug_assert!(added.is_some(), "only readable registers are held");
+            debug_assert!(added, "only readable registers are held");
         }
         protections
     }

@@ -44,6 +44,7 @@ struct BackendGcWorker {
     registry: Arc<Registry>,
     events: Events,
     clock: Arc<dyn Clock>,
+    /// The creation of the volume folder, which stands in for the last pass if there was none.
     created: Timestamp,
     shutdown: Shutdown,
     runtime_settings: Arc<RwLock<RuntimeSettings>>,
@@ -66,7 +67,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
 
 impl BackendGcWorker {
     fn start(self) -> std::io::Result<()> {
-        let mut due: HashMap<BackendId, Instant> = HashMap::new();
+        let mut next_passes: HashMap<BackendId, Instant> = HashMap::new();
         let mut last_errors: HashMap<BackendId, String> = HashMap::new();
         let mut last_interval = Duration::ZERO;
         let schedule =
@@ -77,18 +78,18 @@ impl BackendGcWorker {
             let Some((interval, grace)) = timing else { return Next::Continue };
             if interval != last_interval {
                 // Reschedule: a pass may already be overdue under the new interval.
-                due.clear();
+                next_passes.clear();
                 last_interval = interval;
             }
 
             let specs = self.registry.specs().into_iter();
             let ids: Vec<BackendId> =
                 specs.filter(|spec| spec.settings().collect).map(|spec| spec.id).collect();
-            due.retain(|id, _| ids.contains(id));
+            next_passes.retain(|id, _| ids.contains(id));
 
             for id in ids {
                 let first_due = || Instant::now() + self.first_delay(&id, interval);
-                let due_at = *due.entry(id.clone()).or_insert_with(first_due);
+                let due_at = *next_passes.entry(id.clone()).or_insert_with(first_due);
                 if due_at > Instant::now() || self.registry.get(&id).is_none() {
                     continue;
                 }
@@ -106,7 +107,7 @@ impl BackendGcWorker {
                     }
                 };
                 self.check.run(&id);
-                due.insert(id, Instant::now() + delay);
+                next_passes.insert(id, Instant::now() + delay);
             }
 
             Next::Continue
@@ -133,10 +134,19 @@ impl BackendGcWorker {
     /// least the follow-up delay, unless no recent mount has lasted that long.
     fn first_delay(&self, id: &BackendId, interval: Duration) -> Duration {
         let last_s = self.collector.last_pass_s(id);
-        let since = self.clock.now().seconds.saturating_sub(last_s.unwrap_or(self.created.seconds));
-        let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));
-        let rest = if last_s.is_some() { interval.saturating_sub(since) } else { Duration::ZERO };
-        overdue::first_delay(since, interval, rest.max(FOLLOW_UP_DELAY.min(interval)))
+        let since_last_pass =
+            self.clock.now().seconds.saturating_sub(last_s.unwrap_or(self.created.seconds));
+        let since_last_pass = Duration::from_secs(u64::try_from(since_last_pass).unwrap_or(0));
+        let remaining = if last_s.is_some() {
+            interval.saturating_sub(since_last_pass)
+        } else {
+            Duration::ZERO
+        };
+        overdue::first_delay(
+            since_last_pass,
+            interval,
+            remaining.max(FOLLOW_UP_DELAY.min(interval)),
+        )
     }
 }
 
@@ -148,7 +158,8 @@ fn delay_after(report: &Collected, now_s: i64) -> Duration {
     if !report.more {
         return Duration::MAX;
     }
-    // The list of condemned blocks is full until the first of them is due.
+    // The list of blocks that wait out their grace period is full. Another pass achieves nothing
+    // until the first of them may be deleted.
     let wait_s = report.next_due_s.map_or(0, |due_s| due_s.saturating_sub(now_s));
     Duration::from_secs(u64::try_from(wait_s).unwrap_or(0)).max(FOLLOW_UP_DELAY)
 }

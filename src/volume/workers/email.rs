@@ -64,7 +64,8 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
         return result;
     }
 
-    // A failure would be repeated for those who have the alarm.
+    // Some recipients have the alarm. Reporting a failure would make the dispatcher send it to them
+    // again, so the delivery counts as a success.
     tracing::error!(
         server = submission.config.server(),
         "the SMTP server keeps deferring a recipient"
@@ -114,7 +115,7 @@ fn subject(alert: &Payload, host: &str) -> String {
     format!("[cairn] {label} on {host}: {about}{}", headline(&alert.detail))
 }
 
-/// Returns the first clause of an alarm's detail, which is the only text of the released `Alarm`.
+/// Returns the first clause of an alarm's detail. An alarm has no separate title to use instead.
 fn headline(detail: &str) -> String {
     let detail = printable_once(detail);
     let clause = detail.split_once("; ").map_or(detail.as_str(), |(clause, _)| clause);
@@ -230,9 +231,20 @@ impl Submission {
             connection.abort();
         }
 
+        self.outcome(&sent, &rejections, is_deferred)
+    }
+
+    /// Decides the outcome of a session that has reached `sent`, counting earlier attempts.
+    /// `is_deferred` says that one of the `rejections` is temporary.
+    fn outcome(
+        &self,
+        sent: &[Address],
+        rejections: &[String],
+        is_deferred: bool,
+    ) -> Result<Attempt, Attempt> {
         let names: Vec<String> = sent.iter().map(ToString::to_string).collect();
         let success = (!sent.is_empty()).then(|| format!("sent to {}", names.join(", ")));
-        let response = success.iter().chain(&rejections).cloned().collect::<Vec<_>>().join("; ");
+        let response = success.iter().chain(rejections).cloned().collect::<Vec<_>>().join("; ");
         if rejections.is_empty() {
             return Ok(Attempt::Delivered(response));
         } else if is_deferred {
@@ -331,7 +343,8 @@ impl Submission {
         Ok(connection)
     }
 
-    /// RFC 5321 allows only a fully qualified name, or else the client's address.
+    /// Returns the name for `EHLO`. RFC 5321 allows only a fully qualified name, or else the
+    /// client's address.
     fn client_id(&self) -> ClientId {
         if self.host.trim_matches('.').contains('.') {
             return ClientId::Domain(self.host.clone());
@@ -353,7 +366,8 @@ impl Submission {
         Some(socket.local_addr().ok()?.ip())
     }
 
-    /// With `has_ca`, the caller checks the certificate, before it sends anything but `EHLO`.
+    /// Builds the TLS settings. With `has_ca`, they accept any certificate: [`Self::connect`] then
+    /// verifies it against the `ca` file, before anything but `EHLO` is sent.
     fn tls_parameters(&self, has_ca: bool) -> Result<TlsParameters> {
         // The provider is process-wide. An error means that it is already installed.
         drop(rustls::crypto::ring::default_provider().install_default());

@@ -1,4 +1,8 @@
-//! Flushes, seals, replicates and expires the event log.
+//! The threads that maintain the event log.
+//!
+//! New events are *flushed* from memory to the metadata. From time to time they are *sealed*, which
+//! moves them into an immutable file. Sealed files are uploaded to the backends, and expire by age
+//! and size.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,6 +50,7 @@ impl EventLogWorker {
             let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.into() };
             let mut last_retention: Option<Instant> = None;
             while !shutdown.is_triggered() {
+                // An idle volume sleeps until it is woken. An active one flushes at intervals.
                 if !activity.sleep() {
                     events.wait_for_urgent(FLUSH_INTERVAL);
                 }

@@ -20,6 +20,11 @@ const MIN_PASS_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PASS_PAUSE: Duration = Duration::from_millis(50);
 /// Bounds of the exponential backoff after a pass that found nothing to evict.
 const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
+/// After a pass that evicted nothing, the pause is at least this multiple of its duration.
+const STALL_PAUSE_FACTOR: u32 = 4;
+/// The pause between refreshes is at least this multiple of the last one's duration.
+const REFRESH_PAUSE_FACTOR: u32 = 5;
+/// The interval at which a pause checks whether a writer is waiting for space.
 const WRITER_POLL: Duration = Duration::from_millis(200);
 /// Minimum interval between refreshes of the cache statistics. It grows so that refreshing takes at
 /// most a fifth of the time.
@@ -63,6 +68,7 @@ impl EvictionWorker {
         while !self.shutdown.is_triggered() {
             let start = Instant::now();
             let delay = match self.evictor.pass() {
+                // The cache is within its budget.
                 Ok(Some(pass)) if pass.wanted == 0 => {
                     backoff = STALL_BACKOFF;
                     self.refresh_statistics_if_due(&mut last_refresh);
@@ -84,7 +90,7 @@ impl EvictionWorker {
                         start.elapsed().clamp(MIN_PASS_PAUSE, MAX_PASS_PAUSE)
                     } else {
                         backoff.advance();
-                        (backoff.delay() / 2).max(start.elapsed() * 4)
+                        (backoff.delay() / 2).max(start.elapsed() * STALL_PAUSE_FACTOR)
                     }
                 }
                 // An import or export is blocking eviction.
@@ -94,7 +100,9 @@ impl EvictionWorker {
                         return;
                     }
                     tracing::warn!(%error, "cache eviction failed; retrying");
-                    self.store.looked(true);
+                    // Wake the writers that wait for space, and let them know that none was freed.
+                    let is_stuck = true;
+                    self.store.looked(is_stuck);
                     backoff.advance();
                     backoff.delay()
                 }
@@ -105,7 +113,7 @@ impl EvictionWorker {
 
     fn refresh_statistics_if_due(&self, last: &mut Option<Refresh>) {
         if let Some(last) = last {
-            let interval = STATE_REFRESH_INTERVAL.max(last.duration * 5);
+            let interval = STATE_REFRESH_INTERVAL.max(last.duration * REFRESH_PAUSE_FACTOR);
             if last.ended.elapsed() < interval || self.activity.is_idle() {
                 return;
             }

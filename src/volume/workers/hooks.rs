@@ -1,9 +1,12 @@
 //! Delivers alarms to commands, webhooks and e-mail recipients.
 //!
-//! A per-hook rate limit decides whether an alarm is sent immediately,
-//! deferred or only counted. Each delivery runs as a separate task with a timeout. Its outcome is
-//! logged and counted in the metrics, and a failure also emits an event. Secrets are read at
-//! delivery time and never appear in logs, metrics or events.
+//! Each such destination is a *hook*. A `Fire` is a change of an alarm, which was raised or
+//! cleared. A per-hook rate limit decides whether it is sent at once as a `Notice`, deferred or
+//! only counted.
+//!
+//! Each delivery runs as a separate task with a timeout. Its outcome is logged and counted in the
+//! metrics, and a failure also emits an event. Secrets are read at delivery time and never appear
+//! in logs, metrics or events.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -33,6 +36,8 @@ const MAX_CONCURRENT_HOOKS: usize = 8;
 const MAX_OUTPUT_BYTES: usize = 4096;
 /// The time to wait for output after the command exits.
 const OUTPUT_DEADLINE: Duration = Duration::from_millis(500);
+/// The version of the JSON that hooks receive.
+const PAYLOAD_VERSION: u32 = 1;
 /// Environment variables that a command inherits from the daemon.
 const INHERITED_VARIABLES: &[&str] = &["PATH", "HOME", "LANG", "LC_ALL", "TZ", "USER", "LOGNAME"];
 
@@ -55,7 +60,7 @@ fn build_payload(
         since: humantime::format_rfc3339_seconds(since.to_system()).to_string(),
         state: if notice.fire.cleared { AlarmState::Cleared } else { AlarmState::Raised },
         subject: subject.clone(),
-        version: 1,
+        version: PAYLOAD_VERSION,
         volume: *volume,
         volume_dir: volume_dir.to_owned(),
     }
@@ -249,7 +254,7 @@ pub(crate) struct Hooks {
     volume: VolumeId,
     dir: String,
     paths: Arc<PathFinder>,
-    running: Arc<Semaphore>,
+    delivery_permits: Arc<Semaphore>,
     /// Delivery tasks report their results here, so that they hold no reference to the volume.
     delivery_sender: Sender<Delivery>,
     deliveries: Receiver<Delivery>,
@@ -268,7 +273,7 @@ impl Hooks {
             volume: volume.identity.id,
             dir: crate::types::named_path(&volume.dir).display().to_string(),
             paths: Arc::clone(&volume.paths),
-            running: Arc::new(Semaphore::new(MAX_CONCURRENT_HOOKS)),
+            delivery_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HOOKS)),
             delivery_sender,
             deliveries,
         };
@@ -302,12 +307,7 @@ impl Hooks {
     fn poll(&mut self) {
         self.record_deliveries();
 
-        let mut added = self.active.list();
-        // A removed hook keeps its index for the deliveries in progress.
-        for target in self.targets.iter_mut().filter(|target| !added.contains(&target.hook)) {
-            Arc::make_mut(&mut target.hook).on.clear();
-        }
-        added.retain(|hook| self.targets.iter().all(|target| *target.hook != *hook));
+        let added = self.sync_targets();
 
         let fires = self.events.take_fires();
         self.offer_to_all(&fires);
@@ -320,6 +320,20 @@ impl Hooks {
                 self.events.alarms().into_iter().map(|alarm| Fire { alarm, cleared: false });
             self.offer(&raised.collect::<Vec<_>>(), first_new);
         }
+    }
+
+    /// Disables the targets whose hooks have been removed, and returns the hooks that have no
+    /// target yet.
+    fn sync_targets(&mut self) -> Vec<HookConfig> {
+        let mut hooks = self.active.list();
+        // A removed hook keeps its index for the deliveries in progress. It only stops matching
+        // alarms.
+        for target in self.targets.iter_mut().filter(|target| !hooks.contains(&target.hook)) {
+            Arc::make_mut(&mut target.hook).on.clear();
+        }
+
+        hooks.retain(|hook| self.targets.iter().all(|target| *target.hook != *hook));
+        hooks
     }
 
     /// Records the results of the deliveries that have finished.
@@ -364,11 +378,11 @@ impl Hooks {
         let Some(Target { hook, .. }) = self.targets.get(index) else { return };
         let payload = build_payload(&self.volume, &self.dir, &notice, &self.paths);
         let hook = Arc::clone(hook);
-        let running = Arc::clone(&self.running);
+        let delivery_permits = Arc::clone(&self.delivery_permits);
         let sender = self.delivery_sender.clone();
         self.bridge.spawn(async move {
             // The semaphore is never closed.
-            let Ok(_permit) = running.acquire().await else { return };
+            let Ok(_permit) = delivery_permits.acquire().await else { return };
             let start = Instant::now();
             let name = hook_name(&hook);
             let result = run(&hook, &payload).await;

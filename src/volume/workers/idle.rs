@@ -21,7 +21,9 @@ pub(crate) struct IdleDetector {
     vfs: Weak<Vfs>,
     namespace: Arc<Namespace>,
     replicator: Arc<Replicator>,
+    /// The filesystem's count of changes at the last poll.
     writes: u64,
+    /// The metadata's count of commits at the last poll.
     commits: u64,
 }
 
@@ -48,7 +50,8 @@ impl IdleDetector {
             activity.note();
         }
 
-        // Checkpoints and periodic scans cause these too, so they must not count as activity.
+        // Commits and pending replication work wake the sleeping threads once, but do not end the
+        // idle state: checkpoints and periodic scans cause them too.
         let commits = self.namespace.commits();
         let has_committed = commits != self.commits;
         self.commits = commits;
@@ -62,6 +65,7 @@ impl IdleDetector {
     }
 }
 
+/// Enters the idle state once no activity has been noted for [`IDLE_AFTER`].
 struct IdleTimer {
     activity: Activity,
     last_active: Timestamp,

@@ -24,9 +24,9 @@ pub(crate) struct MetricsSampler {
     history: Arc<History>,
     clock: Arc<dyn Clock>,
     last_sample: Option<Instant>,
-    saved: Instant,
+    last_save: Instant,
     /// Each backend's count of failed calls at the previous sample.
-    failed: HashMap<BackendId, u64>,
+    failed_calls: HashMap<BackendId, u64>,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a chart needs no more than 15 digits")]
@@ -34,8 +34,8 @@ fn to_f64(value: u64) -> f64 {
     value as f64
 }
 
-/// Returns the samples that describe the whole volume, in the form that [`History::add`] takes. Their
-/// backend label is empty.
+/// Returns the samples that describe the whole volume, in the form that [`History::add`] takes.
+/// Their backend label is empty.
 fn volume_samples(namespace: &Namespace, registry: &Registry) -> Vec<(Metric, &'static str, f64)> {
     let stats = namespace.stats();
     let [below_min, below_target, ..] = stats.pins_by_state;
@@ -60,8 +60,8 @@ impl MetricsSampler {
             history: Arc::clone(&volume.history),
             clock: Arc::clone(&volume.clock),
             last_sample: None,
-            saved: Instant::now(),
-            failed: HashMap::new(),
+            last_save: Instant::now(),
+            failed_calls: HashMap::new(),
         }
     }
 
@@ -73,8 +73,8 @@ impl MetricsSampler {
         statuses: &[BackendStatus],
         local: impl FnOnce() -> Option<Usage>,
     ) {
-        let since = self.last_sample.map(|last| last.elapsed());
-        if since.is_some_and(|since| since < SAMPLE_INTERVAL) {
+        let since_last_sample = self.last_sample.map(|last| last.elapsed());
+        if since_last_sample.is_some_and(|since_last_sample| since_last_sample < SAMPLE_INTERVAL) {
             return;
         }
 
@@ -99,13 +99,13 @@ impl MetricsSampler {
                 samples.push((Metric::BackendReadMs, id, status.latency.as_secs_f64() * 1e3));
             }
 
-            let failed = status.errors.values().sum::<u64>();
-            let before = self.failed.insert(status.id.clone(), failed);
-            if let Some(before) = before
-                && let Some(since) = since
+            let failed_calls = status.errors.values().sum::<u64>();
+            let previous_failures = self.failed_calls.insert(status.id.clone(), failed_calls);
+            if let Some(previous_failures) = previous_failures
+                && let Some(since_last_sample) = since_last_sample
             {
-                let minutes = since.as_secs_f64() / 60.0;
-                let new_failures = to_f64(failed.saturating_sub(before));
+                let minutes = since_last_sample.as_secs_f64() / 60.0;
+                let new_failures = to_f64(failed_calls.saturating_sub(previous_failures));
                 samples.push((Metric::BackendErrors, id, new_failures / minutes));
             }
         }
@@ -114,8 +114,8 @@ impl MetricsSampler {
 
         let save_interval =
             if registry.activity().is_idle() { IDLE_SAVE_INTERVAL } else { SAVE_INTERVAL };
-        if self.saved.elapsed() >= save_interval {
-            self.saved = Instant::now();
+        if self.last_save.elapsed() >= save_interval {
+            self.last_save = Instant::now();
             save(&self.history);
         }
     }

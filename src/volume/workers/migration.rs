@@ -4,6 +4,9 @@
 //! to move. A replaced backend is removed only after its successor also has the checkpoint and the
 //! journaled writes, and the earlier versions of files have been copied off it. If it is lost,
 //! those versions are abandoned.
+//!
+//! To *evacuate* a backend is to copy those earlier versions off it. A backend has a *whole state*
+//! if it has all data of some restore point.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,13 +26,15 @@ use crate::volume::handle::Volume;
 pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between attempts to copy the earlier versions that are left on a draining backend.
 const EVACUATION_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a step has failed.
+const RETRY_DELAY: Duration = STEP_INTERVAL.saturating_mul(20);
 
 /// The last attempt to copy the earlier versions off a backend.
 #[derive(Clone, Copy)]
 struct LastEvacuation {
     attempted_at: Instant,
     /// The versions that still only that backend has.
-    left: VersionTally,
+    remaining: VersionTally,
 }
 
 /// Runs migration jobs while the volume is open.
@@ -39,7 +44,7 @@ pub(crate) struct MigrationWorker {
     checkpointer: Arc<Checkpointer>,
     journal: Arc<Journal>,
     shutdown: Shutdown,
-    /// For each draining backend that no file needs any more.
+    /// The last evacuation of each draining backend that no present file needs any more.
     evacuations: Mutex<HashMap<BackendId, LastEvacuation>>,
 }
 
@@ -68,7 +73,7 @@ impl MigrationWorker {
             };
             if let Err(failure) = stepped {
                 tracing::warn!(error = %failure, "migration step failed; retrying");
-                return Next::Backoff(STEP_INTERVAL * 20);
+                return Next::Backoff(RETRY_DELAY);
             }
             Next::Continue
         })
@@ -79,16 +84,16 @@ impl MigrationWorker {
     fn evacuate(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
         let last = self.evacuations.lock().get(from).copied();
         if let Some(last) = last
-            && (last.left.versions == 0 || last.attempted_at.elapsed() < EVACUATION_INTERVAL)
+            && (last.remaining.versions == 0 || last.attempted_at.elapsed() < EVACUATION_INTERVAL)
         {
-            return Ok(last.left);
+            return Ok(last.remaining);
         }
 
-        let left = Evacuation::new(&self.replicator).run(from, successor).map_err(failed)?;
+        let remaining = Evacuation::new(&self.replicator).run(from, successor).map_err(failed)?;
         self.evacuations
             .lock()
-            .insert(from.clone(), LastEvacuation { attempted_at: Instant::now(), left });
-        Ok(left)
+            .insert(from.clone(), LastEvacuation { attempted_at: Instant::now(), remaining });
+        Ok(remaining)
     }
 
     /// Completes the drains that have moved the replicas of all present files.
@@ -139,12 +144,17 @@ impl MigrationWorker {
         Ok(is_waiting && namespace.whole.lacking_contents(to, 0).map_err(failed)?.is_none())
     }
 
-    /// Returns whether the replaced backend `from` is no longer needed. `left` counts the earlier
-    /// versions that only it has, which are given up if it is lost.
-    fn can_remove(&self, from: &BackendId, to: &BackendId, left: VersionTally) -> Result<bool> {
+    /// Returns whether the replaced backend `from` is no longer needed. `remaining` counts the
+    /// earlier versions that only it has, which are given up if it is lost.
+    fn can_remove(
+        &self,
+        from: &BackendId,
+        to: &BackendId,
+        remaining: VersionTally,
+    ) -> Result<bool> {
         let locations = self.replicator.machine().locations();
         let is_lost = locations.get(from).is_none_or(|backend| backend.given_up);
-        if left.versions > 0 && !is_lost {
+        if remaining.versions > 0 && !is_lost {
             return Ok(false);
         }
         Ok(!self.is_last_whole(from, to)? && self.has_every_write(to)?)
@@ -170,12 +180,13 @@ impl MigrationWorker {
                 && let Some(from) = &record.from
                 && let Some(to) = &record.to
             {
-                let left = self.evacuate(from, Some(to))?;
-                if !self.can_remove(from, to, left)? {
+                let remaining = self.evacuate(from, Some(to))?;
+                if !self.can_remove(from, to, remaining)? {
                     continue;
                 }
-                if left.versions > 0 {
-                    let versions = counted(left.versions, "earlier version", "earlier versions");
+                if remaining.versions > 0 {
+                    let versions =
+                        counted(remaining.versions, "earlier version", "earlier versions");
                     detail = format!("the restore points lose {versions} that only {from} had");
                 }
 

@@ -4,6 +4,9 @@
 //! One thread polls the state that the other components keep. Cheap checks run on every poll, and
 //! those that read the disk run less often. An alarm about a threshold has hysteresis: it is raised
 //! at the limit, and cleared only well below it.
+//!
+//! A *pin* is a file's content, with the copies that it must have. A *location* is a backend or the
+//! local store.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -45,6 +48,9 @@ const SPENDING_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_SPENDING_SAVE_INTERVAL: Duration = Duration::from_hours(24);
 /// Hysteresis of the disk-full alarm, in percentage points below its threshold.
 const FULL_MARGIN: u64 = 5;
+
+/// Hysteresis of the other thresholds: the limit divided by this number, which is 5%.
+const HYSTERESIS_DIVISOR: u64 = 20;
 
 /// The state of the monitor thread: the components that it watches, and what it saw at its last
 /// check.
@@ -122,7 +128,7 @@ enum AlarmCondition {
 fn threshold_condition(value: u64, limit: u64, message: impl Fn() -> String) -> AlarmCondition {
     if value >= limit {
         AlarmCondition::Present(message())
-    } else if value >= limit - limit / 20 {
+    } else if value >= limit - limit / HYSTERESIS_DIVISOR {
         AlarmCondition::NearLimit
     } else {
         AlarmCondition::Absent
@@ -265,7 +271,8 @@ impl Monitor {
             let is_active =
                 |alarm: &Alarm| alarm.kind == AlarmKind::BackendDown && alarm.subject == id;
             if status.state != BackendState::Down && alarms.iter().any(is_active) {
-                // This only updates the detail, so that the cleared alarm does not describe an outage.
+                // This only updates the detail, so that the cleared alarm does not describe an
+                // outage.
                 let detail = format!("Backend \"{id}\" is reachable again");
                 self.events.raise(AlarmKind::BackendDown, id, &detail);
             }
@@ -300,6 +307,8 @@ impl Monitor {
         };
         let is_unplugged = count > 0 && self.registry.awaits_only_disks() && has_enough_locations();
 
+        // After the disk has returned, the count stays tracked until it reaches 0. The disk counts
+        // as catching up for as long as that count falls.
         let before = self.awaiting_disk;
         self.awaiting_disk = (is_unplugged || (before.is_some() && count > 0)).then_some(count);
         is_unplugged || before.is_some_and(|before| count < before)
@@ -394,6 +403,7 @@ impl Monitor {
                      that policies require are still made, on cheaper backends where possible"
                 )
             };
+            // Costs that equal the ceiling are still allowed.
             threshold_condition(costs.0, ceiling.0.saturating_add(1), message)
         });
         self.update_alarm(AlarmKind::Cost, "volume", &cause);

@@ -1,5 +1,7 @@
-//! Keeps the pack index on each backend up to date, scrubs the packs' labels, and deletes replaced
-//! packs after their grace period.
+//! The worker that maintains the *packs* on each backend: the objects that store many blocks.
+//!
+//! It keeps their stored index up to date, verifies the label that describes each pack, and deletes
+//! packs that were replaced once their grace period has passed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,18 +22,21 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let schedule =
         Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), registry.activity().clone());
     let shutdown = volume.shutdown.clone();
-    let created = volume.identity.created;
+    let volume_created = volume.identity.created;
     let mut backoffs: HashMap<BackendId, Attempts> = HashMap::new();
     Worker::new("cairn-packs").every(schedule, move || {
         backoffs.retain(|id, _| registry.contains(id));
         for (id, _) in registry.reachable() {
-            backoffs.entry(id.clone()).or_default().run(|| match collector.maintain(&id, created) {
-                Err(error) if !shutdown.is_triggered() => {
-                    tracing::warn!(backend = %id, %error, "cannot maintain the packs; retrying later");
-                    false
+            let maintain = || {
+                let Err(error) = collector.maintain(&id, volume_created) else { return true };
+                if shutdown.is_triggered() {
+                    // The shutdown has interrupted the work, which is no failure of the backend.
+                    return true;
                 }
-                _ => true,
-            });
+                tracing::warn!(backend = %id, %error, "cannot maintain the packs; retrying later");
+                false
+            };
+            backoffs.entry(id.clone()).or_default().run(maintain);
         }
 
         Next::Continue

@@ -1,9 +1,10 @@
 //! Completes the work that a recovery or a crash has left to the mount:
 //!
-//! - the repair of damaged staging files, and the replay of incomplete chains, from the journal of a
-//!   backend that was unreachable;
-//! - the rollback, once every backend has answered or has been removed;
-//! - the search for the blocks of large files.
+//! - Repairing files from the journal of a backend that was unreachable. The journal has the recent
+//!   changes to files as *patches*.
+//! - The *rollback*, which returns each file whose data reached no backend to an earlier version. It
+//!   waits until every backend has responded or has been removed.
+//! - Checking that the backends have every block of the large files.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use crate::vfs::{Rollback, Vfs};
 use crate::volume::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that a mount or a command waits for the backends. The background thread has no such limit.
+/// The time that a mount or a command waits for the backends. The background thread has no such
+/// limit.
 const FOREGROUND_DEADLINE: Duration = Duration::from_secs(30);
 /// The search for blocks alternates this much work with the pause between polls.
 const BLOCK_CHECK_SLICE: Duration = Duration::from_secs(2);
@@ -73,13 +75,13 @@ impl RecoveryWorker {
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         let mut attempts = Attempts::default();
         let mut block_checks = Attempts::default();
-        let mut reachable = Vec::new();
+        let mut last_reachable = Vec::new();
         Worker::new("cairn-recover").every(schedule, move || {
             let now_reachable: Vec<_> =
                 worker.registry.reachable().into_iter().map(|(id, _)| id).collect();
-            if now_reachable != reachable {
+            if now_reachable != last_reachable {
                 // A backend has come or gone, so the next attempt need not wait.
-                reachable = now_reachable;
+                last_reachable = now_reachable;
                 attempts = Attempts::default();
             }
 
@@ -115,10 +117,12 @@ impl RecoveryWorker {
         Survey::run(self.volume, &backends, self.replicator.bridge(), self.survey_deadline)
     }
 
-    /// Returns false while a surveyed backend may be ahead of the tree. A file that was completed from
-    /// this tree would then be outdated, and the change would turn a fast-forward into a conflict.
+    /// Returns false while a surveyed backend may be ahead of the tree. A file that was completed
+    /// from this tree would then be outdated, and the change would turn a fast-forward into a
+    /// conflict.
     fn is_tree_current(&self, survey: &Survey) -> bool {
         let mut history = self.checkpointer.history();
+        // Everything that this session has written to the journal is in the tree by definition.
         let own_stream = self.checkpointer.segment_id(0).stream.to_string();
         history.merge(&[(own_stream, u64::MAX)].into());
 
@@ -217,8 +221,8 @@ impl RecoveryWorker {
         checked.is_ok()
     }
 
-    /// Returns each file whose content is on no backend to an earlier version, or else removes it or
-    /// records it as lost. Returns false if the backends cannot tell yet which files those are.
+    /// Returns each file whose content is on no backend to an earlier version, or else removes it
+    /// or records it as lost. Returns false if the backends cannot tell yet which files those are.
     fn complete_rollback(&self, remove: RemoveFile<'_>) -> Result<bool> {
         let Some(pending) = PendingRollback::load(&self.namespace).map_err(failed)? else {
             return Ok(true);
@@ -267,8 +271,8 @@ impl RecoveryWorker {
         Ok(true)
     }
 
-    /// Downloads the patches from which `files` can be rebuilt: the backends of the recovery may have
-    /// lacked them. Returns `None` if a journal could not be read.
+    /// Downloads the patches from which `files` can be rebuilt: the backends of the recovery may
+    /// have lacked them. Returns `None` if a journal could not be read.
     fn fetch_patches(&self, files: &[ContentName]) -> Result<Option<SavedPatches>> {
         let dir = self.checkpointer.dir();
         if files.iter().any(|file| self.namespace.chains.get(file.ino).is_some()) {

@@ -2,7 +2,8 @@
 //! can. See `src/docs/design/recovery.md`.
 //!
 //! The check opens a second handle as `cairn recover` does, without the volume's pack index. That
-//! reads the marker, the key files and the pack head. Then it reads the newest manifest, and looks
+//! reads the backend's marker file, its key files and its *pack head*, which describes its packs.
+//! Then it reads the newest manifest, and looks
 //! for its files. Only the manifest's own pack is indexed, so the cost does not grow with the
 //! data.
 
@@ -44,6 +45,7 @@ const CALL_DEADLINE: Duration = Duration::from_mins(2);
 pub(crate) struct CheckRecord {
     /// The URL that was checked, without `auth=`.
     url: String,
+    /// When a check last passed.
     pub passed: Option<Timestamp>,
     /// The reason that the last check failed, if it did.
     pub problem: Option<String>,
@@ -62,8 +64,8 @@ impl CheckRecord {
         Self { problem: Some(format!("its last check is unknown ({error})")), ..Self::default() }
     }
 
-    /// Counts a check that ended without a result. A recovery would end in the same way, so a series
-    /// of them is a failure.
+    /// Counts a check that ended without a result. A recovery would end in the same way, so a
+    /// series of them is a failure.
     fn missed(mut self, error: &ReplicationError) -> Self {
         self.misses = self.misses.saturating_add(1);
         if self.misses >= MAX_MISSES && self.problem.is_none() {
@@ -155,21 +157,22 @@ impl RecoveryCheck {
         in_parallel(&self.registry.specs(), |spec| self.run(&spec.id));
     }
 
-    /// Checks one backend, repairs it if need be, and records the outcome. Returns whether it passed.
+    /// Checks one backend, repairs it if need be, and records the outcome. Returns whether it
+    /// passed.
     pub fn run(&self, id: &BackendId) -> bool {
         let specs = self.registry.specs();
         let Some(spec) = specs.iter().find(|spec| spec.id == *id) else { return false };
-        let Some(own) = self.checkable_handle(spec) else { return false };
+        let Some(own_handle) = self.checkable_handle(spec) else { return false };
 
-        let mut outcome = self.read_with_retries(spec, &own);
+        let mut outcome = self.read_with_retries(spec, &own_handle);
         if let Err(error) = &outcome
-            && self.indicates_damage(id, &own, error)
+            && self.indicates_damage(id, &own_handle, error)
         {
             tracing::warn!(backend = %id, %error, "a recovery could not start; repairing the backend");
-            if let Err(error) = self.repair(spec, &own) {
+            if let Err(error) = self.repair(spec, &own_handle) {
                 tracing::warn!(backend = %id, %error, "cannot repair the backend");
             }
-            outcome = self.read_with_retries(spec, &own);
+            outcome = self.read_with_retries(spec, &own_handle);
         }
 
         let url = spec.without_auth().url;
@@ -179,7 +182,7 @@ impl RecoveryCheck {
         let record = match &outcome {
             Ok(()) => CheckRecord { url, passed: Some(self.clock.now()), ..CheckRecord::default() },
             Err(ReplicationError::ShuttingDown) => return false,
-            Err(error) if self.indicates_damage(id, &own, error) => {
+            Err(error) if self.indicates_damage(id, &own_handle, error) => {
                 CheckRecord { url, problem: Some(error.to_string()), misses: 0, ..previous }
             }
             Err(error) if is_transient(error) && is_up() => previous.missed(error),
@@ -195,23 +198,24 @@ impl RecoveryCheck {
         outcome.is_ok()
     }
 
-    /// Returns whether an error is a fault of the stored data. An outage or a slow line is none, and
-    /// is reported as the backend's state.
+    /// Returns whether an error is a fault of the stored data. An outage or a slow line is none,
+    /// and is reported as the backend's state.
     fn indicates_damage(
         &self,
         id: &BackendId,
-        own: &Arc<dyn Backend>,
+        own_handle: &Arc<dyn Backend>,
         error: &ReplicationError,
     ) -> bool {
         if is_transient(error) {
             return false;
         }
 
-        match self.bridge.wait_unless_stalled(CALL_DEADLINE, own.probe()) {
+        match self.bridge.wait_unless_stalled(CALL_DEADLINE, own_handle.probe()) {
             Ok(Err(error)) if error.kind != ErrorKind::Full => {
                 self.registry.failed(id, &error);
                 false
             }
+            // The backend responds, so the error was due to its data. A stalled probe is an outage.
             probed => probed.is_ok(),
         }
     }
@@ -219,50 +223,55 @@ impl RecoveryCheck {
     fn read_with_retries(
         &self,
         spec: &BackendSpec,
-        own: &Arc<dyn Backend>,
+        own_handle: &Arc<dyn Backend>,
     ) -> Result<(), ReplicationError> {
         for _ in 1..ATTEMPTS {
-            match self.read(spec, own) {
+            match self.read(spec, own_handle) {
+                // The manifest may have been moved between two requests, so read it again.
                 Err(ReplicationError::Backend(error)) if error.kind != ErrorKind::Timeout => {}
                 result => return result,
             }
         }
-        self.read(spec, own)
+        self.read(spec, own_handle)
     }
 
-    /// Reads what a recovery would need first: the key files, the newest manifest and the pack head.
-    /// `own` is the volume's handle on the backend.
-    fn read(&self, spec: &BackendSpec, own: &Arc<dyn Backend>) -> Result<(), ReplicationError> {
+    /// Reads what a recovery would need first: the key files, the newest manifest and the pack
+    /// head. `own_handle` is the volume's handle on the backend.
+    fn read(
+        &self,
+        spec: &BackendSpec,
+        own_handle: &Arc<dyn Backend>,
+    ) -> Result<(), ReplicationError> {
         if spec.is_encrypted() && !keys::key_files(spec)?.is_complete() {
             return Err(damaged("a key file is missing or damaged"));
         }
 
         let scratch = tempfile::tempdir()?;
-        let fresh = if opens_by_listing_everything(&spec.url) {
-            Arc::clone(own)
+        let fresh_handle = if opens_by_listing_everything(&spec.url) {
+            Arc::clone(own_handle)
         } else {
             let opened = open_reader(spec, scratch.path(), KeyStore::of_volume(&self.dir));
             opened.map_err(|failure| std::io::Error::other(failure.to_string()))??
         };
 
         let index_its_pack = |manifest: &Cid| {
-            if !Arc::ptr_eq(&fresh, own) {
-                if own.pack_of(manifest).is_none() {
+            if !Arc::ptr_eq(&fresh_handle, own_handle) {
+                if own_handle.pack_of(manifest).is_none() {
                     // The volume's index may still be loading.
-                    self.query_presence(own, *manifest)?;
+                    self.query_presence(own_handle, *manifest)?;
                 }
-                fresh.index_only(own.pack_of(manifest));
+                fresh_handle.index_only(own_handle.pack_of(manifest));
             }
             Ok(())
         };
 
-        let head = read_newest_manifest(&fresh, &self.volume, &self.bridge, index_its_pack)?;
+        let head = read_newest_manifest(&fresh_handle, &self.volume, &self.bridge, index_its_pack)?;
         let head = head.ok_or_else(|| damaged("it has no checkpoint"))?;
         // A manifest outside the packs is read without the pack head.
-        self.query_presence(&fresh, head.cid)?;
+        self.query_presence(&fresh_handle, head.cid)?;
 
         // Only the volume's own index knows the packs of these files.
-        if !self.checkpointer.has_files_of(&head, own)? {
+        if !self.checkpointer.has_files_of(&head, own_handle)? {
             return Err(damaged("a file of its newest checkpoint is missing"));
         }
         Ok(())
@@ -277,16 +286,20 @@ impl RecoveryCheck {
 
     /// Rewrites the backend's head and key files. If a recovery still could not start, compares the
     /// backend with the volume again and verifies its checkpoint.
-    fn repair(&self, spec: &BackendSpec, own: &Arc<dyn Backend>) -> Result<(), ReplicationError> {
+    fn repair(
+        &self,
+        spec: &BackendSpec,
+        own_handle: &Arc<dyn Backend>,
+    ) -> Result<(), ReplicationError> {
         if spec.is_encrypted() {
             self.collector.reencrypt_step(&spec.id)?;
         } else {
             self.bridge
-                .wait_unless_stalled(CALL_DEADLINE, own.repair_head())
+                .wait_unless_stalled(CALL_DEADLINE, own_handle.repair_head())
                 .map_err(std::io::Error::other)??;
         }
 
-        if self.read(spec, own).is_ok() {
+        if self.read(spec, own_handle).is_ok() {
             return Ok(());
         }
 

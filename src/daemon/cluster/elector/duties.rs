@@ -85,7 +85,8 @@ impl Duties {
         self.etcd_obstacle.lock().clone()
     }
 
-    /// Names a backend that would get no more copies if this node led.
+    /// Describes a backend that other nodes have open, but that rejects this node's credentials. It
+    /// would get no more copies if this node became the leader.
     pub fn credential_obstacle(&self, volume: &Volume) -> Option<String> {
         let closed = credentials::closed_backends(volume);
         let attempts = self.attempts.lock().clone();
@@ -93,9 +94,9 @@ impl Duties {
             .iter()
             .find_map(|spec| Some((&spec.id, attempts.get(&spec.id)?.refusal.as_ref()?)))?;
 
-        let is_held = Unconfirmed::load(&volume.dir)
+        let awaits_confirmation = Unconfirmed::load(&volume.dir)
             .is_ok_and(|unconfirmed| unconfirmed.credentials.iter().any(|spec| spec.id == *id));
-        let remedy = if is_held {
+        let remedy = if awaits_confirmation {
             "run `cairn config confirm` there"
         } else {
             "give it the credentials that the other nodes use, or mount it with --backend URL"
@@ -118,14 +119,15 @@ impl Duties {
             attempts.get(&spec.id).is_none_or(|last| last.at.elapsed() >= SLOW_INTERVAL)
         });
         drop(attempts);
-        // Whether an offer is held is decided once, so etcd must have been examined.
+        // Whether another node's credentials need the user's confirmation is decided only once, and
+        // depends on whether etcd's members can be trusted. So that must be known first.
         if closed.is_empty() || !shares_settings(node) || !node.exposure.is_known() {
             return Ok(());
         }
 
-        let offers = fetch_open_backends(node);
+        let other_specs = fetch_open_backends(node);
         for own in closed {
-            let mut others = offers.clone();
+            let mut others = other_specs.clone();
             others.retain(|other| credentials::is_counterpart(&own, other));
             if !others.is_empty() {
                 let refusal = open_like(node, &*state.volume()?, &own, others)?;
@@ -136,22 +138,27 @@ impl Duties {
     }
 }
 
+/// Returns the backends that the other nodes have open. A node that does not respond is skipped.
 fn fetch_open_backends(node: &Node) -> Vec<BackendSpec> {
     let peers = node.candidates();
     let request = PeerRequest::OpenBackends;
     let calls = peers.iter().map(|peer| peer.call::<Vec<BackendSpec>>(&request, FETCH_TIMEOUT));
 
-    let mut offers = Vec::new();
+    let mut other_specs = Vec::new();
     for reply in node.bridge.block_on(join_all(calls)) {
         match reply {
-            Ok(specs) => offers.extend(specs),
+            Ok(specs) => other_specs.extend(specs),
             Err(error) => tracing::debug!(%error, "cannot list the backends of a node"),
         }
     }
-    offers
+    other_specs
 }
 
-/// Tries the sources of `others`, if those of `own` are refused. Returns the refusal if none works.
+/// Tries to open the backend `own` as other nodes do. `others` are their URLs for it, which name
+/// the *sources* of their credentials, such as files.
+///
+/// Returns why the backend has refused this node's credentials, or `None` if it has not, or if
+/// another node's source works.
 fn open_like(
     node: &Node,
     volume: &Volume,
@@ -164,15 +171,16 @@ fn open_like(
         !sources.is_empty() && sources != own.local_sources()
     });
 
-    let on_held = |spec: &BackendSpec| {
+    let on_unconfirmed = |spec: &BackendSpec| {
         record_event(volume, EventKind::SettingChanged, spec.id.as_str(), Unconfirmed::EVENT);
     };
     let is_trusted = node.exposure.trusts_members();
-    let allowed = Unconfirmed::admit_credentials(&volume.dir, &others, is_trusted, on_held)?;
+    let allowed = Unconfirmed::admit_credentials(&volume.dir, &others, is_trusted, on_unconfirmed)?;
     let is_open = credentials::adopt(volume, own, &allowed)?;
     Ok((!is_open).then(|| cause_and_hint(&refusal.message)))
 }
 
+/// Sends the damage that this node's reads have found to the leader, which repairs it.
 fn report_damage(node: &Node, state: &DaemonState) -> Result<()> {
     let replicator = Arc::clone(&state.volume()?.replicator);
     replicator.report_damage(|found| {

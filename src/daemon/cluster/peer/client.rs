@@ -1,8 +1,8 @@
 //! The connection to one other node.
 //!
-//! A [`Peer`] calls the routes of that node's peer server over HTTPS. It never retries. Instead, each
-//! [`PeerError`] says whether the request certainly did not arrive, so that the caller can decide
-//! whether it is safe to send it again.
+//! A [`Peer`] calls the routes of that node's peer server over HTTPS. It never retries. Instead,
+//! each [`PeerError`] says whether the request certainly did not arrive, so that the caller can
+//! decide whether it is safe to send it again.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -34,7 +34,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Detects a vanished peer during a request that has no timeout.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum number of journal records in flight to one peer.
-const MAX_RECORDS: usize = 32;
+const MAX_RECORDS_IN_FLIGHT: usize = 32;
 
 /// A request that got no reply from its peer.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ impl Peer {
             member: member.clone(),
             client: client.map_err(|error| usage(TransportFailure::describe(error)))?,
             is_failing: AtomicBool::new(false),
-            record_permits: Arc::new(Semaphore::new(MAX_RECORDS)),
+            record_permits: Arc::new(Semaphore::new(MAX_RECORDS_IN_FLIGHT)),
         })
     }
 
@@ -112,6 +112,8 @@ impl Peer {
         match response.status() {
             StatusCode::OK => response.bytes().await.map_err(failed),
             status => {
+                // A client error, such as a rejected token, means that the request was not
+                // executed.
                 let error = self.error(&format!("HTTP status {status}"));
                 Err(PeerError { is_unsent: status.is_client_error(), ..error })
             }
@@ -166,7 +168,8 @@ impl Peer {
             .await
     }
 
-    /// Opens a connection of its own for a mount's calls, on the current runtime.
+    /// Opens the connection over which a mount forwards its filesystem calls. It uses a new client,
+    /// so that it shares nothing with other requests, and runs on the current runtime.
     pub async fn connect_mount(&self, authorization: &HeaderValue) -> Result<Arc<Connection>> {
         let client = Self::new(&self.id, &self.member, authorization)?.client;
         let (connection, calls) = Connection::new(self.member.resumes);

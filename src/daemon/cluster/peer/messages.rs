@@ -1,4 +1,7 @@
-//! The requests and replies of the peer protocol.
+//! The requests and replies of the peer protocol, which the nodes of a cluster speak over HTTP.
+//!
+//! One node, the *leader*, writes the volume. The others are *followers*, and forward changes to
+//! it. A request that is marked "Leader only" is not run by any other node.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -9,16 +12,17 @@ use crate::protocol::handler::Expected;
 use crate::replication::Damage;
 use crate::types::error::{Error, Result};
 
-/// Takes a [`PeerRequest`].
+/// The endpoint for a [`PeerRequest`].
 pub(crate) const REQUEST_PATH: &str = "/v1/request";
-/// Takes an encoded journal record.
+/// The endpoint for an encoded journal record.
 pub(crate) const RECORD_PATH: &str = "/v1/record";
-/// Takes file data, with an [`UploadTarget`] in the header [`TARGET_HEADER`].
+/// The endpoint for file data, with an [`UploadTarget`] in the header [`TARGET_HEADER`].
 pub(crate) const UPLOAD_PATH: &str = "/v1/upload";
 pub(crate) const TARGET_HEADER: &str = "cairn-target";
-/// Followed by the protocol's version. Both bodies stream the frames of `vfs::forward`.
+/// The endpoint for forwarded filesystem calls, with the protocol's version appended. The request
+/// and the response both stream the frames of `vfs::forward`.
 pub(crate) const MOUNT_PATH: &str = "/v1/mount/";
-/// Followed by a CID.
+/// The endpoint for a block, with its CID appended.
 pub(crate) const BLOCK_PATH: &str = "/v1/block/";
 
 /// The path that an upload or a removal changes.
@@ -63,7 +67,8 @@ pub(crate) enum PeerRequest {
     OpenBackends,
     /// Leader only. Repairs what the sender's reads have found.
     Repair(Vec<Damage>),
-    /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current one.
+    /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current
+    /// one.
     AwaitChange(Option<Position>),
     /// Leader only. Returns what the whole in-sync set has.
     Watermark,

@@ -1,9 +1,9 @@
 //! The HTTP routes that the other nodes of a cluster call.
 //!
-//! Every request carries a member's bearer token; the routes of this node's store also admit guests.
-//! Most calls are a JSON [`PeerRequest`]. Journal records, uploads, blocks and forwarded mounts have
-//! routes of their own. A node that cannot execute a request because it does not lead replies
-//! [`Reply::NotLeader`], which tells the caller that it is safe to retry.
+//! Every request carries a member's bearer token; the routes of this node's store also admit
+//! guests. Most calls are a JSON [`PeerRequest`]. Journal records, uploads, blocks and forwarded
+//! mounts have routes of their own. A node that cannot execute a request because it does not lead
+//! replies [`Reply::NotLeader`], which tells the caller that it is safe to retry.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -87,7 +87,8 @@ async fn admit_to_store(State(server): State<Server>, request: Request, next: Ne
         return next.run(request).await;
     }
 
-    // etcd may be about to announce the token, so the client must not take the store for read-only.
+    // This node may be about to learn the token from etcd. So the error is `Unavailable`: after
+    // `Denied`, the client would take the store for read-only.
     let message = "it does not know the caller as a node of its cluster".to_owned();
     let body = ErrorBody { kind: ErrorKind::Unavailable.as_str().to_owned(), message };
     (StatusCode::UNAUTHORIZED, Json(body)).into_response()
@@ -111,8 +112,8 @@ impl Server {
         tokio::task::spawn_blocking(move || work(&elector)).await.map_err(failed)?
     }
 
-    /// Waits briefly for a change after `last_seen`, and returns the leader's position. Returns `None`
-    /// unless this node leads throughout.
+    /// Waits briefly for a change after `last_seen`, and returns the leader's position. Returns
+    /// `None` unless this node leads throughout.
     async fn await_change(&self, last_seen: Option<Position>) -> Option<Position> {
         let epoch = self.elector.node.leading_epoch()?;
         let vfs = Arc::clone(&self.elector.state.volume().ok()?.vfs);
@@ -127,7 +128,8 @@ impl Server {
             .then(|| Position { epoch, published: vfs.journal().published() })
     }
 
-    /// Returns the journal's watermark, if this node is the active leader.
+    /// Returns the journal's *watermark*, the position that all in-sync stores have reached, if
+    /// this node is the active leader.
     fn watermark(&self) -> Reply {
         if self.elector.node.leading_epoch().is_none() {
             return Reply::NotLeader;
@@ -207,6 +209,7 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
             }
             let node = &elector.node;
             admit_forwarded(&*state.volume()?, &message, &node.id, node.exposure.trusts_members())?;
+            // The request comes from no local process.
             let client = 0;
             state.call_here(&message, client, &mut |_| {})
         }

@@ -12,6 +12,9 @@
 //! at any point leaves at most garbage. An unreadable DAG node aborts the pass: its children are
 //! unknown, so no block is provably dead.
 //!
+//! A *pin*, or *content*, is the data of a file, identified by its root CID. Its *row* in the
+//! metadata counts the files that refer to it, and lists its replicas.
+//!
 //! `versions` selects the unreferenced contents that stay for restore points. The row of a content
 //! stays for as long as any backend must keep it.
 
@@ -63,16 +66,21 @@ const IDLE_INTERVAL: Duration = Duration::from_hours(24);
 /// Minimum interval between updates of the stored time of the last pass.
 const NOTE_INTERVAL: Duration = Duration::from_hours(3 * 24);
 
+/// How long the rows of unneeded pins wait for a backend that is unreachable, in seconds.
+const UNREACHABLE_ALLOWANCE_S: u64 = 7 * 86_400;
+/// The upper bound of [`low_space_bytes`].
+const MAX_LOW_SPACE_BYTES: u64 = 1 << 30;
+
 /// Returns how long the pins that nothing needs are remembered, in seconds: two backend passes with
 /// their grace periods, plus a week for an unreachable backend.
 fn trash_retention_s(config: &ReplicationConfig) -> i64 {
     let passes = config.collect_interval_s.saturating_add(config.collect_grace_s) * 2;
-    i64::try_from(passes.saturating_add(7 * 86_400)).unwrap_or(i64::MAX)
+    i64::try_from(passes.saturating_add(UNREACHABLE_ALLOWANCE_S)).unwrap_or(i64::MAX)
 }
 
 /// Returns the free space below which a disk is nearly full: a tenth of it, and at most 1 GiB.
 fn low_space_bytes(usage: &StoreUsage) -> u64 {
-    (usage.capacity_bytes / 10).min(1 << 30)
+    (usage.capacity_bytes / 10).min(MAX_LOW_SPACE_BYTES)
 }
 
 /// The garbage collector of the local store.
@@ -240,8 +248,8 @@ impl Collector {
         pacing.last_pass = Instant::now();
     }
 
-    /// Returns whether a pass is due. `is_unchanged` says that the volume is idle and has not changed
-    /// since the last pass, and `is_stuck` that garbage may be blocking eviction.
+    /// Returns whether a pass is due. `is_unchanged` says that the volume is idle and has not
+    /// changed since the last pass, and `is_stuck` that garbage may be blocking eviction.
     fn is_due(
         &self,
         pacing: &Pacing,
@@ -333,8 +341,8 @@ impl Collector {
         })
     }
 
-    /// Collects the garbage. Returns `None` if a long-running operation blocks collection or shutdown
-    /// has begun.
+    /// Collects the garbage. Returns `None` if a long-running operation blocks collection or
+    /// shutdown has begun.
     pub fn collect(&self) -> Result<Option<CollectReport>> {
         let Some(first) = self.run_pass(Attempt::First)? else { return Ok(None) };
         if !first.needs_second_pass {
@@ -348,10 +356,11 @@ impl Collector {
         }))
     }
 
-    /// Runs the four steps of a pass. Returns `None` under the same conditions as [`Self::collect`].
+    /// Runs the four steps of a pass. Returns `None` under the same conditions as
+    /// [`Self::collect`].
     fn run_pass(&self, attempt: Attempt) -> Result<Option<Pass>> {
-        // The space reserve is left for the user's deletions. A pass starts by itself when space runs
-        // low, so the program that is filling the disk would take whatever was released here.
+        // The space reserve is left for the user's deletions. A pass starts by itself when space
+        // runs low, so the program that is filling the disk would take whatever was released here.
         let _reclaiming = self.namespace.engine().reclaiming();
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
@@ -377,8 +386,8 @@ impl Collector {
         let mut persist = || {
             self.namespace.engine().persist().map_err(|error| StoreError::Index(error.to_string()))
         };
-        let named = || staged_files(&self.namespace);
-        let report = collection.run(&live, &named, &mut persist).map_err(failed)?;
+        let named_files = || staged_files(&self.namespace);
+        let report = collection.run(&live, &named_files, &mut persist).map_err(failed)?;
 
         if versions.is_crowded && !versions.needs_second_pass {
             self.sole_copies.start().map_err(failed)?;
@@ -386,7 +395,8 @@ impl Collector {
         Ok(Some(Pass { report, needs_second_pass: versions.needs_second_pass }))
     }
 
-    /// Takes the points that are about to lose these contents off the list, and reports that.
+    /// Marks the restore points that are about to lose these contents as incomplete, and reports
+    /// that.
     fn mark_incomplete_points(&self, lost: &HashSet<Cid>) -> Result<()> {
         if lost.is_empty() {
             return Ok(());
@@ -464,7 +474,8 @@ impl Collector {
         Ok(Marked { live: mark.into_marks(), droppable, versions })
     }
 
-    /// Marks the base of each staged file. It is normally its inode's content, but the two may differ.
+    /// Marks the base of each staged file. It is normally its inode's content, but the two may
+    /// differ.
     fn mark_staged_bases(&self, mark: &mut Mark) -> Result<(), Stop> {
         for (_, staged) in self.namespace.staged().map_err(failed)? {
             let Some(base) = staged.base else { continue };
@@ -480,14 +491,16 @@ impl Collector {
         Retention::new(&self.namespace, self.replicator.machine().locations())
     }
 
-    /// Returns whether the local store has a content. A cache has no replica records, and nor has an
-    /// unsent edit of a file that is not downloaded. If the index cannot be read, the sweep reports that.
+    /// Returns whether the local store has a content. A cache has no replica records, and nor has
+    /// an unsent edit of a file that is not downloaded. If the index cannot be read, the sweep
+    /// reports that.
     fn is_local(&self, root: &Cid, record: &ContentRecord) -> bool {
-        // `contains` would make this pass keep the block.
+        // `locate` has no side effect, whereas `contains` would protect the block from this pass.
         record.is_here() || !matches!(self.store.locate(root), Ok(None))
     }
 
-    /// Creates the selector of earlier versions, with the space that the disk and the cache can spare.
+    /// Creates the selector of earlier versions, with the space that the disk and the cache can
+    /// spare.
     fn selector(&self, attempt: Attempt) -> Result<Selector<'_>> {
         let usage = self.store.usage().map_err(failed)?;
         let spare_bytes = usage.available_bytes.checked_sub(low_space_bytes(&usage));
@@ -602,6 +615,7 @@ impl Collector {
                 }
             }
 
+            // With a cutoff of `i64::MIN`, no row counts as expired.
             self.namespace.remove_unreferenced(&recent, (now_s, i64::MIN)).map_err(failed)?;
             self.namespace.remove_unreferenced(&expired, (now_s, oldest_s)).map_err(failed)?;
         }

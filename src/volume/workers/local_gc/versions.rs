@@ -1,9 +1,12 @@
 //! Decides which earlier versions of files stay in the local store.
 //!
 //! A version stays if a restore point needs it and no reachable backend has it, as long as there is
-//! space. A *sole copy* is one that no backend has at all. Those are uploaded when space runs short.
-//! If that fails and the disk is nearly full, they give way to the present files, and their points
-//! are marked as incomplete.
+//! space. A *sole copy* is one that no backend has at all. Those are uploaded when space runs
+//! short. If that fails and the disk is nearly full, they give way to the present files, and their
+//! points are marked as incomplete.
+//!
+//! A version is identified by its *root*, the CID of its content. A *hold* keeps a restore point
+//! from expiring for some time.
 
 use std::collections::HashSet;
 
@@ -60,7 +63,7 @@ impl Selector<'_> {
         keep: &mut dyn FnMut(&Cid) -> Result<(), E>,
     ) -> Result<Selection, E> {
         let mut selection = Selection::default();
-        let (mut free_bytes, upload_bytes) = match self.space {
+        let (mut remaining_budget, upload_bytes) = match self.space {
             Space::Available { budget_bytes, upload_bytes } => (budget_bytes, upload_bytes),
             Space::Exhausted => (0, 0),
         };
@@ -74,11 +77,11 @@ impl Selector<'_> {
             let bytes = record.stored_bytes();
 
             if self.sole_copies.is_sole_copy(root, &record, needs)? {
-                // A hold has promised its point for some time, so this upload may take as long as
-                // it needs.
-                let is_promised =
+                // A version of a held restore point stays even on a full disk, as long as it can
+                // still be uploaded.
+                let awaits_upload =
                     || needs.contains(&Need::Held) && self.sole_copies.can_upload(root, &record);
-                if matches!(self.space, Space::Exhausted) && !is_promised() {
+                if matches!(self.space, Space::Exhausted) && !awaits_upload() {
                     if self.attempt == Attempt::Last {
                         selection.lost.insert(*root);
                         return Ok(());
@@ -86,16 +89,17 @@ impl Selector<'_> {
                     selection.needs_second_pass = true;
                 }
                 sole_bytes = sole_bytes.saturating_add(bytes);
-            } else if bytes > free_bytes || !self.is_wanted(root, &record, needs)? {
+            } else if bytes > remaining_budget || !self.is_wanted(root, &record, needs)? {
                 return Ok(());
             }
 
-            free_bytes = free_bytes.saturating_sub(bytes);
+            remaining_budget = remaining_budget.saturating_sub(bytes);
             droppable.remove(root);
             keep(root)
         })?;
 
-        // A content is visited once for each file that had it.
+        // A version is visited once for each file that had it, so a later visit may have kept one
+        // that an earlier visit counted as lost.
         selection.lost.retain(|root| droppable.contains(root));
         selection.is_crowded = sole_bytes > upload_bytes;
         Ok(selection)

@@ -1,4 +1,8 @@
 //! Decides which automatic restore points are no longer kept.
+//!
+//! Points are thinned out as they age. Ages are in *mounted time*, which advances only while the
+//! volume is mounted. A *burst* is a series of changes after a quiet period. The point before one
+//! is the likeliest to be wanted, so more of those are kept than of the periodic ones.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,23 +22,30 @@ const LONG_S: u64 = HOUR_S / KEPT_PER_HOUR as u64;
 /// that lasted longest stay, and the last periodic point.
 ///
 /// Age counts from the next point, since a point is the state of the tree until then. The newest
-/// one of a quiet volume therefore stays, unless no more points are created.
-pub(super) fn expired(points: &[RestorePoint], now_s: u64, keep_s: u64, is_on: bool) -> Vec<u64> {
-    let mut numbers = Vec::new();
+/// one of a quiet volume therefore stays, as long as the volume `creates_points`.
+pub(super) fn expired(
+    points: &[RestorePoint],
+    now_s: u64,
+    keep_s: u64,
+    creates_points: bool,
+) -> Vec<u64> {
+    let mut expired_numbers = Vec::new();
     let mut hours = BTreeMap::<_, Vec<_>>::new();
     for point in points.iter().filter(|point| !point.is_pinned() && !point.is_kept(now_s)) {
         let until_s = match point.end {
             Some(end) => end.mounted_s,
-            None if is_on => now_s,
+            None if creates_points => now_s,
             None => point.mounted_s,
         };
         let age_s = now_s.saturating_sub(until_s);
         if age_s > keep_s.max(HOUR_S) {
-            numbers.push(point.number);
+            expired_numbers.push(point.number);
         } else if age_s > HOUR_S {
             let lasted_s = point.end.map_or(u64::MAX, |end| end.lasted_s);
             let is_burst = point.is_before_burst || lasted_s >= LONG_S;
             let hour = point.created.seconds.div_euclid(HOUR_S.cast_signed());
+            // The best rank sorts first: the longest state before a burst, or the last periodic
+            // point.
             let rank = Reverse((if is_burst { lasted_s } else { 0 }, point.number));
             hours.entry((hour, is_burst)).or_default().push(rank);
         }
@@ -43,9 +54,9 @@ pub(super) fn expired(points: &[RestorePoint], now_s: u64, keep_s: u64, is_on: b
     for ((_, is_burst), mut ranks) in hours {
         ranks.sort_unstable();
         let thinned = ranks.into_iter().skip(if is_burst { KEPT_PER_HOUR } else { 1 });
-        numbers.extend(thinned.map(|Reverse((_, number))| number));
+        expired_numbers.extend(thinned.map(|Reverse((_, number))| number));
     }
-    numbers
+    expired_numbers
 }
 
 #[cfg(test)]
@@ -70,9 +81,9 @@ mod tests {
         points.push(point);
     }
 
-    fn expire(points: &mut Vec<RestorePoint>, minute: u64, is_on: bool) -> Vec<u64> {
-        let numbers = expired(points, minute * 60, DAY * 60, is_on);
-        points.retain(|point| !numbers.contains(&point.number));
+    fn expire(points: &mut Vec<RestorePoint>, minute: u64, creates_points: bool) -> Vec<u64> {
+        let expired_numbers = expired(points, minute * 60, DAY * 60, creates_points);
+        points.retain(|point| !expired_numbers.contains(&point.number));
         points.iter().map(|point| point.number).collect()
     }
 

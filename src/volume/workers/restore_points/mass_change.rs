@@ -3,7 +3,8 @@
 //! Each restore point has a count of its files that have been lost since. Ordinary work raises that
 //! count as the point ages, so the *suspect* is the point whose count exceeds that drift the most:
 //! the last one before the damage. It does not expire while it is the suspect, and is held once a
-//! quarter of its files are lost.
+//! quarter of its files are lost. A *held* point stays for a week. A point is *judged* once its
+//! losses have been reported or were intended, and is then no longer a candidate.
 
 use std::time::{Duration, Instant};
 
@@ -54,6 +55,8 @@ fn suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Sus
         let lost_files = *lost.get(&point.number)?;
         // A point is the state of the tree until the next one.
         let age_s = now_s.saturating_sub(point.end.map_or(now_s, |end| end.mounted_s));
+        // Ordinary work explains `files * age_s / (DAILY_DRIFT_SHARE * DAY_S)` lost files. Both
+        // sides of the comparison are multiplied by that divisor, so that integers suffice.
         let drift = u128::from(point.files) * u128::from(age_s);
         let loss = u128::from(lost_files) * u128::from(DAILY_DRIFT_SHARE * DAY_S);
         Some(Candidate { point, lost_files, excess: loss.checked_sub(drift)? })
@@ -84,11 +87,11 @@ fn recurrence_since_s(points: &[RestorePoint], now_s: u64) -> Option<i64> {
 fn count_lost_files(namespace: &Namespace) -> Result<FileCounts, MetadataError> {
     let points = namespace.points.list();
     let recurrence = recurrence_since_s(&points.all, points.clock.seconds());
-    let counts = |file: &InodeRecord, point: &RestorePoint| {
+    let counts_as_lost = |file: &InodeRecord, point: &RestorePoint| {
         let age_s = point.created.seconds.saturating_sub(file.ctime.seconds);
         recurrence.is_none_or(|since_s| file.ctime.seconds < since_s || age_s >= SHORT_LIVED_S)
     };
-    namespace.census.lost_files(&counts)
+    namespace.census.lost_files(&counts_as_lost)
 }
 
 /// Keeps the losses that have been counted from being reported again.
@@ -155,17 +158,18 @@ impl LossWatch {
     pub fn update(&mut self, vfs: &Vfs, is_needed: bool) -> Result<bool, MetadataError> {
         let state = TreeState::of(vfs);
         let now = Instant::now();
-        let requested = match self.last_request {
+        let last_request_at = match self.last_request {
             Some(RequestCount { requests, first_seen }) if requests == state.requests => first_seen,
             _ => now,
         };
-        self.last_request = Some(RequestCount { requests: state.requests, first_seen: requested });
+        self.last_request =
+            Some(RequestCount { requests: state.requests, first_seen: last_request_at });
         if self.counted_at == Some(state) {
             return Ok(true);
         }
 
         let has_new_point = self.counted_at.is_none_or(|old| old.last_point != state.last_point);
-        let is_due = is_needed || has_new_point || now - requested >= BURST_END;
+        let is_due = is_needed || has_new_point || now - last_request_at >= BURST_END;
         let is_paused = self.paused_until.is_some_and(|until| now < until);
         if !is_due || is_paused || vfs.bursts().are_losses_intended() {
             return Ok(false);

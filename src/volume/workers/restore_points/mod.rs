@@ -1,10 +1,13 @@
 //! Creates automatic restore points when the tree comes to rest and while it changes, and removes
 //! them as they age.
 //!
-//! A point is created when the tree has been quiet for a while, so that it precedes the next burst of
-//! changes, and periodically while changes continue. Before an expired point is removed, the worker
-//! checks whether many files have been lost since. Such a *mass change* may be an accident or an
-//! attack, so the point before it is held and the user is warned.
+//! A point is created when the tree has been quiet for a while, so that it precedes the next burst
+//! of changes, and periodically while changes continue. Before an expired point is removed, the
+//! worker checks whether many files have been lost since. Such a *mass change* may be an accident
+//! or an attack, so the point before it is held and the user is warned.
+//!
+//! The worker also advances each backend's *whole point*, the newest point for which that backend
+//! has all data. A *sweep* deletes the versions of files that only removed points needed.
 
 mod expiry;
 pub(crate) mod mass_change;
@@ -278,7 +281,8 @@ impl RestorePointKeeper {
         self.expire_points(&vfs, &mut LossWatch::default(), None)
     }
 
-    /// Looks for a mass change, and then removes the points that have expired and do not precede one.
+    /// Looks for a mass change, and then removes the points that have expired and do not precede
+    /// one.
     fn expire_points(
         &self,
         vfs: &Vfs,
@@ -291,10 +295,11 @@ impl RestorePointKeeper {
         let mut expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);
 
         if is_on {
-            let spared = watch.suspect(&self.namespace).map(|suspect| suspect.point);
-            let is_expiring = expired.iter().any(|number| Some(*number) != spared);
+            let suspect_point = watch.suspect(&self.namespace).map(|suspect| suspect.point);
+            let is_expiring = expired.iter().any(|number| Some(*number) != suspect_point);
             if !watch.update(vfs, is_expiring).map_err(failed)? {
-                // An idle volume is not polled.
+                // An idle volume is not polled, so keep it awake until the losses have been
+                // counted.
                 if watch.is_owed(vfs) {
                     self.registry.activity().note();
                 }
@@ -333,7 +338,8 @@ impl RestorePointKeeper {
         self.remove_automatic(|_| true)
     }
 
-    /// Like [`Self::remove_all`], but keeps the points before mass changes, also those not yet noticed.
+    /// Like [`Self::remove_all`], but keeps the points before mass changes, also those not yet
+    /// noticed.
     pub fn remove_all_but_holds(&self) -> Result<u64> {
         self.remove_expired()?;
         let now_s = self.namespace.points.list().clock.seconds();
