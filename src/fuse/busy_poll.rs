@@ -4,7 +4,7 @@
 //! more than most requests do (see `src/docs/design/interfaces.md`). While all requests are from
 //! one caller, one thread therefore polls the device, and the others park here, where the kernel
 //! does not wake them. They resume reading when another caller sends a request, or when the polling
-//! thread is idle or blocked.
+//! thread is idle or blocked. Consecutive requests from one caller are called a *streak*.
 
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
@@ -19,8 +19,8 @@ const MIN_STREAK: u64 = 16;
 /// Parked threads resume after this long without a request. A second caller waits at most twice
 /// this long behind a blocked request.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(2);
-/// Cap of the exponential backoff: up to this many consecutive empty polls each double the number
-/// of requests served without polling.
+/// Limits the backoff. Each consecutive poll that finds no request (a *miss*) doubles the number of
+/// requests that are served before the next poll, until there have been this many.
 const MAX_MISSES: u32 = 7;
 
 /// Tracks the current caller and the thread that serves it.
@@ -47,7 +47,7 @@ struct State {
     /// Number of consecutive polls that have found no request, up to `MAX_MISSES`.
     misses: u32,
     /// Requests left before the next poll.
-    skipped: u32,
+    requests_until_poll: u32,
 }
 
 /// A guard for a request in progress. Drop it after the reply; the drop returns when the thread
@@ -150,13 +150,13 @@ impl Drop for RequestGuard<'_> {
         let this_thread = std::thread::current().id();
         if *state.serving.get_or_insert(this_thread) != this_thread {
             busy_poll.park(state);
-        } else if state.skipped > 0 {
-            state.skipped -= 1;
+        } else if state.requests_until_poll > 0 {
+            state.requests_until_poll -= 1;
         } else if MutexGuard::unlocked(&mut state, || busy_poll.poll_device()) {
             state.misses = 0;
         } else {
             // Back off: the caller is computing, or is waiting for the CPU that the poll uses.
-            state.skipped = (1 << state.misses) - 1;
+            state.requests_until_poll = (1 << state.misses) - 1;
             state.misses = (state.misses + 1).min(MAX_MISSES);
         }
     }
@@ -204,7 +204,7 @@ mod tests {
         let polls = || {
             let polled = |_: &u32| {
                 let _guard = busy_poll.enter(7);
-                busy_poll.state.lock().skipped == 0
+                busy_poll.state.lock().requests_until_poll == 0
             };
             (0..1000).filter(polled).count()
         };

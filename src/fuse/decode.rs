@@ -63,7 +63,8 @@ pub(super) fn write_mode(flags: WriteFlags, open_flags: OpenFlags, is_shared: bo
     WriteMode {
         is_mapped: flags.contains(WriteFlags::FUSE_WRITE_CACHE),
         revokes_privileges: flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
-        // The kernel knows where a file ends, unless other machines write to it.
+        // `None` keeps the append mode of the open. That is enough for an append, because the
+        // kernel knows where the file ends, unless other machines write to it too.
         appends: (!appends || is_shared).then_some(appends),
     }
 }

@@ -241,7 +241,8 @@ impl Filesystem for CairnFs {
         let mtime = set_time(mtime);
         let handle = handle.map(handle_id);
 
-        // An empty request is a chown that keeps both IDs, which clears the bits like any other.
+        // An empty request is a chown that keeps both IDs. It clears setuid and setgid like any
+        // other.
         let is_empty =
             mode.or(uid).or(gid).is_none() && size.is_none() && atime.or(mtime).is_none();
         let no_privileges = is_empty || (size.is_some() && kill_suid_gid);
@@ -547,7 +548,9 @@ impl Filesystem for CairnFs {
     ) {
         let _guard = self.busy_poll.enter(request.pid());
 
-        // An empty reply would end the listing.
+        // The reply may be cut short at a file whose attributes the caller is unlikely to want. It
+        // needs one entry first, because the kernel takes an empty reply as the end of the listing.
+        // `add` returns whether the reply is complete.
         let mut may_end = false;
         let mut referenced = Vec::new();
         let mut add = |entry: DirEntry| {

@@ -40,17 +40,17 @@ impl Ioctl {
         match (command, input.split_first_chunk()) {
             (GET_FLAGS, None) => Ok(Self::GetFlags { shift: 0, bytes }),
             (GET_FSXATTR, None) => Ok(Self::GetFlags { shift: XFLAG_SHIFT, bytes }),
-            (SET_FLAGS, Some((bits, _))) => Self::setting(u32::from_ne_bytes(*bits)),
+            (SET_FLAGS, Some((bits, _))) => Self::decode_set_flags(u32::from_ne_bytes(*bits)),
             (SET_FSXATTR, Some((bits, rest))) if rest.iter().all(|byte| *byte == 0) => {
-                Self::setting(u32::from_ne_bytes(*bits) << XFLAG_SHIFT)
+                Self::decode_set_flags(u32::from_ne_bytes(*bits) << XFLAG_SHIFT)
             }
-            // A project or an extent size.
+            // The request also sets a project ID or an extent size, which are not supported.
             (SET_FSXATTR, _) => Err(fuser::Errno::EOPNOTSUPP),
             _ => Err(fuser::Errno::ENOTTY),
         }
     }
 
-    fn setting(bits: u32) -> Result<Self, fuser::Errno> {
+    fn decode_set_flags(bits: u32) -> Result<Self, fuser::Errno> {
         let flags = InodeFlags::from_bits(bits);
         if flags.bits() == bits { Ok(Self::SetFlags(flags)) } else { Err(fuser::Errno::EOPNOTSUPP) }
     }

@@ -68,8 +68,8 @@ impl StalePages {
             return;
         }
 
-        let this = Arc::clone(self);
-        match Worker::new("cairn-pages").run(move || this.notify_kernel()) {
+        let pages = Arc::clone(self);
+        match Worker::new("cairn-pages").run(move || pages.notify_kernel()) {
             Ok(()) => state.has_thread = true,
             Err(error) => tracing::warn!(%error, "cannot start a thread; mappings stay stale"),
         }

@@ -21,6 +21,10 @@ const DEFAULT_IO_BYTES: u32 = 4096;
 /// The value of `st_blksize` for a file whose small reads and writes are slow.
 const LARGE_IO_BYTES: u32 = 128 << 10;
 const MAX_NAME_BYTES: u32 = 255;
+/// The bits of a mode that hold the file type (`S_IFMT`).
+const FILE_TYPE_MASK: u32 = 0o170_000;
+/// The permission bits of a mode, with setuid, setgid and the sticky bit.
+const PERMISSION_MASK: u32 = 0o7777;
 
 /// Inode numbers are never reused, so one generation is enough.
 pub(super) const GENERATION: Generation = Generation(0);
@@ -79,33 +83,33 @@ pub(super) fn kind_of_mode(mode: u32) -> Option<FileKind> {
         RawType::Socket => Some(FileKind::Socket),
         RawType::CharacterDevice => Some(FileKind::CharDevice),
         RawType::BlockDevice => Some(FileKind::BlockDevice),
-        RawType::Unknown if mode & 0o170_000 == 0 => Some(FileKind::File),
+        RawType::Unknown if mode & FILE_TYPE_MASK == 0 => Some(FileKind::File),
         _ => None,
     }
 }
 
 /// Converts an entry into the attributes that `stat` reports.
 pub(super) fn attributes(entry: &Entry) -> FileAttr {
-    let row = &entry.record;
-    let is_file = row.kind == FileKind::File;
-    let allocated_bytes = if is_file { row.size.saturating_sub(row.holes) } else { 0 };
+    let record = &entry.record;
+    let is_file = record.kind == FileKind::File;
+    let allocated_bytes = if is_file { record.size.saturating_sub(record.holes) } else { 0 };
     let io_bytes =
         if entry.prefers_large_io && is_file { LARGE_IO_BYTES } else { DEFAULT_IO_BYTES };
 
     FileAttr {
         ino: inode_number(entry.ino),
-        size: row.size,
+        size: record.size,
         blocks: allocated_bytes.div_ceil(STAT_BLOCK_BYTES),
-        atime: row.atime.to_system(),
-        mtime: row.mtime.to_system(),
-        ctime: row.ctime.to_system(),
-        crtime: row.btime.to_system(),
-        kind: file_type(row.kind),
-        perm: (row.mode & 0o7777) as u16,
-        nlink: row.nlink,
-        uid: row.uid,
-        gid: row.gid,
-        rdev: row.rdev,
+        atime: record.atime.to_system(),
+        mtime: record.mtime.to_system(),
+        ctime: record.ctime.to_system(),
+        crtime: record.btime.to_system(),
+        kind: file_type(record.kind),
+        perm: (record.mode & PERMISSION_MASK) as u16,
+        nlink: record.nlink,
+        uid: record.uid,
+        gid: record.gid,
+        rdev: record.rdev,
         blksize: io_bytes,
         flags: 0,
     }
@@ -156,8 +160,10 @@ pub(super) fn send_created(reply: ReplyCreate, entry: &Entry, opened: Opened) {
     );
 }
 
-/// Every count fits in 32 bits, because `statvfs` otherwise fails in programs without large-file
-/// support. Above 16 TiB, the unit grows for that.
+/// Sends the capacity and usage of the filesystem.
+///
+/// Every count must fit in 32 bits, or `statvfs` fails in programs without large-file support. The
+/// block size is therefore the smallest power of two that makes them fit: 4 KiB up to 16 TiB.
 pub(super) fn send_statfs(reply: ReplyStatfs, stat: StatFs) {
     const MAX_COUNT: u64 = u32::MAX as u64;
     const UNITS: std::ops::RangeInclusive<u64> = 4096..=1 << 30;

@@ -136,6 +136,7 @@ impl Requests {
             job.watched = self.callers.watch(job.call.tid);
         }
 
+        // A request whose caller cannot be watched could never be interrupted, so it fails instead.
         let Some(cancel) = job.watched.as_ref().map(|watched| watched.cancel().clone()) else {
             return (job.reply)(Err(Os::NOMEM.into()));
         };
@@ -149,8 +150,9 @@ impl Requests {
                     if let Some(on_interrupt) = job.call.on_interrupt.take() {
                         on_interrupt();
                     }
-                    let is_unknown = this.forwards && UNREPEATABLE.contains(&job.call.operation);
-                    Err(if is_unknown { Os::IO } else { Os::INTR }.into())
+                    let may_have_run = this.forwards && UNREPEATABLE.contains(&job.call.operation);
+                    // `EINTR` would make the program repeat a call that the leader may have run.
+Err(if may_have_run { Os::IO } else { Os::INTR }.into())
                 }
             };
 

@@ -2,8 +2,8 @@
 //! for its own mount.
 //!
 //! Such a process cannot exit (see `runtime::own_mount`), and every access to its mount hangs.
-//! Earlier releases get there during a restore, and any release if the user points it at a file in
-//! the mount.
+//! A daemon waits for its own mount if the user gives it the path of a file inside that mount.
+//! Earlier releases also do so during a restore.
 
 use std::fs;
 use std::io;
@@ -22,10 +22,12 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 const FUSE_WAITS: [&str; 4] = ["request_wait", "folio_wait", "wait_on_page", "lock_page"];
 
 /// Returns whether the daemon of `volume` has been killed, and one of its threads waits for FUSE.
+/// Returns `None` if its process cannot be found.
 fn is_stuck(volume: &Path) -> Option<bool> {
     let lock = fs::read_to_string(volume.join("lock")).ok()?;
     let pid: u32 = lock.split_whitespace().next()?.parse().ok()?;
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    // The main thread of a killed process is a zombie until the other threads have exited.
     let is_killed = status.lines().any(|line| line.starts_with("State:\tZ"));
 
     let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
@@ -56,6 +58,7 @@ pub(super) fn abort_if_stuck(mountpoint: &Path) -> io::Result<()> {
     if rustix::process::geteuid().is_root() {
         return super::root_mount::unmount(mountpoint, UnmountFlags::FORCE | UnmountFlags::DETACH);
     }
+    // The FUSE control directory of a mount is named after its minor device number.
     let connection = mount.device.rsplit(':').next().unwrap_or_default();
     fs::write(format!("/sys/fs/fuse/connections/{connection}/abort"), "1")
 }

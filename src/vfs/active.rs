@@ -97,6 +97,7 @@ impl ActiveVfs {
         CacheTimes { attributes: SHARED_TTL, entry }
     }
 
+    /// Returns whether every change to a name passes through this machine, as it does on a writer.
     fn may_cache_names(&self) -> bool {
         !self.is_shared() || self.get().base.access.refuse_fenced().is_ok()
     }
@@ -133,10 +134,11 @@ impl ActiveVfs {
             && open_stamps.get(&ino) != Some(ChangeStamp::from(record))
     }
 
-    /// Builds the reply for an inode, which the kernel may cache only if it `may_keep`.
+    /// Builds the reply for an inode. Unless `may_keep` is set, the kernel must not cache it.
     fn entry(&self, ino: Ino, record: InodeRecord, may_keep: bool) -> Entry {
         if self.appends.as_ref().is_some_and(|appends| appends.is_growing(ino, &record)) {
-            // The kernel passes a reply that this overtakes on to `stat`, but does not apply it.
+            // An invalidation that arrives before the reply makes the kernel pass the attributes on
+            // to `stat` without caching them. So it keeps the file's pages (see `appends`).
             self.get().base.kernel.invalidate_attributes(ino);
         }
 
@@ -156,17 +158,19 @@ impl ActiveVfs {
     fn is_direct(&self, id: HandleId) -> bool {
         let vfs = self.get();
         if !self.allows_direct_io.load(Ordering::Relaxed) {
-            // This makes the kernel refuse a shared mapping, through which a program could
-            // overwrite.
+            // This kernel refuses a shared mapping of a handle that bypasses the cache. That keeps
+            // a program from overwriting an append-only file through a mapping.
             return vfs.files.may_only_append(id);
         }
 
         let Ok(ino) = vfs.shared.handles.get(id).map(|handle| handle.node.ino) else { return true };
         if vfs.base.access.refuse_fenced().is_ok() {
-            // Here the mapping succeeds, so its pages must be neither read nor stored.
+            // This mount is the writer, and this kernel allows the mapping. The reads and writes of
+            // an append-only file must then bypass the pages that a mapping may have changed.
             return vfs.base.inodes.flags(ino).map_or(true, |flags| flags.append_only);
         }
 
+        // Another machine is the writer. Its appends are safe to read only around the cache.
         vfs.attributes
             .get(ino)
             .map_or(true, |record| may_grow(ino, &record, vfs.shared.clock.now()))
@@ -261,16 +265,18 @@ impl ActiveVfs {
         Some(self.entry(ino, record, may_keep))
     }
 
-    /// Moves the kernel's references and the open files to `new`, which then serves all requests.
-    pub fn replace(&self, new: Arc<Vfs>) {
+    /// Moves the kernel's references and the open files to `successor`, which then serves all
+    /// requests.
+    pub fn replace(&self, successor: Arc<Vfs>) {
         let mut current = self.current.write();
-        new.take_over_from(&current);
+        successor.take_over_from(&current);
         if let Some(appends) = &self.appends {
             appends.clear();
         }
 
         // The requests that wait for a commit or for patches continue on the new filesystem.
-        std::mem::replace(&mut *current, new).base.locks.wake_readers();
+        let previous = std::mem::replace(&mut *current, successor);
+        previous.base.locks.wake_readers();
     }
 }
 

@@ -19,23 +19,24 @@ use crate::types::{Ino, Timestamp};
 const TRACKED_FILES: usize = 16_384;
 const MIN_PAGE_BYTES: u64 = 4096;
 /// The time within which another append is expected. The kernel caches no attributes meanwhile.
-const QUIET: Duration = Duration::from_mins(1);
+const APPEND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A file that is unchanged for this long is worth caching.
-const SETTLED_S: i64 = 24 * 3600;
+const MIN_CACHED_AGE_S: i64 = 24 * 3600;
 
 /// Returns whether another machine is likely to append to a file: it has changed recently, and is
 /// not part of a snapshot or a restore point.
 pub(super) fn may_grow(ino: Ino, record: &InodeRecord, now: Timestamp) -> bool {
-    !ino.is_frozen() && now.seconds.saturating_sub(record.mtime.seconds) < SETTLED_S
+    !ino.is_frozen() && now.seconds.saturating_sub(record.mtime.seconds) < MIN_CACHED_AGE_S
 }
 
 /// The recent appends to one file.
 #[derive(Clone, Copy)]
-struct Tracked {
+struct TrackedFile {
     /// The mode, owner and group that the kernel is known to have.
     permissions: Permissions,
-    /// The last write, from the first one on that began within a page.
+    /// The latest write. It stays `None` until a write begins in the middle of a page, since only
+    /// such a write can expose the zeros at the end of that page.
     last_write: Option<LastWrite>,
 }
 
@@ -46,11 +47,11 @@ struct LastWrite {
     end: u64,
 }
 
-impl Tracked {
-    /// Returns the end offset of the last append, unless that is older than `QUIET`.
+impl TrackedFile {
+    /// Returns the end offset of the last append, unless that is older than `APPEND_TIMEOUT`.
     fn recent_end(&self) -> Option<u64> {
         let LastWrite { time, end } = self.last_write?;
-        (time.elapsed() < QUIET).then_some(end)
+        (time.elapsed() < APPEND_TIMEOUT).then_some(end)
     }
 }
 
@@ -67,7 +68,7 @@ fn permissions(record: &InodeRecord) -> Permissions {
 
 /// The recently opened files of a shared mount, and their last appends.
 pub(super) struct Appends {
-    files: Cache<Ino, Tracked>,
+    files: Cache<Ino, TrackedFile>,
 }
 
 impl Appends {
@@ -80,13 +81,13 @@ impl Appends {
     pub fn note_open(&self, ino: Ino, record: &InodeRecord) -> bool {
         let tracked = self.files.get(&ino);
         if tracked.is_none_or(|file| file.recent_end().is_none()) {
-            self.files.insert(ino, Tracked { permissions: permissions(record), last_write: None });
+            self.files
+                .insert(ino, TrackedFile { permissions: permissions(record), last_write: None });
         }
         tracked.is_some()
     }
 
-    /// Notes a write to a file that is tracked. Appends are recorded from the first write on that
-    /// begins within a page.
+    /// Notes a write, if the file is tracked and this or an earlier write began in mid-page.
     pub fn note_write(&self, ino: Ino, offset: u64, len: usize) {
         let is_partial = !offset.is_multiple_of(MIN_PAGE_BYTES);
         if let Some(file) = self.files.get(&ino)
@@ -94,7 +95,7 @@ impl Appends {
         {
             let end = offset.saturating_add(len as u64);
             let last_write = Some(LastWrite { time: Instant::now(), end });
-            self.files.insert(ino, Tracked { last_write, ..file });
+            self.files.insert(ino, TrackedFile { last_write, ..file });
         }
     }
 

@@ -1,5 +1,8 @@
 //! The local store's block index, kept in the metadata engine so that both share one write-ahead
 //! log and one flush.
+//!
+//! The store keeps blocks in files called *segments*. The index maps each block's CID to its
+//! location in one, and has a *mark* for each segment, which is the length of its indexed part.
 
 use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
@@ -158,6 +161,7 @@ impl BlockIndex for EngineIndex {
             None => vec![keys::BLOCK],
         };
 
+        // The keys are collected without their prefix byte, which leaves the CID.
         let mut rows = Vec::new();
         let snapshot = self.engine.snapshot().map_err(index_error)?;
         snapshot

@@ -146,7 +146,8 @@ impl Vfs {
         let namespace = &self.shared.namespace;
         self.write.recovery.replay_patches()?;
 
-        // A read-only mount must show what a replicated level has acknowledged.
+        // Even a read-only mount adopts the staged data if there are journal patches, because it
+        // must show the writes that were acknowledged as replicated.
         if !self.is_read_only() || namespace.chains.count() > 0 {
             self.write.recovery.adopt_staged()?;
         }
@@ -287,7 +288,12 @@ impl Vfs {
             .handles
             .take_over(&old.shared.handles, |handle| self.files.reopen(&old.files, handle));
 
-        // A new leader may have applied further changes, or lack some.
+        self.invalidate_changed_files(old);
+    }
+
+    /// Drops the kernel's pages of the files whose data may differ from that in `old`. A new leader
+    /// may have applied further changes, or lack some.
+    fn invalidate_changed_files(&self, old: &Self) {
         for old_node in old.shared.nodes.all() {
             let ino = old_node.ino;
             let is_same = |node: Arc<Node>| {

@@ -48,7 +48,7 @@ pub(crate) struct Handle {
     changes: AtomicU64,
     /// Number of changes covered by a completed flush. A flush in progress does not count: a forked
     /// child and its parent can close the same descriptor concurrently, and both must wait.
-    flushed: AtomicU64,
+    flushed_changes: AtomicU64,
     /// Set when a signal interrupts a wait on this handle.
     pub interrupted: AtomicBool,
     /// Number of the file's failures already reported to this handle.
@@ -69,7 +69,7 @@ impl Handle {
             is_revoked: false,
             may_resume: false,
             changes: AtomicU64::default(),
-            flushed: AtomicU64::default(),
+            flushed_changes: AtomicU64::default(),
             interrupted: AtomicBool::default(),
             failures_seen,
             readahead: Readahead::default(),
@@ -93,7 +93,7 @@ impl Handle {
     /// there is nothing to flush.
     pub fn unflushed(&self) -> Option<u64> {
         let changes = self.changes.load(Ordering::Acquire);
-        (changes > self.flushed.load(Ordering::Acquire)).then_some(changes)
+        (changes > self.flushed_changes.load(Ordering::Acquire)).then_some(changes)
     }
 
     /// Records that a flush has covered the first `changes` of this handle.
@@ -102,7 +102,7 @@ impl Handle {
             changes <= self.changes.load(Ordering::Acquire),
             "more changes are flushed than were made"
         );
-        self.flushed.fetch_max(changes, Ordering::AcqRel);
+        self.flushed_changes.fetch_max(changes, Ordering::AcqRel);
     }
 
     /// Returns the failure of an earlier commit if it has not been reported to this handle yet.

@@ -51,9 +51,9 @@ impl Node {
     pub fn mark_busy(&self, state: &NodeState) {
         let mut record = state.record().clone();
         if let Some(staging) = state.staging()
-            && let Ok(data) = staging.data_bytes(record.holes)
+            && let Ok(data_bytes) = staging.data_bytes(record.holes)
         {
-            record.holes = record.size.saturating_sub(data);
+            record.holes = record.size.saturating_sub(data_bytes);
         }
 
         let previous = self.snapshot.lock().replace(record);
@@ -148,6 +148,7 @@ impl Failures {
 
     /// Returns the failure count that a new handle starts with.
     pub fn seen_at_open(&self) -> u64 {
+        // Starting one behind makes the new handle report a failure that nobody has seen.
         if self.reported { self.count } else { self.count.saturating_sub(1) }
     }
 

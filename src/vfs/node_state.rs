@@ -1,8 +1,9 @@
 //! The state of an open or dirty inode, which its node's lock protects.
 //!
-//! A write makes the file *dirty*, and puts its bytes into a staging on top of the committed
-//! content. A sync may then make the staging *recorded*, so that it survives a crash, or put its
-//! changes into the journal as a chain. A commit replaces the content and makes the file clean.
+//! A write makes the file *dirty*, and puts its bytes into a *staging*: an overlay, in memory or on
+//! disk, on top of the committed content. A sync may then make the staging *recorded* in the
+//! metadata, so that it survives a crash. It may also put the changes into the replicated journal,
+//! where a file's patches form its *chain*. A commit replaces the content and makes the file clean.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -36,7 +37,7 @@ pub(crate) struct NodeState {
     synced: bool,
     /// Leaf hashes computed by write-behind.
     hashes: LeafHashes,
-    /// Size, mtime or ctime differ from the stored row.
+    /// Size, mtime or ctime differ from the stored record.
     dirty: bool,
     /// Set if the engine has a record of the staged data.
     recorded: bool,
@@ -250,20 +251,20 @@ impl NodeState {
     }
 
     /// Applies a changed stored record, preserving the size and times of staged writes.
-    pub fn apply_stored_record(&mut self, row: InodeRecord) {
-        if row.content != self.record.content {
+    pub fn apply_stored_record(&mut self, stored: InodeRecord) {
+        if stored.content != self.record.content {
             self.forget_leaves();
         }
 
-        self.stored_size = row.size;
+        self.stored_size = stored.size;
         self.flags = None;
         if self.dirty {
             let size = self.record.size;
             let mtime = self.record.mtime;
-            let ctime = row.ctime.max(self.record.ctime);
-            self.record = InodeRecord { size, mtime, ctime, ..row };
+            let ctime = stored.ctime.max(self.record.ctime);
+            self.record = InodeRecord { size, mtime, ctime, ..stored };
         } else {
-            self.record = row;
+            self.record = stored;
         }
     }
 }

@@ -1,7 +1,11 @@
 //! The methods through which the layers above use the components of [`Vfs`].
 //!
-//! Only this layer knows how the filesystem is divided. The component's method of each has the
-//! details. The public methods of this kind are in `released`.
+//! The components are private to this layer, so each method here passes its call on to the one that
+//! owns the state, where the details are documented. Public methods of this kind are in `released`.
+//!
+//! A *cut* is the tree at one moment, including uncommitted data. A *patch* is a small change in
+//! the replicated journal, a file's patches form its *chain*, and to *seal* a file is to commit
+//! them.
 
 use std::collections::HashSet;
 use std::io;
@@ -33,7 +37,7 @@ impl Vfs {
         self.attributes.set_flags(ino, flags)
     }
 
-    /// Drops the cached attributes of an inode whose row was changed directly.
+    /// Drops the cached attributes of an inode whose record was changed directly.
     pub(crate) fn invalidate_attributes(&self, ino: Ino) -> Result<()> {
         self.base.inodes.invalidate_attributes(ino)
     }

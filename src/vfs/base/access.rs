@@ -1,4 +1,8 @@
 //! Decides whether the filesystem accepts changes.
+//!
+//! Besides being mounted read-only, a mount refuses changes in three states. A *follower* only
+//! shows the changes of another machine. A *fenced* mount has been replaced as the volume's writer.
+//! A *frozen* mount has been stopped with [`WriteAccess::set_frozen`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +29,8 @@ component! {
 }
 
 impl WriteAccess {
-    /// Fails with `EROFS` if the mount is read-only or fenced, or if any of `inos` is frozen.
+    /// Fails with `EROFS` if the mount is read-only or fenced, or if any of `inos` is immutable,
+    /// as the inodes of a snapshot are.
     pub fn refuse_read_only(&self, inos: &[Ino]) -> Result<(), VfsError> {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {
             return Err(rustix::io::Errno::ROFS.into());

@@ -1,4 +1,8 @@
 //! Accounts for the memory and disk space of data that is not committed yet.
+//!
+//! Such data is *staged* until a commit hashes it into *leaves*, the blocks that hold file data.
+//! The disk space that those commits will need is *owed*, and a write is admitted only if the disk
+//! has space for it on top of that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,7 +88,8 @@ impl DirtyBudget {
 
     /// Fails if the local disk, or a cluster's voting stores, lack the space for a write.
     pub fn admit(&self, cost: u64) -> Result<()> {
-        // A write into a leaf that is already dirty costs nothing here, but its sync does there.
+        // A write into a leaf that is already dirty needs no more local space, but its sync still
+        // needs some on the voting stores. So they are asked for at least one byte.
         if !self.replicator.voter_space().admits(cost.max(1)) {
             return Err(rustix::io::Errno::NOSPC.into());
         }

@@ -1,12 +1,16 @@
-//! The filesystem of a follower, whose tree changes without any request from its kernel.
+//! The filesystem of a *follower*: a mount that shows the changes of another machine, the writer.
+//! Its tree changes without any request from its kernel, so the kernel's caches need care.
 //!
-//! An update becomes visible at one moment. Before it, the kernel's attributes of the changing
-//! inodes are invalidated, and no reply may be cached until it has ended. Names are never
-//! invalidated by notification, because that can block behind a request to this daemon, and would
-//! then keep a killed daemon from exiting. Names and listings are not cached instead. Before a
-//! `read`, the kernel drops a file's pages if it sees a new modification time (see
-//! `ActiveVfs::revalidate`). A memory mapping makes no such check, so the pages of open files are
-//! also invalidated after the update.
+//! An *update* is a batch of the writer's changes, which becomes visible at one moment. It includes
+//! *patches*: small changes to file data that are so far only in the writer's journal.
+//!
+//! - Attributes: those of the changing inodes are invalidated before the update, and no reply may
+//!   be cached until it has ended.
+//! - Names and listings: these are not cached at all. A notification that invalidates a name can
+//!   block behind a request to this daemon, and would then keep a killed daemon from exiting.
+//! - Pages: before a `read`, the kernel drops a file's pages if it sees a new modification time
+//!   (see `ActiveVfs::revalidate`). A memory mapping makes no such check, so the pages of open
+//!   files are also invalidated after the update.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -161,6 +165,7 @@ impl FollowedTree {
                 Err(MetadataError::NotFound) => InodeRecord { nlink: 0, ..old_record.clone() },
                 record => record?,
             };
+            // The new patches omit a deleted file, so its old ones stay for those who have it open.
             if record.nlink == 0
                 && record.version == old_record.version
                 && let Some(patched) = self.patched(node.ino)

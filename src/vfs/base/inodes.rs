@@ -125,7 +125,7 @@ impl Inodes {
             if let Some(node) = self.nodes.get(*ino) {
                 let mut state = node.state.write();
                 match self.tree.inode(*ino) {
-                    Ok(row) => state.apply_stored_record(row),
+                    Ok(record) => state.apply_stored_record(record),
                     Err(MetadataError::NotFound) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -185,7 +185,7 @@ impl Inodes {
         Ok(state.flags_or(|| self.tree.flags(node.ino))?)
     }
 
-    /// Drops the cached attributes of an inode whose row was changed directly.
+    /// Drops the cached attributes of an inode whose record was changed directly.
     pub fn invalidate_attributes(&self, ino: Ino) -> Result<()> {
         self.reload(&[ino])?;
         self.kernel.invalidate_attributes(ino);

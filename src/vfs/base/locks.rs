@@ -21,10 +21,12 @@ use crate::vfs::node_state::NodeState;
 use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
 use crate::vfs::shared::Shared;
 
+/// The longest that a thread blocks for a commit before its caller checks again.
 const COMMIT_POLL: std::time::Duration = std::time::Duration::from_secs(1);
 
 component! {
-    /// Knows which files are busy, and shows a cut each file before it changes.
+    /// Tracks which files are busy. It also lets a cut in progress (a view of the tree at one
+    /// moment) capture each file's state before the file changes.
     pub(crate) struct FileLocks(shared: &Shared) {
         /// Number of files that are being committed or synced.
         busy_nodes: AtomicUsize = AtomicUsize::default(),
@@ -54,7 +56,7 @@ impl FileLocks {
     /// Locks the state for reading. Inside `DemandFetch::with_fetched`, never blocks on a commit.
     ///
     /// # Errors
-    /// Aborts the work in the scope if the file is busy.
+    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
     pub fn read_node<'n>(&self, node: &'n Node) -> Result<OrderedReadGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         Ok(node.state.read())
@@ -63,7 +65,7 @@ impl FileLocks {
     /// Like [`Self::read_node`], but locks for a change.
     ///
     /// # Errors
-    /// Aborts the work in the scope if the file is busy.
+    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
     pub fn write_node<'n>(&self, node: &'n Node) -> Result<OrderedWriteGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         let mut state = node.state.write();
@@ -76,7 +78,7 @@ impl FileLocks {
     /// after the check blocks the caller.
     ///
     /// # Errors
-    /// Aborts the work in the scope if the file is busy.
+    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
     pub fn refuse_busy(&self, ino: Ino) -> Result<()> {
         let Some(node) = self.nodes.get(ino) else { return Ok(()) };
         self.refuse_if_busy(&node)
@@ -86,7 +88,7 @@ impl FileLocks {
     /// report.
     ///
     /// # Errors
-    /// Aborts the work in the scope if the file is busy.
+    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
     pub fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<()> {
         // Usually no file is busy, and the lookup can be skipped.
         if !self.has_busy_files() || !can_defer() {

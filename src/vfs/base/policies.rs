@@ -1,5 +1,9 @@
 //! Resolves the replication policy of an inode, and applies policy changes to existing pins.
 //!
+//! A *pin* is a file's content together with the copies that it must have; identical files share
+//! one. A *rule* is a policy override that is set on a file or directory, and is inherited below
+//! it. Each distinct sequence of rules is registered under a *policy number*, which pins store.
+//!
 //! A rule change, or a move between directories with different rules, records a walk request in the
 //! same transaction. A background thread walks the tree and deletes the request when it finishes,
 //! so a crash repeats the walk. A commit that resolved its policy before such a change checks again
@@ -30,10 +34,10 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
 /// Maximum pins per transaction.
-const BATCH_CONTENTS: usize = 512;
+const BATCH_PINS: usize = 512;
 /// Maximum number of shared pins that a walk remembers, at 8 bytes each. Beyond it, their policies
 /// are never lowered.
-const MAX_SHARED_CONTENTS: usize = 1 << 20;
+const MAX_SHARED_PINS: usize = 1 << 20;
 /// The number of directory entries that a walk reads at a time.
 const PAGE_ENTRIES: usize = 1024;
 /// The policy number that stands for the volume's own policy.
@@ -80,7 +84,7 @@ struct Walk<'v> {
     /// The assignments that have not been written yet, by pin.
     batch: HashMap<Cid, Assignment>,
     /// The number of pins visited so far.
-    contents: u64,
+    pin_count: u64,
 }
 
 impl Walk<'_> {
@@ -93,12 +97,14 @@ impl Walk<'_> {
         }
 
         let is_first_visit = !self.visited.contains(&digest_prefix(&root));
-        let whole = self.is_from_root && is_first_visit && self.visited.len() < MAX_SHARED_CONTENTS;
+        // The numbers may replace those that the pin has only if the walk will see all of its
+        // files, and has certainly seen none of them yet. Otherwise they are added to them.
+        let whole = self.is_from_root && is_first_visit && self.visited.len() < MAX_SHARED_PINS;
         self.batch.insert(root, Assignment { numbers, whole });
-        self.contents += u64::from(is_first_visit);
+        self.pin_count += u64::from(is_first_visit);
 
-        debug_assert!(self.batch.len() <= BATCH_CONTENTS, "a full batch was not written");
-        if self.batch.len() == BATCH_CONTENTS {
+        debug_assert!(self.batch.len() <= BATCH_PINS, "a full batch was not written");
+        if self.batch.len() == BATCH_PINS {
             self.write_batch()?;
         }
         Ok(())
@@ -110,7 +116,7 @@ impl Walk<'_> {
             return Err(Errno::SHUTDOWN.into());
         }
         let shared = self.policies.replicator.assign(&std::mem::take(&mut self.batch))?;
-        if self.is_from_root && self.visited.len() < MAX_SHARED_CONTENTS {
+        if self.is_from_root && self.visited.len() < MAX_SHARED_PINS {
             self.visited.extend(shared.iter().map(digest_prefix));
         }
         Ok(())
@@ -140,10 +146,11 @@ component! {
 impl Policies {
     /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
     pub fn start_walks(self: &Arc<Self>) -> Result<()> {
-        let due = !self.policy_rows.walks_due()?.is_empty();
+        let pending_walks = !self.policy_rows.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
-        let started =
-            self.policy_walker.start(due, move || Some(weak.upgrade()?.run_requested_walks()));
+        let started = self
+            .policy_walker
+            .start(pending_walks, move || Some(weak.upgrade()?.run_requested_walks()));
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
@@ -310,8 +317,9 @@ impl Policies {
         Ok(self.replicator.policies().resolve(&base, &Self::rules_in(view, ino)?).policy)
     }
 
-    /// Returns the rule that an inode in `directory` needs to keep what rules had changed in its
-    /// `saved` policy, or `None` if its `own` rule does that.
+    /// Returns the rule that preserves a `saved` policy for an inode that is put into `directory`.
+    /// Only the settings in which `saved` differs from the volume's policy are preserved. Returns
+    /// `None` if the inode's `own` rule already has that effect.
     pub fn rule_to_keep(
         &self,
         saved: &Policy,
@@ -327,7 +335,7 @@ impl Policies {
             return Ok(None);
         }
 
-        // The limits are only valid together.
+        // `min`, `target` and `max` constrain each other, so if one has changed, all are preserved.
         let is_limit = |key: &str| matches!(key, "min" | "target" | "max");
         let has_limit = changed.iter().any(|(key, _)| is_limit(key));
         let mut needed = Vec::new();
@@ -461,11 +469,11 @@ impl Policies {
     fn run_requested_walks(&self) -> Result<()> {
         let _exclusive = self.policy_walker.lock_walks();
         loop {
-            let due = self.policy_rows.walks_due()?;
-            if due.is_empty() {
+            let pending_walks = self.policy_rows.walks_due()?;
+            if pending_walks.is_empty() {
                 break;
             }
-            for (ino, _) in due {
+            for (ino, _) in pending_walks {
                 self.walk(ino, &mut |_| {})?;
             }
         }
@@ -499,17 +507,17 @@ impl Policies {
 
     /// Assigns each pin under `top` the policies of the files that use it, and queues missing
     /// replicas. A pin that is also used outside `top` keeps its existing policies; a walk from the
-    /// root recomputes them all.
+    /// root recomputes them all. Returns the number of pins, which `progress` also receives.
     pub fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64> {
-        let due = self.policy_rows.walks_due()?;
-        let token = due.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
+        let pending_walks = self.policy_rows.walks_due()?;
+        let token = pending_walks.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
 
         let mut walk = Walk {
             policies: self,
             is_from_root: top == Ino::ROOT,
             visited: HashSet::new(),
             batch: HashMap::new(),
-            contents: 0,
+            pin_count: 0,
         };
         match self.tree.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
@@ -525,7 +533,7 @@ impl Policies {
         if let Some(token) = token {
             self.policy_rows.walk_done(top, token)?;
         }
-        Ok(walk.contents)
+        Ok(walk.pin_count)
     }
 
     /// Visits everything below the directory `top`. Entries that vanish meanwhile are skipped.
@@ -550,7 +558,7 @@ impl Policies {
                     stack.extend(self.walk_entry(walk, dentry.ino, &directory.rules)?);
                 }
 
-                progress(walk.contents);
+                progress(walk.pin_count);
                 if self.policy_walker.is_stopped() {
                     return Err(Errno::SHUTDOWN.into());
                 }

@@ -1,5 +1,7 @@
-//! The state and the thread that apply policy changes to existing pins. The walk itself is in
-//! `policies`.
+//! The thread that applies policy changes to existing files.
+//!
+//! After a policy change, a *walk* visits the affected part of the tree and updates the copies that
+//! each file's content must have. This module schedules walks, and `policies` performs them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -84,14 +86,15 @@ impl PolicyWalker {
         self.shared.wake.lock().stopped
     }
 
-    /// Starts the thread, which calls `walk` at once and after each [`Self::wake`], until it
-    /// returns `None`. `due` says whether an earlier mount left walks unfinished.
+    /// Starts the thread, which calls `walk` at once and after each [`Self::wake`]. If `walk`
+    /// returns an error, it is retried after `RETRY_DELAY`. If it returns `None`, the thread ends.
+    /// `has_pending_walks` says whether an earlier mount left walks unfinished.
     pub fn start(
         &self,
-        due: bool,
+        has_pending_walks: bool,
         walk: impl Fn() -> Option<Result<(), VfsError>> + Send + 'static,
     ) -> std::io::Result<()> {
-        self.may_have_rules.store(due, Ordering::Release);
+        self.may_have_rules.store(has_pending_walks, Ordering::Release);
         self.shared.wake.lock().requested = true;
         let shared = Arc::clone(&self.shared);
         let work = move || {

@@ -1,4 +1,6 @@
-//! Access times, following the `relatime` rule of mount(8): a read updates atime if it is not later
+//! Records when files were read: the access time of each inode, and the last read of each content.
+//!
+//! Access times follow the `relatime` rule of mount(8): a read updates atime if it is not later
 //! than mtime or ctime, or is a day old.
 //!
 //! The kernel leaves atime to the daemon (it sets `S_NOATIME`) and requests it again after each
@@ -10,8 +12,8 @@
 //! loses them. The write does not mark the record as changed, so the time reaches a checkpoint only
 //! with the record's next change.
 //!
-//! It also tracks when each pin was last read, for tiers that move replicas by access time
-//! (`by=access`). Nothing is tracked unless a policy has such a tier.
+//! Last reads are tracked per *pin*, the content that identical files share. They serve policies
+//! with a tier that moves replicas by access time (`by=access`), and are not tracked otherwise.
 //!
 //! As with atime, opening a file for reading counts as a read. One time per pin is buffered in
 //! memory and written to its record after a few minutes and at shutdown, at most once an hour. A

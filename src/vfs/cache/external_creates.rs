@@ -1,7 +1,8 @@
 //! Names that are being created without a kernel request, as imports and restores do.
 //!
 //! While one is in progress, the kernel may cache neither the attributes of its directory nor those
-//! of the new inodes.
+//! of the new inodes. The kernel may also have cached that the name does not exist, for a limited
+//! time called a *lease*. The creator must wait for that to expire.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -39,7 +40,7 @@ impl ExternalCreates {
         self.count.fetch_add(1, Ordering::SeqCst);
         drop(active);
         self.version.fetch_add(1, Ordering::SeqCst);
-        self.negative_dentries.left(scope.parent, name, Instant::now())
+        self.negative_dentries.remaining_lease(scope.parent, name, Instant::now())
     }
 
     /// Ends a creation that [`Self::begin`] has registered.
@@ -78,7 +79,7 @@ impl ExternalCreates {
         read_version: u64,
     ) -> Option<Duration> {
         // In this order, a concurrent creation either finds the lease or is found here.
-        let lease = self.negative_dentries.miss(directory, name, Instant::now())?;
+        let lease = self.negative_dentries.record_miss(directory, name, Instant::now())?;
         self.may_cache(directory, read_version).then_some(lease)
     }
 }

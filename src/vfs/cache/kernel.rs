@@ -28,7 +28,8 @@ pub trait KernelCache: Send + Sync {
 }
 
 component! {
-    /// The connection to the kernel, and the creations that it does not know of.
+    /// Invalidates the kernel's caches once it is connected, and limits what it may cache while
+    /// files are being created without its knowledge, as by an import.
     pub(crate) struct KernelCaches() {
         kernel: RwLock<Option<Arc<dyn KernelCache>>> = RwLock::default(),
         external_creates: ExternalCreates = ExternalCreates::default(),
@@ -66,7 +67,8 @@ impl KernelCaches {
         }
     }
 
-    /// Returns how long the kernel may still deny that `name` exists.
+    /// Announces that `name` is about to be created without the kernel's knowledge. Returns how
+    /// long the kernel may still have an earlier, failed lookup of it cached.
     pub fn begin_create(&self, scope: CreateScope, name: &[u8]) -> Duration {
         self.external_creates.begin(scope, name)
     }

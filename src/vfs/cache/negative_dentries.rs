@@ -23,7 +23,7 @@ const SLOTS: usize = 1 << 15;
 #[derive(Default)]
 struct Slot {
     /// Hash of the name whose lookup failed last.
-    missed: u64,
+    last_missed_hash: u64,
     /// Expiry of the last lease on any name in this slot.
     expiry: Option<Instant>,
 }
@@ -51,11 +51,11 @@ impl NegativeDentries {
 
     /// Records a failed lookup. Grants a lease only from the second miss on, because every name is
     /// looked up once before it is created.
-    pub fn miss(&self, directory: Ino, name: &[u8], now: Instant) -> Option<Duration> {
+    pub fn record_miss(&self, directory: Ino, name: &[u8], now: Instant) -> Option<Duration> {
         let hash = self.hash(directory, name);
         let mut slot = self.lock_slot(hash);
-        if slot.missed != hash {
-            slot.missed = hash;
+        if slot.last_missed_hash != hash {
+            slot.last_missed_hash = hash;
             return None;
         }
 
@@ -64,7 +64,7 @@ impl NegativeDentries {
     }
 
     /// Returns how long the kernel may still report that the name does not exist.
-    pub fn left(&self, directory: Ino, name: &[u8], now: Instant) -> Duration {
+    pub fn remaining_lease(&self, directory: Ino, name: &[u8], now: Instant) -> Duration {
         let expiry = self.lock_slot(self.hash(directory, name)).expiry;
         expiry.unwrap_or(now).saturating_duration_since(now)
     }
@@ -78,15 +78,18 @@ mod tests {
     fn lease_starts_at_second_miss_and_expires() {
         let negative_dentries = NegativeDentries::default();
         let now = Instant::now();
-        assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), None);
-        assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now), Duration::ZERO);
-        assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), Some(LEASE));
+        assert_eq!(negative_dentries.record_miss(Ino::ROOT, b"a", now), None);
+        assert_eq!(negative_dentries.remaining_lease(Ino::ROOT, b"a", now), Duration::ZERO);
+        assert_eq!(negative_dentries.record_miss(Ino::ROOT, b"a", now), Some(LEASE));
 
         // Other names collide with its slot.
         for other in 0..20 * SLOTS {
-            assert_eq!(negative_dentries.miss(Ino::ROOT, &other.to_le_bytes(), now), None);
+            assert_eq!(negative_dentries.record_miss(Ino::ROOT, &other.to_le_bytes(), now), None);
         }
-        assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now + LEASE), GRACE);
-        assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now + LEASE * 2), Duration::ZERO);
+        assert_eq!(negative_dentries.remaining_lease(Ino::ROOT, b"a", now + LEASE), GRACE);
+        assert_eq!(
+            negative_dentries.remaining_lease(Ino::ROOT, b"a", now + LEASE * 2),
+            Duration::ZERO
+        );
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct PendingAtimes {
     /// The length of `pending`, so that requests take no lock while it is empty.
     count: AtomicUsize,
     /// When the oldest pending time was added.
-    since: Mutex<Option<Timestamp>>,
+    oldest_added: Mutex<Option<Timestamp>>,
 }
 
 impl PendingAtimes {
@@ -43,7 +43,7 @@ impl PendingAtimes {
             mode: AtomicU8::new(mode as u8),
             pending: Mutex::default(),
             count: AtomicUsize::new(0),
-            since: Mutex::default(),
+            oldest_added: Mutex::default(),
         }
     }
 
@@ -75,7 +75,7 @@ impl PendingAtimes {
         let mut pending = self.pending.lock();
         pending.insert(ino, access);
         self.count.store(pending.len(), Ordering::Release);
-        self.since.lock().get_or_insert(access.now);
+        self.oldest_added.lock().get_or_insert(access.now);
         pending.len()
     }
 
@@ -102,14 +102,14 @@ impl PendingAtimes {
 
     /// Returns whether the write delay has expired. If so, the next access starts a new delay.
     pub fn is_due(&self, now: Timestamp) -> bool {
-        let mut since = self.since.lock();
-        let is_due = since.is_some_and(|since| {
-            let waited = now.seconds.saturating_sub(since.seconds);
+        let mut oldest_added = self.oldest_added.lock();
+        let is_due = oldest_added.is_some_and(|oldest_added| {
+            let waited = now.seconds.saturating_sub(oldest_added.seconds);
             // Also due if the clock was set back.
             !(0..WRITE_DELAY_S).contains(&waited)
         });
         if is_due {
-            *since = None;
+            *oldest_added = None;
         }
         is_due
     }

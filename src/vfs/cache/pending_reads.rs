@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use crate::types::{Cid, Timestamp};
 
-/// Maximum number of pins with a pending time. Reads of other pins are dropped until those are read
-/// again.
+/// Maximum number of root CIDs with a pending time. While the table is full, reads of other content
+/// are not recorded.
 pub(crate) const MAX_PENDING_READS: usize = 16_384;
 /// Maximum records per transaction.
 pub(crate) const READ_BATCH_ROWS: usize = 512;
@@ -25,7 +25,7 @@ pub(crate) const READ_RESOLUTION_S: i64 = 60 * 60;
 pub(crate) struct PendingReads {
     pending: Mutex<HashMap<Cid, i64>>,
     /// When the oldest pending time was added.
-    since: Mutex<Option<i64>>,
+    oldest_added_s: Mutex<Option<i64>>,
 }
 
 /// The time, in seconds, at which a handle last reported a read. It lets most reads skip the lock.
@@ -38,15 +38,15 @@ impl PendingReads {
         let mut pending = self.pending.lock();
         if pending.len() < MAX_PENDING_READS || pending.contains_key(&root) {
             pending.insert(root, now_s);
-            self.since.lock().get_or_insert(now_s);
+            self.oldest_added_s.lock().get_or_insert(now_s);
         }
     }
 
     pub fn is_due(&self, now: Timestamp) -> bool {
-        let since = *self.since.lock();
+        let oldest_added_s = *self.oldest_added_s.lock();
         // Also due if the clock was set back or the table is full.
-        since.is_some_and(|since| {
-            !(0..WRITE_DELAY_S).contains(&now.seconds.saturating_sub(since))
+        oldest_added_s.is_some_and(|oldest_added_s| {
+            !(0..WRITE_DELAY_S).contains(&now.seconds.saturating_sub(oldest_added_s))
                 || self.pending.lock().len() >= MAX_PENDING_READS
         })
     }
@@ -62,21 +62,21 @@ impl PendingReads {
     }
 
     /// Removes the times that were written, unless a newer read has replaced them.
-    pub fn remove_written(&self, page: &[(Cid, i64)]) {
+    pub fn remove_written(&self, written: &[(Cid, i64)]) {
         let mut pending = self.pending.lock();
-        for (root, read_s) in page {
+        for (root, read_s) in written {
             if pending.get(root) == Some(read_s) {
                 pending.remove(root);
             }
         }
         if pending.is_empty() {
-            *self.since.lock() = None;
+            *self.oldest_added_s.lock() = None;
         }
     }
 
     /// Restarts the delay after a failed write.
     pub fn postpone(&self, now: Timestamp) {
-        *self.since.lock() = Some(now.seconds);
+        *self.oldest_added_s.lock() = Some(now.seconds);
     }
 }
 

@@ -16,7 +16,7 @@ use crate::types::Ino;
 
 const SHARDS: u64 = 64;
 /// Consecutive inode numbers that share one entry.
-const GROUP: u64 = 8;
+const GROUP_SIZE: u64 = 8;
 /// A shard with a smaller capacity is not worth shrinking.
 const MIN_CAPACITY: usize = 256;
 
@@ -28,7 +28,7 @@ pub(crate) struct References {
 
 #[derive(Default)]
 struct Shard {
-    counts: FxHashMap<u64, [u32; GROUP as usize]>,
+    counts: FxHashMap<u64, [u32; GROUP_SIZE as usize]>,
     /// Inodes without a name that wait for their count to reach zero.
     orphans: FxHashSet<Ino>,
 }
@@ -49,7 +49,7 @@ struct Slot {
 }
 
 fn slot(Ino(number): Ino) -> Slot {
-    Slot { group: number / GROUP, index: (number % GROUP) as usize }
+    Slot { group: number / GROUP_SIZE, index: (number % GROUP_SIZE) as usize }
 }
 
 impl References {
@@ -84,6 +84,7 @@ impl References {
 
         if counts.iter().all(|count| *count == 0) {
             shard.counts.remove(&group);
+            // Shrink only a mostly empty table, and leave it room to grow, so that this is rare.
             let target_capacity = (shard.counts.len() * 2).max(MIN_CAPACITY);
             if shard.counts.capacity() > target_capacity * 4 {
                 shard.counts.shrink_to(target_capacity);

@@ -6,7 +6,10 @@
 //! the time, so removals of older files are timed on their own as well.
 //!
 //! Weaker signs are a removal after several new files, and the first of a series of files that are
-//! opened to be overwritten. Ordinary work shows them often, so they get only spare permits.
+//! opened to be overwritten. Ordinary work shows them often, so they have a lower priority.
+//!
+//! The rate of these restore points is limited by a token bucket: each takes a *permit*, and one
+//! permit is returned per `PERMIT_INTERVAL`.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,9 +21,9 @@ use crate::metadata::InodeRecord;
 use crate::types::Timestamp;
 
 /// A file that was modified more recently than this may be a temporary one.
-const TEMPORARY_S: i64 = 10;
+const MAX_TEMPORARY_AGE_S: i64 = 10;
 /// A removal after this many new files may start to delete them.
-const NEW_FILES: u64 = 3;
+const MIN_NEW_FILES: u64 = 3;
 /// Points before bursts that can be created in a row. Each may store and upload a version of every
 /// open file, so their rate is limited.
 const MAX_PERMITS: u32 = 30;
@@ -50,18 +53,20 @@ struct State {
     /// When a file that had not changed recently was last opened to be overwritten.
     last_overwrite: Option<Instant>,
     /// The time at which all permits are available again.
-    replenished: Option<Instant>,
+    full_at: Option<Instant>,
     /// The number of restores in progress. The files that they replace do not count as losses.
     restores: u32,
 }
 
 impl State {
-    /// Returns the value of `replenished` after one more permit is taken, or `None` if no permit is
+    /// Returns the value of `full_at` after one more permit is taken, or `None` if no permit is
     /// available.
-    fn replenished_after_permit(&self, sign: BurstSign, now: Instant) -> Option<Instant> {
+    fn full_at_after_permit(&self, sign: BurstSign, now: Instant) -> Option<Instant> {
+        // Each permit that is taken delays the time at which the bucket is full by one interval. So
+        // the distance to that time, in intervals, is the number of permits in use.
         let permits = if sign == BurstSign::Strong { MAX_PERMITS } else { MAX_PERMITS / 2 };
-        let replenished = self.replenished.map_or(now, |time| time.max(now)) + PERMIT_INTERVAL;
-        (replenished - now <= PERMIT_INTERVAL * permits).then_some(replenished)
+        let full_at = self.full_at.map_or(now, |time| time.max(now)) + PERMIT_INTERVAL;
+        (full_at - now <= PERMIT_INTERVAL * permits).then_some(full_at)
     }
 }
 
@@ -136,8 +141,8 @@ impl Bursts {
         let quiet = self.quiet_time()?;
         let now = Instant::now();
         let mut state = self.state.lock();
-        let follows_new_files = self.new_files.swap(0, Ordering::Relaxed) >= NEW_FILES;
-        let is_old = time.seconds.saturating_sub(record.mtime.seconds) >= TEMPORARY_S;
+        let follows_new_files = self.new_files.swap(0, Ordering::Relaxed) >= MIN_NEW_FILES;
+        let is_old = time.seconds.saturating_sub(record.mtime.seconds) >= MAX_TEMPORARY_AGE_S;
         let is_first_old = is_old && ends_quiet_time(&mut state.last_old_removal, now, quiet);
         if ends_quiet_time(&mut state.last_removal, now, quiet) || is_first_old {
             return Some(BurstSign::Strong);
@@ -166,7 +171,7 @@ impl Bursts {
 
     /// Returns whether the rate limit allows another point before a burst.
     pub fn has_permit(&self, sign: BurstSign) -> bool {
-        self.state.lock().replenished_after_permit(sign, Instant::now()).is_some()
+        self.state.lock().full_at_after_permit(sign, Instant::now()).is_some()
     }
 
     /// Like [`Bursts::has_permit`], and counts the point if it is allowed.
@@ -176,12 +181,12 @@ impl Bursts {
 
     fn take_permit_at(&self, sign: BurstSign, now: Instant) -> bool {
         let mut state = self.state.lock();
-        let Some(replenished) = state.replenished_after_permit(sign, now) else { return false };
-        state.replenished = Some(replenished);
+        let Some(full_at) = state.full_at_after_permit(sign, now) else { return false };
+        state.full_at = Some(full_at);
         true
     }
 
-    /// Declares the losses that follow to be what the user asked for.
+    /// Declares that files are about to be removed or replaced on purpose, as by a restore.
     pub fn intend_losses(&self) -> IntendedLosses<'_> {
         self.state.lock().restores += 1;
         IntendedLosses { bursts: self }

@@ -1,8 +1,8 @@
 //! Records what each file had at the moment of a cut, before anything changes it.
 //!
-//! A cut does not stop writers. While it is being taken, whoever is about to change or commit a
-//! dirty file first hands the file's present state to the cut. Only the first such state of each
-//! file is kept.
+//! A *cut* is a view of the tree at one moment that includes uncommitted data, and it does not stop
+//! writers. While it is being taken, whoever is about to change or commit a dirty file first hands
+//! the file's present state to the cut. Only the first such state of each file is kept.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -51,7 +51,7 @@ fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
 /// The files that one cut has captured so far.
 struct Files {
     /// Inodes from this number on were created after the cut.
-    first_new: Ino,
+    first_new_ino: Ino,
     /// `None` stands for a file whose stored record was up to date.
     captured: HashMap<Ino, Option<CapturedFile>>,
 }
@@ -78,7 +78,7 @@ impl Captures {
 
         for files in self.active.read().iter() {
             let mut files = files.lock();
-            if ino < files.first_new
+            if ino < files.first_new_ino
                 && let Entry::Vacant(entry) = files.captured.entry(ino)
             {
                 entry.insert(file());
@@ -107,15 +107,15 @@ pub(super) struct Capture {
 
 impl Capture {
     pub fn new(captures: &Arc<Captures>) -> Self {
-        let files = Files { first_new: Ino(0), captured: HashMap::new() };
+        let files = Files { first_new_ino: Ino(0), captured: HashMap::new() };
         let files = Arc::new(OrderedMutex::new(&CAPTURED_FILES, files));
         Self { captures: Arc::clone(captures), files }
     }
 
-    /// Starts capturing the files below the inode number `first_new`. It must be called at the
+    /// Starts capturing the files below the inode number `first_new_ino`. It must be called at the
     /// moment of the cut, while no metadata can be committed.
-    pub fn begin(&self, first_new: Ino) {
-        self.files.lock().first_new = first_new;
+    pub fn begin(&self, first_new_ino: Ino) {
+        self.files.lock().first_new_ino = first_new_ino;
         let mut active = self.captures.active.write();
         active.push(Arc::clone(&self.files));
         self.captures.count.store(active.len(), Ordering::SeqCst);

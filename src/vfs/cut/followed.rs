@@ -1,6 +1,9 @@
-//! Takes cuts on a follower, where the newest data of a file is in the writer's journal patches.
+//! Takes cuts on a follower. A *cut* is the tree at one moment, including uncommitted data.
 //!
-//! The patched leaves are hashed into the local cache. No row changes, and nothing is uploaded.
+//! A follower has no uncommitted data of its own. The newest data of a file is in its *chain*: the
+//! patches that the writer has journaled since the file's last commit. To *seal* such a file is to
+//! hash its patched leaves into the local cache, which gives it a root CID. No stored record
+//! changes, and nothing is uploaded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +44,14 @@ component! {
     }
 }
 
+/// A file of the cut that has journal patches.
+struct FileToSeal {
+    ino: Ino,
+    /// The file's record in the cut's view.
+    stored: InodeRecord,
+    file: Arc<PatchedFile>,
+}
+
 impl FollowerCuts {
     /// Takes a cut of `top` and everything below it, once the patches of its files have arrived.
     pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
@@ -55,17 +66,17 @@ impl FollowerCuts {
 
             let mut files = Vec::new();
             for (ino, file) in patched {
-                if let Some(row) = record_below(&view, ino, top)? {
-                    files.push((ino, row, file));
+                if let Some(stored) = record_below(&view, ino, top)? {
+                    files.push(FileToSeal { ino, stored, file });
                 }
             }
 
-            let Some((ino, ..)) = files.iter().find(|(.., file)| file.missing_since.is_some())
+            let Some(incomplete) = files.iter().find(|found| found.file.missing_since.is_some())
             else {
                 break (view, files);
             };
             if self.reader.are_patches_overdue(start.elapsed()) {
-                let path = self.inodes.event_subject(*ino);
+                let path = self.inodes.event_subject(incomplete.ino);
                 let text = format!(
                     "the latest changes to {path} are on no backend that this machine reaches"
                 );
@@ -76,13 +87,13 @@ impl FollowerCuts {
 
         let time = self.clock.now();
         let mut sealed = Vec::new();
-        for (ino, row, file) in files {
-            let commit = self.seal(ino, &row, &file).map_err(|error| {
+        for FileToSeal { ino, stored, file } in files {
+            let commit = self.seal(ino, &stored, &file).map_err(|error| {
                 let text = format!("cannot read {}: {error}", self.inodes.event_subject(ino));
                 VfsError::Latched(error.errno(), text)
             })?;
             // A file that the writer has sealed lacks only its blocks, which may never be uploaded.
-            if !file.chain.is_sealed(&row) {
+            if !file.chain.is_sealed(&stored) {
                 sealed.push(commit);
             }
         }
@@ -90,7 +101,8 @@ impl FollowerCuts {
         Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
     }
 
-    fn seal(&self, ino: Ino, row: &InodeRecord, file: &PatchedFile) -> Result<ContentCommit> {
+    /// Hashes the file as its patches leave it, and stores the new blocks locally.
+    fn seal(&self, ino: Ino, stored: &InodeRecord, file: &PatchedFile) -> Result<ContentCommit> {
         let leaf_size = u64::from(self.options.profile.chunk_size);
         let size = file.chain.size;
 
@@ -114,7 +126,7 @@ impl FollowerCuts {
             profile: String::new(),
             holes: base.map_or(0, |base| base.holes),
             mtime: file.chain.mtime,
-            ..row.clone()
+            ..stored.clone()
         };
         let rebuild = Rebuild {
             ino,

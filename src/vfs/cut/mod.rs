@@ -38,7 +38,8 @@ pub(crate) struct Cut<'v> {
 }
 
 impl Cut<'_> {
-    /// Releases the view, for which the engine keeps old rows. The blocks stay readable.
+    /// Releases the view, so that the metadata engine can drop the old records that it kept for it.
+    /// The returned hold keeps the cut's blocks readable.
     pub fn into_hold(self) -> Hold {
         self.hold
     }

@@ -1,9 +1,13 @@
-//! Makes a cut permanent as a restore point.
+//! Creates restore points: saved states of the tree that include the uncommitted data of open
+//! files.
 //!
 //! A point is created in two phases. *Beginning* it fixes its moment, which takes one small
 //! transaction, so a request can do that just before it removes a file. *Finishing* it stores the
 //! data that open files had at that moment, and may happen later. Only one point is in progress at
 //! a time.
+//!
+//! To *seal* a file is to hash and store its uncommitted data. A *burst* is a run of changes after
+//! a quiet time, such as an `rm -r`; a point is begun just before one, so that it can be undone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -172,18 +176,20 @@ impl PointMaker {
     /// Returns whether a request may wait while the uncommitted data is sealed: there is little of
     /// it, and sealing it needs no backend.
     fn is_quickly_sealed(&self) -> bool {
-        let mut rows = Vec::new();
+        let mut records = Vec::new();
         let mut bytes = 0u64;
         for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
-            let row = node.row();
-            bytes = bytes.saturating_add(row.size);
-            if rows.len() == QUICK_FILES || bytes > QUICK_BYTES {
+            let record = node.row();
+            bytes = bytes.saturating_add(record.size);
+            if records.len() == QUICK_FILES || bytes > QUICK_BYTES {
                 return false;
             }
-            rows.push(row);
+            records.push(record);
         }
 
-        rows.iter().all(|row| row.content.is_none_or(|base| self.is_stored_locally(base, row.size)))
+        records.iter().all(|record| {
+            record.content.is_none_or(|base| self.is_stored_locally(base, record.size))
+        })
     }
 
     /// Returns whether the local store has the first `length` bytes of a content intact.
@@ -228,6 +234,7 @@ impl PointMaker {
             return Ok(());
         }
 
+        // The request waits for the previous point only if little data remains to be sealed.
         let is_quick = self.is_quickly_sealed();
         let wait = if is_quick { QUICK_DEADLINE } else { Duration::ZERO };
         let Some(mut state) = self.point.try_lock_for(wait) else { return Ok(()) };
@@ -319,15 +326,16 @@ impl PointMaker {
         let previous_tips = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
         let mut deltas = DeltaWriter::new(&self.deltas, previous_tips);
         for (ino, file) in files {
-            let Some(row) = record_below(&view, ino, Ino::ROOT)? else { continue };
-            let commit = match self.cuts.seal(&view, ino, &row, file) {
+            let Some(record) = record_below(&view, ino, Ino::ROOT)? else { continue };
+            let commit = match self.cuts.seal(&view, ino, &record, file) {
+                // A pinned point stores every file as blocks, never as a delta.
                 Ok(SealedFile { commit, .. }) if point.is_pinned() => commit,
                 // The file's own commit has queued its content.
                 Ok(SealedFile { commit, edit: None }) => ContentCommit { enqueue: false, ..commit },
                 Ok(SealedFile { commit, edit: Some(edit) }) => {
                     self.store_as_delta(&mut deltas, ino, commit, &edit)
                 }
-                // One such file must not leave all others without restore points.
+                // One unreadable file must not leave all others without restore points.
                 Err(error) if !point.is_pinned() => {
                     let file = self.inodes.event_subject(ino);
                     tracing::warn!(
@@ -335,7 +343,7 @@ impl PointMaker {
                         %error,
                         "a restore point lacks the content of an open file"
                     );
-                    self.lost_content(ino, &row)
+                    self.lost_content(ino, &record)
                 }
                 Err(error) => return Err(error),
             };
@@ -369,19 +377,19 @@ impl PointMaker {
     /// Returns a commit with a random CID that no store has, for a file whose data could not be
     /// read. A restore then reports the file as lost, instead of silently giving it content from
     /// another moment.
-    fn lost_content(&self, ino: Ino, row: &InodeRecord) -> ContentCommit {
-        let link =
-            Link { cid: cid::of_raw(uuid::Uuid::new_v4().as_bytes()), size: row.size, tsize: 0 };
+    fn lost_content(&self, ino: Ino, inode: &InodeRecord) -> ContentCommit {
+        let random_cid = cid::of_raw(uuid::Uuid::new_v4().as_bytes());
+        let link = Link { cid: random_cid, size: inode.size, tsize: 0 };
         let content = NewContent { link, blocks: 0, is_all_local: false, profile: "" };
         ContentCommit {
             ino,
-            version: row.version,
+            version: inode.version,
             root: Some(link.cid),
             record: self.builder.new_record(Vec::new(), &content),
             shared: false,
             enqueue: false,
-            size: row.size,
-            mtime: row.mtime,
+            size: inode.size,
+            mtime: inode.mtime,
         }
     }
 

@@ -1,7 +1,9 @@
-//! Takes cuts, and turns the frozen data of each file into blocks while its writer continues.
+//! Takes *cuts*: views of the tree at one moment that include the uncommitted data of open files.
+//! Snapshots, restore points and directory CIDs all start from one.
 //!
-//! To *seal* a file here means to hash and store the data that it had at the cut. The live file
-//! stays dirty, and is committed later as usual.
+//! Writers are not stopped. Instead, a *capture* freezes each dirty file's data before its first
+//! change after that moment. The cut then *seals* the file: it hashes and stores the frozen data,
+//! which gives that version a root CID. The live file stays dirty, and is committed later as usual.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,17 +76,72 @@ component! {
 }
 
 impl Cuts {
-    /// Returns the content that a file had at a cut. `row` is its record in `view`. The blocks are
+    /// Takes a cut of `top` and everything below it. It has every change that ended before the
+    /// call.
+    pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
+        self.committer.commit_closed_files();
+        self.cut_now(top)
+    }
+
+    /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].
+    pub fn cut_now(&self, top: Ino) -> Result<Cut<'_>> {
+        if let Some(follower) = &self.follower
+            && !top.is_in_restore_points()
+        {
+            return follower.cut(top);
+        }
+
+        // While any file awaits repair after a crash, a cut would lack that file's synced data.
+        let any_file = None;
+        self.stranded.refuse_held(any_file)?;
+
+        let hold = self.store.hold();
+        let capture = Capture::new(&self.captures);
+        // The callback runs at the moment of the cut, while no metadata can be committed. It
+        // replaces this initial value with the time of that moment.
+        let mut time = self.clock.now();
+        let view = self.views.at_cut(|| {
+            capture.begin(self.db.numbers_from());
+            time = self.clock.now();
+        })?;
+
+        let mut sealed = self.seal_below(&view, top, capture)?;
+        if top.is_in_restore_points() {
+            // A restore point stores some files only as deltas, so their blocks must be recreated.
+            let never_cancelled = || false;
+            sealed.extend(self.deltas.rebuild_below(&view, top, &never_cancelled)?);
+        }
+        Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
+    }
+
+    /// Ends the capture, and seals the dirty files that are at or below `top`.
+    fn seal_below(
+        &self,
+        view: &TreeView<'_>,
+        top: Ino,
+        capture: Capture,
+    ) -> Result<Vec<ContentCommit>> {
+        let mut commits = Vec::new();
+        for (ino, captured) in self.end_capture(capture) {
+            let Some(record) = record_below(view, ino, top)? else { continue };
+            let sealed = self
+                .seal(view, ino, &record, captured)
+                .map_err(|error| self.unreadable_file(ino, &error))?;
+            commits.push(sealed.commit);
+        }
+        Ok(commits)
+    }
+    /// Returns the content that a file had at a cut. `record` must come from `view`. The blocks are
     /// readable, and become durable with [`Self::sync_sealed`].
     pub(super) fn seal(
         &self,
         view: &TreeView<'_>,
         ino: Ino,
-        row: &InodeRecord,
+        record: &InodeRecord,
         file: CapturedFile,
     ) -> Result<SealedFile> {
-        // The file may have been moved or deleted since.
-        let policy_numbers = self.policies.policy_numbers_in(view, ino, row)?;
+        // The policy comes from the view, since the live file may have been moved or deleted.
+        let policy_numbers = self.policies.policy_numbers_in(view, ino, record)?;
         match file {
             CapturedFile::Committed(commit) => Ok(SealedFile {
                 commit: self.builder.with_policy(*commit, policy_numbers),
@@ -130,6 +187,7 @@ impl Cuts {
     }
 
     /// Gives the hashes to the live file, so that its own commit need not hash these leaves again.
+    /// This is only an optimization, and is skipped if the file is locked or has a new staging.
     fn share_hashes(&self, ino: Ino, staging: SegmentId, hashes: Vec<(u64, LeafHash)>) {
         if self.options.profile.raw_leaves
             && let Some(node) = self.nodes.get(ino)
@@ -190,47 +248,6 @@ impl Cuts {
         capture.into_files()
     }
 
-    /// Takes a cut of `top` and everything below it. It has every change that ended before the
-    /// call.
-    pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
-        self.committer.commit_closed_files();
-        self.cut_now(top)
-    }
-
-    /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].
-    pub fn cut_now(&self, top: Ino) -> Result<Cut<'_>> {
-        if let Some(follower) = &self.follower
-            && !top.is_in_restore_points()
-        {
-            return follower.cut(top);
-        }
-
-        self.stranded.refuse_held(None)?;
-        let hold = self.store.hold();
-        let capture = Capture::new(&self.captures);
-        let mut time = self.clock.now();
-        let view = self.views.at_cut(|| {
-            capture.begin(self.db.numbers_from());
-            time = self.clock.now();
-        })?;
-
-        let mut sealed = Vec::new();
-        for (ino, file) in self.end_capture(capture) {
-            if let Some(record) = record_below(&view, ino, top)? {
-                let file = self
-                    .seal(&view, ino, &record, file)
-                    .map_err(|error| self.unreadable_file(ino, &error))?;
-                sealed.push(file.commit);
-            }
-        }
-
-        if top.is_in_restore_points() {
-            let never_cancelled = || false;
-            sealed.extend(self.deltas.rebuild_below(&view, top, &never_cancelled)?);
-        }
-        Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
-    }
-
     /// Adds the path of a file to the error that has kept it from being sealed.
     fn unreadable_file(&self, ino: Ino, error: &VfsError) -> VfsError {
         let text = format!("cannot read {}: {error}", self.inodes.event_subject(ino));
@@ -238,6 +255,7 @@ impl Cuts {
     }
 
     /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
+    /// Returns the root CIDs that the caller must submit for replication.
     pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>> {
         self.sync_sealed(&cut.sealed)?;
         self.catalog.record_unreferenced(&cut.sealed)?;

@@ -1,5 +1,8 @@
 //! Sends a mount's calls to the cluster's leader, and carries them across a failover.
 //!
+//! A *link* is the route to the leader, and a *session* is the leader's state for that link. After
+//! a failover, a session on a new link can *resume* the old one, with its open files and locks.
+//!
 //! A call is attempted on the current link until a leader has certainly run it. Each change gets a
 //! number, by which the next leader recognises it. A write is answered at once, and stays in the
 //! file's write log until a sync. Other changes are answered when they are durable.
@@ -89,8 +92,8 @@ pub(super) struct Client {
     pub attempts: tokio::sync::RwLock<()>,
     /// The identity of this mount, which lasts across leaders.
     pub id: Mutex<Option<ClientId>>,
-    /// The number of *breaks*: sessions that could not resume the one before them.
-    breaks: AtomicU64,
+    /// The number of sessions that could not resume the one before them.
+    unresumed_sessions: AtomicU64,
     slots: Slots,
     pub files: OpenFiles,
     pub held: HeldLocks,
@@ -122,7 +125,7 @@ impl Client {
             link: RwLock::new(link),
             attempts: tokio::sync::RwLock::default(),
             id: Mutex::default(),
-            breaks: AtomicU64::default(),
+            unresumed_sessions: AtomicU64::default(),
             slots: Slots::new(),
             files: OpenFiles::default(),
             held: HeldLocks::default(),
@@ -136,12 +139,12 @@ impl Client {
 
     /// Returns how many sessions could not resume the one before them. A change in this number
     /// means that locks and unanswered changes may have been lost.
-    pub fn breaks(&self) -> u64 {
-        self.breaks.load(Ordering::Acquire)
+    pub fn unresumed_sessions(&self) -> u64 {
+        self.unresumed_sessions.load(Ordering::Acquire)
     }
 
-    pub fn note_break(&self) {
-        self.breaks.fetch_add(1, Ordering::AcqRel);
+    pub fn note_unresumed_session(&self) {
+        self.unresumed_sessions.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Returns whether opens and changes should wait for a link other than this one.
@@ -170,14 +173,15 @@ impl Client {
     where
         F: Future<Output = Outcome<T>>,
     {
-        let mut refused_since = None;
-        // The number of breaks at the last attempt that had no response.
+        let mut first_refusal = None;
+        // Set once an attempt has had no response, to the number of unresumed sessions at that
+        // time. If that number rises, no leader can say any more whether the attempt was applied.
         let mut unanswered = None;
         loop {
             let running = self.attempts.try_read().ok();
             let link = Arc::clone(&self.link.read());
-            let breaks = self.breaks();
-            if unanswered.is_some_and(|earlier| earlier != breaks) {
+            let unresumed_sessions = self.unresumed_sessions();
+            if unanswered.is_some_and(|earlier_count| earlier_count != unresumed_sessions) {
                 return Err(io_error(UNKNOWN_OUTCOME));
             }
 
@@ -195,16 +199,17 @@ impl Client {
                     return Err(Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO)).into());
                 }
                 Err(Fault::NotRun) => {}
-                Err(Fault::Unknown) if repetition == Repetition::Harmless => refused_since = None,
+                Err(Fault::Unknown) if repetition == Repetition::Harmless => first_refusal = None,
+                // Force a new session, whose leader recognises the change if it has been applied.
                 Err(Fault::Unknown) if link.resumes() => {
                     link.ended().cancel();
-                    unanswered = Some(breaks);
+                    unanswered = Some(unresumed_sessions);
                 }
                 Err(Fault::Unknown) => return Err(io_error(UNKNOWN_OUTCOME)),
             }
             drop(running);
 
-            let refused_for = refused_since.get_or_insert_with(Instant::now).elapsed();
+            let refused_for = first_refusal.get_or_insert_with(Instant::now).elapsed();
             if refused_for >= self.patience {
                 return Err(io_error("no leader accepts the call; see `cairn cluster status`"));
             }
@@ -212,8 +217,9 @@ impl Client {
         }
     }
 
-    /// Answers for the mountpoint from this node's own tree. A takeover examines the mountpoint
-    /// when it opens a directory backend, and would otherwise wait for itself.
+    /// Answers `stat` and `statfs` of the mountpoint from this node's own tree. A node that is
+    /// becoming the leader examines the mountpoint when it opens a directory backend, and would
+    /// otherwise wait for itself.
     async fn answer_without_leader(&self, call: &Call) -> Outcome {
         match call {
             Call::Query(Query::Attributes(Ino::ROOT)) => {
@@ -266,7 +272,7 @@ impl Client {
         let sets_xattr =
             matches!(call, Call::Edit { edit: Edit::SetXattr { .. } | Edit::SetFlags { .. }, .. });
         let number = if link.resumes() { number } else { None };
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let outcome = link.send(Request { call, number }).await;
 
         if sets_xattr {
@@ -275,18 +281,18 @@ impl Client {
         if let Some(ino) = changed {
             self.pages.invalidate(ino);
         }
-        outcome.map(|answer| self.apply_cache_times(answer, sent))
+        outcome.map(|answer| self.apply_cache_times(answer, sent_at))
     }
 
     /// Notes the attributes in an answer, and sets how long the kernel may cache them.
-    fn apply_cache_times(&self, mut answer: Answer, sent: Instant) -> Answer {
+    fn apply_cache_times(&self, mut answer: Answer, sent_at: Instant) -> Answer {
         let (Answer::Entry(entry) | Answer::Opened { entry, .. } | Answer::Created(entry)) =
             &mut answer
         else {
             return answer;
         };
         self.pages.invalidate(entry.ino);
-        self.xattrs.record(entry.ino, entry.record.has_xattrs, sent);
+        self.xattrs.record(entry.ino, entry.record.has_xattrs, sent_at);
         entry.prefers_large_io = true;
 
         let limit = if self.hides_change(entry) { Duration::ZERO } else { SHARED_TTL };
@@ -321,7 +327,8 @@ impl Client {
             return self.retry(repetition, attempt).await;
         }
 
-        // The close of the thread's own handle will make the attributes durable.
+        // If the calling thread has unflushed writes to the file, the edit is logged with those. It
+        // then becomes durable with the close of that handle, and needs no sync of its own.
         if let Call::Edit { ino, edit, writer: writer @ None } = &mut call
             && edit.can_be_replayed()
             && let Some(DirtyHandle { file, .. }) =
@@ -365,7 +372,8 @@ impl Client {
         if !self.is_usable(&link, call) {
             return Err(Fault::NotRun);
         }
-        // The reconnection has repeated the change, unless its handle was released before.
+        // A reconnection resends an unanswered change, and stores its outcome in the log. If there
+        // is still no outcome, the handle was released before that, and it will never be known.
         if log.unanswered().is_some() {
             return Err(Errno::IO.into());
         }
@@ -385,6 +393,8 @@ impl Client {
             self.files.note_change(file, thread);
         }
 
+        // A leader of an earlier release cannot be resumed, so there is no use in logging the
+        // change.
         if !link.resumes() {
             log.abandon_pending();
             if outcome.is_ok() {
@@ -392,6 +402,7 @@ impl Client {
             }
             return outcome;
         }
+        // Force a reconnection, which finds out the outcome for the next attempt.
         if matches!(outcome, Err(Fault::Unknown)) {
             link.ended().cancel();
             return Err(Fault::NotRun);
@@ -407,7 +418,7 @@ impl Client {
         files: &[Arc<OpenFile>],
         thread: u32,
     ) -> Result<Answer> {
-        // Only a copy has a handle.
+        // The last of `files` is the one that the call writes to, as a copy does.
         let target = files.last();
         let _permit = match target {
             Some(file) => Some(file.log.permit.lock().await),

@@ -1,7 +1,8 @@
 //! A node's end of its connection to the leader.
 //!
 //! Many calls are in flight on one connection. Each gets an ID, by which its answer is matched to
-//! the waiting caller. The calls' total weight is limited, which bounds the memory at both ends.
+//! the waiting caller. A call's *weight* estimates the memory that it and its answer need. The
+//! total weight in flight is limited, which bounds the memory at both ends.
 
 use std::collections::HashMap;
 use std::io;
@@ -97,6 +98,10 @@ impl Connection {
         self.state.lock().is_drained
     }
 
+    fn is_leader_silent(&self) -> bool {
+        self.state.lock().last_received.elapsed() > HEARTBEAT * MISSED_HEARTBEATS
+    }
+
     /// Sends a request, and waits for its answer or for the end of the connection.
     pub(super) async fn call(&self, request: Request) -> Outcome {
         let Request { call, number } = request;
@@ -104,9 +109,7 @@ impl Connection {
             .acquire_many_owned(call.weight())
             .await
             .map_err(|_| Fault::NotRun)?;
-        if !call.is_repeatable()
-            && self.state.lock().last_received.elapsed() > HEARTBEAT * MISSED_HEARTBEATS
-        {
+        if !call.is_repeatable() && self.is_leader_silent() {
             return Err(Fault::NotRun);
         }
 
@@ -129,7 +132,7 @@ impl Connection {
         let _guard = CallGuard { connection: self, id };
         match answer.await {
             Ok(outcome) => outcome,
-            // A leader that drains the session has run no call that it has not answered.
+            // A leader that ends the session in order answers every call that it has run.
             Err(_) if self.is_drained() => Err(Fault::NotRun),
             Err(_) => Err(Fault::Unknown),
         }

@@ -1,5 +1,9 @@
 //! Runs the calls of one session on the leader's filesystem.
 //!
+//! A *session* is the leader's state for the connection of one node's mount. That mount is a
+//! *client* if it can resume the session after a failover. A file is *sealed* if all of its data is
+//! committed, so that the node can read it from the stores by its CID.
+//!
 //! The executor owns the files that the session has open, and translates the node's handle numbers
 //! into the leader's. It relies on the permission checks that the calling node's kernel has made.
 //! Ordering and repetition of changes are left to `resume::sequencer`.
@@ -26,8 +30,9 @@ use crate::vfs::interface::{Entry, Lookup, OpenedEntry, Operations, Position, Wr
 
 /// The number of files that one session may have open.
 pub(super) const MAX_HANDLES: usize = 65_536;
-/// An inode outlives its name for this long after a lookup, for the `open` that follows. The other
-/// kernel may never forget it, because it does not learn of the removal.
+/// The time for which a lookup keeps an inode alive, so that the `open` that follows finds it. The
+/// reference expires by itself, because the node's kernel does not learn when the name is removed,
+/// and so may never release it.
 const REFERENCE_TIME: Duration = Duration::from_secs(2);
 const MAX_REFERENCES: usize = 65_536;
 /// The number of directory entries that one listing call reads.
@@ -161,6 +166,7 @@ impl Executor {
 
         let was_opened_to_append = self.handle(at.handle)?.options.append;
         match mode.appends {
+            // `fcntl` has cleared `O_APPEND`, which has no effect on an append-only file.
             Some(false) if was_opened_to_append => {
                 Ok(self.vfs().base.inodes.flags(at.ino)?.append_only)
             }
@@ -352,8 +358,9 @@ impl Executor {
         Ok(Answer::Locked { holds: locks.holds(owner, lock), order: locks.changes })
     }
 
-    /// Returns the file's path if the lock is that with which `SQLite` begins to use a WAL index.
-    /// Two kernels would each map a copy of that, and overwrite each other's commits.
+    /// Returns the file's path if this is the lock that `SQLite` takes when it starts to use a WAL
+    /// index. That index is shared memory, so two nodes would each map their own copy of it, and
+    /// overwrite each other's commits.
     fn wal_index_of(&self, lock: Lock) -> Result<Option<String>> {
         let is_byte = lock.first == WAL_INDEX_BYTE && lock.last == WAL_INDEX_BYTE;
         if !is_byte || lock.is_flock || lock.mode == LockMode::Unlocked {
@@ -461,7 +468,8 @@ impl Executor {
             Ok(answer)
         };
 
-        // Any other errno would say that nothing has changed.
+        // The edit has been applied, so a failed sync is reported as `EIO`. Any other errno would
+        // tell the program that nothing has changed.
         sync.await
             .map_err(|error: VfsError| io_error(&format!("cannot replicate a change: {error}")))
     }

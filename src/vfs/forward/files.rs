@@ -57,7 +57,7 @@ struct State {
     /// The number of changes that were made through the handle.
     changes: u64,
     /// The number of those changes that would outlast a failover.
-    durable: u64,
+    durable_changes: u64,
     /// Some changes were lost in a failover, so every further call on the handle fails.
     has_failed: bool,
 }
@@ -92,7 +92,7 @@ impl OpenFile {
     /// Returns the count to pass to [`Self::note_durable`], unless there is nothing to flush.
     pub fn unflushed(&self) -> Option<u64> {
         let state = self.state.lock();
-        (state.changes > state.durable).then_some(state.changes)
+        (state.changes > state.durable_changes).then_some(state.changes)
     }
 
     /// Records that a sync has made the first `changes` of this handle durable.
@@ -100,14 +100,14 @@ impl OpenFile {
         let mut state = self.state.lock();
         debug_assert!(changes <= state.changes, "more changes are durable than were made");
         if !state.has_failed {
-            state.durable = state.durable.max(changes);
+            state.durable_changes = state.durable_changes.max(changes);
         }
     }
 
     /// Makes every further call on the handle fail, if it has changes that are not durable.
     pub fn fail_if_dirty(&self) {
         let mut state = self.state.lock();
-        state.has_failed |= state.changes > state.durable;
+        state.has_failed |= state.changes > state.durable_changes;
     }
 
     /// Replaces the file's handle on the leader by one in a new session.
@@ -154,7 +154,8 @@ impl OpenFiles {
     /// Adds a file that has been opened at the leader under `binding`.
     pub fn insert(&self, ino: Ino, options: OpenOptions, binding: Binding) -> Arc<OpenFile> {
         let id = binding.id;
-        let state = Mutex::new(State { binding, changes: 0, durable: 0, has_failed: false });
+        let state =
+            Mutex::new(State { binding, changes: 0, durable_changes: 0, has_failed: false });
         let log = self.logs.open(ino);
         let sealed = SealedReader::default();
         let file = Arc::new(OpenFile { id, ino, options, sealed, log, state });
@@ -172,7 +173,7 @@ impl OpenFiles {
         self.open.read().values().cloned().collect()
     }
 
-    /// Removes a released handle from the table, and gives up its share of the file's write log.
+    /// Removes a released handle from the table, and releases its share of the file's write log.
     pub fn remove(&self, file: &OpenFile) {
         if self.open.write().remove(&file.id).is_some() {
             self.logs.close(file.ino);
@@ -241,6 +242,7 @@ impl OpenFiles {
             Err(fault) => return Err(fault),
         }
 
+        // Another call may have opened the file meanwhile. Then this binding is dropped unused.
         let mut state = file.state.lock();
         if state.id_in(link)?.is_none() {
             state.binding = binding;

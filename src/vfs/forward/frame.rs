@@ -100,10 +100,10 @@ pub(super) fn encode(mut message: impl Message) -> io::Result<Encoded> {
 
 /// Decodes a frame without its header. The message's payload shares the memory of `frame`.
 fn decode<T: Message>(frame: &Bytes) -> io::Result<T> {
-    let (mut message, rest) = postcard::take_from_bytes::<T>(frame).map_err(malformed)?;
+    let (mut message, trailing_bytes) = postcard::take_from_bytes::<T>(frame).map_err(malformed)?;
     match message.payload() {
-        Some(payload) => *payload = frame.slice_ref(rest),
-        None if rest.is_empty() => {}
+        Some(payload) => *payload = frame.slice_ref(trailing_bytes),
+        None if trailing_bytes.is_empty() => {}
         None => return Err(malformed("bytes follow the message")),
     }
     Ok(message)
@@ -162,7 +162,8 @@ impl Decoder {
 /// A frame that waits to be sent.
 pub(super) struct QueuedFrame {
     frame: Encoded,
-    /// The weight that the frame holds until it is sent. The calls' weights bound the queue.
+    /// The call's share of the connection's memory limit, which is held until the frame is sent.
+    /// That bounds the length of the queue.
     weight: Option<OwnedSemaphorePermit>,
 }
 

@@ -1,5 +1,7 @@
-//! The locks that this node's programs believe they hold. One that the next session cannot reclaim
-//! is *lost*, and stops its holder's changes until it is unlocked or closed.
+//! This node's record of the file locks that the cluster's leader has granted to its programs.
+//!
+//! After a failover, the node *reclaims* these locks from the new leader. One that it cannot
+//! reclaim is *lost*, and makes its holder's changes fail until it is unlocked or closed.
 //!
 //! A range is removed here before its release is sent to the leader, and added after the leader has
 //! granted it. So a reclaim never names a range that the old leader may have given to another node.
@@ -143,10 +145,12 @@ impl HeldLocks {
             }
 
             if requested.mode == LockMode::Shared {
+                // A downgrade to a shared lock releases the exclusive one where the two overlap.
                 let first = held.first.max(requested.first);
                 let last = held.last.min(requested.last);
                 ranges.record(Lock { first, last, ..requested });
             } else if requested.is_flock && waits {
+                // An upgrade of a `flock` that has to wait first releases the shared lock.
                 ranges.record(requested.to_full_unlock());
             }
         }

@@ -3,6 +3,10 @@
 //! Every node has a host, because any node may be elected. While it leads, the host has a term and
 //! one session for each node's mount, its own included. While there is no leader, it can serve its
 //! own mount with a session that only reads.
+//!
+//! A *term* is one node's time as the leader. It begins with a *grace period*, in which the mounts
+//! (*clients*) of the previous leader restore their open files and locks. To *drain* a session is
+//! to make all of its changes durable and then end it, as before a planned change of leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,8 +56,8 @@ impl Host {
             return Ok(());
         }
 
-        // Their handles have moved to the new filesystem, where a replay may create the same
-        // inodes.
+        // End the sessions of the previous term first. Their handles have moved to the new
+        // filesystem, where a client's replay may have to create the same inodes again.
         if let Some(last) = &*term {
             last.close();
         }
@@ -85,15 +89,15 @@ impl Host {
     /// Ends the earlier sessions of the node, and begins a new one. Without a `term`, it only
     /// reads.
     fn begin_session(&self, applicant: Applicant, term: Option<Arc<Term>>) -> Option<Arc<Session>> {
-        let mut last = self.admission.try_lock()?;
-        *last += 1;
+        let mut last_number = self.admission.try_lock()?;
+        *last_number += 1;
 
         let sessions = self.sessions.lock().clone();
         for old in sessions.iter().filter(|old| old.node == applicant.node) {
             old.end();
         }
 
-        let session = Session::new(*last, applicant, &self.active, term);
+        let session = Session::new(*last_number, applicant, &self.active, term);
         self.sessions.lock().push(Arc::clone(&session));
         Some(session)
     }

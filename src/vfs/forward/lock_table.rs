@@ -87,12 +87,12 @@ struct SessionLock {
     session: u64,
     lock: Lock,
     /// When its owner last closed a descriptor that has the lock.
-    closed: Option<Instant>,
+    closed_at: Option<Instant>,
 }
 
 impl SessionLock {
     fn new(session: u64, lock: Lock) -> Self {
-        Self { session, lock, closed: None }
+        Self { session, lock, closed_at: None }
     }
 
     fn owner(&self) -> OwnerId {
@@ -123,7 +123,7 @@ struct Waiter {
 pub(super) struct LockTable {
     held: HashMap<Ino, Vec<SessionLock>>,
     /// The number of ranges of each session.
-    counts: HashMap<u64, usize>,
+    range_counts: HashMap<u64, usize>,
     /// The waiting requests, oldest first.
     waiters: Vec<Waiter>,
     /// Counts the changes to the table, which gives the leader's answers their order.
@@ -157,7 +157,7 @@ impl LockTable {
         let owner = SessionLock::new(session, lock).owner();
         let locks = self.held.get_mut(&lock.ino).into_iter().flatten();
         for held in locks.filter(|held| held.owner() == owner) {
-            held.closed = Some(Instant::now());
+            held.closed_at = Some(Instant::now());
         }
     }
 
@@ -165,8 +165,9 @@ impl LockTable {
     pub fn awaits_release(&self, session: u64, lock: Lock) -> bool {
         let mut blockers = self.blockers(SessionLock::new(session, lock)).peekable();
         blockers.peek().is_some()
-            && blockers
-                .all(|held| held.closed.is_some_and(|closed| closed.elapsed() < RELEASE_DELAY))
+            && blockers.all(|held| {
+                held.closed_at.is_some_and(|closed_at| closed_at.elapsed() < RELEASE_DELAY)
+            })
     }
 
     /// Replaces the owner's locks in the range, and merges neighbours of one mode.
@@ -200,7 +201,7 @@ impl LockTable {
             new_locks.push(SessionLock::new(session, merged));
         }
 
-        let count = self.counts.entry(session).or_default();
+        let count = self.range_counts.entry(session).or_default();
         debug_assert!(
             *count + new_locks.len() >= old_locks.len(),
             "a session's ranges are miscounted"
@@ -242,7 +243,7 @@ impl LockTable {
     /// Returns whether a request may add a range to a session that has `MAX_LOCKS` already.
     fn would_exceed_limit(&self, requested: SessionLock) -> bool {
         let SessionLock { session, lock, .. } = requested;
-        let is_at_limit = self.counts.get(&session).is_some_and(|count| *count >= MAX_LOCKS);
+        let is_at_limit = self.range_counts.get(&session).is_some_and(|count| *count >= MAX_LOCKS);
 
         // An unlock adds a range only if it splits one.
         let is_split = |held: &SessionLock| {
@@ -296,7 +297,7 @@ impl LockTable {
         Ok(Some(wait))
     }
 
-    /// Returns whether another session has a lock of any kind on one byte of a file.
+    /// Returns whether another session has a POSIX lock of either mode on one byte of a file.
     pub fn is_locked_elsewhere(&self, session: u64, ino: Ino, byte: u64) -> bool {
         let covers = |lock: Lock| !lock.is_flock && (lock.first..=lock.last).contains(&byte);
         self.held_on(ino).any(|held| held.session != session && covers(held.lock))
@@ -309,7 +310,8 @@ impl LockTable {
         let mut refused = Vec::new();
         for lock in locks {
             let request = SessionLock::new(session, lock);
-            let is_within_limit = self.counts.get(&session).is_none_or(|count| *count <= MAX_LOCKS);
+            let is_within_limit =
+                self.range_counts.get(&session).is_none_or(|count| *count <= MAX_LOCKS);
             if lock.is_valid() && is_within_limit && self.blockers(request).next().is_none() {
                 self.apply(request);
             } else {
@@ -345,7 +347,7 @@ impl LockTable {
 
     fn forget_session(&mut self, session: u64) {
         self.waiters.retain(|waiter| waiter.request.session != session);
-        self.counts.remove(&session);
+        self.range_counts.remove(&session);
         self.held.retain(|_, locks| {
             locks.retain(|held| held.session != session);
             !locks.is_empty()
@@ -386,7 +388,7 @@ mod tests {
                     model[session][first..=last].fill(mode);
                     let runs =
                         model[session].chunk_by(|a, b| a == b).filter(|run| run[0] != Unlocked);
-                    assert_eq!(table.counts[&(session as u64)], runs.count(), "seed {seed}");
+                    assert_eq!(table.range_counts[&(session as u64)], runs.count(), "seed {seed}");
                 }
             }
         }

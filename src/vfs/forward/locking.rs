@@ -46,20 +46,28 @@ impl LockRequest {
         let mut flushed = Ok(());
         if lock.mode == LockMode::Unlocked {
             let Some(held) = client.held.owner_of(lock) else { return Ok(()) };
-            for DirtyHandle { file, .. } in client.files.dirty_handles(lock.ino) {
-                // A handle that is released meanwhile was flushed by its close.
-                let synced = client.sync(file.id, SyncKind::Flush).await;
-                if client.files.get(file.id).is_ok() {
-                    flushed = flushed.and(synced);
-                }
-            }
-
+            flushed = self.flush_file().await;
             if *lock == lock.to_full_unlock() {
                 return flushed.and(release(client, held).await);
             }
         }
 
         flushed.and(client.retry(Repetition::Harmless, |link, _| self.attempt(link)).await)
+    }
+
+    /// Flushes every dirty handle of the locked file, so that the next holder of the lock sees its
+    /// writes. Returns the first failure.
+    async fn flush_file(&self) -> Result<()> {
+        let client = &self.client;
+        let mut flushed = Ok(());
+        for DirtyHandle { file, .. } in client.files.dirty_handles(self.lock.ino) {
+            // A handle that is released meanwhile was flushed by its close.
+            let synced = client.sync(file.id, SyncKind::Flush).await;
+            if client.files.get(file.id).is_ok() {
+                flushed = flushed.and(synced);
+            }
+        }
+        flushed
     }
 
     /// Sends the request once, and records the lock if the leader grants it.
@@ -97,7 +105,8 @@ impl LockRequest {
     async fn cancel_on_signal(&self, link: &Link) -> Infallible {
         let Some(ticket) = self.ticket else { return std::future::pending().await };
         self.interrupted.cancelled().await;
-        // A cancellation may overtake its request, whose answer also reports a broken link.
+        // The cancellation is repeated because it may overtake the lock request. Its errors can be
+        // ignored, since the lock request itself fails if the link is broken.
         loop {
             drop(link.call(Call::CancelLock(ticket)).await);
             tokio::time::sleep(RETRY_DELAY).await;
@@ -107,7 +116,7 @@ impl LockRequest {
 
 /// Releases all locks of an owner on a file. Fails if a failover may have ended them earlier.
 async fn release(client: &Client, held: Held) -> Result<()> {
-    let breaks = client.breaks();
+    let unresumed_sessions = client.unresumed_sessions();
     let was_lost = client.held.remove(&held.lock);
 
     let lock = held.lock.to_full_unlock();
@@ -119,7 +128,7 @@ async fn release(client: &Client, held: Held) -> Result<()> {
     };
     client.retry(Repetition::Harmless, unlock).await?;
 
-    if was_lost || client.breaks() != breaks {
+    if was_lost || client.unresumed_sessions() != unresumed_sessions {
         return Err(io_error("the lock was lost in a failover"));
     }
     Ok(())

@@ -14,7 +14,7 @@ use crate::vfs::active::{ChangeStamp, SHARED_TTL};
 /// The state of the open files at the last check for changes.
 #[derive(Default)]
 pub(super) struct Mappings {
-    checked: Option<Instant>,
+    checked_at: Option<Instant>,
     /// The stamp of each open file at the last check.
     stamps: HashMap<Ino, ChangeStamp>,
 }
@@ -22,10 +22,10 @@ pub(super) struct Mappings {
 impl Mappings {
     /// Has the kernel drop its pages of the open files that have changed, if a check is due.
     pub fn refresh(&mut self, client: &Client) {
-        if self.checked.is_some_and(|checked| checked.elapsed() < SHARED_TTL) {
+        if self.checked_at.is_some_and(|checked_at| checked_at.elapsed() < SHARED_TTL) {
             return;
         }
-        self.checked = Some(Instant::now());
+        self.checked_at = Some(Instant::now());
 
         let vfs = Arc::clone(&client.own_vfs.get());
         let previous_stamps = std::mem::take(&mut self.stamps);

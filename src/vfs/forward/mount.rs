@@ -113,9 +113,9 @@ impl ForwardingVfs {
         }
     }
 
-    /// Forwards a call, and converts its answer with `take`. A change first waits for space in the
-    /// write logs.
-    fn call<T: 'static>(&self, call: Call, take: fn(Answer) -> Result<T>) -> Response<T> {
+    /// Forwards a call, and converts its answer with `convert`. A change first waits for space in
+    /// the write logs.
+    fn call<T: 'static>(&self, call: Call, convert: fn(Answer) -> Result<T>) -> Response<T> {
         let disk_use = match &call {
             Call::Query(Query::GetXattr { name, .. }) if name.starts_with(VIRTUAL_PREFIX) => {
                 DiskUse::MaySync
@@ -129,12 +129,12 @@ impl ForwardingVfs {
             if let Some(budget) = budget {
                 budget.await_capacity().await;
             }
-            take(client.call(call, thread).await?)
+            convert(client.call(call, thread).await?)
         })
     }
 
-    fn query<T: 'static>(&self, query: Query, take: fn(Answer) -> Result<T>) -> Response<T> {
-        self.call(Call::Query(query), take)
+    fn query<T: 'static>(&self, query: Query, convert: fn(Answer) -> Result<T>) -> Response<T> {
+        self.call(Call::Query(query), convert)
     }
 
     fn edit(&self, ino: Ino, edit: Edit) -> Response<()> {
@@ -352,7 +352,8 @@ impl Operations for ForwardingVfs {
 
             let flushed = client.sync(id, SyncKind::Flush).await;
             if let Some(held) = flock {
-                // It is only a hint, which the next leader can do without.
+                // Announce that this close may release the `flock`. That is only a hint, so a
+                // failure is ignored and it is not repeated after a failover.
                 let link = Arc::clone(&client.link.read());
                 drop(link.call(Call::MayUnlock(held.lock)).await);
             }

@@ -3,6 +3,9 @@
 //! The kernel keeps a file's pages from one open to the next if the file has not changed. And the
 //! leader can answer a read of a committed file with its CID. The node then reads that *sealed*
 //! content from the stores, for as long as the answer is fresh.
+//!
+//! Each file has a *generation*, which rises whenever a program on this node may have learnt of a
+//! change to it. Data that was cached in an earlier generation is not used.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -91,7 +94,7 @@ impl Pages {
         // The kernel would cache an append at the wrong offset.
         let is_direct = (options.write && options.append)
             || (may_change && self.allows_direct_io.load(Ordering::Relaxed));
-        // Every close ends the process's POSIX locks.
+        // The kernel must report every close, since each one releases the process's POSIX locks.
         Opened { id, keeps_pages, needs_flush: true, is_direct }
     }
 }

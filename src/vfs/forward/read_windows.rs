@@ -36,9 +36,10 @@ impl Window {
     /// read is transferred again.
     fn next_len(&self) -> usize {
         let len = self.data.len() as u128;
-        let paced =
-            len * (SHARED_TTL / 2).as_micros() / self.requested_at.elapsed().as_micros().max(1);
-        paced.min(len * MAX_GROWTH) as usize
+        let target_micros = (SHARED_TTL / 2).as_micros();
+        let elapsed_micros = self.requested_at.elapsed().as_micros().max(1);
+        let len_at_same_pace = len * target_micros / elapsed_micros;
+        len_at_same_pace.min(len * MAX_GROWTH) as usize
     }
 }
 
@@ -73,10 +74,12 @@ impl ReadWindows {
         }
 
         let limit = (at.offset as usize + len).next_multiple_of(WINDOW_BYTES) - at.offset as usize;
-        // A read that a window covers only in part is requested again.
+        // Round down to a whole number of reads, since a read that a window covers only in part
+        // has to be requested again.
         (last.next_len() / len * len).clamp(len, limit)
     }
 
+    /// Replaces the handle's window. The answer to a large read is not kept, to bound memory.
     pub fn insert(&self, handle: HandleId, window: Window) {
         if window.data.len() < 2 * WINDOW_BYTES {
             self.0.insert(handle, window);

@@ -1,7 +1,8 @@
 //! The leader's end of a node's connection.
 //!
 //! It decodes the calls, runs them concurrently in the node's session, and sends each answer when
-//! it is ready. The session ends with the connection.
+//! it is ready. The *session* holds the node's open files, and ends with the connection. A call's
+//! *weight* estimates its memory, and no further call is read while the total is at its limit.
 
 use std::collections::HashMap;
 use std::io;
@@ -58,6 +59,8 @@ pub(crate) fn serve(
 }
 
 impl Server {
+    /// Serves calls until the node disconnects or the session ends. If the session has ended with
+    /// all of its changes durable, the node is notified of that after the last answer.
     async fn run(
         &mut self,
         mut input: impl Stream<Item = io::Result<Bytes>> + Unpin,
@@ -81,6 +84,7 @@ impl Server {
         Ok(())
     }
 
+    /// Starts or cancels a call for each message, until the input ends.
     async fn receive(
         &mut self,
         input: &mut (impl Stream<Item = io::Result<Bytes>> + Unpin),
@@ -116,6 +120,7 @@ impl Server {
         Ok(())
     }
 
+    /// Waits until the weight limit admits the call, then spawns a task that runs and answers it.
     async fn start(&mut self, id: u64, request: Request) -> io::Result<()> {
         let weight = Arc::clone(&self.weight)
             .acquire_many_owned(request.call.weight())

@@ -2,7 +2,9 @@
 //!
 //! A session ends with its connection, with the leader's term, or with the node's lease. No call
 //! has any effect after that. Its handles stay open until the client has reclaimed its files in a
-//! new session, or has expired.
+//! new session, or has expired. A *client* is a mount that can resume in that way.
+//!
+//! To *drain* a session is to make all of its changes durable and then end it.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,7 +130,8 @@ impl Session {
 
         let result = self.run_in_steps(request).await?;
         result.map_err(|error| match error.raw_errno() {
-            // A client finds out for itself how far the call has come.
+            // The call failed because this node is no longer the leader. A client repeats it on the
+            // next leader, which knows whether it has taken effect.
             libc::EROFS | libc::EIO if self.is_deposed() && self.client().is_some() => {
                 Fault::Unknown
             }
@@ -159,8 +162,8 @@ impl Session {
             }
             fault = Fault::Unknown;
 
-            // A step that outlasts the term may have synced a follower's tree, which always
-            // succeeds.
+            // If the session has ended during this poll, the result cannot be trusted. The call may
+            // have run on this node's new tree as a follower, where a sync always succeeds.
             work.as_mut().poll(context).map(|result| {
                 let may_be_wrong = result.is_ok() || self.client().is_some();
                 if may_be_wrong && self.has_ended() { Err(fault) } else { Ok(result) }
@@ -216,7 +219,8 @@ impl Session {
             return false;
         }
         if self.term.is_valid() && self.client().is_some_and(is_needed) {
-            // This may delete files, which must not happen after the last checkpoint of a handover.
+            // The handles stay open for the client, but the inode references are dropped now. That
+            // may delete files, which must not happen after the last checkpoint of a handover.
             executor.forget_references();
             return false;
         }

@@ -30,11 +30,12 @@ impl Wake for Signal {
     }
 }
 
-/// Returns steps that poll `future`. Each keeps its thread for up to `patience`, which saves a
-/// quick reply two context switches.
+/// Wraps `future` as steps: a function that polls it, and returns either its result or something to
+/// await before the next call. Each call blocks its thread for up to `max_block_time`, which saves
+/// a quick reply two context switches.
 pub(super) fn steps_of<T>(
     bridge: &Bridge,
-    patience: Duration,
+    max_block_time: Duration,
     future: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Steps<T> {
     let bridge = bridge.clone();
@@ -55,13 +56,13 @@ pub(super) fn steps_of<T>(
             }
 
             while !signal.is_woken.swap(false, Ordering::AcqRel) {
-                let Some(left) = patience.checked_sub(start.elapsed()) else {
+                let Some(remaining) = max_block_time.checked_sub(start.elapsed()) else {
                     return Ok(Step::wait(async move {
                         signal.woken.notified().await;
                         Ok(())
                     }));
                 };
-                std::thread::park_timeout(left);
+                std::thread::park_timeout(remaining);
             }
         }
     })

@@ -16,12 +16,12 @@ const CACHED_INODES: usize = 4096;
 struct Observation {
     has_xattrs: bool,
     /// When its call was sent. Answers can overtake each other.
-    sent: Instant,
+    sent_at: Instant,
 }
 
 struct State {
     inodes: Cache<Ino, Observation>,
-    invalidated: Instant,
+    invalidated_at: Instant,
 }
 
 /// Remembers for a short time whether each inode had extended attributes.
@@ -29,21 +29,24 @@ pub(super) struct XattrPresence(Mutex<State>);
 
 impl XattrPresence {
     pub fn new() -> Self {
-        Self(Mutex::new(State { inodes: Cache::new(CACHED_INODES), invalidated: Instant::now() }))
+        Self(Mutex::new(State {
+            inodes: Cache::new(CACHED_INODES),
+            invalidated_at: Instant::now(),
+        }))
     }
 
-    /// Records what an answer said about an inode, unless a call that was `sent` later has been
+    /// Records what an answer said about an inode, unless a call that was sent later has been
     /// answered already.
-    pub fn record(&self, ino: Ino, has_xattrs: bool, sent: Instant) {
+    pub fn record(&self, ino: Ino, has_xattrs: bool, sent_at: Instant) {
         let inodes = &mut self.0.lock().inodes;
-        if inodes.get(&ino).is_none_or(|observation| observation.sent <= sent) {
-            inodes.insert(ino, Observation { has_xattrs, sent });
+        if inodes.get(&ino).is_none_or(|observation| observation.sent_at <= sent_at) {
+            inodes.insert(ino, Observation { has_xattrs, sent_at });
         }
     }
 
     /// Invalidates every observation, including those in answers that are still in flight.
     pub fn invalidate_all(&self) {
-        self.0.lock().invalidated = Instant::now();
+        self.0.lock().invalidated_at = Instant::now();
     }
 
     /// Returns whether a fresh answer has shown that the inode has no extended attributes.
@@ -51,8 +54,8 @@ impl XattrPresence {
         let state = self.0.lock();
         state.inodes.get(&ino).is_some_and(|observation| {
             !observation.has_xattrs
-                && observation.sent > state.invalidated
-                && observation.sent.elapsed() < SHARED_TTL
+                && observation.sent_at > state.invalidated_at
+                && observation.sent_at.elapsed() < SHARED_TTL
         })
     }
 }

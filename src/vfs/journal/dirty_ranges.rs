@@ -9,7 +9,8 @@ use crate::replication::Edit;
 
 /// Within the committed content, patches cover whole pages, so that a replay need not read it.
 const PAGE: u64 = 4096;
-/// A file with more separate ranges than half of this is committed instead.
+/// The number of ranges at which they are merged. If more than half of them remain, the file is
+/// committed instead of patched.
 const MAX_RANGES: usize = 2048;
 
 /// The writes and truncations of one file that the journal does not have yet.
@@ -19,12 +20,12 @@ pub(crate) struct DirtyRanges {
     /// The smallest size that the file was truncated to.
     keep: Option<u64>,
     /// Some change is not described here, so only a commit can replicate the file.
-    unknown: bool,
+    needs_commit: bool,
 }
 
 impl DirtyRanges {
     pub fn note_write(&mut self, range: Range<u64>) {
-        if self.unknown {
+        if self.needs_commit {
             return;
         }
 
@@ -48,13 +49,13 @@ impl DirtyRanges {
 
     /// Notes a change that a patch cannot describe, such as a new hole.
     pub fn invalidate(&mut self) {
-        *self = Self { unknown: true, ..Self::default() };
+        *self = Self { needs_commit: true, ..Self::default() };
     }
 
     /// Returns the changes to a file of `size` bytes, of which `base_size` overlay committed
-    /// content.
+    /// content. Returns `None` if only a commit can replicate the file.
     pub fn edit(&self, size: u64, base_size: u64) -> Option<Edit> {
-        if self.unknown {
+        if self.needs_commit {
             return None;
         }
 

@@ -1,9 +1,11 @@
 //! Puts a file's uncommitted changes into the journal, as a *patch* with the changed bytes.
 //!
-//! A patch makes a small change durable on the backends without hashing. The commit of a journaled
-//! file, called *sealing*, uploads every leaf that a write has touched. The changes of an open file
-//! therefore stay in the journal until sealing is worth its bytes (see
-//! `src/docs/design/metadata.md`).
+//! A patch makes a small change durable on the backends without hashing. A file's patches form its
+//! *chain*, which applies to its last committed content, its *base*.
+//!
+//! The commit of a journaled file, called *sealing*, uploads every leaf (block of file data) that a
+//! write has touched. The changes of an open file therefore stay in the journal until sealing is
+//! worth its bytes (see `src/docs/design/metadata.md`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -160,12 +162,12 @@ impl Patcher {
     ) -> Result<Vec<u8>> {
         let base = self.reader.base_of(record, staging.original_size());
         let mut data = vec![0; edit.bytes() as usize];
-        let mut rest = data.as_mut_slice();
+        let mut unfilled = data.as_mut_slice();
         for range in &edit.ranges {
             debug_assert!(range.end <= staging.len(), "a patch reaches beyond the end of its file");
-            let (buffer, tail) = rest.split_at_mut((range.end - range.start) as usize);
+            let (buffer, tail) = unfilled.split_at_mut((range.end - range.start) as usize);
             staging.read_at(range.start, buffer, &base)?;
-            rest = tail;
+            unfilled = tail;
         }
         Ok(data)
     }
@@ -184,11 +186,14 @@ impl Patcher {
             .flat_map(|range| range.start / leaf_size..range.end.div_ceil(leaf_size))
             .collect();
         leaves.dedup();
-        let is_small = bytes < SMALL_PATCH_BYTES || bytes * 2 < leaves.len() as u64 * leaf_size;
-        let touched =
+        let is_scattered = || bytes * 2 < leaves.len() as u64 * leaf_size;
+        let is_small = bytes < SMALL_PATCH_BYTES || is_scattered();
+
+        // Compare the patch with the bytes that a commit would upload instead.
+        let touched_leaf_sizes =
             leaves.iter().map(|index| edit.size.saturating_sub(index * leaf_size).min(leaf_size));
         // A commit would also upload the leaves of the earlier patches.
-        let leaf_bytes = touched.sum::<u64>().max(if has_chain { leaf_size } else { 0 });
+        let leaf_bytes = touched_leaf_sizes.sum::<u64>().max(if has_chain { leaf_size } else { 0 });
         is_small && self.journal.takes_data(quorum, bytes, leaf_bytes)
     }
 
@@ -213,7 +218,8 @@ impl Patcher {
         drop(state);
         let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
 
-        // After a commit, the file's next `fsync` waits until the new content has been uploaded.
+        // After a commit, the file's next `fsync` has to wait until the new content is uploaded.
+        // For a file that is being synced while uploads are backlogged, a patch avoids that wait.
         let would_block = self.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
         if !would_block && !is_costly_to_upload(leaf_bytes, changes.written) {
             return Ok(false);

@@ -1,8 +1,11 @@
-//! The journal's background work: sealing, releasing chains, and records that no caller waits for.
+//! The journal's background work: committing journaled files, and dropping obsolete patches.
 //!
-//! *Sealing* is the commit of a journaled file. Closed files are sealed in batches, so that they
-//! share packs. Open ones are left to the commit timer. A chain is released once the sealed content
-//! is replicated, and the next checkpoint then makes its records obsolete.
+//! A small change is replicated as a *patch* in a journal *record*, and a file's patches form its
+//! *chain*. *Sealing* is the commit of such a file. Closed files are sealed in batches, so that
+//! they share packs. Open ones are left to the commit timer. A chain is *released* once the sealed
+//! content is replicated, and the next checkpoint then makes its records obsolete.
+//!
+//! The same thread writes a record for the changes that no caller has synced.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +34,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(1);
 const BATCH_AGE: Duration = Duration::from_secs(10);
 const BATCH_FILES: usize = 1024;
 const BATCH_BYTES: u64 = 8 << 20;
-/// The shortest interval between checkpoints that only serve to trim or bridge the journal.
+/// The shortest interval between checkpoints that only serve to shorten the journal, or to supply
+/// a backend that has missed some of its records.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which an admin request waits for closed files to be sealed and replicated.
 const SEAL_DEADLINE: Duration = Duration::from_secs(5);
@@ -147,7 +151,8 @@ impl Sealer {
         let Some(delay) = self.journal.batching_delay() else { return Ok(()) };
         self.replicator.registry().activity().note();
 
-        // Uploads take the whole delay once more, after the commit.
+        // Only half of the delay is used, because a file's uploads take the whole delay once more
+        // after its commit. `TICK` allows for the time until the next check.
         if age + TICK >= delay / 2 {
             self.record_in_background()?;
         }
@@ -206,6 +211,8 @@ impl Sealer {
 
         let policy = self.policies.policy_of_locked(&inode)?;
         let Some(copies) = self.journal.progress(&root, &policy)? else { return Ok(false) };
+        // The chain can go once the content has the copies that a write waits for. Unless the chain
+        // is outdated, it also stays until the reachable backends have all copies of the target.
         let meets_level = copies.have >= copies.want;
         let is_outdated =
             cause == ReleaseCause::Acknowledgement && !chain.ends_at(inode.size, inode.mtime);

@@ -283,7 +283,7 @@ impl Attributes {
             self.read_times.forget_atime(ino);
         }
 
-        let row = self.inode_editor.update_inode(ino, &mut |inode| {
+        let record = self.inode_editor.update_inode(ino, &mut |inode| {
             set.apply_to(inode, now);
             Ok(())
         })?;
@@ -292,7 +292,7 @@ impl Attributes {
         if let Some(node) = &node
             && let Some(mut state) = state.take()
         {
-            state.apply_stored_record(row);
+            state.apply_stored_record(record);
             if let Some(mtime) = set.mtime {
                 self.set_open_mtime(node, &mut state, mtime.unwrap_or(now))?;
             }
@@ -304,7 +304,8 @@ impl Attributes {
         Ok(())
     }
 
-    /// Gives an open file its new mtime, which its chain or its staged record must get too.
+    /// Gives an open file its new mtime. Its journal patches and the record of its staged data each
+    /// store an mtime of their own, which must be updated too.
     fn set_open_mtime(&self, node: &Node, state: &mut NodeState, mtime: Timestamp) -> Result<()> {
         state.set_mtime(mtime);
         if node.pending.is_journaled() {
@@ -319,7 +320,7 @@ impl Attributes {
     /// Returns whether a write or a change of owner would clear setuid or setgid.
     pub fn has_privileges(&self, ino: Ino) -> Result<bool> {
         let is_privileged =
-            |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;
+            |record: &InodeRecord| record.kind == FileKind::File && privileges(record.mode) != 0;
         let Some(node) = self.nodes.get(ino) else {
             return Ok(is_privileged(&self.inodes.record(ino)?));
         };
@@ -346,20 +347,10 @@ impl Attributes {
         let stats = self.db.stats();
 
         // Dirty data in memory will need disk space too.
-        let owed = self.budget.owed_bytes();
-        let available = usage.available_bytes.saturating_sub(owed);
-        let locations = self.replicator.registry().locations();
-        let free_on_backends = if locations.is_local_cache() {
-            locations.storable_bytes(&self.replicator.policies().base())
-        } else {
-            None
-        };
-
-        let free_on_voters = self.replicator.voter_space().room();
-        let limit = free_on_voters.filter(|free| *free < free_on_backends.unwrap_or(available));
-        let (capacity, available) = match limit.or(free_on_backends) {
+        let free_locally = usage.available_bytes.saturating_sub(self.budget.owed_bytes());
+        let (capacity, available) = match self.remote_free_bytes(free_locally) {
             Some(free) => (stats.bytes.saturating_add(free), free),
-            None => (usage.capacity_bytes, available),
+            None => (usage.capacity_bytes, free_locally),
         };
 
         let mut stat = StatFs {
@@ -379,6 +370,24 @@ impl Attributes {
         }
 
         Ok(stat)
+    }
+
+    /// Returns the free space elsewhere, if that limits writes instead of the local disk.
+    ///
+    /// When the local store is only a cache, the backends' space takes the place of its own. In a
+    /// cluster, writes must also fit on the voting stores, which are the nodes' own disks.
+    fn remote_free_bytes(&self, free_locally: u64) -> Option<u64> {
+        let locations = self.replicator.registry().locations();
+        let free_on_backends = if locations.is_local_cache() {
+            locations.storable_bytes(&self.replicator.policies().base())
+        } else {
+            None
+        };
+
+        match self.replicator.voter_space().room() {
+            Some(free) if free < free_on_backends.unwrap_or(free_locally) => Some(free),
+            _ => free_on_backends,
+        }
     }
 
     /// Replaces the flags. The caller has checked the privilege.

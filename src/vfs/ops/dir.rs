@@ -152,8 +152,8 @@ impl Directories {
 
         match &created.directory {
             // The kernel requests the directory's attributes next.
-            Some(row) if self.nodes.get(parent).is_none() => {
-                self.inode_cache.replace(parent, row.clone(), parent_version);
+            Some(directory) if self.nodes.get(parent).is_none() => {
+                self.inode_cache.replace(parent, directory.clone(), parent_version);
             }
             _ => self.inodes.reload(&[parent])?,
         }
@@ -203,10 +203,12 @@ impl Directories {
         self.restore_points.before_unlink(parent, name);
         let _stripe = self.inodes.lock_directory(parent);
 
-        // Hold the version lock, so that a concurrent open sees the change and reloads the record.
+        // The transaction deletes the inode together with its name if `is_unused` says so. That
+        // callback locks the inode's cache version until the transaction has ended, so that a
+        // concurrent open either is seen by it, or sees the change and reloads the record.
         let mut version_guard = None;
         let is_unused = &mut |ino| {
-            // If this runs again, the earlier guard must be released first.
+            // The callback may be called again, and must then release its earlier lock first.
             version_guard = None;
             version_guard = Some(self.inode_cache.lock(ino));
             self.nodes.get(ino).is_none() && !self.orphans.has_references()
@@ -218,10 +220,10 @@ impl Directories {
             guard.invalidate(removed.ino);
         }
 
-        let (removed, reaped) = unlinked?;
+        let (removed, is_deleted) = unlinked?;
         self.inodes.reload(&[parent])?;
         self.inodes.invalidate_directory_cids(parent)?;
-        if reaped {
+        if is_deleted {
             return Ok(());
         }
         self.orphans.after_unlink(removed)
@@ -256,13 +258,13 @@ impl Directories {
         let removed = self.renamer.rename(from, to, mode, self.clock.now(), needs_walk)?;
 
         // An exchange has moved two inodes, and any other rename one.
-        let mut changed = vec![old_parent, new_parent];
-        changed.extend(self.find(old_parent, old_name)?);
-        changed.extend(self.find(new_parent, new_name)?);
+        let mut moved = Vec::new();
+        moved.extend(self.find(old_parent, old_name)?);
+        moved.extend(self.find(new_parent, new_name)?);
 
-        self.inodes.reload(&changed)?;
-        let moved = &changed[2..];
-        self.policies.reapply_policy_after_move(moved, old_parent, new_parent, needs_walk)?;
+        self.inodes.reload(&[old_parent, new_parent])?;
+        self.inodes.reload(&moved)?;
+        self.policies.reapply_policy_after_move(&moved, old_parent, new_parent, needs_walk)?;
         self.inodes.invalidate_directory_cids(old_parent)?;
         self.inodes.invalidate_directory_cids(new_parent)?;
 

@@ -1,9 +1,10 @@
-//! Computes the CID of a file, or of a directory tree at one cut.
+//! Computes the CID of a file, or of a directory tree at one *cut*: a view of the tree at one
+//! moment that includes uncommitted data.
 //!
 //! A file gets its CID from its commit, but a directory's is computed only on request. A walk
 //! builds the directory nodes bottom-up and writes them to the local store. Its results are cached,
 //! so the next walk enters only the directories that have changed. An imported inode keeps its
-//! original CID while it is unchanged.
+//! original CID, which is stored as its *origin*, while it is unchanged.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -107,6 +108,7 @@ impl CidCalculator {
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<Link, VfsError>> + Send + use<> {
         let cids = Arc::clone(self);
+        // The wait for a walk leaves its result here, for the step that follows it.
         let walk_result = Arc::new(Mutex::new(None));
         let mut is_committed = self.options.read_only;
         move || {
@@ -352,6 +354,7 @@ impl CidCalculator {
         let mut ancestors = Vec::new();
         while !is_cancelled() {
             let Some((name, DentryRecord { ino, kind, .. })) = frame.next_entry(view)? else {
+                // The directory has no further entries, so build it and return to its parent.
                 let has_original_nodes = !unreadable.contains(&frame.ino);
                 let link = self.directory_link(view, frame.ino, frame.built, has_original_nodes)?;
                 if let Some(version) = version_for(frame.ino) {

@@ -30,7 +30,7 @@ use crate::vfs::cut::delta::Deltas;
 use crate::vfs::cut::restore_point::PointMaker;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::handle::{Handle, HandleId, HandleTable, OpenOptions};
-use crate::vfs::node::NodeTable;
+use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::node_state::NodeState;
 use crate::vfs::read::content::{ContentReader, PrefetchSource};
 use crate::vfs::read::demand_fetch::DemandFetch;
@@ -318,6 +318,12 @@ impl OpenFiles {
             return Ok(());
         }
 
+        self.after_last_release(&node)
+    }
+
+    /// Deletes a file that has no name, queues the commit of a dirty one, and drops the node of any
+    /// other.
+    fn after_last_release(&self, node: &Arc<Node>) -> Result<()> {
         let (is_unlinked, is_dirty) = match node.read_or_snapshot() {
             Ok(state) => (state.record().nlink == 0, state.is_dirty()),
             // The file is busy. The committer retires it once no work is left.
@@ -328,15 +334,19 @@ impl OpenFiles {
         }
 
         if is_dirty {
-            self.committer.commit_closed(&node);
+            self.committer.commit_closed(node);
         } else {
-            self.nodes.retire(&node);
+            self.nodes.retire(node);
         }
         Ok(())
     }
 
-    /// Opens the file of another filesystem's handle. It stays writable if this node leads again
-    /// without having followed another one, and none of its data was dropped.
+    /// Reopens a handle of the filesystem `old`, which this one replaces after the node's role in
+    /// its cluster has changed.
+    ///
+    /// The handle stays writable only if this node leads again without having followed another
+    /// leader, and none of the file's data was dropped. Otherwise it is revoked, so its writes
+    /// fail.
     pub fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle> {
         let ino = handle.node.ino;
         let load = || match self.tree.inode(ino) {
@@ -374,6 +384,8 @@ impl OpenFiles {
         options: OpenOptions,
     ) -> impl FnMut() -> Result<Step<HandleId, VfsError>> + Send + use<> {
         let files = Arc::clone(self);
+        // The first step rebuilds the file on a thread of its own. Its wait leaves the result here,
+        // and the second step opens the file.
         let rebuilt = Arc::new(Mutex::new(None));
         move || {
             if let Some(retained) = rebuilt.lock().take() {

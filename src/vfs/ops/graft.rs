@@ -1,4 +1,5 @@
-//! Creates files without a kernel request, as imports and restores do.
+//! Creates files without a kernel request, as imports and restores do. To *graft* is to add such an
+//! inode to the tree, with content whose blocks are in the store already.
 //!
 //! Until a new inode is complete, replies forbid the kernel to cache its attributes. Invalidating
 //! them afterwards is not enough: while its first lookup is in flight, the kernel does not know the
@@ -16,7 +17,7 @@ use crate::metadata::{
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name, acl};
+use crate::types::{FileKind, Ino, Name, Timestamp, acl};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::inodes::Inodes;
@@ -140,36 +141,20 @@ impl Making {
     /// Fails if the metadata cannot be read or updated.
     pub fn dress(&self, new: Ino, old: (Ino, &InodeRecord)) -> Result<()> {
         let grafts = &self.grafts;
-        let (old, row) = old;
+        let (old, old_record) = old;
         let now = grafts.clock.now();
         let with_mode = |mode| SetAttributes {
             mode: Some(mode),
-            uid: Some(row.uid),
-            gid: Some(row.gid),
+            uid: Some(old_record.uid),
+            gid: Some(old_record.gid),
             ..SetAttributes::default()
         };
 
-        grafts.inode_editor.set_attributes(new, &with_mode(row.mode & OWNER_BITS))?;
-        let mut names = grafts.tree.list_xattrs(old)?;
-        // The new inode may have inherited an ACL that the old one lacks.
-        if !names.iter().any(|name| name == acl::ACCESS)
-            && grafts.tree.list_xattrs(new)?.iter().any(|name| name == acl::ACCESS)
-        {
-            grafts.xattr_editor.remove_xattr(new, acl::ACCESS, now)?;
-        }
-
-        names.retain(|name| name != acl::CAPABILITIES.as_bytes());
-        for name in names {
-            let value = grafts.tree.get_xattr(old, &name)?;
-            grafts.xattr_editor.set_xattr(
-                new,
-                &name,
-                &value,
-                XattrFlags::CREATE_OR_REPLACE,
-                now,
-            )?;
-        }
-        grafts.inode_editor.set_attributes(new, &with_mode(row.mode & !acl::SETUID_AND_SETGID))?;
+        // Only the owner has access until the ACL has been copied.
+        grafts.inode_editor.set_attributes(new, &with_mode(old_record.mode & OWNER_BITS))?;
+        grafts.copy_xattrs(old, new, now)?;
+        let unprivileged_mode = old_record.mode & !acl::SETUID_AND_SETGID;
+        grafts.inode_editor.set_attributes(new, &with_mode(unprivileged_mode))?;
         grafts.inodes.reload(&[new])
     }
 }
@@ -214,6 +199,30 @@ impl Grafts {
         self.builder.content_commit(ino, &record, content, self.clock.now())
     }
 
+    /// Copies the extended attributes of `source` to `target`, except for file capabilities.
+    fn copy_xattrs(&self, source: Ino, target: Ino, now: Timestamp) -> Result<()> {
+        let mut names = self.tree.list_xattrs(source)?;
+        // The target may have inherited an ACL that the source lacks.
+        if !names.iter().any(|name| name == acl::ACCESS)
+            && self.tree.list_xattrs(target)?.iter().any(|name| name == acl::ACCESS)
+        {
+            self.xattr_editor.remove_xattr(target, acl::ACCESS, now)?;
+        }
+
+        names.retain(|name| name != acl::CAPABILITIES.as_bytes());
+        for name in names {
+            let value = self.tree.get_xattr(source, &name)?;
+            self.xattr_editor.set_xattr(
+                target,
+                &name,
+                &value,
+                XattrFlags::CREATE_OR_REPLACE,
+                now,
+            )?;
+        }
+        Ok(())
+    }
+
     /// Gives a new inode its group, extended attributes and content.
     fn fill_graft(
         &self,
@@ -223,7 +232,7 @@ impl Grafts {
         xattrs: &[(Vec<u8>, Vec<u8>)],
         content: Option<GraftContent>,
     ) -> Result<()> {
-        // A setgid directory has given it another group.
+        // The inode may have inherited another group from a setgid directory.
         if group.is_some_and(|gid| gid != created.inode.gid) {
             let group = SetAttributes { gid: group, ..SetAttributes::default() };
             self.inode_editor.set_attributes(created.ino, &group)?;

@@ -126,7 +126,8 @@ impl Orphans {
             return Ok(());
         }
         if self.references.retain_orphan(ino) {
-            // FORGET is asynchronous, but a program expects the space back when `unlink` returns.
+            // The inode stays until the kernel's FORGET, which may come much later. A program
+            // expects the space back when `unlink` returns, so the quotas stop counting it now.
             return Ok(self.entries.release_orphan_charge(ino)?);
         }
         if self.clients.is_kept(ino)? {

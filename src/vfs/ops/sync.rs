@@ -1,8 +1,12 @@
 //! The steps of `close` and `fsync`, which make a file's data and name as durable as its policy
 //! requires.
 //!
-//! Small changes go into the replicated journal. Otherwise the file is committed, and the sync
-//! waits for its replicas and then for its name.
+//! A sync runs in *steps*: each either finishes it, or returns a future to await before the next.
+//! Its *quorum* says which copies it has to wait for.
+//!
+//! Small changes go into a *record* of the replicated journal, as a *patch*; a file's patches form
+//! its *chain*. Otherwise the file is committed, and the sync waits for its replicas and then for
+//! its name.
 //!
 //! Such a sync waits for the current content. If another writer's commit replaces the content
 //! meanwhile, the sync waits for the new one, because the metadata that it makes durable refers to
@@ -448,7 +452,8 @@ impl SyncRequest {
                 Some(wait) => Ok(wait),
                 None => Ok(self.commit()),
             },
-            // A commit would upload every leaf that the journal has changes of.
+            // Wait for the file's lock and try again. A commit instead would upload every leaf that
+            // the file's earlier patches have touched.
             Patched::Busy if self.busy_waits < MAX_ROUNDS => {
                 self.busy_waits += 1;
                 let node = Arc::clone(&self.handle.node);
@@ -526,26 +531,33 @@ impl SyncRequest {
         let Some(root) = self.awaited_root else { return Ok(None) };
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
-            let text = "concurrent writers replace the file faster than it can be replicated";
-            let wait = WaitProgress { is_on_backend: false, is_late: true };
-            let registry = self.syncs.replicator.registry();
-            let waiter = registry.waiter(&self.quorum.policy, wait);
-            if waiter.accepts_degraded() {
-                self.note_unreplicated()?;
-                return Ok(None);
-            }
-            return Err(ReplicationError::Io(std::io::Error::other(text)).into());
+            self.accept_unreplicated()?;
+            return Ok(None);
         }
 
         let level = self.syncs.replicator.level_of_write(&root, &self.quorum.policy);
-        let row = self.handle.node.row();
-        let map_error =
-            self.syncs.full_backend_mapper(&self.quorum, row.size.saturating_sub(row.holes));
+        let record = self.handle.node.row();
+        let data_bytes = record.size.saturating_sub(record.holes);
+        let map_error = self.syncs.full_backend_mapper(&self.quorum, data_bytes);
         Ok(Some(Step::wait(async move {
             level.await.map_err(map_error)?;
             failpoint::reach("vfs.fsync.replicated");
             Ok(())
         })))
+    }
+
+    /// Ends the wait for content that other writers keep replacing. Fails unless the policy accepts
+    /// a write that has not reached its level.
+    fn accept_unreplicated(&self) -> Result<()> {
+        let wait = WaitProgress { is_on_backend: false, is_late: true };
+        let registry = self.syncs.replicator.registry();
+        let waiter = registry.waiter(&self.quorum.policy, wait);
+        if waiter.accepts_degraded() {
+            return self.note_unreplicated();
+        }
+
+        let text = "concurrent writers replace the file faster than it can be replicated";
+        Err(ReplicationError::Io(std::io::Error::other(text)).into())
     }
 }
 
@@ -574,6 +586,7 @@ impl RecordWait {
         }))
     }
 
+    /// Returns the outcome of the wait. One that has failed counts as refused.
     pub fn receipt(&self) -> Receipt {
         self.receipt.get().copied().unwrap_or(Receipt::Refused)
     }

@@ -1,8 +1,9 @@
 //! Changes the data of regular files: write, truncate, allocate, and share content.
 //!
-//! A change goes into the file's staging, and leaves the committed content as it is until the next
-//! commit. It runs under the file's state lock, and charges any growth to the quotas before it is
-//! applied. Sharing content is the exception: it commits another file's root CID directly.
+//! A change goes into the file's *staging*, an overlay that leaves the committed content (its
+//! *base*) as it is until the next commit. It runs under the file's state lock, and charges any
+//! growth to the quotas before it is applied. Sharing content is the exception: it commits another
+//! file's root CID directly.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -171,11 +172,7 @@ impl FileWriter {
                 // Nothing changed, so the committed content is still complete.
                 staging.discard()?;
             } else {
-                state.unjournaled_mut().invalidate();
-                self.undo_growth(state);
-                if state.is_dirty() {
-                    node.pending.note_change(self.clock.instant());
-                }
+                self.note_partial_change(node, state);
             }
 
             if is_resized {
@@ -189,6 +186,16 @@ impl FileWriter {
         state.mark_dirty(Some(self.clock.now()));
         node.pending.note_change(self.clock.instant());
         Ok(())
+    }
+
+    /// Handles a failed change that may have modified part of the staging. Its extent is unknown,
+    /// so the file's next sync must commit it instead of journaling a patch.
+    fn note_partial_change(&self, node: &Node, state: &mut NodeState) {
+        state.unjournaled_mut().invalidate();
+        self.undo_growth(state);
+        if state.is_dirty() {
+            node.pending.note_change(self.clock.instant());
+        }
     }
 
     /// Truncates the staging back to the recorded size after a failed change. If that fails too,
@@ -234,8 +241,9 @@ impl FileWriter {
         self.change_staging(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
         state.unjournaled_mut().note_truncation(size);
 
-        // The data whose commit failed is gone. If that failed on every retry, as the edit of a
-        // lost leaf does, the file could otherwise never be overwritten.
+        // Truncating to zero discards the data whose commit has failed, so the failure is dropped
+        // too. Otherwise a file whose commit always fails, as after a write into a lost block,
+        // could never be overwritten.
         if size == 0 {
             node.failures.lock().forget();
         }
@@ -260,13 +268,13 @@ impl FileWriter {
         let only_allocates = operation.is_empty();
 
         let mut state = self.locks.write_node(&handle.node)?;
-        let protection = self.inodes.flags_of_locked(&handle.node, &mut state)?;
+        let inode_flags = self.inodes.flags_of_locked(&handle.node, &mut state)?;
         if only_allocates {
-            protection.permit_addition()?;
+            inode_flags.permit_addition()?;
             let len = range.end.saturating_sub(range.start);
             self.budget.admit(self.budget.cost_of(&state, range.start, len))?;
         } else {
-            protection.permit_change()?;
+            inode_flags.permit_change()?;
         }
 
         let size = state.record().size;
@@ -288,7 +296,7 @@ impl FileWriter {
         };
 
         if changed.is_ok() && !only_allocates {
-            // A patch cannot describe a hole.
+            // A journal patch cannot describe a hole, so the next sync must commit the file.
             state.unjournaled_mut().invalidate();
         }
         handle.note_change();

@@ -33,9 +33,9 @@ pub(crate) const VIRTUAL_PREFIX: &[u8] = b"user.cairn.";
 /// The supported attribute namespaces.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 /// Largest value (Linux `XATTR_SIZE_MAX`).
-const MAX_VALUE: usize = 65_536;
+const MAX_VALUE_BYTES: usize = 65_536;
 /// Longest name (Linux `XATTR_NAME_MAX`).
-const MAX_NAME: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 
 /// An element of `user.cairn.copies`.
 #[derive(Serialize)]
@@ -114,19 +114,22 @@ impl Xattrs {
         let uid = caller.uid.unwrap_or(u32::MAX);
         let xattrs = Arc::clone(self);
         let mut steps = self.get_xattr_steps(ino, name);
-        let is_owner = uid == 0 || uid == rustix::process::geteuid().as_raw();
-        let mut check = (!is_owner && name == b"user.cairn.cid").then(|| TreeCheck::new(ino));
+        let is_privileged = uid == 0 || uid == rustix::process::geteuid().as_raw();
+        let mut access_check =
+            (!is_privileged && name == b"user.cairn.cid").then(|| TreeCheck::new(ino));
         let mut user = None;
         move || {
-            if let Some(tree) = &mut check
+            if let Some(tree) = &mut access_check
                 && xattrs.inodes.record(ino)?.kind == FileKind::Directory
             {
                 let user = user.get_or_insert_with(|| {
                     Principal::User(Arc::new(User { uid, groups: caller.groups() }))
                 });
                 match tree.step(&xattrs.tree, user)? {
-                    Some(true) => check = None,
+                    Some(true) => access_check = None,
                     Some(false) => return Err(Errno::ACCESS.into()),
+                    // The check of a large tree is not finished yet, and continues in the next
+                    // step.
                     None => {
                         return Ok(Step::wait(async {
                             tokio::task::yield_now().await;
@@ -199,10 +202,10 @@ impl Xattrs {
     pub fn set_xattr(&self, ino: Ino, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
-        if value.len() > MAX_VALUE {
+        if value.len() > MAX_VALUE_BYTES {
             return Err(Errno::TOOBIG.into());
         }
-        if name.is_empty() || name.len() > MAX_NAME {
+        if name.is_empty() || name.len() > MAX_NAME_BYTES {
             return Err(Errno::RANGE.into());
         }
         if name == acl::ACCESS || name == acl::DEFAULT {

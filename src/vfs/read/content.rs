@@ -3,6 +3,9 @@
 //! Content is a DAG whose leaves hold the file's bytes. A read finds the leaves of its range by
 //! walking the DAG, or by a binary search if the open file has cached its *leaf list*. Ranges
 //! without a leaf are holes. A leaf that the local store lacks is loaded through [`DemandFetch`].
+//!
+//! On a *follower*, which shows another machine's changes, a file's newest data may exist only as
+//! *patches* in that machine's journal. Those are laid over the committed content.
 
 use std::fs::File;
 use std::ops::{ControlFlow, Range};
@@ -123,9 +126,9 @@ impl ContentReader {
         read
     }
 
-    /// Returns whether a download must walk the DAG even if the leaves are listed. Eviction finds a
-    /// leaf only through its nodes, which it may have dropped since the listing, so a cache fetches
-    /// them again.
+    /// Returns whether a download must walk the DAG even if the leaves are listed, which is so in a
+    /// cache. Eviction can find a leaf only through the DAG nodes above it. It may have dropped
+    /// those since the leaves were listed, and the walk fetches them again.
     fn needs_nodes_for_downloads(&self) -> bool {
         self.store.budget().is_some()
     }
@@ -165,6 +168,7 @@ impl ContentReader {
         }
 
         // Read backwards, because the preceding request may still be verifying the first leaf.
+        // A missing block does not end the loop, so that all missing blocks are fetched together.
         let mut missing = Ok(());
         for span in overlapping.iter().rev() {
             match self.read_span(span, offset, buf) {
@@ -370,8 +374,10 @@ impl ContentReader {
         range: &Range<u64>,
         missed: bool,
     ) {
-        let leaf = u64::from(self.options.profile.chunk_size);
-        let Some(batch) = readahead.next_batch(range, source.size, leaf, missed) else { return };
+        let leaf_size = u64::from(self.options.profile.chunk_size);
+        let Some(batch) = readahead.next_batch(range, source.size, leaf_size, missed) else {
+            return;
+        };
         let replica_locations =
             readahead.locations(source.root, || self.locations_of(&source.root));
         let mut prefetch = BatchPrefetch {
@@ -403,6 +409,7 @@ impl ContentReader {
     pub fn read_patched(&self, ino: Ino, offset: u64, buf: &mut [u8]) -> Result<Option<usize>> {
         let file = loop {
             let updated = self.locks.watch_commits();
+            // Wait for an update that is becoming visible right now.
             drop(self.following.stable_view());
             let Some(file) = self.following.patched(ino) else { return Ok(None) };
             match file.missing_since {

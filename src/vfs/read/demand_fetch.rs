@@ -3,8 +3,8 @@
 //! Requests read content while holding an inode's state lock, on threads that serve other requests
 //! too. An unresponsive backend must block neither. Inside [`DemandFetch::with_fetched`], a block
 //! that is missing locally therefore aborts the work immediately. The request waits for the block
-//! with no locks held, and is then retried. The scope is thread-local, so that reads nested beneath
-//! a staging see it too.
+//! with no locks held, and is then retried. One such attempt is called a *scope*. Its state is
+//! thread-local, so that it also reaches reads that the store makes through a callback.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -151,7 +151,8 @@ impl DemandFetch {
         fetched: &FetchedBlocks,
         missing_blocks: Vec<Wanted>,
     ) -> Result<Step<T, VfsError>> {
-        // A block that is missing again was not kept, neither by the store nor by this request.
+        // If a block is missing for the second time, the store had no space to keep it. The request
+        // then takes the permit to keep blocks in memory, and fails if even that has not helped.
         let is_missing_again = fetched.note_missing(&missing_blocks);
         if is_missing_again && fetched.has_permit() {
             return Err(StoreError::NoSpace.into());

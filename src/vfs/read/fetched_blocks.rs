@@ -27,7 +27,7 @@ struct State {
     /// The blocks that are kept in memory, oldest first.
     kept: VecDeque<Block>,
     /// The total size of `kept`.
-    bytes: usize,
+    kept_bytes: usize,
     /// The blocks that any attempt has found missing.
     ever_missing: HashSet<Cid>,
     /// The permit to keep blocks in memory.
@@ -47,12 +47,12 @@ impl FetchedBlocks {
     /// Keeps a block in memory, and drops the oldest ones beyond `MAX_KEPT_BYTES`.
     pub(super) fn put(&self, id: Cid, data: Bytes) {
         let mut blocks = self.0.lock();
-        blocks.bytes += data.len();
+        blocks.kept_bytes += data.len();
         blocks.kept.push_back(Block { cid: id, data });
-        while blocks.bytes > MAX_KEPT_BYTES && blocks.kept.len() > 1 {
+        while blocks.kept_bytes > MAX_KEPT_BYTES && blocks.kept.len() > 1 {
             let dropped_bytes = blocks.kept.pop_front().map_or(0, |block| block.data.len());
-            debug_assert!(blocks.bytes >= dropped_bytes, "a kept block was not counted");
-            blocks.bytes -= dropped_bytes;
+            debug_assert!(blocks.kept_bytes >= dropped_bytes, "a kept block was not counted");
+            blocks.kept_bytes -= dropped_bytes;
         }
     }
 

@@ -5,7 +5,9 @@
 //! requested after it. Once the window has its full size, it is requested ever earlier. A seek or a
 //! close ends the sequence: fetches in flight complete and are kept, but no more are started.
 //!
-//! In a cache, the window and its lead stay within the reader's share (`store::cache::upcoming`).
+//! A *leaf* is one block of file data. The *lead* is how many bytes before the start of the most
+//! recent window the reader triggers the next one. If the local store is a cache, the windows and
+//! the lead stay within the part of it that is this reader's *share* (`store::cache::upcoming`).
 //!
 //! Readahead never blocks; when memory is short, it requests part of a window. For a local file, it
 //! costs three comparisons per read.
@@ -21,6 +23,8 @@ use crate::types::Cid;
 
 /// Maximum window size in bytes.
 const MAX_WINDOW: u64 = 8 << 20;
+/// The factor by which each window exceeds the one before it.
+const WINDOW_GROWTH: u64 = 4;
 /// The largest lead with which a window is requested. With it, up to 40 MiB are requested, so that
 /// the network stays busy while some of them are verified and stored.
 const MAX_LEAD: u64 = 24 << 20;
@@ -59,13 +63,13 @@ impl Readahead {
         &self,
         range: &Range<u64>,
         size: u64,
-        leaf: u64,
+        leaf_size: u64,
         missed: bool,
     ) -> Option<Range<u64>> {
         if let Some(Some(upcoming)) = self.upcoming.get() {
             upcoming.advance_to(range.start);
         }
-        self.stream.lock().read(range, size, leaf, missed)
+        self.stream.lock().read(range, size, leaf_size, missed)
     }
 
     /// Returns the list of the leaves that a cache should keep for this reader.
@@ -79,8 +83,8 @@ impl Readahead {
     }
 
     /// Records how much of a batch was requested. See [`SequentialStream::record_prefetch`].
-    pub fn record_prefetch(&self, batch: &Range<u64>, until: u64, has_fetched: bool) {
-        self.stream.lock().record_prefetch(batch, until, has_fetched);
+    pub fn record_prefetch(&self, batch: &Range<u64>, reached: u64, has_fetched: bool) {
+        self.stream.lock().record_prefetch(batch, reached, has_fetched);
     }
 
     /// Returns the replica locations of `root`. `find` runs only when the root has changed.
@@ -102,17 +106,17 @@ impl Readahead {
 /// Detects sequential reads and sizes the readahead window.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SequentialStream {
-    started: bool,
-    /// Set when a read needed a block that was not local.
-    cold: bool,
+    has_started: bool,
+    /// Set when a read needed a block that was not local. Only then is anything prefetched.
+    has_missed: bool,
     /// End offset of the reads so far.
-    next: u64,
+    read_end: u64,
     /// Size of the last window, in bytes.
     window: u64,
     /// The distance in bytes before the last window at which the next one is requested.
     lead: u64,
     /// End offset of the prefetches so far.
-    requested: u64,
+    prefetch_end: u64,
     /// A read that reaches this offset triggers the next batch.
     trigger_offset: u64,
     /// The number of consecutive batches that were already local.
@@ -123,59 +127,73 @@ struct SequentialStream {
 
 impl SequentialStream {
     /// Returns the largest window and lead. A reader has two windows and the lead ahead of it.
-    fn limits(&self, leaf: u64) -> Limits {
+    fn limits(&self, leaf_size: u64) -> Limits {
         let share = self.share.unwrap_or(u64::MAX);
-        let leaf = leaf.max(1);
-        let max_window = (share / 2 / leaf * leaf).min(MAX_WINDOW).max(leaf);
+        let leaf_size = leaf_size.max(1);
+        let half_share_in_whole_leaves = share / 2 / leaf_size * leaf_size;
+        let max_window = half_share_in_whole_leaves.min(MAX_WINDOW).max(leaf_size);
         let max_lead = share.saturating_sub(2 * max_window).min(MAX_LEAD);
         Limits { max_window, max_lead }
     }
 
-    /// Records a read of a file of `size` bytes with leaves of `leaf` bytes, and returns the range
-    /// to prefetch, if any. `missed` says that part of the read was not local.
+    /// Records a read of a file of `size` bytes with leaves of `leaf_size` bytes, and returns the
+    /// range to prefetch, if any. `missed` says that part of the read was not local.
     fn read(
         &mut self,
         range: &Range<u64>,
         size: u64,
-        leaf: u64,
+        leaf_size: u64,
         missed: bool,
     ) -> Option<Range<u64>> {
-        self.cold |= missed;
-        let len = range.end.saturating_sub(range.start);
-        let tolerance = if self.window > 0 { REORDER_TOLERANCE } else { len };
-        let is_sequential = self.started
-            && range.start <= self.next.saturating_add(self.window.max(len))
-            && range.start.saturating_add(tolerance) >= self.next;
-        if !is_sequential {
-            *self = Self { started: true, cold: self.cold, next: range.end, ..Self::default() };
+        self.has_missed |= missed;
+        if !self.is_continued_by(range) {
+            *self = Self {
+                has_started: true,
+                has_missed: self.has_missed,
+                read_end: range.end,
+                ..Self::default()
+            };
             return None;
         }
 
         // This also covers a retry of the same read.
-        if range.end <= self.next {
+        if range.end <= self.read_end {
             return None;
         }
 
-        self.next = range.end;
-        if !self.cold || self.next < self.trigger_offset {
+        self.read_end = range.end;
+        if !self.has_missed || self.read_end < self.trigger_offset {
             return None;
         }
 
-        self.grow_window(size, leaf)
+        self.grow_window(size, leaf_size)
+    }
+
+    /// Returns whether a read begins near the end of the reads so far. It may skip forward by a
+    /// window or by its own length. It may go back by its own length, or by `REORDER_TOLERANCE`
+    /// once readahead has begun.
+    fn is_continued_by(&self, range: &Range<u64>) -> bool {
+        let len = range.end.saturating_sub(range.start);
+        let max_forward = self.window.max(len);
+        let max_backward = if self.window > 0 { REORDER_TOLERANCE } else { len };
+        self.has_started
+            && range.start <= self.read_end.saturating_add(max_forward)
+            && range.start.saturating_add(max_backward) >= self.read_end
     }
 
     /// Enlarges the window and its lead, and returns the next range to prefetch, if any.
-    fn grow_window(&mut self, size: u64, leaf: u64) -> Option<Range<u64>> {
-        let Limits { max_window, max_lead } = self.limits(leaf);
+    fn grow_window(&mut self, size: u64, leaf_size: u64) -> Option<Range<u64>> {
+        let Limits { max_window, max_lead } = self.limits(leaf_size);
         if self.window >= MAX_WINDOW {
             self.lead += MAX_WINDOW;
         }
         self.lead = self.lead.min(max_lead);
-        self.window = self.window.saturating_mul(4).clamp(leaf, max_window);
+        self.window = self.window.saturating_mul(WINDOW_GROWTH).clamp(leaf_size, max_window);
 
-        let from = self.requested.max(self.next.next_multiple_of(leaf.max(1)));
+        // The window begins after both the earlier prefetches and the leaf that is being read.
+        let from = self.prefetch_end.max(self.read_end.next_multiple_of(leaf_size.max(1)));
         let mut to = from.saturating_add(self.window);
-        if self.window >= MAX_WINDOW && leaf <= ALIGNMENT {
+        if self.window >= MAX_WINDOW && leaf_size <= ALIGNMENT {
             to -= to % ALIGNMENT;
         }
         let to = to.min(size);
@@ -184,29 +202,39 @@ impl SequentialStream {
             return None;
         }
 
-        self.requested = to;
+        self.prefetch_end = to;
         Some(from..to)
     }
 
-    /// Records that `batch` is local or in flight up to `until`. `has_fetched` says that some of it
-    /// was not local.
-    fn record_prefetch(&mut self, batch: &Range<u64>, until: u64, has_fetched: bool) {
-        debug_assert!(until <= batch.end, "a prefetch reaches beyond its batch");
+    /// Records that `batch` is local or in flight up to `reached`. `has_fetched` says that some of
+    /// it was not local.
+    fn record_prefetch(&mut self, batch: &Range<u64>, reached: u64, has_fetched: bool) {
+        debug_assert!(reached <= batch.end, "a prefetch reaches beyond its batch");
 
-        if until < batch.end {
-            // Memory was short. Resume once enough is free again for a full request.
-            self.requested = until;
-            let pause = self.next + (self.window / 2).min(until.saturating_sub(self.next) / 2);
-            self.trigger_offset = pause.max(until.saturating_sub(self.lead + self.window));
+        if reached < batch.end {
+            self.pause_at(reached);
         } else if has_fetched {
             self.local_batches = 0;
         } else {
             self.local_batches += 1;
             if self.local_batches >= MAX_LOCAL_BATCHES {
-                self.cold = false;
+                self.has_missed = false;
                 self.local_batches = 0;
             }
         }
+    }
+
+    /// Postpones the next batch, after a shortage of memory has ended this one at `reached`.
+    fn pause_at(&mut self, reached: u64) {
+        self.prefetch_end = reached;
+
+        // Memory is freed as the reader advances. Let it get through half a window first, but
+        // through no more than half of the prefetched bytes, so that it does not run out of them.
+        let prefetched_bytes = reached.saturating_sub(self.read_end);
+        let pause_end = self.read_end + (self.window / 2).min(prefetched_bytes / 2);
+        // A complete window that ended at `reached` would trigger the next one here.
+        let usual_trigger = reached.saturating_sub(self.lead + self.window);
+        self.trigger_offset = pause_end.max(usual_trigger);
     }
 }
 
@@ -252,7 +280,7 @@ mod tests {
         let mut stream = SequentialStream::default();
         for leaf in 0..200 {
             read_on(&mut stream, leaf * LEAF, LEAF, 1);
-            let ahead = stream.requested.saturating_sub(stream.next) / LEAF;
+            let ahead = stream.prefetch_end.saturating_sub(stream.read_end) / LEAF;
             assert!(ahead <= 40 && (leaf < 16 || ahead >= 16), "{ahead} leaves ahead of {leaf}");
         }
     }
@@ -264,7 +292,7 @@ mod tests {
             for leaf in 0..200 {
                 read_on(&mut stream, leaf * LEAF, LEAF / 8, 8);
                 stream.share = Some(share * LEAF);
-                let ahead = stream.requested.saturating_sub(stream.next) / LEAF;
+                let ahead = stream.prefetch_end.saturating_sub(stream.read_end) / LEAF;
                 assert!(leaf < 8 || (1..=share.max(2)).contains(&ahead), "{ahead} of {share}");
             }
         }
@@ -301,7 +329,7 @@ mod tests {
         for leaf in [7, 6, 9, 8, 5] {
             stream.read(&(leaf * LEAF..(leaf + 1) * LEAF), SIZE, LEAF, true);
         }
-        assert!(stream.window >= window && stream.next == 10 * LEAF, "{stream:?}");
+        assert!(stream.window >= window && stream.read_end == 10 * LEAF, "{stream:?}");
     }
 
     #[test]
@@ -328,10 +356,10 @@ mod tests {
         let mut stream = SequentialStream::default();
         read_on(&mut stream, 0, LEAF, 4);
         let batch = stream.read(&(4 * LEAF..8 * LEAF), SIZE, LEAF, true).unwrap();
-        let until = batch.start + LEAF;
-        stream.record_prefetch(&batch, until, true);
+        let reached = batch.start + LEAF;
+        stream.record_prefetch(&batch, reached, true);
         assert_eq!(stream.read(&(8 * LEAF..9 * LEAF), SIZE, LEAF, false), None);
         let resumed = read_on(&mut stream, 9 * LEAF, LEAF, 3);
-        assert_eq!(resumed[0].start, until);
+        assert_eq!(resumed[0].start, reached);
     }
 }

@@ -1,4 +1,7 @@
 //! Tests when synced staging files are removed from disk after they are discarded.
+//!
+//! A *staging file* holds a file's uncommitted data. One that is no longer in use is first set
+//! *aside*, and may be removed only once no durable record refers to it.
 
 use super::support::volume::{Storage, TestVolume, wait_until};
 use crate::store::StoreError;
@@ -29,6 +32,15 @@ fn truncate_to_zero(volume: &TestVolume, ino: Ino) {
     volume.vfs().set_attributes(ino, &change).unwrap();
 }
 
+/// Asserts that the file holds `SIZE` copies of `expected`.
+#[track_caller]
+fn assert_filled_with(volume: &TestVolume, ino: Ino, expected: u8) {
+    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
+    let mut found = vec![0; SIZE];
+    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
+    assert!(found.iter().all(|byte| *byte == expected), "{:?}", &found[..8]);
+}
+
 #[test]
 fn repeated_sync_and_truncate_uses_bounded_space() {
     let volume = new_volume(Storage::Embedded);
@@ -56,7 +68,8 @@ fn sync_does_not_wait_for_other_file_deletion() {
     vfs.unlink(Ino::ROOT, &Name::new("large").unwrap()).unwrap();
     vfs.release(handle).unwrap();
 
-    write_synced(&volume, create_and_open(&volume, "other").1, 2);
+    let (_, other) = create_and_open(&volume, "other");
+    write_synced(&volume, other, 2);
 
     wait_until(|| !disk.freed_by().is_empty());
     assert_ne!(disk.freed_by(), [std::thread::current().id()]);
@@ -77,10 +90,7 @@ fn recorded_staging_file_survives_other_syncs() {
     volume.vfs().write(handle, 0, &vec![8; SIZE]).unwrap();
     volume.kill();
 
-    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
-    let mut found = vec![0; SIZE];
-    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
-    assert!(found.iter().all(|byte| *byte == 7), "{:?}", &found[..8]);
+    assert_filled_with(&volume, ino, 7);
 }
 
 #[test]
@@ -98,10 +108,7 @@ fn recorded_staging_file_survives_gc() {
     collection.run(&|_| true, &referenced_staging, &mut persist).unwrap();
     volume.kill();
 
-    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
-    let mut found = vec![0; SIZE];
-    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
-    assert!(found.iter().all(|byte| *byte == 7), "{:?}", &found[..8]);
+    assert_filled_with(&volume, ino, 7);
 }
 
 #[test]
@@ -144,7 +151,5 @@ fn missing_staging_file_affects_only_its_file() {
     }
 
     volume.kill();
-    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
-    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
-    assert!(found.iter().all(|byte| *byte == 7), "{:?}", &found[..8]);
+    assert_filled_with(&volume, ino, 7);
 }

@@ -15,8 +15,15 @@ fn new_volume() -> TestVolume {
     volume
 }
 
-fn read(volume: &TestVolume, ino: Ino, no_access_time: bool) {
-    let options = OpenOptions { no_access_time, ..OpenOptions::default() };
+fn read(volume: &TestVolume, ino: Ino) {
+    read_with(volume, ino, OpenOptions::default());
+}
+
+fn read_with_noatime(volume: &TestVolume, ino: Ino) {
+    read_with(volume, ino, OpenOptions { no_access_time: true, ..OpenOptions::default() });
+}
+
+fn read_with(volume: &TestVolume, ino: Ino, options: OpenOptions) {
     let handle = volume.vfs().open_file(ino, options).unwrap();
     volume.vfs().read(handle, 0, &mut [0; 16]).unwrap();
     volume.vfs().release(handle).unwrap();
@@ -48,19 +55,19 @@ fn reads_follow_relatime_rules() {
     let created_at = reported_atime(&volume, ino);
 
     let first_read = advance_clock(&volume, 10);
-    read(&volume, ino, true);
+    read_with_noatime(&volume, ino);
     assert_eq!(reported_atime(&volume, ino), created_at, "O_NOATIME");
 
-    read(&volume, ino, false);
+    read(&volume, ino);
     assert_close_to(reported_atime(&volume, ino), first_read);
 
     let first_read = reported_atime(&volume, ino);
     advance_clock(&volume, 24 * 60 * 60 - 1);
-    read(&volume, ino, false);
+    read(&volume, ino);
     assert_eq!(reported_atime(&volume, ino), first_read, "atime is less than a day old");
 
     let next_day = advance_clock(&volume, 1);
-    read(&volume, ino, false);
+    read(&volume, ino);
     assert_close_to(reported_atime(&volume, ino), next_day);
     let next_day = reported_atime(&volume, ino);
 
@@ -70,7 +77,7 @@ fn reads_follow_relatime_rules() {
     assert_eq!(volume.vfs().set_attributes(ino, &set).unwrap().atime, next_day);
 
     let after_change = advance_clock(&volume, 5);
-    read(&volume, ino, false);
+    read(&volume, ino);
     assert_close_to(reported_atime(&volume, ino), after_change);
 
     // An explicitly set time wins, even if it equals the stored one.
@@ -87,7 +94,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     let two = volume.create_file("two");
     let marks_before = volume.namespace().mark_count().unwrap();
     let read_at = advance_clock(&volume, 1);
-    read(&volume, one, false);
+    read(&volume, one);
     let stored_time = stored_inode(&volume, one).atime;
     assert!(stored_time < read_at, "a read commits no transaction");
 
@@ -101,7 +108,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     let handle = handle.unwrap();
     volume.vfs().write(handle, 0, b"bytes").unwrap();
     let read_at = advance_clock(&volume, 1);
-    read(&volume, two, false);
+    read(&volume, two);
     volume.vfs().base.read_times.write_access_times(1).unwrap();
     assert_close_to(reported_atime(&volume, two), read_at);
 
@@ -113,7 +120,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     advance_clock(&volume, 100);
     let three = volume.create_file("three");
     let read_at = advance_clock(&volume, 1);
-    read(&volume, three, false);
+    read(&volume, three);
     volume.reopen();
     assert_close_to(stored_inode(&volume, three).atime, read_at);
 }
@@ -125,13 +132,14 @@ fn pending_atimes_are_bounded_and_skip_deleted_files() {
     let inos: Vec<Ino> = (0..1500).map(|n| volume.create_file(&format!("f{n}"))).collect();
     let read_at = advance_clock(&volume, 1);
     for ino in &inos {
-        read(&volume, *ino, false);
+        read(&volume, *ino);
     }
 
     volume.vfs().unlink(Ino::ROOT, &Name::new("f7").unwrap()).unwrap();
     volume.vfs().base.read_times.write_access_times(2).unwrap();
     let stored_count =
         || inos.iter().filter(|ino| stored_atime(&volume, **ino) >= Some(read_at)).count();
+    // Two batches of 512, of which one time may be that of the deleted file.
     assert!((1023..=1024).contains(&stored_count()), "{} atimes are stored", stored_count());
 
     volume.vfs().base.read_times.write_access_times(usize::MAX).unwrap();
@@ -140,7 +148,7 @@ fn pending_atimes_are_bounded_and_skip_deleted_files() {
 
 fn stored_atime(volume: &TestVolume, ino: Ino) -> Option<Timestamp> {
     match volume.namespace().inode(ino) {
-        Ok(row) => Some(row.atime),
+        Ok(record) => Some(record.atime),
         Err(MetadataError::NotFound) => None,
         Err(error) => panic!("{error}"),
     }
@@ -209,7 +217,7 @@ fn reported_times_never_go_backwards() {
             scope.spawn(move || {
                 while observe() {
                     if opens {
-                        read(volume, ino, true);
+                        read_with_noatime(volume, ino);
                     }
                 }
             });

@@ -11,6 +11,9 @@ use crate::vfs::{HandleId, OpenOptions};
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
 
+/// Bytes that cannot be decoded as an inode record.
+const DAMAGED_RECORD: &[u8] = b"\x02";
+
 /// Returns a volume in which files above 1 KiB get their own staging file.
 fn new_volume(policy: &str) -> TestVolume {
     TestVolume::new(Storage::Simulated, policy, 1024, 64 << 20)
@@ -27,6 +30,14 @@ fn contents(volume: &TestVolume, ino: Ino) -> Vec<u8> {
     volume.vfs().release(handle).unwrap();
     data.truncate(count);
     data
+}
+
+/// Waits until a background commit of the file has failed.
+fn wait_for_commit_failure(volume: &TestVolume, ino: Ino) {
+    let pause = Shutdown::default();
+    while volume.vfs().get_xattr(ino, b"user.cairn.state").unwrap() != b"error" {
+        assert!(!pause.wait(Duration::from_millis(1)));
+    }
 }
 
 #[test]
@@ -66,11 +77,7 @@ fn unreported_failure_goes_to_next_open() {
     // The flush does not wait for the commit.
     vfs.flush(first).unwrap();
     vfs.release(first).unwrap();
-    let state = b"user.cairn.state";
-    let pause = Shutdown::default();
-    while vfs.get_xattr(ino, state).unwrap() != b"error" {
-        assert!(!pause.wait(Duration::from_millis(1)));
-    }
+    wait_for_commit_failure(&volume, ino);
 
     let second = open(&volume, ino);
     let third = open(&volume, ino);
@@ -155,14 +162,11 @@ fn failed_commit_is_retried() {
     vfs.flush(handle).unwrap();
     vfs.release(handle).unwrap();
 
-    let state = b"user.cairn.state";
-    let pause = Shutdown::default();
-    while vfs.get_xattr(ino, state).unwrap() != b"error" {
-        assert!(!pause.wait(Duration::from_millis(1)));
-    }
+    wait_for_commit_failure(&volume, ino);
     volume.disk().unwrap().fill(false);
 
     // The retry needs no open, sync or close.
+    let pause = Shutdown::default();
     while volume.namespace().inode(ino).unwrap().content.is_none() {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
@@ -213,12 +217,12 @@ fn failed_change_keeps_reported_size() {
 }
 
 /// Replaces an inode's raw record, and returns the old one.
-fn replace_row(volume: &TestVolume, ino: Ino, row: &[u8]) -> Vec<u8> {
+fn replace_record(volume: &TestVolume, ino: Ino, record: &[u8]) -> Vec<u8> {
     let key = keys::number(keys::INODE, ino.0);
     let engine = volume.namespace().engine();
     transact(engine.as_ref(), |tx| {
         let old = tx.get(&key)?.unwrap();
-        tx.put(&key, row);
+        tx.put(&key, record);
         Ok(old)
     })
     .unwrap()
@@ -236,13 +240,13 @@ fn one_damaged_row_fails_no_other_file() {
         files.push(ino);
     }
 
-    let row = replace_row(&volume, files[3], b"\x02");
+    let record = replace_record(&volume, files[3], DAMAGED_RECORD);
     assert!(vfs.commit_all().is_err());
     for ino in files.iter().filter(|ino| **ino != files[3]) {
         assert!(volume.namespace().inode(*ino).unwrap().content.is_some(), "{ino}");
     }
 
-    replace_row(&volume, files[3], &row);
+    replace_record(&volume, files[3], &record);
     vfs.commit_all().unwrap();
     assert!(volume.namespace().inode(files[3]).unwrap().content.is_some());
 }
@@ -256,10 +260,10 @@ fn synced_data_survives_remounts_with_corrupt_inode() {
     volume.vfs().write(handle, 0, &bytes).unwrap();
     volume.vfs().fsync(handle).unwrap();
 
-    let row = replace_row(&volume, ino, b"\x02");
+    let record = replace_record(&volume, ino, DAMAGED_RECORD);
     volume.kill();
     volume.kill();
-    replace_row(&volume, ino, &row);
+    replace_record(&volume, ino, &record);
     volume.kill();
     assert_eq!(contents(&volume, ino), bytes);
 }

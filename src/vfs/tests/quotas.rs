@@ -1,5 +1,7 @@
 //! Tests quota accounting before and after writes are committed.
 
+use std::sync::Arc;
+
 use rustix::io::Errno;
 
 use super::support::volume::{Storage, TestVolume};
@@ -22,8 +24,23 @@ fn create(vfs: &Vfs, parent: Ino, text: &str, kind: FileKind) -> Ino {
     vfs.make(parent, &name(text), kind, (0o755, 0), (0, 0), b"").unwrap().ino
 }
 
-fn open(vfs: &Vfs, ino: Ino, truncate: bool) -> HandleId {
-    vfs.open_file(ino, OpenOptions { write: true, truncate, ..OpenOptions::default() }).unwrap()
+fn open(vfs: &Vfs, ino: Ino) -> HandleId {
+    vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap()
+}
+
+fn open_truncating(vfs: &Vfs, ino: Ino) -> HandleId {
+    let options = OpenOptions { write: true, truncate: true, ..OpenOptions::default() };
+    vfs.open_file(ino, options).unwrap()
+}
+
+fn new_volume() -> TestVolume {
+    TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10)
+}
+
+/// Asserts that a check of the metadata finds no problem.
+#[track_caller]
+fn assert_consistent(volume: &TestVolume) {
+    assert_eq!(volume.namespace().check(false, &mut |problem| panic!("{problem}")).unwrap(), 0);
 }
 
 fn errno<T>(result: Result<T, VfsError>) -> Errno {
@@ -40,12 +57,12 @@ fn used_bytes(vfs: &Vfs, ino: Ino) -> u64 {
 
 #[test]
 fn uncommitted_writes_count_against_quota() {
-    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let volume = new_volume();
     let vfs = volume.vfs();
     let top = create(vfs, Ino::ROOT, "top", FileKind::Directory);
     vfs.set_quota(top, byte_limit(100_000)).unwrap();
     let file = create(vfs, top, "file", FileKind::File);
-    let handle = open(vfs, file, false);
+    let handle = open(vfs, file);
 
     vfs.write(handle, 0, &vec![1; 60_000]).unwrap();
     assert_eq!(used_bytes(vfs, top), 60_000, "staged bytes count");
@@ -67,7 +84,7 @@ fn uncommitted_writes_count_against_quota() {
     vfs.release(handle).unwrap();
 
     // A file can be rewritten at the limit.
-    let handle = open(vfs, file, true);
+    let handle = open_truncating(vfs, file);
     assert_eq!(used_bytes(vfs, top), 0);
     vfs.write(handle, 0, &vec![3; 100_000]).unwrap();
     assert_eq!(errno(vfs.write(handle, 100_000, &[1])), Errno::DQUOT);
@@ -75,9 +92,9 @@ fn uncommitted_writes_count_against_quota() {
 
     // A copy that shares content uses no disk space, but its length counts against the quota.
     let second = create(vfs, top, "second", FileKind::File);
-    let from = open(vfs, file, false);
+    let from = open(vfs, file);
     vfs.commit_all().unwrap();
-    let to = open(vfs, second, false);
+    let to = open(vfs, second);
     assert_eq!(errno(vfs.copy_range((from, 0), (to, 0), 100_000)), Errno::DQUOT);
     vfs.release(from).unwrap();
 
@@ -89,12 +106,12 @@ fn uncommitted_writes_count_against_quota() {
     assert_eq!(used_bytes(vfs, top), 100_000);
     vfs.release(to).unwrap();
     assert_eq!(used_bytes(vfs, top), 0);
-    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    assert_consistent(&volume);
 }
 
 #[test]
 fn quota_charge_moves_with_dirty_file() {
-    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let volume = new_volume();
     let vfs = volume.vfs();
     let small = create(vfs, Ino::ROOT, "small", FileKind::Directory);
     let large = create(vfs, Ino::ROOT, "large", FileKind::Directory);
@@ -102,7 +119,7 @@ fn quota_charge_moves_with_dirty_file() {
     vfs.set_quota(large, byte_limit(50_000)).unwrap();
 
     let file = create(vfs, large, "file", FileKind::File);
-    let handle = open(vfs, file, false);
+    let handle = open(vfs, file);
     vfs.write(handle, 0, &[1; 9_000]).unwrap();
     let rename = |from: Ino, to: Ino, text: &str| {
         vfs.rename((from, &name(text)), (to, &name(text)), RenameMode::Replace)
@@ -124,16 +141,16 @@ fn quota_charge_moves_with_dirty_file() {
     vfs.release(handle).unwrap();
     vfs.commit_all().unwrap();
     assert_eq!((used_bytes(vfs, small), used_bytes(vfs, large)), (0, 12_000));
-    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    assert_consistent(&volume);
 }
 
 #[test]
 fn new_quota_counts_dirty_data_across_restart() {
-    let mut volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let mut volume = new_volume();
     let vfs = volume.vfs().clone();
     let top = create(&vfs, Ino::ROOT, "top", FileKind::Directory);
     let file = create(&vfs, top, "file", FileKind::File);
-    let handle = open(&vfs, file, false);
+    let handle = open(&vfs, file);
     vfs.write(handle, 0, &vec![1; 40_000]).unwrap();
 
     // Usage is twice the new limit; only growth is rejected.
@@ -155,7 +172,7 @@ fn new_quota_counts_dirty_data_across_restart() {
 
     vfs.set_quota(Ino::ROOT, byte_limit(41_000)).unwrap();
     let other = create(vfs, Ino::ROOT, "other", FileKind::File);
-    let handle = open(vfs, other, false);
+    let handle = open(vfs, other);
     assert_eq!(
         errno(vfs.write(handle, 0, &[1; 1_001])),
         Errno::NOSPC,
@@ -169,18 +186,19 @@ fn new_quota_counts_dirty_data_across_restart() {
     assert_eq!((stat.capacity, stat.free, stat.available), (20_000, 0, 0));
     vfs.write(handle, 0, &[1; 1_000]).unwrap();
     vfs.release(handle).unwrap();
-    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    assert_consistent(&volume);
 }
 
 #[test]
 fn lookups_hold_no_inodes_in_memory() {
-    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let volume = new_volume();
     let vfs = volume.vfs();
     for n in 0..2_000 {
         create(vfs, Ino::ROOT, &format!("f{n}"), FileKind::File);
     }
 
-    let handle = open(vfs, vfs.lookup(Ino::ROOT, &name("f7")).unwrap().0, false);
+    let (opened_ino, _) = vfs.lookup(Ino::ROOT, &name("f7")).unwrap();
+    let handle = open(vfs, opened_ino);
     assert_eq!(vfs.nodes_held(), 1);
 
     for n in 0..2_000 {
@@ -195,45 +213,48 @@ fn lookups_hold_no_inodes_in_memory() {
     assert_eq!(vfs.nodes_held(), 0);
 }
 
+/// The quota that concurrent writers share, in bytes.
+const SHARED_LIMIT: u64 = 300_000;
+
+/// Appends to a new file in `top` until the quota refuses a write, and returns the file's size.
+fn write_until_full(vfs: &Arc<Vfs>, top: Ino, writer: u8) -> u64 {
+    let file = create(vfs, top, &format!("f{writer}"), FileKind::File);
+    let handle = open(vfs, file);
+    let mut offset = 0;
+    loop {
+        match vfs.write(handle, offset, &[writer; 1_000]) {
+            Ok(size) => offset = size,
+            Err(error) => {
+                assert_eq!(errno::<()>(Err(error)), Errno::DQUOT);
+                break;
+            }
+        }
+        assert!(used_bytes(vfs, top) <= SHARED_LIMIT);
+
+        if offset % 7_000 == 0 {
+            vfs.fsync(handle).unwrap();
+        }
+    }
+
+    vfs.release(handle).unwrap();
+    offset
+}
+
 #[test]
 fn concurrent_writers_fill_quota_exactly() {
-    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let volume = new_volume();
     let vfs = volume.vfs();
     let top = create(vfs, Ino::ROOT, "top", FileKind::Directory);
-    vfs.set_quota(top, byte_limit(300_000)).unwrap();
+    vfs.set_quota(top, byte_limit(SHARED_LIMIT)).unwrap();
 
     let written: u64 = std::thread::scope(|scope| {
-        let writers: Vec<_> = (0..6)
-            .map(|n| {
-                scope.spawn(move || {
-                    let file = create(vfs, top, &format!("f{n}"), FileKind::File);
-                    let handle = open(vfs, file, false);
-                    let mut offset = 0;
-                    loop {
-                        match vfs.write(handle, offset, &[n; 1_000]) {
-                            Ok(size) => offset = size,
-                            Err(error) => {
-                                assert_eq!(errno::<()>(Err(error)), Errno::DQUOT);
-                                break;
-                            }
-                        }
-                        assert!(used_bytes(vfs, top) <= 300_000);
-
-                        if offset % 7_000 == 0 {
-                            vfs.fsync(handle).unwrap();
-                        }
-                    }
-
-                    vfs.release(handle).unwrap();
-                    offset
-                })
-            })
-            .collect();
+        let writers: Vec<_> =
+            (0..6).map(|n| scope.spawn(move || write_until_full(vfs, top, n))).collect();
         writers.into_iter().map(|writer| writer.join().unwrap()).sum()
     });
-    assert_eq!((written, used_bytes(vfs, top)), (300_000, 300_000));
+    assert_eq!((written, used_bytes(vfs, top)), (SHARED_LIMIT, SHARED_LIMIT));
 
     vfs.commit_all().unwrap();
-    assert_eq!(used_bytes(vfs, top), 300_000);
-    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    assert_eq!(used_bytes(vfs, top), SHARED_LIMIT);
+    assert_consistent(&volume);
 }

@@ -18,6 +18,9 @@ use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
 
 /// Maximum file size in bytes, enough for several DAG levels.
 const MAX_FILE_BYTES: u64 = 220_000;
+const SETUID: u32 = 0o4000;
+const SETGID: u32 = 0o2000;
+const GROUP_EXEC: u32 = 0o010;
 
 /// The test's view of an open file.
 pub struct Handle {
@@ -35,6 +38,7 @@ pub struct History {
     pub in_place: bool,
 }
 
+/// One seeded sequence of operations, applied to both a real volume and the model.
 pub struct Run {
     pub volume: TestVolume,
     pub random: fastrand::Rng,
@@ -277,7 +281,7 @@ impl Run {
         };
 
         let target: &[u8] = if kind == FileKind::Symlink { b"to\xffwhere" } else { b"" };
-        let mode = self.random.u32(0..0o7777) & !0o2000;
+        let mode = self.random.u32(0..0o7777) & !SETGID;
         let created = self.volume.vfs().make(parent, &name, kind, (mode, 0), (3, 4), target);
         let expected = self.model.check_unused(parent, &name);
         let operation = format!("make {kind:?} {parent}/{name:?}");
@@ -286,9 +290,9 @@ impl Run {
             node.mode = mode;
             node.owner = (3, 4);
             let parent_node = self.model.node(parent);
-            if parent_node.mode & 0o2000 != 0 {
+            if parent_node.mode & SETGID != 0 {
                 node.owner.1 = parent_node.owner.1;
-                node.mode |= if kind == FileKind::Directory { 0o2000 } else { 0 };
+                node.mode |= if kind == FileKind::Directory { SETGID } else { 0 };
             }
 
             node.data = Arc::new(target.to_vec());
@@ -350,12 +354,15 @@ impl Run {
 
     /// Asserts that a change advanced both mtime and ctime.
     fn assert_times_advanced(&mut self, ino: Ino, before: Timestamp) {
-        let row = match self.volume.vfs().attributes(ino) {
+        let record = match self.volume.vfs().attributes(ino) {
             // The power was cut in between, so the staging file cannot be queried.
             Err(_) if self.volume.is_off() => return,
-            row => row.unwrap(),
+            record => record.unwrap(),
         };
-        assert!(row.mtime > before && row.ctime > before, "the timestamps of {ino} did not change");
+        assert!(
+            record.mtime > before && record.ctime > before,
+            "the timestamps of {ino} did not change"
+        );
     }
 
     fn read(&mut self) {
@@ -618,7 +625,7 @@ impl Run {
             let node = self.model.node_mut(ino);
             if kind == FileKind::File && (set.uid, set.gid) != (None, None) {
                 // chown(2) clears setuid, and setgid unless it marks mandatory locking.
-                node.mode &= if node.mode & 0o010 == 0 { !0o4000 } else { !0o6000 };
+                node.mode &= if node.mode & GROUP_EXEC == 0 { !SETUID } else { !(SETUID | SETGID) };
             }
 
             node.mode = set.mode.unwrap_or(node.mode);
@@ -626,9 +633,10 @@ impl Run {
             node.mtime = mtime.or(node.mtime).filter(|_| kind == FileKind::File);
         }
 
-        if let Some(row) = self.check_outcome(format!("setattr {ino} {set:?}"), actual, expected) {
+        if let Some(record) = self.check_outcome(format!("setattr {ino} {set:?}"), actual, expected)
+        {
             let requested = set.mode.is_some() || set.uid.is_some() || set.gid.is_some();
-            assert!(!requested || row.ctime > now);
+            assert!(!requested || record.ctime > now);
         }
     }
 

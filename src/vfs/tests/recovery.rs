@@ -1,4 +1,7 @@
-//! Checks the state and consistency of a volume after a crash.
+//! The checks of the random tests in `random`, which compare a volume with an in-memory model.
+//!
+//! After a crash, the tree must equal one of the model's states since its last sync, and each file
+//! must have data that its own history allows.
 
 use std::sync::Arc;
 
@@ -42,34 +45,44 @@ pub fn contents(vfs: &Vfs, ino: Ino) -> Vec<u8> {
     data
 }
 
+/// Lists a directory in small pages, and asserts that a lookup of each name finds the same inode.
+fn children(vfs: &Vfs, directory: Ino) -> Vec<(Vec<u8>, Ino)> {
+    const PAGE_ENTRIES: usize = 3;
+
+    let mut children = Vec::new();
+    let mut cookie = 0;
+    loop {
+        let page = vfs.read_directory(directory, cookie, PAGE_ENTRIES).unwrap();
+        let Some(last) = page.last() else { return children };
+        cookie = last.cookie;
+        for entry in page.into_iter().filter(|entry| !entry.is_dot()) {
+            let (found, _) =
+                vfs.lookup(directory, &Name::new(entry.name.clone()).unwrap()).unwrap();
+            assert_eq!(found, entry.ino);
+            children.push((entry.name, found));
+        }
+    }
+}
+
 fn listing(vfs: &Arc<Vfs>) -> Listing {
     let mut listing = Listing::new();
     let mut stack = vec![(Vec::new(), Ino::ROOT)];
     while let Some((path, ino)) = stack.pop() {
-        let row = vfs.attributes(ino).unwrap();
-        if row.kind == FileKind::Directory {
-            let mut cookie = 0;
-            loop {
-                let page = vfs.read_directory(ino, cookie, 3).unwrap();
-                let Some(last) = page.last() else { break };
-                cookie = last.cookie;
-                for entry in page.iter().filter(|e| e.name != b"." && e.name != b"..") {
-                    let (found, _) =
-                        vfs.lookup(ino, &Name::new(entry.name.clone()).unwrap()).unwrap();
-                    assert_eq!(found, entry.ino);
-                    stack.push(([&path[..], b"/", &entry.name].concat(), found));
-                }
+        let record = vfs.attributes(ino).unwrap();
+        if record.kind == FileKind::Directory {
+            for (name, child) in children(vfs, ino) {
+                stack.push(([&path[..], b"/", &name].concat(), child));
             }
         }
 
         let names = vfs.list_xattrs(ino).unwrap();
         let entry = Entry {
             ino,
-            kind: row.kind,
-            mode: row.mode,
-            owner: (row.uid, row.gid),
-            nlink: row.nlink,
-            target: row.target,
+            kind: record.kind,
+            mode: record.mode,
+            owner: (record.uid, record.gid),
+            nlink: record.nlink,
+            target: record.target,
             xattrs: names
                 .into_iter()
                 .map(|name| (name.clone(), vfs.get_xattr(ino, &name).unwrap()))
@@ -137,9 +150,9 @@ impl Run {
 
         for ino in self.model.inos(FileKind::File) {
             let node = self.model.node(ino);
-            let row = vfs.attributes(ino).unwrap();
-            assert_eq!(row.size, node.data.len() as u64, "size of {ino}");
-            assert!(node.mtime.is_none_or(|mtime| mtime == row.mtime), "mtime of {ino}");
+            let record = vfs.attributes(ino).unwrap();
+            assert_eq!(record.size, node.data.len() as u64, "size of {ino}");
+            assert!(node.mtime.is_none_or(|mtime| mtime == record.mtime), "mtime of {ino}");
             assert!(contents(&vfs, ino) == **node.data, "bytes of {ino}");
         }
     }

@@ -157,11 +157,11 @@ fn stat_does_not_block_during_commit() {
         expect_wait(&mut || vfs.seek(handle, 0, true).map(|offset| offset as usize)),
         expect_wait(&mut || {
             let set = SetAttr { size: Some(1), ..SetAttr::default() };
-            vfs.set_attributes(ino, &set).map(|row| row.size as usize)
+            vfs.set_attributes(ino, &set).map(|record| record.size as usize)
         }),
         expect_wait(&mut || {
             let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            vfs.set_attributes(ino, &set).map(|row| row.size as usize)
+            vfs.set_attributes(ino, &set).map(|record| record.size as usize)
         }),
         expect_wait(&mut || vfs.unlink(Ino::ROOT, &name).map(|()| 0)),
         expect_wait(&mut || vfs.link(ino, Ino::ROOT, &other).map(|_| 0)),
@@ -187,8 +187,10 @@ fn stat_does_not_block_during_commit() {
     assert_eq!(&read[..5], b"bytes");
 }
 
-/// Rejects uploads that are larger than a checkpoint delta.
-struct SmallOnly(AtomicBool);
+/// Rejects uploads that are larger than a checkpoint delta, for as long as it is enabled.
+struct SmallOnly {
+    is_enabled: AtomicBool,
+}
 
 #[async_trait]
 impl Around for SmallOnly {
@@ -198,7 +200,7 @@ impl Around for SmallOnly {
         bytes: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
-        if bytes > 64 << 10 && self.0.load(Ordering::SeqCst) {
+        if bytes > 64 << 10 && self.is_enabled.load(Ordering::SeqCst) {
             return Err(BackendError::new(ErrorKind::Throttled, "too large for now"));
         }
         attempt().await
@@ -209,7 +211,8 @@ impl Around for SmallOnly {
 fn replicated_fsync_waits_for_names_and_contents() {
     let inner_backend = Arc::new(MemoryBackend::new("b"));
     inner_backend.set_durable(true);
-    let backend = Arc::new(Wrapped::new(inner_backend.clone(), SmallOnly(AtomicBool::new(true))));
+    let small_only = SmallOnly { is_enabled: AtomicBool::new(true) };
+    let backend = Arc::new(Wrapped::new(inner_backend.clone(), small_only));
     let policy = "min=2,target=2,level=ALL,wait_on=fsync,on_degraded=fail";
     let volume = TestVolume::with_backend(backend.clone(), policy);
     let (ino, handle) = create_and_open(&volume);
@@ -224,7 +227,7 @@ fn replicated_fsync_waits_for_names_and_contents() {
     let root = volume.vfs().shared.nodes.get(ino).unwrap().row().content.unwrap();
     assert!(!inner_backend.contains(&root));
 
-    backend.around().0.store(false, Ordering::SeqCst);
+    backend.around().is_enabled.store(false, Ordering::SeqCst);
     let start = Instant::now();
     let pace = Shutdown::default();
     while let Err(error) = volume.vfs().fsync(handle) {
@@ -239,8 +242,8 @@ fn replicated_fsync_waits_for_names_and_contents() {
     let set = SetAttr { size: Some(0), handle: Some(handle), ..SetAttr::default() };
     volume.vfs().set_attributes(ino, &set).unwrap();
     volume.vfs().fsync(handle).unwrap();
-    let row = volume.namespace().inode(ino).unwrap();
-    assert_eq!((row.content, row.former), (None, Some(cid::of_nothing())));
+    let record = volume.namespace().inode(ino).unwrap();
+    assert_eq!((record.content, record.former), (None, Some(cid::of_nothing())));
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Tracks the files whose latest synced changes may be in a journal that has not been read.
 //!
-//! After a recovery without some backend, a file's chain can lack patches. Such a file cannot be
-//! opened, or a program would continue from an outdated state. It can be deleted or replaced.
+//! A file's *chain* is the series of journal patches since its last commit. After a recovery
+//! without some backend, a chain can lack patches. Such a file cannot be opened, or a program would
+//! continue from an outdated state. It can be deleted or replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

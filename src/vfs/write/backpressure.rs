@@ -56,7 +56,7 @@ struct Stall {
 struct Streak {
     rounds: u32,
     /// The smallest size of the store during these rounds.
-    least_used: u64,
+    least_used_bytes: u64,
     /// When the first of these rounds began.
     started: Instant,
 }
@@ -123,13 +123,16 @@ impl Backpressure {
         }
 
         let passes = self.store.request_eviction();
-        let used = self.store.usage()?.used_bytes;
-        let mut streak = Streak { rounds: 1, least_used: used, started: Instant::now() };
+        let used_bytes = self.store.usage()?.used_bytes;
+        // The next round starts a new streak, unless the last one has ended without freeing
+        // anything.
+        let mut streak =
+            Streak { rounds: 1, least_used_bytes: used_bytes, started: Instant::now() };
         if let Some(round) = &mut state.round {
             if self.is_running(round, passes) {
                 return Ok(true);
             }
-            if used >= round.streak.least_used {
+            if used_bytes >= round.streak.least_used_bytes {
                 streak = Streak { rounds: round.streak.rounds + 1, ..round.streak };
             }
         }
@@ -154,14 +157,15 @@ impl Backpressure {
         while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
         drop(queues);
 
-        // A failure is latched in its file.
+        // A failed commit counts as finished. Its error is reported through its own file.
         round.commits.retain_mut(|commit| commit.try_recv() == Err(TryRecvError::Empty));
         if !round.commits.is_empty() || !round.queued.is_empty() || self.locks.has_busy_files() {
             round.busy_at = Instant::now();
             round.passes = passes;
         }
 
-        // The first of two passes may have begun while the work was running.
+        // The round needs one whole pass of the evictor after its work. It waits for two, since the
+        // first may have begun while the work was still running.
         passes < round.passes + 2 && round.busy_at.elapsed() < EVICTOR_DEADLINE
     }
 
@@ -179,7 +183,7 @@ impl Backpressure {
     fn commit_dirty_files(&self) -> Vec<Receiver<CommitOutcome>> {
         let is_dirty = |node: &&Arc<Node>| {
             node.pending.get().is_some()
-                && !self.tree.inode(node.ino).is_ok_and(|row| row.nlink == 0)
+                && !self.tree.inode(node.ino).is_ok_and(|record| record.nlink == 0)
         };
         let commit = |node| {
             let (waiter, outcome) = oneshot::channel();

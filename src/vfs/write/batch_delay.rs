@@ -24,15 +24,15 @@ struct Deadlines {
 impl BatchDelay {
     /// Records a newly queued file. A large file shortens the delay, because it holds a file
     /// descriptor and those are scarce.
-    pub fn note(&mut self, now: Instant, is_small: bool) {
+    pub fn note_file(&mut self, now: Instant, is_small: bool) {
         let latest = now + if is_small { MAX_DELAY } else { QUIET_PERIOD };
         let latest = self.0.as_ref().map_or(latest, |deadlines| deadlines.latest.min(latest));
         self.0 = Some(Deadlines { due: latest.min(now + QUIET_PERIOD), latest });
     }
 
     /// Returns the remaining delay, or `None` if the batch is due.
-    pub fn left(&self, now: Instant) -> Option<Duration> {
-        self.0.as_ref()?.due.checked_duration_since(now).filter(|left| !left.is_zero())
+    pub fn remaining(&self, now: Instant) -> Option<Duration> {
+        self.0.as_ref()?.due.checked_duration_since(now).filter(|remaining| !remaining.is_zero())
     }
 }
 
@@ -48,9 +48,9 @@ mod tests {
         (0..5000).step_by(10).find(|ms| {
             let now = start + Duration::from_millis(*ms);
             if *ms <= end {
-                delay.note(now, large_at != Some(*ms));
+                delay.note_file(now, large_at != Some(*ms));
             }
-            delay.left(now).is_none()
+            delay.remaining(now).is_none()
         })
     }
 

@@ -2,8 +2,12 @@
 //!
 //! A batch of files is hashed, its blocks are made durable with one flush, and the inodes get their
 //! new root CIDs in one transaction (see `src/docs/design/writes.md`). Each file's state is locked
-//! while its batch runs, so concurrent writes wait and none is lost. A failure is latched in the
-//! file, which keeps its staged data and is retried.
+//! while its batch runs, so concurrent writes wait and none is lost.
+//!
+//! A file's uncommitted data is in its *staging*. A staging file that holds whole leaves is
+//! *sealed*: it becomes a segment of the local store, so that its data need not be copied. A
+//! failure is *latched*, that is, stored in the file for its handles to report. The file keeps its
+//! staged data, and is retried.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -251,7 +255,8 @@ impl Committer {
         drop(nodes);
         drop(gc_guard);
 
-        // The new records have the policies that were in force when their files were hashed.
+        // The new records have the policies that were in force when their files were hashed. If any
+        // policy has changed since, they must be evaluated again.
         if self.policies.policy_changes() != policy_changes {
             self.policies.follow_policies(hashed.keys().copied());
         }
@@ -438,7 +443,7 @@ impl Committer {
 
     fn is_deleted(&self, ino: Ino) -> bool {
         match self.tree.inode(ino) {
-            Ok(row) => row.nlink == 0,
+            Ok(record) => record.nlink == 0,
             Err(error) => matches!(error, MetadataError::NotFound),
         }
     }
@@ -638,8 +643,9 @@ impl Committer {
         });
     }
 
-    /// Commits the dirty files that are not open, which copies less than freezing them does. One
-    /// that fails stays dirty, and is frozen like an open one.
+    /// Commits the dirty files that are not open, before a cut (a view of the tree at one moment)
+    /// is taken. The cut would otherwise have to copy their data. A file that fails stays dirty,
+    /// and the cut treats it like an open one.
     pub fn commit_closed_files(&self) {
         let is_closed = |node: &&Arc<Node>| {
             node.opens.load(Ordering::Acquire) == 0

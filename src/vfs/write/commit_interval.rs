@@ -9,7 +9,8 @@
 //!    commit hashes the changed leaves only. Scattered changes go into the journal instead;
 //! 3. flushes the metadata's write-ahead log.
 //!
-//! A tick of an idle volume does no I/O.
+//! A tick of an idle volume does no I/O. A file's *staging* holds its uncommitted data. A failure
+//! is *latched*: it is stored in the file, whose handles report it at their next write or sync.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -109,13 +110,8 @@ impl IntervalFlush {
                 self.flush_file(&node, &changes);
             }
 
-            if changes.age(now) >= intervals.replication
-                && !changes.commit_queued
-                && self.policies.needs_copies(&node)
-                && !self.try_leave_in_journal(&node, &changes, now)
-            {
-                node.pending.update(|changes| changes.commit_queued = true);
-                self.committer.commit_later(&node);
+            if changes.age(now) >= intervals.replication && !changes.commit_queued {
+                self.replicate_file(&node, &changes, now);
             }
 
             // Thousands of open files must not delay the metadata.
@@ -132,10 +128,24 @@ impl IntervalFlush {
     fn changed_files(&self) -> impl Iterator<Item = ChangedFile> + use<> {
         self.nodes.all().into_iter().filter_map(|node| {
             let changes = node.pending.get()?;
-            let row = node.row();
-            let changes = Changes { written: changes.written.min(row.size), ..changes };
-            (row.nlink > 0).then_some(ChangedFile { node, changes })
+            let record = node.row();
+            let changes = Changes { written: changes.written.min(record.size), ..changes };
+            (record.nlink > 0).then_some(ChangedFile { node, changes })
         })
+    }
+
+    /// Starts replicating a file's changes if its policy needs copies: through the journal if that
+    /// is cheaper, and otherwise by a commit.
+    fn replicate_file(&self, node: &Arc<Node>, changes: &Changes, now: Instant) {
+        if !self.policies.needs_copies(node) {
+            return;
+        }
+
+        let is_left_in_journal = self.try_leave_in_journal(node, changes, now);
+        if !is_left_in_journal {
+            node.pending.update(|changes| changes.commit_queued = true);
+            self.committer.commit_later(node);
+        }
     }
 
     /// Tries to put a file's changes into the journal. Returns false if it must be committed

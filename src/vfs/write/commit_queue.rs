@@ -28,7 +28,8 @@ const THREADS: usize = 2;
 /// Bounds on the queue length at which writers block (backpressure).
 const MIN_CAPACITY: usize = 2048;
 const MAX_CAPACITY: usize = 8192;
-/// Bytes of the budget for commits per queued file, whose node takes about a third of that.
+/// The queue has one slot for each this many bytes of the memory budget for commits. A queued
+/// file's in-memory node takes about a third of that.
 const BUDGET_PER_FILE: u64 = 4096;
 /// With this few free slots, commit immediately instead of waiting for a larger batch.
 const HEADROOM_FILES: usize = 4 * BATCH_FILES;
@@ -66,7 +67,7 @@ impl Queue {
         if self.urgent || self.stopped || is_nearly_full {
             return None;
         }
-        self.delay.left(Instant::now())
+        self.delay.remaining(Instant::now())
     }
 
     /// Removes the next batch from the front. A large file is a batch of its own, and a file that
@@ -132,7 +133,7 @@ impl CommitQueue {
         self.queue.lock().stopped
     }
 
-    /// Tells the commit threads to end once the queue is empty, and wakes the blocked writers.
+    /// Makes the commit threads end once the queue is empty, and wakes the blocked writers.
     pub fn stop(&self) {
         self.queue.lock().stopped = true;
         self.wake.notify_all();
@@ -186,7 +187,7 @@ impl CommitQueue {
         let is_small = request.node.state.try_read().is_some_and(|state| in_memory(&state));
         let mut queue = self.queue.lock();
         queue.urgent |= !request.waiters.is_empty();
-        queue.delay.note(Instant::now(), is_small);
+        queue.delay.note_file(Instant::now(), is_small);
         queue.waiting.push_back(request);
 
         // A thread in the batching delay wakes on its own timeout.
@@ -211,9 +212,9 @@ impl CommitQueue {
         }
 
         while !queue.waiting.is_empty()
-            && let Some(left) = queue.remaining_delay()
+            && let Some(remaining) = queue.remaining_delay()
         {
-            self.wake.wait_for(&mut queue, left);
+            self.wake.wait_for(&mut queue, remaining);
         }
 
         let batch = queue.pop_batch(max_bytes);

@@ -36,7 +36,8 @@ struct Stop {
 }
 
 impl CommitTimer {
-    /// Starts the thread, unless it was started before. It ends when `tick` returns `None`.
+    /// Starts the thread, unless it was started before. It ends when `tick` returns `None`. An
+    /// error does not end it, and only the first of consecutive errors is logged.
     pub fn start(
         &self,
         intervals: CommitIntervals,

@@ -3,6 +3,9 @@
 //! The caller supplies the hashes of the changed leaves. The builder combines them with the
 //! unchanged parts of the file's base content, and returns a commit: the new root CID and the
 //! record that replication keeps for it.
+//!
+//! *Leaves* are the blocks that hold file data, and *nodes* the blocks above them. The *base* is
+//! the file's last committed content. A *profile* determines how a file is split into blocks.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -85,6 +88,26 @@ pub struct GraftContent {
     pub blocks: u64,
     /// The name of the content profile, or empty for the volume's own.
     pub profile: String,
+}
+
+/// Returns the byte ranges of a file's old content that have been overwritten or truncated, sorted
+/// and merged.
+fn replaced_ranges(changes: &Changed, leaf_size: u64, old_size: u64, size: u64) -> Vec<Range<u64>> {
+    let mut changed_runs: Vec<Range<u64>> =
+        changes.leaves.keys().map(|index| *index..index + 1).collect();
+    changed_runs.extend(changes.zeros.iter().cloned());
+    changed_runs.sort_by_key(|run| run.start);
+
+    let overwritten = changed_runs.iter().map(|run| run.start * leaf_size..run.end * leaf_size);
+    let truncated = size.min(old_size)..old_size;
+    let mut replaced: Vec<Range<u64>> = Vec::new();
+    for range in overwritten.chain([truncated]) {
+        match replaced.last_mut() {
+            Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
+            _ => replaced.push(range),
+        }
+    }
+    replaced
 }
 
 component! {
@@ -273,22 +296,7 @@ impl ContentBuilder {
             return Ok(new_holes);
         }
 
-        let mut changed_runs: Vec<Range<u64>> =
-            changes.leaves.keys().map(|index| *index..index + 1).collect();
-        changed_runs.extend(changes.zeros.iter().cloned());
-        changed_runs.sort_by_key(|run| run.start);
-
-        // Merge the byte ranges of the old content that were overwritten or truncated.
-        let overwritten = changed_runs.iter().map(|run| run.start * leaf_size..run.end * leaf_size);
-        let truncated = size.min(old.size)..old.size;
-        let mut replaced: Vec<Range<u64>> = Vec::new();
-        for range in overwritten.chain([truncated]) {
-            match replaced.last_mut() {
-                Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-                _ => replaced.push(range),
-            }
-        }
-
+        let replaced = replaced_ranges(changes, leaf_size, old.size, size);
         let removed_holes = holes(old, &replaced, &self.zeros, &mut |id| self.fetch.load(id))?;
         Ok(old_holes.saturating_sub(removed_holes) + new_holes)
     }

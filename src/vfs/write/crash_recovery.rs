@@ -2,7 +2,8 @@
 //!
 //! A crash leaves staging files, which the next mount *adopts* as uncommitted changes and then
 //! commits. A recovery leaves journal patches instead. Those are replayed into staging files, which
-//! are adopted in the same way.
+//! are adopted in the same way. A *patch* is a small replicated change, and a file's patches form
+//! its *chain*. A chain is *sealed* once a commit has turned its changes into content.
 //!
 //! After a crash, a staging file is also rebuilt from the journal if that has its changes, because
 //! its own checksums cannot tell damage from a later write in place. A damaged file that an
@@ -321,11 +322,11 @@ impl CrashRecovery {
             staging.set_len(saved.edit.keep.min(staging.len()), &base)?;
             staging.set_len(saved.edit.size, &base)?;
             let data = patches.data(saved)?;
-            let mut rest = data.as_slice();
+            let mut remaining_data = data.as_slice();
             for range in &saved.edit.ranges {
-                let (bytes, tail) = rest.split_at((range.end - range.start) as usize);
+                let (bytes, tail) = remaining_data.split_at((range.end - range.start) as usize);
                 staging.write_at(range.start, bytes, &base)?;
-                rest = tail;
+                remaining_data = tail;
             }
         }
 
@@ -351,13 +352,15 @@ impl CrashRecovery {
     /// Rebuilds the content `lost` of an inode from its chain, or else restores its previous one.
     pub fn roll_back(&self, ino: Ino, lost: &Cid, patches: &SavedPatches) -> Result<Rollback> {
         let node = self.inodes.node(ino)?;
-        let is_stuck = self.has_unreadable_base(&node);
+        let is_uncommittable = self.has_unreadable_base(&node);
         let mut state = node.state.write();
         let inode = self.tree.inode(ino)?;
         let is_rewritten =
-            state.is_dirty() && (!is_stuck || node.opens.load(Ordering::Acquire) > 0);
+            state.is_dirty() && (!is_uncommittable || node.opens.load(Ordering::Acquire) > 0);
         self.captures.before_change(ino, &mut state);
 
+        // Prefer the journal's patches, from which the content may be rebuilt completely, to the
+        // file's previous content. `unsealed` is the chain whose patches are to be applied again.
         let mut unsealed = None;
         let outcome = if is_rewritten || inode.content != Some(*lost) {
             Rollback::NotNeeded
@@ -419,13 +422,14 @@ impl CrashRecovery {
         node.pending.clear();
         *node.failures.lock() = Failures::default();
 
-        // The row that names the staging file must be gone first.
+        // The removal of the record that names the staging file must be durable before the file
+        // goes.
         self.db.persist()?;
         Ok(staging.discard()?)
     }
 
     /// Returns whether a crash has left staged bytes that this mount could not adopt, because it is
-    /// read-only, or their row or staging file is damaged.
+    /// read-only, or their record or staging file is damaged.
     pub fn has_stranded_bytes(&self) -> Result<bool> {
         let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
         self.stranded.has_stranded_data(|| {
@@ -580,7 +584,8 @@ impl CrashRecovery {
 
         // Record the adopted state, so that it survives another crash.
         match self.flusher.record_staged(node, state) {
-            // The old record can be adopted again, and the file must be readable now.
+            // A full disk must not make the file unreadable. The old record is still there, and can
+            // be adopted again after another crash.
             Err(VfsError::Metadata(MetadataError::NoSpace)) => state.note_recorded(),
             recorded => recorded?,
         }

@@ -1,7 +1,8 @@
 //! The first step of a commit: turns the staged data of one file into blocks and a content record.
 //!
-//! A leaf takes one of two routes into the local store. If it is a plain range of a staging file,
-//! it stays there, and that file becomes a segment. Every other block is appended to the pack.
+//! A *leaf* is a block of file data, and takes one of two routes into the local store. If it is a
+//! plain range of the *staging file* that holds the uncommitted data, it stays there, and that file
+//! becomes a *segment* of the store. Every other block is appended to the store's shared *pack*.
 //! Nothing here is durable yet; the committer flushes the blocks of a whole batch at once.
 
 use std::collections::{BTreeMap, HashSet};

@@ -1,4 +1,5 @@
-//! The queue and threads of write-behind, which hash full leaves and free large unlinked files.
+//! The queue and threads of *write-behind*, which hashes a file's full leaves (blocks of file data)
+//! while it is still being written. The same threads free large unlinked files.
 //!
 //! Writers queue ranges of leaves. A thread takes a batch once enough leaves are queued or the
 //! first has waited for `BATCH_DELAY`, because leaves are hashed faster together. A commit moves
@@ -75,14 +76,28 @@ impl Queue {
         })
     }
 
-    /// Removes up to `free_slots` leaves from the front of the queue, and registers them as a
+    /// Marks the ranges of the chosen files as awaited, and moves them to the front. If they have
+    /// fewer than `batch_len` leaves in all, those that are not awaited yet are dropped instead.
+    fn prioritize(&mut self, batch_len: usize, is_chosen: &impl Fn(Ino) -> bool) {
+        let chosen = self.ranges.iter().filter(|range| is_chosen(range.ino));
+        if chosen.map(LeafRange::leaf_count).sum::<u64>() < batch_len as u64 {
+            self.ranges.retain(|range| range.is_awaited || !is_chosen(range.ino));
+        }
+
+        for range in &mut self.ranges {
+            range.is_awaited |= is_chosen(range.ino);
+        }
+        self.ranges.make_contiguous().sort_by_key(|range| !range.is_awaited);
+    }
+
+    /// Removes up to `remaining_leaves` leaves from the front of the queue, and registers them as a
     /// running batch.
-    fn take_batch(&mut self, mut free_slots: u64) -> Job {
+    fn take_batch(&mut self, mut remaining_leaves: u64) -> Job {
         let mut batch = Vec::new();
-        while free_slots > 0
+        while remaining_leaves > 0
             && let Some(mut range) = self.ranges.pop_front()
         {
-            let end = range.leaves.end.min(range.leaves.start + free_slots);
+            let end = range.leaves.end.min(range.leaves.start + remaining_leaves);
             if end < range.leaves.end {
                 let leaves = end..range.leaves.end;
                 let node = Weak::clone(&range.node);
@@ -96,7 +111,7 @@ impl Queue {
                 range.leaves.end = end;
             }
 
-            free_slots -= end - range.leaves.start;
+            remaining_leaves -= end - range.leaves.start;
             batch.push(range);
         }
 
@@ -212,16 +227,7 @@ impl HashQueue {
     /// the files' last leaves. The caller must not hold the lock of any file.
     pub fn wait_for_files(&self, batch_len: usize, is_chosen: impl Fn(Ino) -> bool) {
         let mut queue = self.shared.queue.lock();
-        let chosen = queue.ranges.iter().filter(|range| is_chosen(range.ino));
-        if chosen.map(LeafRange::leaf_count).sum::<u64>() < batch_len as u64 {
-            queue.ranges.retain(|range| range.is_awaited || !is_chosen(range.ino));
-        }
-
-        for range in &mut queue.ranges {
-            range.is_awaited |= is_chosen(range.ino);
-        }
-
-        queue.ranges.make_contiguous().sort_by_key(|range| !range.is_awaited);
+        queue.prioritize(batch_len, &is_chosen);
 
         // Wait until the awaited ranges have been taken, and then for the batches started so far.
         let mut last_awaited = None;

@@ -1,7 +1,8 @@
 //! The leaf hashes of one staging that were computed before its commit.
 //!
-//! Each write to a leaf raises that leaf's *generation*. A hash is kept with the generation that it
-//! was computed for, so the commit can tell whether it is still valid.
+//! A *staging* holds a file's uncommitted bytes, and a *leaf* is one block of file data. Each write
+//! to a leaf raises that leaf's *generation*. A hash is kept with the generation that it was
+//! computed for, so the commit can tell whether it is still valid.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,11 +24,12 @@ pub(crate) struct LeafHash {
 /// Hashes of one staging's leaves.
 #[derive(Default)]
 pub(crate) struct LeafHashes {
+    /// The staging that the hashes belong to.
     staging: Option<SegmentId>,
     /// The hashes by leaf index.
     leaves: BTreeMap<u64, LeafHash>,
     /// The byte range of the latest run of sequential writes.
-    pub run: Range<u64>,
+    pub sequential_range: Range<u64>,
     pub upload: StreamingUpload,
 }
 

@@ -1,4 +1,5 @@
-//! When failed commits are retried (exponential backoff), and when idle nodes are swept.
+//! Schedules the periodic work of the commit threads: retrying failed commits with exponential
+//! backoff, and dropping the in-memory nodes of files that are no longer in use.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

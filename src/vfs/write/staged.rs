@@ -1,7 +1,11 @@
 //! Makes staged bytes durable without hashing them.
 //!
-//! A staged record in the metadata names the staging file and its valid pages. Small files and
-//! small appends are stored in the record itself. See `src/docs/design/writes.md`.
+//! A file's uncommitted bytes are *staged* in memory or in a staging file. A staged record in the
+//! metadata names that file and its valid pages. Small files and small appends are stored in the
+//! record itself. See `src/docs/design/writes.md`.
+//!
+//! A staging file that is no longer in use is *set aside*. It is removed only once the metadata
+//! that no longer names it is durable, since a crash could otherwise leave a record without data.
 
 use std::sync::Arc;
 
@@ -42,7 +46,8 @@ impl Flusher {
         Ok(synced?)
     }
 
-    /// Syncs the staging file for an `fsync`. A failure is latched for the file's other handles.
+    /// Syncs the staging file for an `fsync`. A failure is returned to this handle, and is also
+    /// recorded, so that the file's other handles report it later.
     pub fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<()> {
         let node = &handle.node;
         let synced = self.sync_staging(node, state);
@@ -73,6 +78,7 @@ impl Flusher {
                 Ok(header) if header.as_ref().is_none_or(|page| !aside.is_named_by(page)) => {
                     unreferenced.push(aside);
                 }
+                // The record still names the file, or cannot be read and so might name it.
                 _ => self.store.keep_aside(aside),
             }
         }

@@ -47,7 +47,8 @@ impl StrandedFiles {
         self.held.lock().iter().copied().collect()
     }
 
-    /// Fails if `ino` is held, or with `None` if any file is.
+    /// Fails with `EIO` if the file `ino` is held. `None` checks the whole volume, and fails if any
+    /// file is held.
     pub fn refuse_held(&self, ino: Option<Ino>) -> Result<()> {
         let held = self.held.lock();
         let is_held = match ino {

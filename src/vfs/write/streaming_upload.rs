@@ -1,5 +1,9 @@
 //! Streaming upload: sends the leaves of a sequential write to backends before the file is
 //! committed. See `src/docs/design/writes.md`.
+//!
+//! *Leaves* (blocks of file data) are uploaded in groups, called *runs*. A leaf is *retained* in
+//! memory for its upload if the budget allows, and is otherwise read again from the *staging file*,
+//! which holds the file's uncommitted data.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -98,40 +102,42 @@ struct SubmittedRun {
     leaves: Arc<Leaves>,
     run: Arc<LeafRun>,
     /// Set if no backend will need to read the run later.
-    to_all: bool,
+    reaches_all_backends: bool,
 }
 
 /// The streaming upload of one staging. Dropping it leaves the uploads that have not started to the
 /// commit.
 #[derive(Default)]
 pub(crate) struct StreamingUpload {
-    next: LeafRun,
+    current_run: LeafRun,
     submitted: Vec<SubmittedRun>,
 }
 
 impl StreamingUpload {
-    /// Adds a leaf and passes each full run to `send`, which behaves like
-    /// [`crate::replication::Replicator::send_early`]. Returns the leaves that will not be read
-    /// again.
+    /// Adds a leaf, and passes the run to `send` once it is full. `send` starts its uploads, and
+    /// returns whether no backend will need to read the run later.
+    ///
+    /// Returns the leaves whose uploads have ended and that will not be read again, so that the
+    /// caller can evict them from the page cache.
     pub fn add(
         &mut self,
         leaf: StagedLeaf,
         send: impl FnOnce(&Arc<Leaves>) -> bool,
     ) -> Vec<LeafReader> {
-        debug_assert!(self.next.by_cid.len() < RUN_LEAVES, "a full run was not submitted");
+        debug_assert!(self.current_run.by_cid.len() < RUN_LEAVES, "a full run was not submitted");
 
-        self.next.by_cid.insert(leaf.link.cid, leaf);
-        if self.next.by_cid.len() == RUN_LEAVES {
-            let run = Arc::new(std::mem::take(&mut self.next));
+        self.current_run.by_cid.insert(leaf.link.cid, leaf);
+        if self.current_run.by_cid.len() == RUN_LEAVES {
+            let run = Arc::new(std::mem::take(&mut self.current_run));
             let leaves = Arc::new(Leaves::new(run.sizes_by_cid(), Arc::clone(&run) as _));
-            self.submitted.push(SubmittedRun { to_all: send(&leaves), leaves, run });
+            self.submitted.push(SubmittedRun { reaches_all_backends: send(&leaves), leaves, run });
         }
 
         // The uploads of a run hold weak references to its leaves until they end.
         let has_ended = |submitted: &mut SubmittedRun| Arc::weak_count(&submitted.leaves) == 0;
         let mut uncacheable = Vec::new();
         for ended in self.submitted.extract_if(.., has_ended) {
-            if ended.to_all {
+            if ended.reaches_all_backends {
                 uncacheable.extend(ended.run.by_cid.values().map(|leaf| leaf.reader.clone()));
             }
         }

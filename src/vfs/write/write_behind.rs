@@ -1,6 +1,7 @@
-//! Write-behind: hashes full leaves behind a sequential writer, so that the commit only has to hash
-//! the tail. A hash is valid only while its leaf's generation is unchanged. Leaves whose background
-//! hash is late, dropped or failed are hashed by the commit.
+//! Write-behind: hashes full *leaves* (blocks of file data) behind a sequential writer, so that the
+//! commit only has to hash the tail. Each write to a leaf raises its *generation*, and a hash is
+//! valid only while that is unchanged. Leaves whose background hash is late, dropped or failed are
+//! hashed by the commit.
 //!
 //! A long stream would occupy the page cache twice, as the FUSE file and as the staging file.
 //! Leaves are therefore evicted from the staging file's cache once they are hashed and either
@@ -96,10 +97,10 @@ impl LeafHasher {
     /// Queues the leaves that a write completed for hashing, if a caller will wait for their hashes
     /// or they belong to a long stream.
     pub fn note_written(&self, node: &Arc<Node>, state: &mut NodeState, start: u64, len: u64) {
-        let is_sequential = state.hashes().run.end == start;
-        let run_start = if is_sequential { state.hashes().run.start } else { start };
+        let is_sequential = state.hashes().sequential_range.end == start;
+        let run_start = if is_sequential { state.hashes().sequential_range.start } else { start };
         debug_assert!(run_start <= start, "a run of writes ends before it starts");
-        state.hashes_mut().run = run_start..start + len;
+        state.hashes_mut().sequential_range = run_start..start + len;
 
         let leaf_size = u64::from(self.options.profile.chunk_size);
         let filled = start / leaf_size..(start + len) / leaf_size;
@@ -147,7 +148,8 @@ impl LeafHasher {
 
         // The commit reports read errors.
         let bytes = reader.read().ok()?;
-        // The leaf is still in the processor's cache, which a whole batch does not fit.
+        // Take the checksums now, while the leaf is in the processor's cache. A whole batch would
+        // not fit there.
         let checksums = RangeChecksums::of(&bytes);
         Some(WrittenLeaf {
             node: Arc::clone(node),

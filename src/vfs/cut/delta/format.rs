@@ -2,6 +2,9 @@
 //!
 //! A delta has three parts: the changed bytes, an [`Index`] that says where they belong, and a
 //! trailer. The changed bytes are in the order of the index's leaves and ranges.
+//!
+//! A *leaf* is one block of file data. The successive deltas of a file form a *chain*, which starts
+//! from the file's committed content, its *base*.
 
 use std::io;
 use std::ops::Range;
@@ -23,11 +26,11 @@ pub(super) struct Index {
     pub file_size: u64,
     /// All runs of leaves that are zero in the file, and may not be in the base.
     pub zeros: Vec<Range<u64>>,
-    /// The leaves that the previous deltas of the chain do not have in this state.
+    /// The leaves that have changed since the previous delta of the chain, or since the base.
     pub leaves: Vec<LeafEdit>,
 }
 
-/// Turns the previous state of a leaf, cut or extended with zeros to `size`, into the new one.
+/// Turns the previous state of a leaf, truncated or zero-extended to `size`, into the new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LeafEdit {
     pub index: u64,

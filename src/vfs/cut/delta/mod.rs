@@ -31,7 +31,8 @@ use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
 use crate::vfs::write::content_builder::ContentBuilder;
 
-/// Returns the bytes that a base has in the range of a leaf, which may be none.
+/// Reads leaf `index` of the committed content `root`, which is `size` bytes long. The result is
+/// empty if the leaf lies beyond the end.
 fn base_leaf(
     deltas: &Deltas,
     root: Option<Cid>,

@@ -1,7 +1,9 @@
 //! Rebuilds the blocks of a version from its base and its deltas.
 //!
-//! The version is an open file in an automatic restore point, whose changed leaves were never
-//! uploaded. They are recreated in the local store by applying each delta's edits, oldest first.
+//! A *version* is the content that an open file had in an automatic restore point. Its changed
+//! leaves (blocks of file data) were never uploaded. What is stored is its *base*, the committed
+//! content, and a *chain* of *deltas* with the bytes that changed from one point to the next. The
+//! leaves are recreated in the local store by applying each delta's edits, oldest first.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +25,7 @@ use crate::vfs::write::content_builder::{BuiltContent, NewContent, Rebuild};
 /// Returns true once the caller of a rebuild no longer waits.
 type IsCancelled<'c> = &'c dyn Fn() -> bool;
 
-fn invalid(error: io::Error) -> VfsError {
+fn content_error(error: io::Error) -> VfsError {
     VfsError::Content(error.into())
 }
 
@@ -60,7 +62,7 @@ struct BrowsedFile {
 /// The deltas of one version, oldest first.
 struct Chain<'c> {
     deltas: &'c Deltas,
-    steps: &'c [VersionDelta],
+    versions: &'c [VersionDelta],
     is_cancelled: IsCancelled<'c>,
 }
 
@@ -71,9 +73,9 @@ impl Chain<'_> {
             return Err(Errno::INTR.into());
         }
 
-        let VersionDelta { data, data_size, .. } = self.steps[delta];
+        let VersionDelta { data, data_size, .. } = self.versions[delta];
         if offset.saturating_add(len) > data_size {
-            return Err(invalid(damaged("is too short")));
+            return Err(content_error(damaged("is too short")));
         }
 
         let mut bytes = vec![0; len as usize];
@@ -83,19 +85,19 @@ impl Chain<'_> {
 
     /// Reads the index of a delta, whose length is in the delta's trailer.
     fn read_index(&self, delta: usize) -> Result<Index> {
-        let end = self.steps[delta].data_size.saturating_sub(TRAILER_LEN as u64);
+        let end = self.versions[delta].data_size.saturating_sub(TRAILER_LEN as u64);
         let mut trailer = [0; TRAILER_LEN];
         trailer.copy_from_slice(&self.read(delta, end, TRAILER_LEN as u64)?);
-        let len = Index::len_in(trailer).map_err(invalid)?;
+        let len = Index::len_in(trailer).map_err(content_error)?;
         let bytes = self.read(delta, end.saturating_sub(len), len)?;
-        Index::decode(&bytes, self.deltas.options.profile.chunk_size).map_err(invalid)
+        Index::decode(&bytes, self.deltas.options.profile.chunk_size).map_err(content_error)
     }
 
     /// Reads the index of every delta, and merges them.
     fn changes(&self) -> Result<ChainChanges> {
         let mut changes = Changed::default();
         let mut edits: BTreeMap<u64, Vec<StoredEdit>> = BTreeMap::new();
-        for delta in 0..self.steps.len() {
+        for delta in 0..self.versions.len() {
             let index = self.read_index(delta)?;
             changes.zeros = index.zeros;
             let mut next_offset = 0;
@@ -111,13 +113,24 @@ impl Chain<'_> {
         Ok(ChainChanges { changes, edits })
     }
 
+    /// Applies the edits of one leaf to it, reading their bytes from the deltas.
+    fn apply_edits(&self, leaf: &mut Vec<u8>, edits: &[StoredEdit]) -> Result<()> {
+        for StoredEdit { edit, delta, offset } in edits {
+            let data = self.read(*delta, *offset, edit.data_len() as u64)?;
+            edit.apply(leaf, &data).map_err(content_error)?;
+        }
+        Ok(())
+    }
+
     /// Stores the missing blocks of the version `record`.
     fn rebuild(&self, ino: Ino, record: &InodeRecord) -> Result<RebuiltVersion> {
         let deltas = self.deltas;
-        let Some(&VersionDelta { base, base_size, .. }) = self.steps.first() else {
-            return Err(invalid(damaged("is missing")));
+        let Some(&VersionDelta { base, base_size, .. }) = self.versions.first() else {
+            return Err(content_error(damaged("is missing")));
         };
 
+        // The deltas name the CID of each leaf, so the root can be verified before any data is
+        // read.
         let ChainChanges { changes, edits } = self.changes()?;
         let base_record = InodeRecord { content: base, holes: 0, ..record.clone() };
         let rebuild = Rebuild {
@@ -129,7 +142,7 @@ impl Chain<'_> {
         };
         let BuiltContent { commit, nodes } = deltas.builder.changed_nodes(&rebuild, Vec::new())?;
         if commit.root != record.content {
-            return Err(invalid(damaged("does not match the file's CID")));
+            return Err(content_error(damaged("does not match the file's CID")));
         }
 
         let leaves = changes.leaves.values().map(|link| link.cid);
@@ -141,13 +154,9 @@ impl Chain<'_> {
             }
 
             let mut leaf = base_leaf(deltas, base, base_size, *index)?;
-            for StoredEdit { edit, delta, offset } in edits {
-                let data = self.read(*delta, *offset, edit.data_len() as u64)?;
-                edit.apply(&mut leaf, &data).map_err(invalid)?;
-            }
-
+            self.apply_edits(&mut leaf, edits)?;
             if deltas.builder.store_leaf(leaf)? != *link {
-                return Err(invalid(damaged("does not match a block's CID")));
+                return Err(content_error(damaged("does not match a block's CID")));
             }
         }
 
@@ -182,7 +191,7 @@ impl Deltas {
     ) -> Result<Option<RetainedBlocks>> {
         let Some(BrowsedFile { root, record }) = self.browsed_file(ino)? else { return Ok(None) };
         let Some(deltas) = self.delta_rows.deltas_to_rebuild(&root)? else { return Ok(None) };
-        let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
+        let chain = Chain { deltas: self, versions: &deltas, is_cancelled };
         Ok(Some(chain.rebuild(ino, &record)?.retained))
     }
 
@@ -213,7 +222,7 @@ impl Deltas {
                 && let Some(record) = record_below(view, ino, top)?
                 && let Some(deltas) = chain_of(&root)?
             {
-                let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
+                let chain = Chain { deltas: self, versions: &deltas, is_cancelled };
                 let RebuiltVersion { commit, .. } = chain.rebuild(ino, &record)?;
                 commits.push(commit);
             }
@@ -244,6 +253,7 @@ impl Deltas {
         for mut commit in self.rebuild_chosen(view, top, &chain_of, is_cancelled)? {
             let Some(cid) = commit.root else { continue };
             if self.store.budget().is_none() && !commit.record.is_here() {
+                // The local store is a replica, not a cache, so give it the whole content.
                 // Otherwise the restored file would have no replica until its upload.
                 self.replicator.fetch_all(&[cid])?;
                 let link = Link { cid, size: commit.size, tsize: commit.record.tsize };

@@ -1,4 +1,8 @@
-//! Makes the delta of a file that a restore point has sealed.
+//! Stores an open file in a restore point as a *delta*: only the bytes that have changed.
+//!
+//! The file has been *sealed* already, which means that its uncommitted data is hashed into local
+//! *leaves* (blocks of file data). The successive deltas of a file form a *chain*, whose newest
+//! delta is its *tip*.
 //!
 //! A delta is worth making when a few written bytes have changed many leaves. It continues the
 //! file's chain of deltas from the previous restore point if it can, and otherwise starts a new
@@ -107,16 +111,16 @@ fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) 
     let leaf_bytes: u64 = edit.changes.leaves.values().map(|link| link.size).sum();
     let pending = deltas.nodes.get(commit.ino).and_then(|node| node.pending.get());
     let is_costly = pending.is_some_and(|changes| is_costly_to_upload(leaf_bytes, changes.written));
-    let is_native = deltas.options.profile.raw_leaves && edit.base.profile.is_empty();
-    if !is_costly || !is_native || !commit.enqueue {
+    let has_volume_profile = deltas.options.profile.raw_leaves && edit.base.profile.is_empty();
+    if !is_costly || !has_volume_profile || !commit.enqueue {
         return Ok(false);
     }
 
     let fits =
         deltas.store.retained_capacity()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
     let Some(root) = commit.root else { return Ok(false) };
-    let is_known = deltas.catalog.is_stored_in_blocks(&root)?;
-    Ok(fits && !is_known)
+    let is_stored_in_blocks = deltas.catalog.is_stored_in_blocks(&root)?;
+    Ok(fits && !is_stored_in_blocks)
 }
 
 /// Stores the delta from `previous`, or else from the base, as a content of its own.

@@ -1,6 +1,10 @@
 //! The syncs that the leader makes on its own, so that a successor needs at most one client's log
 //! to restore a file.
 //!
+//! Each client logs its unsynced changes, and replays that log to a new leader after a failover. A
+//! *tenure* is the time during which one client is a file's writer, and that client's *mark* is the
+//! stored record of how much of its log is durable already.
+//!
 //! Before another client changes a file, the leader makes the current writer's changes durable, and
 //! records in that writer's mark that its log must not be replayed.
 
@@ -32,6 +36,7 @@ impl TemporaryHandle {
         resolve(Response::Blocking(Box::new(self.vfs.fsync_steps(self.id)))).await
     }
 
+    /// Like [`Self::fsync`], but commits the file as blocks instead of journaling a patch.
     async fn seal(&self) -> Result<()> {
         resolve(Response::Blocking(Box::new(self.vfs.syncs.seal_steps(self.id)))).await
     }
@@ -69,8 +74,8 @@ pub(in crate::vfs::forward) async fn make_durable(term: &Term, ino: Ino) -> Resu
     Ok(())
 }
 
-/// Prepares the removal of an open file's last name. The journal has no patches of files without
-/// one.
+/// Prepares the removal of an open file's last name. The journal has no patches of nameless files,
+/// so the file is committed now, and is recorded as one that a new leader must keep.
 pub(in crate::vfs::forward) async fn keep_without_name(
     term: &Term,
     permit: &FilePermit<'_>,

@@ -1,14 +1,17 @@
 //! A seeded model of two clients that share a file, a lock and a counter through failovers.
 //!
-//! It uses the real rules, logs, roster and lock table. The leader's storage is modelled: a
-//! successor gets any rows since the last publication, with any data since the last sync that is no
-//! newer. Each [`Mutant`] removes one safeguard, which the model must notice.
+//! It uses the real rules, logs, roster and lock table; the parent module defines their terms. Only
+//! the leader's storage is modelled. A successor gets the replicated metadata (the *rows*) from any
+//! moment since it was last *published*, that is, made durable. It gets the file's data from any
+//! moment between its last sync and those rows.
+//!
+//! Each [`Mutant`] removes one safeguard, which the model must notice.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::roster::Roster;
-use super::rules::{FileFacts, Verdict, Writer, judge, needs_intent};
+use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
 use super::shared_files::Tenure;
 use super::write_log::{Replay, Unanswered, WriteLog, WriteLogs};
 use crate::metadata::{ClientId, Intent, WriteMark};
@@ -19,6 +22,8 @@ use crate::vfs::handle::HandleId;
 use crate::vfs::interface::{Position, WriteMode};
 use crate::vfs::ops::attr::SetAttr;
 
+const SEEDS: u64 = 5000;
+const STEPS_PER_SEED: usize = 60;
 const INO: Ino = Ino(2);
 const NODES: [&str; 2] = ["b", "c"];
 /// The ID that the roster would give to a client that it does not know.
@@ -80,6 +85,32 @@ impl AppliedChange {
     }
 }
 
+/// One step of a run.
+#[derive(Clone, Copy)]
+enum Action {
+    FailOver,
+    Sync,
+    /// A change by a program on the leader, which does not survive the leader.
+    ChangeOnLeader,
+    Increment,
+    ToggleLock,
+    Write,
+}
+
+impl Action {
+    /// Picks an action. Half of them are writes.
+    fn random(random: &mut fastrand::Rng) -> Self {
+        match random.u8(..14) {
+            0 | 1 => Self::FailOver,
+            2 | 3 => Self::Sync,
+            4 => Self::ChangeOnLeader,
+            5 => Self::Increment,
+            6 => Self::ToggleLock,
+            _ => Self::Write,
+        }
+    }
+}
+
 struct Model {
     mutant: Option<Mutant>,
     random: fastrand::Rng,
@@ -89,7 +120,7 @@ struct Model {
     synced_version: usize,
     rows: Rows,
     /// The rows that a successor may get.
-    records: Vec<Rows>,
+    recoverable_rows: Vec<Rows>,
     tenure: Option<Tenure>,
     locks: LockTable,
     /// The changes in the order in which programs may have seen them.
@@ -146,7 +177,7 @@ impl Model {
             versions: vec![Vec::new()],
             synced_version: 0,
             rows: Rows::default(),
-            records: vec![Rows::default()],
+            recoverable_rows: vec![Rows::default()],
             tenure: None,
             locks: LockTable::default(),
             history: Vec::new(),
@@ -165,11 +196,11 @@ impl Model {
     /// Notes a state that a journal record may capture.
     fn record(&mut self) {
         self.rows.version = self.versions.len() - 1;
-        self.records.push(self.rows.clone());
+        self.recoverable_rows.push(self.rows.clone());
     }
 
     fn publish(&mut self) {
-        self.records.clear();
+        self.recoverable_rows.clear();
         self.record();
     }
 
@@ -226,7 +257,7 @@ impl Model {
         let writer = Writer::of_tenure(self.tenure, client);
 
         let facts = FileFacts { mark: self.rows.marks[node], writer, size, appends };
-        let offset = match (judge(number, facts), call) {
+        let offset = match (decide_change(number, facts), call) {
             (Verdict::Apply, Call::Write { at, .. }) if is_replay => Some(at.offset),
             (Verdict::Apply, _) => None,
             (Verdict::Rewrite { offset }, _) => Some(offset),
@@ -348,7 +379,7 @@ impl Model {
 
     /// Starts a new leader from a state that a crash could leave, and lets both clients resume.
     fn fail_over(&mut self) -> Result<(), String> {
-        self.rows = self.records[self.random.usize(..self.records.len())].clone();
+        self.rows = self.recoverable_rows[self.random.usize(..self.recoverable_rows.len())].clone();
         let version = self.random.usize(self.synced_version..=self.rows.version);
         self.versions = vec![self.versions[version].clone()];
         self.synced_version = 0;
@@ -402,38 +433,43 @@ impl Model {
         Ok(())
     }
 
+    /// Syncs the file. Half of the time, the response is lost, so that the node keeps its log.
+    fn sync_from(&mut self, node: usize) {
+        let log = Arc::clone(&self.nodes[node].log);
+        let through = log.last_serial();
+        self.sync();
+        if self.random.bool() {
+            log.note_durable(through);
+        }
+    }
+
+    fn change_on_leader(&mut self) {
+        let call = self.random_change();
+        self.take_over(None);
+        self.change_file(&call, None);
+        self.sync();
+        self.history.push(AppliedChange { node: NODES.len(), serial: 0, call });
+    }
+
     fn step(&mut self) -> Result<(), String> {
         let node = self.random.usize(..2);
-        match self.random.u8(..14) {
-            0 | 1 => return self.fail_over(),
-            2 | 3 => {
-                let log = Arc::clone(&self.nodes[node].log);
-                let through = log.last_serial();
-                self.sync();
-                if self.random.bool() {
-                    log.note_durable(through);
-                }
-            }
-            // A program on the leader, which does not survive it.
-            4 => {
-                let call = self.random_change();
-                self.take_over(None);
-                self.change_file(&call, None);
-                self.sync();
-                self.history.push(AppliedChange { node: NODES.len(), serial: 0, call });
-            }
+        match Action::random(&mut self.random) {
+            Action::FailOver => return self.fail_over(),
+            Action::Sync => self.sync_from(node),
+            Action::ChangeOnLeader => self.change_on_leader(),
+            // The remaining actions need a program that is not blocked in a call.
             _ if self.nodes[node].awaits_response() => {}
-            5 => {
+            Action::Increment => {
                 self.increments += 1;
                 self.nodes[node].increment = Some(self.increments);
                 self.increment(node, self.increments);
             }
-            6 if self.nodes[node].has_lock => {
+            Action::ToggleLock if self.nodes[node].has_lock => {
                 self.nodes[node].has_lock = false;
                 self.locks.remove_session(node as u64);
             }
-            6 => return self.try_lock(node),
-            _ => return self.write(node),
+            Action::ToggleLock => return self.try_lock(node),
+            Action::Write => return self.write(node),
         }
 
         Ok(())
@@ -443,14 +479,15 @@ impl Model {
 fn first_violation(seeds: u64, mutant: Option<Mutant>) -> Option<String> {
     (0..seeds).find_map(|seed| {
         let mut model = Model::new(seed, mutant);
-        let result = (0..60).try_for_each(|_| model.step()).and_then(|()| model.fail_over());
+        let result =
+            (0..STEPS_PER_SEED).try_for_each(|_| model.step()).and_then(|()| model.fail_over());
         result.err().map(|violation| format!("seed {seed}: {violation}"))
     })
 }
 
 #[test]
 fn each_call_takes_effect_once_and_in_order() {
-    assert_eq!(first_violation(5000, None), None);
+    assert_eq!(first_violation(SEEDS, None), None);
 }
 
 #[test]
@@ -462,7 +499,7 @@ fn model_notices_each_missing_safeguard() {
         (Mutant::UnpublishedMarks, &["the file is", "a replay has failed"]),
         (Mutant::NoGracePeriod, &["hold the lock"]),
     ] {
-        let found = first_violation(5000, Some(mutant)).unwrap_or_default();
+        let found = first_violation(SEEDS, Some(mutant)).unwrap_or_default();
         assert!(violations.iter().any(|text| found.contains(text)), "{mutant:?}: {found}");
     }
 }

@@ -1,4 +1,9 @@
-//! Moves a client to a new link: it reclaims its files and locks there, and replays its logs.
+//! Restores a client's state after its connection to the leader has been replaced.
+//!
+//! A *client* is a mount that forwards its calls to the cluster's leader over a *link*. It keeps a
+//! *log* of each file's changes that are not durable yet. On a new link it *reclaims* its open
+//! files and its locks, that is, it has the leader create them again. If the leader is new as well,
+//! the client also replays its logs.
 //!
 //! No call runs meanwhile. If the link ends first, the next reconnection starts again from the same
 //! state, because each step may be repeated.
@@ -25,7 +30,7 @@ const PARALLEL_FILES: usize = 32;
 /// Makes `link` the one that the client's calls go to. If the reconnection fails, the link is
 /// ended.
 pub(in crate::vfs::forward) async fn reconnect(client: Arc<Client>, link: Arc<Link>) {
-    let paused = client.attempts.write().await;
+    let calls_paused = client.attempts.write().await;
     if link.ended().is_cancelled() {
         return;
     }
@@ -38,7 +43,7 @@ pub(in crate::vfs::forward) async fn reconnect(client: Arc<Client>, link: Arc<Li
     }
     *client.link.write() = Arc::clone(&link);
     client.invalidate_all();
-    drop(paused);
+    drop(calls_paused);
 
     client.reopen_all().await;
 }
@@ -51,51 +56,82 @@ struct Reconnection<'r> {
 }
 
 impl Reconnection<'_> {
+    /// Introduces the client to the leader, then reclaims its files and its locks. If the leader
+    /// cannot resume the earlier session, the client loses its locks and unsynced changes instead.
     async fn run(self) -> Outcome<()> {
-        let client = self.client;
-        if client.link.read().is_drained() {
-            for file in client.files.all() {
+        self.clear_logs_if_drained();
+        if !self.link.resumes() {
+            self.abandon_session_state();
+            *self.client.id.lock() = None;
+            return Ok(());
+        }
+
+        let continuity = self.handshake().await?;
+        if continuity == Continuity::Lost {
+            return Ok(());
+        }
+
+        self.reclaim_files(continuity).await?;
+        self.reclaim_locks().await?;
+        self.reclaim(Reclaim::End).await.map(drop)
+    }
+
+    /// Empties the logs if the old session made all of its changes durable before it ended.
+    fn clear_logs_if_drained(self) {
+        if self.client.link.read().is_drained() {
+            for file in self.client.files.all() {
                 file.log.clear();
             }
         }
-        if !self.link.resumes() {
-            self.lose_everything();
-            *client.id.lock() = None;
-            return Ok(());
-        }
+    }
 
-        let previous_id = *client.id.lock();
+    /// Sends the client's previous ID, and returns what the leader knows of that session. If it
+    /// knows nothing, the client abandons its state and adopts the new ID that it is given.
+    async fn handshake(self) -> Outcome<Continuity> {
+        let previous_id = *self.client.id.lock();
         let answer = self.reclaim(Reclaim::Begin(previous_id)).await?;
         let (id, continuity) = Ok(answer)
             .and_then(extract!(Answer::Resumed { client, continuity } => (client, continuity)))?;
+
         if continuity == Continuity::Lost {
-            self.lose_everything();
-            *client.id.lock() = Some(id);
-            return Ok(());
+            self.abandon_session_state();
+            *self.client.id.lock() = Some(id);
+        }
+        Ok(continuity)
+    }
+
+    /// Resumes every open file, several at a time. The handles of one file share a log, and so are
+    /// resumed together.
+    async fn reclaim_files(self, continuity: Continuity) -> Outcome<()> {
+        let mut handles_by_inode: BTreeMap<Ino, Vec<Arc<OpenFile>>> = BTreeMap::new();
+        for file in self.client.files.all() {
+            handles_by_inode.entry(file.ino).or_default().push(file);
         }
 
-        let mut files: BTreeMap<Ino, Vec<Arc<OpenFile>>> = BTreeMap::new();
-        for file in client.files.all() {
-            files.entry(file.ino).or_default().push(file);
-        }
-        let resumptions: Vec<_> =
-            files.into_values().map(|handles| self.resume_file(handles, continuity)).collect();
-        stream::iter(resumptions).buffer_unordered(PARALLEL_FILES).try_collect::<()>().await?;
+        let resumptions: Vec<_> = handles_by_inode
+            .into_values()
+            .map(|handles| self.resume_file(handles, continuity))
+            .collect();
+        stream::iter(resumptions).buffer_unordered(PARALLEL_FILES).try_collect::<()>().await
+    }
 
-        let answer = self.reclaim(Reclaim::Locks(client.held.to_reclaim())).await?;
+    /// Requests the client's file locks again, and marks those that the leader refuses as lost.
+    async fn reclaim_locks(self) -> Outcome<()> {
+        let held_locks = &self.client.held;
+        let answer = self.reclaim(Reclaim::Locks(held_locks.to_reclaim())).await?;
         let refused = Ok(answer).and_then(extract!(Answer::Refused(locks) => locks))?;
-        client.held.mark_lost(&refused);
-        self.reclaim(Reclaim::End).await.map(drop)
+        held_locks.mark_lost(&refused);
+        Ok(())
     }
 
     async fn reclaim(self, step: Reclaim) -> Outcome {
         self.link.call(Call::Reclaim(step)).await
     }
 
-    /// Gives up the client's locks and unsynced changes. The leader does not know this client, so
+    /// Discards the client's locks and unsynced changes. The leader does not know this client, so
     /// others may have used its files and locks.
-    fn lose_everything(self) {
-        self.client.note_break();
+    fn abandon_session_state(self) {
+        self.client.note_unresumed_session();
         self.client.held.mark_all_lost();
         for file in self.client.files.all() {
             if !file.log.is_empty() {
@@ -113,20 +149,21 @@ impl Reconnection<'_> {
     /// link has ended. Any other failure is reported through the file's handles.
     async fn resume_file(self, handles: Vec<Arc<OpenFile>>, continuity: Continuity) -> Outcome<()> {
         let Some(log) = handles.first().map(|file| Arc::clone(&file.log)) else { return Ok(()) };
-        let replays = continuity == Continuity::NewTerm;
+        let is_new_leader = continuity == Continuity::NewTerm;
         let resume = async {
             for file in &handles {
-                self.reopen(file, replays).await?;
+                self.reopen(file, is_new_leader).await?;
             }
-            if replays {
+            if is_new_leader {
                 self.replay(&log).await?;
             }
-            self.repeat(&log).await
+            self.resend_unanswered(&log).await
         };
 
         let Err(fault) = resume.await else { return Ok(()) };
         let Fault::Failed(errno) = fault else { return Err(fault) };
-        // A file without changes may be one that another node has yet to create again.
+        // Only a file with logged changes has lost anything. Any other may merely be missing until
+        // the node that created it has replayed its own log.
         if !log.is_empty() {
             let path = self.client.path_for_log(log.ino);
             let error = Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO));
@@ -140,16 +177,19 @@ impl Reconnection<'_> {
         Ok(())
     }
 
-    async fn reopen(self, file: &OpenFile, replays: bool) -> Outcome<()> {
+    /// Opens one handle in the new session. A new leader may lack a file that was not durable yet,
+    /// so it is also sent what it needs to create the file again.
+    async fn reopen(self, file: &OpenFile, is_new_leader: bool) -> Outcome<()> {
         let binding = self.client.files.new_binding(self.link, &self.client.bridge);
         let options = OpenOptions { truncate: false, ..file.options };
-        let creation = if replays { file.log.creation().map(Box::new) } else { None };
+        let creation = if is_new_leader { file.log.creation().map(Box::new) } else { None };
 
         self.reclaim(Reclaim::File { id: binding.id, ino: file.ino, options, creation }).await?;
         file.rebind(binding);
         Ok(())
     }
 
+    /// Sends the logged changes in their original order, and then restores the modification time.
     async fn replay(self, log: &WriteLog) -> Outcome<()> {
         if !log.can_replay() {
             return Err(Errno::IO.into());
@@ -164,9 +204,9 @@ impl Reconnection<'_> {
         Ok(())
     }
 
-    /// Finds out what has become of the change that was in flight, before others can change the
-    /// file.
-    async fn repeat(self, log: &WriteLog) -> Outcome<()> {
+    /// Sends the change that was in flight again, to learn its outcome before other clients can
+    /// change the file. The outcome is stored in the log, for the call that waits for it.
+    async fn resend_unanswered(self, log: &WriteLog) -> Outcome<()> {
         let Some(Unanswered { serial, call: logged }) = log.unanswered() else { return Ok(()) };
         let mut call = logged.clone();
         for id in call.handles() {

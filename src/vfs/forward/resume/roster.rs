@@ -1,7 +1,9 @@
 //! The clients that a leader knows, and those that its grace period waits for.
 //!
-//! A new leader begins with the clients of its predecessor. Its grace period lasts until each of
-//! them has reclaimed its state, or has been removed as overdue.
+//! A *client* is a mount that forwards its calls, and a *session* is one of its connections. A new
+//! leader begins with the clients of its predecessor. It runs no other calls during a *grace
+//! period*, which lasts until each of them has *reclaimed* (restored) its open files and locks, or
+//! has been removed as overdue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -51,16 +53,16 @@ impl Roster {
     }
 
     /// Gives `session` to the client that the node has named. If that is unknown, the node becomes
-    /// the client `fresh`, which has nothing to reclaim.
+    /// the client `new_id`, which has nothing to reclaim.
     pub fn connect(
         &mut self,
-        named: Option<ClientId>,
-        fresh: ClientId,
+        previous_id: Option<ClientId>,
+        new_id: ClientId,
         node: &str,
         session: u64,
         now: Instant,
     ) -> Connected {
-        if let Some(id) = named
+        if let Some(id) = previous_id
             && let Some(client) = self.clients.get_mut(&id)
             && client.node == node
             && !client.is_replaced
@@ -80,8 +82,8 @@ impl Roster {
             last_contact: now,
             is_replaced: false,
         };
-        self.clients.insert(fresh, client);
-        Connected { client: fresh, continuity: Continuity::Lost }
+        self.clients.insert(new_id, client);
+        Connected { client: new_id, continuity: Continuity::Lost }
     }
 
     /// Notes that the earlier mounts of `node` will not return.
@@ -114,6 +116,7 @@ impl Roster {
 
     /// Returns whether the client still depends on the handles of `session`, which has ended.
     pub fn needs_handles_of(&self, id: ClientId, session: u64) -> bool {
+        // It does until it has reclaimed them in a later session. `None` is less than any session.
         self.clients.get(&id).is_some_and(|client| client.reclaimed_in <= Some(session))
     }
 

@@ -3,6 +3,11 @@
 //! A leader's successor has the file in some state between its last sync and its last change, and
 //! does not know which. Writes at fixed offsets, truncations and holes only assign values.
 //! Replaying all of them in order therefore gives the same result from each of those states.
+//!
+//! An append is different, since its offset depends on the file's size. The leader therefore keeps
+//! a replicated *mark* for each client and file. It says up to which serial number the client's
+//! changes are durable, and may hold an *intent*: the serial number of a change that was about to
+//! be applied, and the file's size before it.
 
 use super::shared_files::Tenure;
 use crate::metadata::{ClientId, WriteMark};
@@ -55,25 +60,33 @@ pub(in crate::vfs::forward) enum Verdict {
 }
 
 /// Decides what the leader does with the change that has this `number`.
-pub(in crate::vfs::forward) fn judge(number: CallNumber, facts: FileFacts) -> Verdict {
-    let FileFacts { mark, writer, size, appends } = facts;
+pub(in crate::vfs::forward) fn decide_change(number: CallNumber, facts: FileFacts) -> Verdict {
+    let FileFacts { mark, writer, size, .. } = facts;
     match number.attempt {
         Attempt::First => Verdict::Apply,
         _ if number.serial <= mark.durable_through => Verdict::Skip,
 
-        // Two logs of one file can meet only under a policy whose syncs do not reach the backends.
+        // The file is shorter than this change found it, or another client has replayed its own log
+        // first. The latter happens only under a policy whose syncs do not reach the backends.
         Attempt::Replay { min_size } if size < min_size || writer == Writer::Other => Verdict::Gap,
         Attempt::Replay { .. } => Verdict::Apply,
 
-        Attempt::Repeat => match mark.intent.filter(|intent| intent.serial == number.serial) {
-            Some(intent) if appends && size > intent.size => {
-                Verdict::Rewrite { offset: intent.size }
-            }
-            Some(intent) if appends && size < intent.size => Verdict::Gap,
-            Some(_) => Verdict::Apply,
-            None if writer == Writer::Caller && !appends => Verdict::Apply,
-            None => Verdict::NotApplied,
-        },
+        Attempt::Repeat => decide_repetition(number.serial, facts),
+    }
+}
+
+/// Decides about a change that an earlier leader was sent, and may or may not have applied.
+fn decide_repetition(serial: u64, facts: FileFacts) -> Verdict {
+    let FileFacts { mark, writer, size, appends } = facts;
+    match mark.intent.filter(|intent| intent.serial == serial) {
+        // The file has grown since the intent, so some or all of the append is in it.
+        Some(intent) if appends && size > intent.size => Verdict::Rewrite { offset: intent.size },
+        Some(intent) if appends && size < intent.size => Verdict::Gap,
+        Some(_) => Verdict::Apply,
+        // The change needed no intent (see `needs_intent`), and applying it twice does no harm.
+        None if writer == Writer::Caller && !appends => Verdict::Apply,
+        // The change would have been preceded by an intent, so it was never applied.
+        None => Verdict::NotApplied,
     }
 }
 

@@ -1,7 +1,13 @@
 //! Runs one session's calls so that a successor applies each change exactly once, and in order.
 //!
 //! A *logged* change is answered at once, and its client keeps it until the file is synced. Any
-//! other change is answered when it is durable, together with a receipt that a repetition finds.
+//! other change is answered when it is durable, together with a *receipt*: a replicated record of
+//! its result, which a repetition finds.
+//!
+//! Only one client at a time has logged changes to a file, and that time is its *tenure*. Its
+//! *mark* records how much of its log is durable, and may hold an *intent*, which announces the
+//! change that is about to be applied. A call holds the file's *permit* while it changes any of
+//! these.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -13,7 +19,7 @@ use super::durability::{
     TemporaryHandle, end_tenure, keep_without_name, make_durable, mark_log_obsolete, take_over,
 };
 use super::roster::Connected;
-use super::rules::{FileFacts, Verdict, Writer, judge, needs_intent};
+use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
 use super::shared_files::FilePermit;
 use super::term::Term;
 use crate::metadata::{
@@ -27,7 +33,7 @@ use crate::vfs::forward::call::{
     Request, io_error,
 };
 use crate::vfs::forward::executor::Executor;
-use crate::vfs::forward::lock_table::session_of_client;
+use crate::vfs::forward::lock_table::{Lock, session_of_client};
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::Position;
 use crate::vfs::ops::attr::SetAttr;
@@ -148,21 +154,25 @@ impl Sequencer {
         let writer = Writer::of_tenure(tenure, client);
 
         let facts = FileFacts { mark, writer, size: record.size, appends };
-        let rewrite_at = match judge(number, facts) {
+        let rewrite_at = match decide_change(number, facts) {
             Verdict::Apply if writer != Writer::Other => None,
             Verdict::Rewrite { offset } if writer != Writer::Other => Some(offset),
             Verdict::Skip => return self.answer_again(ino, &call, NO_RESULT).await,
             Verdict::NotApplied => return Ok(Answer::NotApplied),
+            // A gap, or another client has become the file's writer in the meantime.
             _ => return Err(io_error("the file has lost earlier changes in a failover")),
         };
         let size_before = rewrite_at.unwrap_or(record.size);
 
-        permit.note_change(client, 0);
+        // Begin the tenure before the file changes. The serial number is raised once it has.
+        let no_serial = 0;
+        permit.note_change(client, no_serial);
         if records_intent {
             let intent = Some(Intent { serial: number.serial, size: size_before });
             rows.set_mark(client, ino, WriteMark { intent, ..mark })?;
         }
-        // A takeover removes a file whose only content is on no backend, unless it is kept.
+        // A new leader removes a file whose only content is on no backend. That would happen to a
+        // file that is getting its first data now, so record that it must be kept.
         let has_no_fallback = record.content.is_none() && record.former.is_none();
         if !has_unsynced_changes && has_no_fallback && record.size == 0 && record.nlink > 0 {
             rows.keep(ino)?;
@@ -348,7 +358,7 @@ impl Sequencer {
             permits.push(self.term.files.acquire(ino).await);
         }
 
-        let mut unsaved = None;
+        let mut not_made_durable = None;
         for permit in &permits {
             if Some(permit.ino) != removed {
                 end_tenure(&self.term, permit).await?;
@@ -359,12 +369,12 @@ impl Sequencer {
                     ino = %permit.ino,
                     "a deleted open file will not outlast a failover"
                 );
-                unsaved = Some(permit);
+                not_made_durable = Some(permit);
             }
         }
 
         let answer = self.run_with_receipt(call, parent, Some(name), numbered).await?;
-        if let Some(permit) = unsaved {
+        if let Some(permit) = not_made_durable {
             self.term.rows()?.stop_keeping(permit.ino)?;
             mark_log_obsolete(&self.term, permit)?;
         }
@@ -496,9 +506,9 @@ impl Sequencer {
 
     /// Runs one step with which a client restores its state.
     async fn reclaim(&self, step: Reclaim) -> Result<Answer> {
-        if let Reclaim::Begin(named) = step {
+        if let Reclaim::Begin(previous_id) = step {
             let Connected { client, continuity } =
-                self.term.connect(named, &self.node, self.session)?;
+                self.term.connect(previous_id, &self.node, self.session)?;
             self.executor.set_client(client)?;
             if continuity == Continuity::Lost {
                 self.term.try_to_publish().await;
@@ -519,29 +529,33 @@ impl Sequencer {
                 }
                 Ok(Answer::Done)
             }
-            Reclaim::Locks(locks) => {
-                // This excludes the expiry of the client, after which others may have had its
-                // locks.
-                let roster = self.term.roster.lock();
-                let is_current = roster.is_latest(client, self.session);
-                let refused = if is_current {
-                    self.term.locks.lock().reclaim(session_of_client(client), locks)
-                } else {
-                    locks
-                };
-                Ok(Answer::Refused(refused))
-            }
-            Reclaim::End => {
-                let rows = self.term.rows()?;
-                for ino in rows.marked_files(client)? {
-                    if !self.term.files.users(ino).contains(&client) {
-                        rows.remove_mark(client, ino)?;
-                    }
-                }
-                self.term.roster.lock().end_reclaim(client, self.session);
-                Ok(Answer::Done)
+            Reclaim::Locks(locks) => Ok(Answer::Refused(self.reclaim_locks(client, locks))),
+            Reclaim::End => self.end_reclaim(client).map(|()| Answer::Done),
+        }
+    }
+
+    /// Grants a client its earlier locks, and returns those that must be refused.
+    fn reclaim_locks(&self, client: ClientId, locks: Vec<Lock>) -> Vec<Lock> {
+        // The roster stays locked, so that the client cannot expire meanwhile. After an expiry,
+        // others may have held its locks.
+        let roster = self.term.roster.lock();
+        if !roster.is_latest(client, self.session) {
+            return locks;
+        }
+        self.term.locks.lock().reclaim(session_of_client(client), locks)
+    }
+
+    /// Removes the client's marks of the files that it has not reopened, and notes that the grace
+    /// period need not wait for it any longer.
+    fn end_reclaim(&self, client: ClientId) -> Result<()> {
+        let rows = self.term.rows()?;
+        for ino in rows.marked_files(client)? {
+            if !self.term.files.users(ino).contains(&client) {
+                rows.remove_mark(client, ino)?;
             }
         }
+        self.term.roster.lock().end_reclaim(client, self.session);
+        Ok(())
     }
 
     /// Replays the creation of a file. Returns its serial number, unless the log is obsolete.

@@ -1,7 +1,10 @@
 //! The files that the clients have open on the leader, and the one writer of each.
 //!
-//! A file's *writer* is the only client whose log may have changes to it, and its time in that role
-//! is its *tenure*. Calls that could affect a tenure take the file's permit, one at a time.
+//! A *client* is a mount that forwards its calls, and logs its unsynced changes for a replay. A
+//! file's *writer* is the only client whose log may have changes to it, and its time in that role
+//! is its *tenure*. A tenure ends with a *mark*, a record that this log must not be replayed, which
+//! is *published* once it is durable. Calls that could affect a tenure take the file's *permit*,
+//! one at a time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -68,6 +71,7 @@ impl SharedFiles {
             file.calls += 1;
             Arc::clone(&file.permit)
         });
+        // Built before the wait, so that its drop also undoes the count if the call is cancelled.
         let mut permit = FilePermit { files: self, ino, guard: None };
         permit.guard = Some(lock.lock_owned().await);
         permit
@@ -120,6 +124,7 @@ impl SharedFiles {
         unsynced.map(|(ino, _)| *ino).collect()
     }
 
+    /// Applies `change` to a file's entry, which exists only while the file is open or in use.
     fn change<T>(&self, ino: Ino, change: impl FnOnce(&mut SharedFile) -> T) -> T {
         let mut files = self.0.lock();
         let file = files.entry(ino).or_default();

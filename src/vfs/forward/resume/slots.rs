@@ -1,7 +1,9 @@
 //! Numbers a client's changes.
 //!
-//! The leader keeps one receipt for each *slot*. A slot serves one call at a time, so the number of
-//! receipts is that of the most calls that were ever in flight together.
+//! Each change gets a serial number and a *slot*. For each slot, the leader keeps a *receipt* of
+//! the last change, by which it recognizes a call that is sent again after a failover. A slot
+//! serves one call at a time, so the leader needs only as many receipts as calls were ever in
+//! flight.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

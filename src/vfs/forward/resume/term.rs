@@ -1,8 +1,11 @@
 //! A *term* is one node's time as the leader. This module has the state that all sessions of a term
 //! share: its clients, their locks and their open files.
 //!
+//! A *client* is a mount that forwards its calls. The leader keeps *rows* about its clients in the
+//! replicated metadata, for its successor, and *publishes* them by waiting until they are durable.
+//!
 //! A term begins with a grace period, in which the clients of the previous leader reclaim their
-//! state and no other call runs.
+//! open files and locks, and no other call runs.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -73,7 +76,8 @@ impl Term {
     pub fn begin(leadership: Leadership, vfs: &Arc<Vfs>) -> Result<Arc<Self>> {
         let mut roster = Roster::default();
         for (client, record) in vfs.shared.namespace.clients.clients()? {
-            // A leader in between may have given away a client's locks without a note.
+            // An older record is trusted only if all leaders keep these records current. Otherwise
+            // a leader in between may have given the client's locks to others without removing it.
             if record.epoch + 1 == leadership.epoch || leadership.is_known_to_resume {
                 roster.add_previous_client(client, &record.node, Instant::now());
             }
@@ -133,15 +137,20 @@ impl Term {
     }
 
     /// Gives `session` to the client that the node has named, or to a new one.
-    pub fn connect(&self, named: Option<ClientId>, node: &str, session: u64) -> Result<Connected> {
+    pub fn connect(
+        &self,
+        previous_id: Option<ClientId>,
+        node: &str,
+        session: u64,
+    ) -> Result<Connected> {
         let rows = self.rows()?;
-        let fresh = ClientId(fastrand::u64(MIN_CLIENT_ID..));
+        let new_id = ClientId(fastrand::u64(MIN_CLIENT_ID..));
         let record = ClientRecord { node: node.to_owned(), epoch: self.leadership.epoch };
 
         let mut roster = self.roster.lock();
-        let connected = roster.connect(named, fresh, node, session, Instant::now());
-        // Without the row, the client only cannot resume. A full disk must not keep it from
-        // reading.
+        let connected = roster.connect(previous_id, new_id, node, session, Instant::now());
+        // A failure only means that the client cannot resume after a failover. It is tolerated, so
+        // that a full disk does not keep the client from reading.
         if let Err(error) = rows.set_client(connected.client, &record) {
             tracing::warn!(%error, node, "cannot record a node's mount for the next leader");
         }

@@ -171,11 +171,13 @@ impl WriteLog {
         state.creation.take_if(|creation| creation.serial <= through);
         state.unlogged.take_if(|serial| *serial <= through);
 
-        // The change in flight may have no intent, so a successor needs an earlier one to judge it.
-        let durable = state.changes.partition_point(|change| change.serial <= through);
-        let are_all_durable = durable == state.changes.len();
-        let spared = usize::from(are_all_durable && state.pending.is_some());
-        self.drop_first(&mut state, durable.saturating_sub(spared));
+        // While a change is in flight, the log keeps one earlier change even if it is durable. Its
+        // replay shows a new leader that this client was the file's writer, which it needs to know
+        // to decide whether the change in flight can be repeated (see `rules`).
+        let durable_count = state.changes.partition_point(|change| change.serial <= through);
+        let are_all_durable = durable_count == state.changes.len();
+        let kept_count = usize::from(are_all_durable && state.pending.is_some());
+        self.drop_first(&mut state, durable_count.saturating_sub(kept_count));
     }
 
     /// Frees the log although it is not durable. A failover then fails the file's dirty handles.
@@ -236,6 +238,7 @@ impl WriteLog {
     /// Returns the changes in the order in which they were applied.
     pub fn to_replay(&self) -> Vec<Replay> {
         let state = self.state.lock();
+        // Walk backwards, tracking the smallest size to which any later change truncates the file.
         let pending = state.pending.as_ref().and_then(|pending| truncated_size(&pending.call));
         let mut later_truncation = pending.unwrap_or(u64::MAX);
 

@@ -141,7 +141,7 @@ impl Model {
         Ok(())
     }
 
-    /// Returns whether `below` is `above` or one of its descendants.
+    /// Returns whether `ino` is `ancestor` or one of its descendants.
     fn is_within(&self, mut ino: Ino, ancestor: Ino) -> bool {
         while ino != ancestor && ino != Ino::ROOT {
             ino = self.node(ino).parent;
