@@ -32,9 +32,9 @@ use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, record_event};
 
 /// Holds the scratch volumes through which the other sides are mounted.
-const BROWSE: &str = "browse";
-const BROWSE_CACHE: ByteSize = ByteSize(1 << 30);
-const PAGE: usize = 1024;
+const CHECKOUTS_FOLDER: &str = "browse";
+const CHECKOUT_CACHE_BYTES: ByteSize = ByteSize(1 << 30);
+const ENTRIES_PER_PAGE: usize = 1024;
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ListConflicts>(),
@@ -74,8 +74,9 @@ impl Operation for DiscardConflict {
     }
 }
 
-/// The other side arrives as ordinary changes, which a cluster's nodes follow. It stays a conflict
-/// until the backends have them, so an interrupted run can be repeated.
+/// Copies the other side over this one as ordinary changes, so that a cluster's other nodes follow.
+/// The conflict remains until the backends have those changes, so an interrupted run can be
+/// repeated.
 impl Operation for AdoptConflict {
     fn run(self, context: Context<'_>) -> Result<Resolution> {
         let volume = context.volume;
@@ -143,7 +144,7 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution>
 }
 
 fn remove_checkout(volume: &Path, id: &str) -> Result<()> {
-    let dir = volume.join(BROWSE).join(id);
+    let dir = volume.join(CHECKOUTS_FOLDER).join(id);
     if Lock::is_held(&dir) {
         return Err(busy(format!("the other side of conflict {id} is mounted; unmount it first")));
     }
@@ -153,7 +154,7 @@ fn remove_checkout(volume: &Path, id: &str) -> Result<()> {
 /// Builds a scratch volume folder that holds the other side of a conflict, and returns its path.
 fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     remove_checkout(&volume.dir, &conflict.id)?;
-    let dir = volume.dir.join(BROWSE).join(&conflict.id);
+    let dir = volume.dir.join(CHECKOUTS_FOLDER).join(&conflict.id);
     prepare_folder(&dir)?;
     let lock = Lock::take(&dir)?;
     let checkpoints = dir.join("checkpoints");
@@ -183,10 +184,12 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     namespace.engine().persist().map_err(failed)?;
     drop((namespace, survey, backends));
     write_settings(&dir, &specs, &recovered.policy, &recovered.definitions)?;
-    let cache = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(BROWSE_CACHE) };
+    let cache =
+        LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(CHECKOUT_CACHE_BYTES) };
     complete_folder(&dir, lock, &recovered, &cache)?;
 
-    // Its mount is another process, which must find the nodes' stores.
+    // Another process mounts the checkout, and needs the cluster's settings to find the nodes'
+    // stores.
     if let Some(cluster) = RememberedCluster::load(&volume.dir)? {
         cluster.save(&dir)?;
     }
@@ -305,7 +308,8 @@ impl Walk<'_> {
         let my_inode = mine.map(|ino| self.mine.inode(ino)).transpose()?;
         let their_inode = theirs.map(|ino| self.theirs.inode(ino)).transpose()?;
 
-        // Patches have no CID until they are replayed.
+        // A file of theirs may have a *chain* of writes that are only in the journal. Its content
+        // then has no CID yet, so it is compared by the size and mtime at the end of that chain.
         let chain = theirs.and_then(|ino| self.theirs.chains.get(ino));
         let content_differs = |mine: &InodeRecord, theirs: &InodeRecord| match &chain {
             Some(chain) if !chain.is_sealed(theirs) => !chain.ends_at(mine.size, mine.mtime),
@@ -325,7 +329,7 @@ impl Walk<'_> {
 
         let only_directories =
             my_inode.iter().chain(&their_inode).all(|inode| inode.kind == FileKind::Directory);
-        let descend = match (mine, theirs) {
+        let directory_pair = match (mine, theirs) {
             (Some(mine), Some(theirs)) if only_directories => {
                 Some(DirectoryPair { path: path.clone(), mine, theirs })
             }
@@ -344,7 +348,7 @@ impl Walk<'_> {
             }
         }
 
-        Ok(descend)
+        Ok(directory_pair)
     }
 }
 
@@ -355,7 +359,7 @@ fn each_entry(
 ) -> Result<(), MetadataError> {
     let mut after = 0;
     loop {
-        let page = tree.read_directory(directory, after, PAGE)?;
+        let page = tree.read_directory(directory, after, ENTRIES_PER_PAGE)?;
         for (name, entry) in &page.entries {
             after = entry.cookie;
             visit(name, entry)?;

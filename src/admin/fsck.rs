@@ -1,8 +1,9 @@
 //! `cairn fsck`: checks the consistency of a volume, and optionally repairs it.
 //!
-//! The check covers the metadata, the local blocks, the pins, the newest checkpoint and the event
-//! files, in that order. It goes on after a problem, and collects all of them in one [`Report`].
-//! A repair needs an unmounted volume, and restores damaged data from other copies.
+//! The check covers the metadata, the local blocks, the pins (distinct file contents), the newest
+//! checkpoint and the event files, in that order. It goes on after a problem, and collects all of
+//! them in one [`Report`]. A repair needs an unmounted volume, and restores damaged data from other
+//! copies.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,7 +32,7 @@ const MAX_LISTED_PROBLEMS: usize = 1000;
 const SHOWN_PER_KIND: usize = 5;
 
 /// Number of pins read per page.
-const PAGE: usize = 1024;
+const PINS_PER_PAGE: usize = 1024;
 
 /// The problems that a check has found.
 #[derive(Default)]
@@ -57,11 +58,18 @@ impl Report {
         self.record(kind, problem, 1);
     }
 
+    /// Counts a problem without keeping its text.
+    fn add_unlisted(&mut self, kind: &'static str) {
+        self.found += 1;
+        self.kinds.entry(kind).or_default().more += 1;
+    }
+
     /// Adds detail about a problem that is already counted.
     fn add_detail(&mut self, kind: &'static str, text: String) {
         self.record(kind, text, 0);
     }
 
+    /// Stores a line of text. `problems` is the number of problems that the line stands for.
     fn record(&mut self, kind: &'static str, text: String, problems: u64) {
         let sample = self.kinds.entry(kind).or_default();
         if sample.lines.len() < SHOWN_PER_KIND {
@@ -91,7 +99,8 @@ impl Report {
 impl Operation for Fsck {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<FsckReport> {
         let report = fsck(volume, &self, progress);
-        // The check may have failed at that damage, or not have read that part.
+        // Damage that the metadata engine has noticed takes precedence over the report. The check
+        // may have failed because of it, or may have passed without reading the damaged part.
         match volume.namespace.engine().damage() {
             Some(damage) if !(self.repair && volume.is_served()) => {
                 let repair = Suggestion::cairn("fsck --repair").on(&volume.dir);
@@ -207,18 +216,18 @@ fn check_blocks(
         )
         .map_err(failed)?;
 
-    if repair {
-        for id in damaged_blocks {
-            // Without an index entry, the fetch downloads the block from another replica and stores
-            // it.
-            volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
-            match volume.replicator.fetch(&id) {
-                Ok(_) => report.repaired += 1,
-                Err(error) => report.add_detail("repair", format!("repair: {error}")),
-            }
+    if repair { repair_blocks(volume, damaged_blocks, report) } else { Ok(()) }
+}
+
+fn repair_blocks(volume: &Volume, damaged_blocks: Vec<Cid>, report: &mut Report) -> Result<()> {
+    for id in damaged_blocks {
+        // Without an index entry, the fetch downloads the block from another replica and stores it.
+        volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
+        match volume.replicator.fetch(&id) {
+            Ok(_) => report.repaired += 1,
+            Err(error) => report.add_detail("repair", format!("repair: {error}")),
         }
     }
-
     Ok(())
 }
 
@@ -254,13 +263,12 @@ fn check_contents(
         if damaged.len() < MAX_LISTED_PROBLEMS {
             damaged.push(DamagedPin { root, problem });
         } else {
-            report.found += 1;
-            report.kinds.entry("file").or_default().more += 1;
+            report.add_unlisted("file");
         }
     };
 
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {

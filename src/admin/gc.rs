@@ -2,6 +2,10 @@
 //!
 //! The command removes expired restore points, and then runs one pass in each location: the local
 //! store and the backends. Without `--run`, it only reports what could be deleted.
+//!
+//! A backend that lacks some current files keeps its *last whole state*: the newest restore point
+//! (its *whole point*) for which it has all the data. That data is not garbage unless the request
+//! abandons it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -51,34 +55,12 @@ pub(crate) fn gc(
     };
 
     if run {
-        // A pass writes a checkpoint before it frees anything.
+        // A pass writes a checkpoint before it frees anything, so a full disk needs the reserve.
         space_reserve(volume.store.root()).release_if_full();
     }
 
     let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());
-    // A begun point is completed first, so that `--no-grace` removes it too.
-    volume.vfs.finish_restore_point().map_err(failed)?;
-    let keeper = RestorePointKeeper::new(volume);
-    if request.abandon_whole {
-        abandon_whole_points(volume, &ids)?;
-    }
-
-    if run {
-        keeper.end_whole_points_if_off()?;
-        volume.advance_whole_points();
-    }
-
-    let removed_restore_points = remove_unexpired_points(&keeper, request)?;
-    if run {
-        keeper.remove_expired()?;
-        keeper.sweep()?;
-    }
-
-    if request.abandon_whole {
-        let retention = Retention::new(&volume.namespace, volume.registry.locations());
-        ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
-    }
-
+    let removed_restore_points = release_restore_points(volume, &ids, request)?;
     let locations = collect_locations(volume, &ids, request, progress)?;
     Ok(GcReport {
         dry_run: !run,
@@ -90,7 +72,39 @@ pub(crate) fn gc(
     })
 }
 
-/// Removes the restore points that `--no-grace` gives up, and returns their number.
+/// Removes the restore points that no longer need to be kept, so that their data becomes garbage.
+/// Returns the number of those that were removed before their expiry.
+fn release_restore_points(
+    volume: &Volume,
+    ids: &[BackendId],
+    request: &CollectGarbage,
+) -> Result<u64> {
+    // A restore point in progress is completed first, so that `--no-grace` removes it too.
+    volume.vfs.finish_restore_point().map_err(failed)?;
+    let keeper = RestorePointKeeper::new(volume);
+    if request.abandon_whole {
+        abandon_whole_points(volume, ids)?;
+    }
+
+    if request.run {
+        keeper.end_whole_points_if_off()?;
+        volume.advance_whole_points();
+    }
+
+    let removed = remove_unexpired_points(&keeper, request)?;
+    if request.run {
+        keeper.remove_expired()?;
+        keeper.sweep()?;
+    }
+
+    if request.abandon_whole {
+        let retention = Retention::new(&volume.namespace, volume.registry.locations());
+        ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
+    }
+    Ok(removed)
+}
+
+/// With `--no-grace`, removes the restore points that have not expired, and returns their number.
 fn remove_unexpired_points(keeper: &RestorePointKeeper, request: &CollectGarbage) -> Result<u64> {
     if !request.no_grace {
         Ok(0)
@@ -174,7 +188,7 @@ fn names_of_holds(volume: &Volume) -> Vec<String> {
     points.all.iter().filter(|point| point.is_kept(now_s)).map(RestorePoint::name).collect()
 }
 
-/// Gives up the last state of the volume that each of these backends has completely, so that the
+/// Abandons the last state of the volume that each of these backends has completely, so that the
 /// data which only that state needs can be deleted.
 fn abandon_whole_points(volume: &Volume, ids: &[BackendId]) -> Result<()> {
     for id in ids {
@@ -210,14 +224,14 @@ fn grace_s(volume: &Volume, request: &CollectGarbage) -> u64 {
     if request.no_grace { 0 } else { volume.runtime_settings.read().replication.collect_grace_s }
 }
 
-/// Runs a local pass, and repeats it if a new restore point has suspended it. Keeping points out
-/// instead would leave the changes that are made during a long pass without one.
+/// Runs a local pass, and repeats it if a new restore point has suspended it. Blocking new restore
+/// points instead would leave the changes that are made during a long pass unprotected.
 fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<CollectReport> {
-    const ATTEMPTS: u32 = 8;
+    const MAX_ATTEMPTS: u32 = 8;
     let newest_point = || volume.namespace.points.list().newest().map(|point| point.number);
 
     let mut total: Option<CollectReport> = None;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         let point_before = newest_point();
         volume.vfs.finish_restore_point().map_err(failed)?;
         if let Some(pass) = collector.collect()? {

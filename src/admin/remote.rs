@@ -1,10 +1,10 @@
 //! Checks the requests that do not come from the volume's owner: those of HTTP clients, and those that
 //! other nodes forward.
 //!
-//! Some values name a command, a program's options or a secret of this machine. The descriptor of
-//! each backend kind marks its *sources*, and the table of settings its owner-only keys. A remote
-//! request may use a source only as `cairn.toml` already does, which is for the same servers.
-//! Otherwise it could have the owner's password sent to a server of its own.
+//! A *source* is a backend setting that refers to something on this machine: a command, a program's
+//! options or a secret. A remote request may use a source only if `cairn.toml` already uses it for
+//! the same servers. Otherwise the request could have the owner's password sent to a server of its
+//! own. Some volume settings are likewise owner-only, and can never be set remotely.
 
 use super::backend::other_keys::with_keys_of;
 use super::backup::target::settings;
@@ -26,7 +26,8 @@ fn denied(text: String) -> Error {
     Error::new(ErrorCode::Denied, text)
 }
 
-/// Returns the backend that a request would open, as its operation reads it.
+/// Returns the backend that a request would open, with the settings that the request gives it.
+/// Returns `None` for a request that opens no backend with new settings.
 fn opened_backend(volume: &Volume, message: &Message) -> Result<Option<BackendSpec>> {
     let url = match message.name() {
         AddBackend::NAME => Some(message.decode::<AddBackend>()?.url),

@@ -1,7 +1,8 @@
 //! `cairn config set`: shows and changes settings, and applies them to the running volume.
 //!
 //! Some settings take effect only after the user confirms them on this machine with
-//! `cairn config confirm`: those that other nodes have sent, and those that a recovery has disabled.
+//! `cairn config confirm`: those that other nodes have sent, and those that a recovery has
+//! disabled.
 
 use std::collections::BTreeMap;
 
@@ -141,7 +142,8 @@ fn confirm_or_discard_recovered(
 fn current(volume: &Volume) -> Result<VolumeSettings> {
     let policy = volume.policy.read().clone();
     let runtime_settings = volume.runtime_settings.read().clone();
-    // The response types have the same keys as the two sections, so they are converted through JSON.
+    // The response types have the same keys as the two sections, so they are converted through
+    // JSON.
     Ok(VolumeSettings {
         policy: policy.to_string(),
         values: policy,

@@ -86,7 +86,8 @@ fn refuse_read_only(volume: &Volume) -> Result<()> {
     Ok(())
 }
 
-/// Applies a change of the points to the references that they hold, durably.
+/// After restore points have been held, released or removed, updates the contents that they
+/// reference, and makes the change durable.
 fn apply_point_changes(volume: &Volume) -> Result<()> {
     RestorePointKeeper::new(volume).sweep()?;
     volume.namespace.engine().persist().map_err(failed)
@@ -195,6 +196,8 @@ fn find_manual(volume: &Volume, text: &str) -> Result<ManualSnapshot> {
 fn exclusive_bytes_of_point(volume: &Volume, point: &RestorePoint) -> Result<u64> {
     let mut bytes = 0;
     let counted = volume.namespace.versions.each_file_version::<MetadataError>(&mut |version| {
+        // The version must be in this point alone, and no other reference to its content may exist.
+        // A pinned point holds one reference itself.
         if version.points == 1
             && version.newest.number == point.number
             && let Some(record) = volume.namespace.content(&version.root)?

@@ -30,9 +30,10 @@ fn has_exited(pid: i32) -> bool {
 impl Operation for RunQuery {
     fn run(self, Context { volume, sql, client, .. }: Context<'_>) -> Result<Found> {
         let deadline = Instant::now() + Duration::from_secs(self.seconds.into());
-        let is_over: IsOver = Arc::new(move || Instant::now() >= deadline || has_exited(client));
+        let should_stop: IsOver =
+            Arc::new(move || Instant::now() >= deadline || has_exited(client));
         let found =
-            sql.run(volume, &self.sql, &is_over, |query| query.answer(self.limit as usize))?;
+            sql.run(volume, &self.sql, &should_stop, |query| query.answer(self.limit as usize))?;
         Ok(Found { columns: found.columns, rows: found.rows, more: found.more })
     }
 }
@@ -42,9 +43,9 @@ impl Operation for SaveQuery {
     fn run(self, Context { volume, sql, client, .. }: Context<'_>) -> Result<SavedTable> {
         let out = client_output(client, self.fd)?;
         let interruption = Interruption::of_client(volume, client);
-        let is_over: IsOver = Arc::new(move || !matches!(interruption.cause(), Ok(None)));
+        let should_stop: IsOver = Arc::new(move || !matches!(interruption.cause(), Ok(None)));
         let save = |query: &LoadedQuery<'_>| query.save(out, self.format, &volume.dir);
-        let rows = sql.run(volume, &self.sql, &is_over, save)?;
+        let rows = sql.run(volume, &self.sql, &should_stop, save)?;
         Ok(SavedTable { rows, format: self.format, at: None })
     }
 }
@@ -59,20 +60,21 @@ impl SqlRunner {
         &self,
         volume: &Volume,
         sql: &str,
-        is_over: &IsOver,
+        should_stop: &IsOver,
         finish: impl FnOnce(&LoadedQuery<'_>) -> Result<T, SqlError>,
     ) -> Result<T> {
         let _guard = loop {
             if let Some(guard) = self.0.try_lock_for(POLL_INTERVAL) {
                 break guard;
             }
-            if is_over() {
+            if should_stop() {
                 return Err(busy("another query is running; try again in a minute"));
             }
         };
 
         let states = volume.replicator.copy_states();
-        let loaded = LoadedQuery::new(&volume.namespace, sql, &|copy| states.name(copy), is_over);
+        let loaded =
+            LoadedQuery::new(&volume.namespace, sql, &|copy| states.name(copy), should_stop);
         loaded.and_then(|query| finish(&query)).map_err(|error| {
             let code = match error {
                 SqlError::Question(_) => ErrorCode::Usage,

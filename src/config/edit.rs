@@ -47,7 +47,7 @@ impl Config {
 
         let line_end = if bytes.contains(&b'\r') { "\r\n" } else { "\n" };
         let text = document.to_string().replace('\n', line_end);
-        // A symbolic link stays one.
+        // If the path is a symbolic link, replace its target and not the link.
         crate::runtime::replace_file(&path.canonicalize().map_err(io)?, text.as_bytes(), 0o666)
             .map_err(io)
     }

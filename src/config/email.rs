@@ -1,4 +1,7 @@
 //! The settings of a `[[hooks]]` table that sends e-mail.
+//!
+//! Unless `tls` says otherwise, the connection is encrypted. The one exception is a server on this
+//! machine that needs no login. The password is never in the file, which names its source instead.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,6 +20,8 @@ pub(super) const RECIPIENT_SEPARATOR: &str = "\n";
 /// RFC 5321 requires every server to accept this many recipients.
 const MAX_RECIPIENTS: usize = 100;
 const IMPLICIT_TLS_PORT: u16 = 465;
+const STARTTLS_PORT: u16 = 587;
+const PLAINTEXT_PORT: u16 = 25;
 
 /// The encryption of the connection to the SMTP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,21 +71,9 @@ impl EmailConfig {
             return Err(usage("a hook's `ca` must be the absolute path of a PEM file"));
         }
 
-        let is_smtps = url.scheme() == "smtps";
-        let tls = match get("tls").map(str::to_ascii_lowercase).as_deref() {
-            Some("implicit") => SmtpTls::Implicit,
-            Some("starttls" | "none") if is_smtps => {
-                return Err(usage("smtps:// means implicit TLS; remove `tls`, or use smtp://"));
-            }
-            Some("starttls") => SmtpTls::StartTls,
-            Some("none") => SmtpTls::None,
-            Some(_) => {
-                return Err(usage("a hook's `tls` must be \"starttls\", \"implicit\" or \"none\""));
-            }
-            None if is_smtps || url.port() == Some(IMPLICIT_TLS_PORT) => SmtpTls::Implicit,
-            None if is_loopback && login.is_none() && ca.is_none() => SmtpTls::None,
-            None => SmtpTls::StartTls,
-        };
+        let is_plain_local = is_loopback && login.is_none() && ca.is_none();
+        let default_tls = if is_plain_local { SmtpTls::None } else { SmtpTls::StartTls };
+        let tls = parse_tls(get("tls"), &url, default_tls)?;
         if tls == SmtpTls::None && login.is_some() && !is_loopback {
             return Err(usage(format!(
                 "tls = \"none\" would send the password to {host} unencrypted; remove `tls`"
@@ -92,21 +85,13 @@ impl EmailConfig {
 
         let port = url.port().unwrap_or(match tls {
             SmtpTls::Implicit => IMPLICIT_TLS_PORT,
-            SmtpTls::StartTls => 587,
-            SmtpTls::None => 25,
+            SmtpTls::StartTls => STARTTLS_PORT,
+            SmtpTls::None => PLAINTEXT_PORT,
         });
 
         let from = get("from")
             .ok_or_else(|| usage("an e-mail hook needs `from`, the sender's address"))?;
-        let to = get("to").filter(|to| !to.is_empty());
-        let to = to.ok_or_else(|| usage("an e-mail hook needs `to`, a list of recipients"))?;
-        let to = to.split(RECIPIENT_SEPARATOR).map(|text| parse_mailboxes("to", text));
-        let to = to.collect::<Result<Vec<_>, _>>()?.concat();
-        if to.len() > MAX_RECIPIENTS {
-            return Err(usage(format!(
-                "a hook's `to` can have at most {MAX_RECIPIENTS} recipients"
-            )));
-        }
+        let to = parse_recipients(get("to"))?;
 
         let Ok([from]) = <[Mailbox; 1]>::try_from(parse_mailboxes("from", from)?) else {
             return Err(usage("a hook's `from` must be one address"));
@@ -136,6 +121,37 @@ fn parse_url(text: &str) -> Result<Url> {
             && url.port() != Some(0)
     };
     Url::parse(text).ok().filter(is_server).ok_or_else(|| usage(SMTP_URL_FORM))
+}
+
+/// Parses the `tls` setting. Without one, a URL that implies TLS gets it, and any other `default`.
+fn parse_tls(setting: Option<&str>, url: &Url, default: SmtpTls) -> Result<SmtpTls> {
+    let is_smtps = url.scheme() == "smtps";
+    match setting.map(str::to_ascii_lowercase).as_deref() {
+        Some("implicit") => Ok(SmtpTls::Implicit),
+        Some("starttls" | "none") if is_smtps => {
+            Err(usage("smtps:// means implicit TLS; remove `tls`, or use smtp://"))
+        }
+        Some("starttls") => Ok(SmtpTls::StartTls),
+        Some("none") => Ok(SmtpTls::None),
+        Some(_) => Err(usage("a hook's `tls` must be \"starttls\", \"implicit\" or \"none\"")),
+        None if is_smtps || url.port() == Some(IMPLICIT_TLS_PORT) => Ok(SmtpTls::Implicit),
+        None => Ok(default),
+    }
+}
+
+fn parse_recipients(setting: Option<&str>) -> Result<Vec<Mailbox>> {
+    let Some(list) = setting.filter(|list| !list.is_empty()) else {
+        return Err(usage("an e-mail hook needs `to`, a list of recipients"));
+    };
+
+    let mut recipients = Vec::new();
+    for text in list.split(RECIPIENT_SEPARATOR) {
+        recipients.extend(parse_mailboxes("to", text)?);
+    }
+    if recipients.len() > MAX_RECIPIENTS {
+        return Err(usage(format!("a hook's `to` can have at most {MAX_RECIPIENTS} recipients")));
+    }
+    Ok(recipients)
 }
 
 /// The error for a value of `smtp` that names no server.

@@ -83,7 +83,7 @@ impl Config {
         environment: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(Self, Origins), ConfigError> {
         let LoadedSettings { settings, mut origins } = Self::load_settings(volume, environment)?;
-        // Callers look up each key in the `Config`.
+        // Callers look up each key in the `Config`, so drop the sections that it does not have.
         origins.retain(|key, _| {
             let section = key.split('.').next().unwrap_or_default();
             !matches!(section, commit::SECTION | RESTORE_POINTS | BACKUP | access::SECTION)
@@ -269,21 +269,32 @@ fn parse_entries<T: DeserializeOwned>(
         let fail = |key: &str, reason: String| {
             source.error(&[section, &index.to_string(), key], format!("[[{section}]]: {reason}"))
         };
-        let entry: T = entry.try_into().map_err(|error: toml::de::Error| {
-            // The text ends with "in `KEY`" for a bad value, and quotes an unknown key first.
-            let text = error.to_string();
-            let cause = error.message();
-            let first_quoted = cause.split('`').nth(1).unwrap_or_default();
-            match text.rsplit_once("\nin `").and_then(|(_, rest)| rest.split(['`', '.']).next()) {
-                Some(key) => fail(key, format!("{key}: {cause}")),
-                None => fail(first_quoted, cause.replace(" field `", " key `")),
-            }
+        let entry: T = entry.try_into().map_err(|error| {
+            let (key, reason) = explain_entry_error(&error);
+            fail(&key, reason)
         })?;
 
         check(&entry).map_err(|reason| fail("", reason))?;
         parsed.push(entry);
     }
     Ok(parsed)
+}
+
+/// Returns the key that a deserialization error concerns, and the message for the user.
+///
+/// The error names the key only in its text, which ends with "in `KEY`" for a bad value, and quotes
+/// an unknown key first.
+fn explain_entry_error(error: &toml::de::Error) -> (String, String) {
+    let text = error.to_string();
+    let cause = error.message();
+    if let Some(key) =
+        text.rsplit_once("\nin `").and_then(|(_, rest)| rest.split(['`', '.']).next())
+    {
+        return (key.to_owned(), format!("{key}: {cause}"));
+    }
+
+    let first_quoted = cause.split('`').nth(1).unwrap_or_default();
+    (first_quoted.to_owned(), cause.replace(" field `", " key `"))
 }
 
 /// Every section of `cairn.toml`.
@@ -299,7 +310,7 @@ pub(crate) struct Settings {
     pub schedules: Vec<ScheduleSpec>,
 }
 
-/// Gives access to the sections that the released type has.
+/// Gives direct access to the sections that are fields of [`Config`].
 impl std::ops::Deref for Settings {
     type Target = Config;
 

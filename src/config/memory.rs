@@ -33,7 +33,9 @@ use crate::types::ByteSize;
 const MIN_BUDGET: u64 = 128 << 20;
 /// The memory that the program needs under any budget. Most of it is resident code.
 const MIN_PROGRAM_BYTES: u64 = 48 << 20;
-/// The shares of the parts that fall back to disk, in 64ths of the budget.
+/// The budget is divided into this many shares.
+const TOTAL_SHARES: u64 = 64;
+/// The total shares of the parts that fall back to disk.
 const DISK_BACKED_SHARES: u64 = 35;
 /// Maximum live memtables: one active, three awaiting flush, and one pinned by a snapshot.
 const MEMTABLES: u64 = 5;
@@ -77,7 +79,11 @@ pub struct MemoryPlan {
 
 /// Returns the limit for a configurable part. A value up to the default is capped at `share`. A
 /// larger one is used as given and must fit in the budget.
-fn part(ByteSize(configured): ByteSize, ByteSize(default): ByteSize, share: u64) -> u64 {
+fn configurable_limit(
+    ByteSize(configured): ByteSize,
+    ByteSize(default): ByteSize,
+    share: u64,
+) -> u64 {
     if configured > default { configured } else { configured.min(share) }
 }
 
@@ -86,6 +92,7 @@ fn part(ByteSize(configured): ByteSize, ByteSize(default): ByteSize, share: u64)
 fn cgroup_limit(membership: &str, mounted_at: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in membership.lines() {
+        // A line is `ID:CONTROLLERS:GROUP`. Version 2 of control groups names no controllers.
         let mut fields = line.splitn(3, ':').skip(1);
         let Some(controllers) = fields.next() else { continue };
         let Some(group) = fields.next() else { continue };
@@ -162,8 +169,11 @@ impl MemoryPlan {
             return Err(InvalidSetting::among(&keys, reason));
         }
 
+        // Take what the program lacks from the parts that fall back to disk. They get only
+        // `DISK_BACKED_SHARES` of each `TOTAL_SHARES`, so their budget shrinks by that much more.
         let shortfall = MIN_PROGRAM_BYTES.saturating_sub(unreduced.program);
-        let mut plan = Self::divide(config, budget - (shortfall * 64).div_ceil(DISK_BACKED_SHARES));
+        let reduction = (shortfall * TOTAL_SHARES).div_ceil(DISK_BACKED_SHARES);
+        let mut plan = Self::divide(config, budget - reduction);
         plan.program += sum - plan.total();
         Ok(plan)
     }
@@ -176,17 +186,21 @@ impl MemoryPlan {
         debug_assert!(reduced <= budget, "the reduced budget exceeds the whole one");
 
         let default = Config::default();
-        let of_budget = |shares: u64| budget / 64 * shares;
-        let of_reduced = |shares: u64| reduced / 64 * shares;
+        let of_budget = |shares: u64| budget / TOTAL_SHARES * shares;
+        let of_reduced = |shares: u64| reduced / TOTAL_SHARES * shares;
         Self {
             budget,
-            dirty: part(mount.dirty_bytes, default.mount.dirty_bytes, of_reduced(8)),
+            dirty: configurable_limit(mount.dirty_bytes, default.mount.dirty_bytes, of_reduced(8)),
             commits: of_budget(4),
             requests: of_budget(3),
             rows: of_reduced(4),
-            node_cache: part(store.node_cache_bytes, default.store.node_cache_bytes, of_reduced(4)),
+            node_cache: configurable_limit(
+                store.node_cache_bytes,
+                default.store.node_cache_bytes,
+                of_reduced(4),
+            ),
             verified: of_reduced(1),
-            engine_cache: part(
+            engine_cache: configurable_limit(
                 store.engine_cache_bytes,
                 default.store.engine_cache_bytes,
                 of_reduced(8),

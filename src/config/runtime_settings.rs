@@ -11,8 +11,9 @@ use crate::backends::Micros;
 use crate::types::ByteSize;
 use crate::types::input::word::keyword;
 
+const SECONDS_PER_DAY: u64 = 86_400;
 /// Ten years. Longer durations are mistakes, and could overflow in time arithmetic.
-const MAX_SECONDS: u64 = 10 * 366 * 86_400;
+const MAX_SECONDS: u64 = 10 * 366 * SECONDS_PER_DAY;
 
 /// `[replication]`: timeouts, health probes, scrubbing and backend garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,13 +59,13 @@ impl Default for ReplicationConfig {
             retry_interval_s: 5,
             grace_s: 900,
             check_interval_s: 900,
-            proof_age_s: 86_400,
+            proof_age_s: SECONDS_PER_DAY,
             scrub_days: 30,
             scrub_bytes_per_second: ByteSize(64 << 20),
             sample_contents: 64,
-            dedup_proof_s: 604_800,
-            collect_interval_s: 86_400,
-            collect_grace_s: 86_400,
+            dedup_proof_s: 7 * SECONDS_PER_DAY,
+            collect_interval_s: SECONDS_PER_DAY,
+            collect_grace_s: SECONDS_PER_DAY,
         }
     }
 }
@@ -87,7 +88,7 @@ impl ReplicationConfig {
         check_bounded("grace_s", self.grace_s)?;
         check_positive("check_interval_s", self.check_interval_s)?;
         check_positive("proof_age_s", self.proof_age_s)?;
-        check_positive("scrub_days", self.scrub_days.saturating_mul(86_400))?;
+        check_positive("scrub_days", self.scrub_days.saturating_mul(SECONDS_PER_DAY))?;
         check_bounded("dedup_proof_s", self.dedup_proof_s)?;
         check_bounded("collect_interval_s", self.collect_interval_s)?;
         check_bounded("collect_grace_s", self.collect_grace_s)?;

@@ -127,11 +127,12 @@ impl Config {
 impl Settings {
     /// Checks one value, by `section.key`, beside the defaults of the others.
     pub fn check_value(name: &str, text: &str) -> Result<()> {
+        // Load an empty file, with the value supplied as if by its environment variable.
         let variable = settable(name)?.variable();
         let environment = |requested: &str| (requested == variable).then(|| text.to_owned());
         match Config::parse(Path::new(""), "", &environment) {
             Err(ConfigError::Environment { reason, .. }) => {
-                // The caller knows the key.
+                // The caller names the key itself, so it is removed from the message.
                 Err(usage(InvalidSetting::without_key(&reason, name)))
             }
             parsed => parsed.map(drop).map_err(usage),

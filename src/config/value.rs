@@ -55,10 +55,14 @@ pub(super) enum Kind {
     /// A whole number, with its maximum.
     Count(u64),
     Percent,
+    /// A number of bytes.
     Size,
+    /// A number of bytes per second.
     Rate,
     Time(TimeUnit),
+    /// An amount of money.
     Amount,
+    /// One of these words.
     Choice(&'static [&'static str]),
     Path,
     Address,

@@ -75,7 +75,7 @@ pub(crate) type Sink<'s, T> = &'s mut dyn FnMut(Option<T>) -> bool;
 
 /// Groups whose requests are nested on the wire, with the key that holds the inner request:
 /// `pin.list` is `{"verb": "pin", "pin": {"verb": "list"}}`.
-const NESTED: [(&str, &str); 5] = [
+const NESTED_GROUPS: [(&str, &str); 5] = [
     ("pin", "pin"),
     ("queue", "queue"),
     ("requests", "request"),
@@ -84,7 +84,7 @@ const NESTED: [(&str, &str); 5] = [
 ];
 
 fn nesting_key(group: &str) -> Option<&'static str> {
-    NESTED.iter().find(|(name, _)| *name == group).map(|(_, key)| *key)
+    NESTED_GROUPS.iter().find(|(name, _)| *name == group).map(|(_, key)| *key)
 }
 
 fn undecodable(cause: impl std::fmt::Display) -> Error {
@@ -216,6 +216,8 @@ impl Message {
         sink: Sink<'_, Value>,
         run: impl FnOnce(R, Sink<'_, R::Item>) -> Result<R::Response>,
     ) -> Result<Value> {
+        // A sink cannot return an error. One that fails to encode an item ends the stream as if the
+        // client had disconnected, and its error then replaces the response.
         let mut failure = None;
         let response =
             run(self.decode()?, &mut |item| match item.as_ref().map(encode).transpose() {

@@ -29,6 +29,8 @@ static POOL: Mutex<Pool> = Mutex::new(Pool::new(DEFAULT_LIMIT));
 fn size_class(len: usize) -> usize {
     let with_framing = |size: usize| size + size / 16 + MIB / 8;
     let size = len.next_power_of_two().max(MIB);
+    // A block of 2 MiB plus a header fits the framing of the 2 MiB class, and needs no 4 MiB
+    // buffer.
     if size > MIB && len <= with_framing(size / 2) {
         with_framing(size / 2)
     } else {
@@ -131,6 +133,7 @@ impl Buffer {
 
     /// Sets the length to the padding and `len` more bytes, which must fit the capacity.
     fn align(mut self, len: usize) -> Self {
+        // The distance from the start of the memory to the next multiple of the alignment.
         self.start = self.memory.as_ptr().addr().wrapping_neg() % ALIGNMENT;
         debug_assert!(
             self.start + len <= self.memory.capacity(),

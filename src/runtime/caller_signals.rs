@@ -1,5 +1,7 @@
 //! Cancels blocked requests whose calling process has received a signal.
 //!
+//! A *wait* is one such request, and its *caller* is the application thread that made it.
+//!
 //! A watcher thread polls `/proc` for the callers of blocked requests, and sleeps while there are
 //! none. FUSE interrupts cannot replace it: they are sent once per request, do not identify the
 //! signal, and are not sent for an exiting process. See `src/docs/design/interfaces.md`.
@@ -102,7 +104,8 @@ impl Signals {
             None => {}
         }
 
-        if self.pending & KILL != 0 || deliverable & !self.caught & !NON_FATAL_SIGNALS != 0 {
+        let fatal = deliverable & !self.caught & !NON_FATAL_SIGNALS;
+        if self.pending & KILL != 0 || fatal != 0 {
             Verdict::Terminating
         } else if deliverable & self.caught & TERMINATION_SIGNALS != 0 {
             Verdict::Handling
@@ -120,20 +123,26 @@ enum Exit {
 }
 
 impl Exit {
-    /// Parses `/proc/TID/stat`, where `flags` is field 9 and `exit_code` is field 52. The latter
-    /// reads as 0 without permission.
+    /// Parses `/proc/TID/stat`. Returns `None` if the thread is not exiting. Without permission,
+    /// the exit code reads as 0.
     fn parse(stat: &str) -> Option<Self> {
-        // The second field is the command name, which may contain any character.
-        let (_, rest) = stat.rsplit_once(") ")?;
-        let mut fields = rest.split_ascii_whitespace();
-        let flags: u64 = fields.nth(6)?.parse().ok()?;
+        const FLAGS_FIELD: usize = 9;
+        const EXIT_CODE_FIELD: usize = 52;
+        /// The bits of an exit code that hold the fatal signal (wait(2)).
+        const SIGNAL_MASK: u64 = 0x7f;
+
+        // The second field is the command name, which may contain any character. The third follows
+        // it.
+        let (_, after_name) = stat.rsplit_once(") ")?;
+        let field = |number: usize| after_name.split_ascii_whitespace().nth(number - 3);
+        let flags: u64 = field(FLAGS_FIELD)?.parse().ok()?;
         if flags & EXITING == 0 {
             return None;
         }
 
-        let code: u64 = fields.nth(42).and_then(|code| code.parse().ok()).unwrap_or(0);
-        // The low seven bits are the signal (wait(2)).
-        Some(if code.is_multiple_of(1 << 7) { Self::Normal } else { Self::Killed })
+        let code: u64 = field(EXIT_CODE_FIELD).and_then(|code| code.parse().ok()).unwrap_or(0);
+        let signal = code & SIGNAL_MASK;
+        Some(if signal == 0 { Self::Normal } else { Self::Killed })
     }
 }
 
@@ -173,7 +182,7 @@ struct DueWait {
 struct State {
     waits: BTreeMap<u64, WaitEntry>,
     /// The key of the next entry in `waits`.
-    next: u64,
+    next_id: u64,
     /// When a wait of each thread was last cancelled. Entries expire after [`DYING_WINDOW`].
     dying: HashMap<u32, Instant>,
     /// The watcher has no waits to poll and sleeps until notified.
@@ -248,8 +257,8 @@ impl Callers {
         let now = Instant::now();
         let dying =
             state.dying.get(&tid).is_some_and(|cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
-        let id = state.next;
-        state.next += 1;
+        let id = state.next_id;
+        state.next_id += 1;
         state
             .waits
             .insert(id, WaitEntry { tid, since: now, signalled_at: None, cancel: cancel.clone() });

@@ -71,11 +71,8 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>
     let mut is_in_section = None;
     for (number, line) in content_lines(text) {
         if let Some(header) = line.strip_prefix('[') {
-            let header = header.split_once(']').filter(|(_, rest)| is_trailer(rest));
-            let (name, _) =
-                header.ok_or(KeyFileError::Line(number, "a section header must be [NAME]"))?;
-            // AWS `config` files have `[profile NAME]`, `credentials` files `[NAME]`.
-            let name = after_word(name.trim(), "profile").unwrap_or(name.trim());
+            let name = section_name(header)
+                .ok_or(KeyFileError::Line(number, "a section header must be [NAME]"))?;
             let matches =
                 name == section || section == DEFAULT_SECTION && name.eq_ignore_ascii_case(section);
             if matches {
@@ -102,6 +99,14 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>
     }
 }
 
+/// Returns the name in a section header, given the text after its `[`. Returns `None` if the header
+/// is malformed.
+fn section_name(header: &str) -> Option<&str> {
+    let (name, _) = header.split_once(']').filter(|(_, rest)| is_trailer(rest))?;
+    // AWS `config` files have `[profile NAME]`, `credentials` files `[NAME]`.
+    Some(after_word(name.trim(), "profile").unwrap_or(name.trim()))
+}
+
 /// Returns what follows `word`, in any case, and the whitespace after it.
 fn after_word<'a>(text: &'a str, word: &str) -> Option<&'a str> {
     let (first, rest) = text.split_once(char::is_whitespace)?;
@@ -117,8 +122,11 @@ fn is_trailer(rest: &str) -> bool {
 
 /// Removes the command that sets a variable in `sh`, `cmd` or PowerShell.
 fn without_command(line: &str) -> Option<&str> {
-    let powershell =
-        line.split_at_checked(5).filter(|(start, _)| start.eq_ignore_ascii_case("$env:"));
+    const POWERSHELL_PREFIX: &str = "$env:";
+
+    let powershell = line
+        .split_at_checked(POWERSHELL_PREFIX.len())
+        .filter(|(start, _)| start.eq_ignore_ascii_case(POWERSHELL_PREFIX));
     after_word(line, "export")
         .or_else(|| after_word(line, "set"))
         .or(powershell.map(|(_, rest)| rest))
@@ -152,6 +160,7 @@ pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
 /// Like [`value`], for the right side of an assignment, which may end in `;`.
 fn assigned_value(text: &str) -> Result<&str, &'static str> {
     let trimmed = text.trim_start();
+    // In `NAME= # comment`, the value is empty.
     if trimmed.len() < text.len() && after_word(trimmed, "#").is_some() {
         return Ok("");
     }

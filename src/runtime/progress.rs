@@ -1,6 +1,6 @@
 //! Timeouts that expire when work stops making progress, however long it has run.
 //!
-//! A large transfer on a slow line must not time out while its bytes are still moving. A caller
+//! A large transfer on a slow link must not time out while its bytes are still moving. A caller
 //! runs its work with [`unless_stalled`], which creates a *watch*: a timer for that work. Watches
 //! can be nested. Code that moves bytes or completes a step calls [`report`], which restarts the
 //! timers of all enclosing watches. See `src/docs/design/storage.md`.
@@ -88,6 +88,8 @@ impl Watch {
         let timer = self.timer.lock();
         let now = Instant::now();
         let start = if timer.pauses > 0 { now } else { timer.start };
+        // `start` may lie in the future. Subtracting instants saturates, so at most one of the two
+        // differences is not zero.
         let left = timeout.saturating_add(start - now).saturating_sub(now - start);
         let wait = if self.shared.is_some() { left.min(POLL_INTERVAL) } else { left };
         (!left.is_zero()).then_some(wait)

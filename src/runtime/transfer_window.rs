@@ -1,8 +1,9 @@
-//! Adapts the bytes in flight to the speed of a line.
+//! Adapts the number of bytes in flight to the speed of a network link.
 //!
-//! Transfers that run together share a slow line equally, so each one that can wait delays those
-//! that cannot. A window admits only as many as end within a target time. By default it has no
-//! limit until a transfer has taken longer than that, so it costs a fast line nothing.
+//! Concurrent transfers share a slow link equally, so background transfers delay the urgent ones. A
+//! [`TransferWindow`] therefore admits only as many bytes as the link can move within a target
+//! time, which it estimates from each completed transfer. By default there is no limit until a
+//! transfer has exceeded the target, so a fast link is never slowed down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 /// The target is at least this many times the shortest transfer, so that a server with a long
 /// response time still gets parallel requests.
 const LATENCY_FACTOR: u32 = 8;
-/// Fewer bytes than this do not fill a line. Any transfer is admitted while less is in flight, and
+/// Fewer bytes than this do not fill a link. Any transfer is admitted while less is in flight, and
 /// a smaller transfer that ends in time does not raise the limit.
 const SMALL_BYTES: u64 = 256 << 10;
 /// The initial limit of [`TransferWindow::with_slow_start`].
@@ -27,7 +28,7 @@ struct State {
     shortest: Duration,
 }
 
-/// Limits the bytes in flight to what the line can move within a target time.
+/// Limits the bytes in flight to what the link can move within a target time.
 pub(crate) struct TransferWindow {
     target: Duration,
     state: Mutex<State>,
@@ -56,7 +57,7 @@ impl TransferWindow {
         })
     }
 
-    /// Creates a window that admits little until a transfer has shown the line's speed.
+    /// Creates a window that admits little until a transfer has shown the link's speed.
     pub fn with_slow_start(target: Duration) -> Arc<Self> {
         let window = Self::new(target);
         window.state.lock().limit_bytes = SLOW_START_BYTES;
@@ -92,19 +93,22 @@ impl TransferWindow {
 impl WindowSlot {
     /// Ends a successful transfer, and adjusts the window's limit to the speed that it measured.
     pub fn complete(self) {
-        let took = self.start.elapsed().max(Duration::from_millis(1));
+        let duration = self.start.elapsed().max(Duration::from_millis(1));
         let mut state = self.window.state.lock();
-        state.shortest = state.shortest.min(took);
+        state.shortest = state.shortest.min(duration);
         let target = self.window.target.max(state.shortest.saturating_mul(LATENCY_FACTOR));
 
-        // The line has moved about the bytes in flight in this time.
-        let moved = u128::from(self.in_flight_at_start.max(state.in_flight_bytes));
-        let fitting = u64::try_from(moved * target.as_millis() / took.as_millis());
-        let fitting = fitting.unwrap_or(u64::MAX);
-        if took > target {
-            state.limit_bytes = fitting;
+        // All transfers in flight share the link, so during this one it has moved about their
+        // total. Scale that to the target time. A slow transfer sets the limit, and a fast one only
+        // raises it.
+        let moved_bytes = u128::from(self.in_flight_at_start.max(state.in_flight_bytes));
+        let bytes_per_target =
+            u64::try_from(moved_bytes * target.as_millis() / duration.as_millis());
+        let bytes_per_target = bytes_per_target.unwrap_or(u64::MAX);
+        if duration > target {
+            state.limit_bytes = bytes_per_target;
         } else if self.bytes >= SMALL_BYTES {
-            state.limit_bytes = state.limit_bytes.max(fitting);
+            state.limit_bytes = state.limit_bytes.max(bytes_per_target);
         }
     }
 }

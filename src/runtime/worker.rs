@@ -76,7 +76,7 @@ impl Worker {
     /// Runs `work` on a detached thread.
     pub fn run(self, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         // glibc's `pthread_detach` can read the stack of a thread that has just exited (its bug
-        // 19951), so the thread outlives the call.
+        // 19951). Dropping the handle detaches, so the thread waits on this channel until then.
         let (detached, wait) = std::sync::mpsc::channel::<()>();
         let spawned = self.spawn(move || {
             work();

@@ -15,30 +15,39 @@ const STRIDE: u64 = 8 << 20;
 #[derive(Debug, Default)]
 pub struct Writeback {
     /// The contiguous range that is written but not yet submitted.
-    run: Range<u64>,
+    unsubmitted: Range<u64>,
 }
 
 impl Writeback {
     /// Records a completed write. Makes nothing durable, and leaves errors to the next sync.
     pub fn wrote(&mut self, file: &File, offset: u64, len: usize) {
-        if let Some(range) = self.due(offset..offset + len as u64) {
-            begin(file, range);
+        if let Some(range) = self.take_due_range(offset..offset + len as u64) {
+            start_writeback(file, range);
         }
     }
 
     /// Starts writeback of an entire file.
     pub fn all(file: &File) {
         // A length of zero extends to the end of the file.
-        begin(file, 0..0);
+        start_writeback(file, 0..0);
     }
 
     /// Returns the whole strides that were written sequentially. Scattered pages are skipped,
     /// because they are likely to be rewritten.
-    fn due(&mut self, written: Range<u64>) -> Option<Range<u64>> {
-        let start = if written.start == self.run.end { self.run.start } else { written.start };
+    fn take_due_range(&mut self, written: Range<u64>) -> Option<Range<u64>> {
+        let start = if written.start == self.unsubmitted.end {
+            self.unsubmitted.start
+        } else {
+            written.start
+        };
         let whole = start.next_multiple_of(STRIDE)..written.end / STRIDE * STRIDE;
-        self.run = if whole.is_empty() { start } else { whole.end }..written.end;
-        (!whole.is_empty()).then_some(whole)
+        if whole.is_empty() {
+            self.unsubmitted = start..written.end;
+            return None;
+        }
+
+        self.unsubmitted = whole.end..written.end;
+        Some(whole)
     }
 }
 
@@ -46,7 +55,7 @@ impl Writeback {
 /// the descriptor's pending error (fs/sync.c). `POSIX_FADV_DONTNEED` also starts writeback, but
 /// drops pages that still have to be hashed.
 #[expect(unsafe_code, reason = "neither rustix nor nix wraps this system call")]
-fn begin(file: &File, range: Range<u64>) {
+fn start_writeback(file: &File, range: Range<u64>) {
     let offset = range.start.cast_signed();
     let len = (range.end - range.start).cast_signed();
     // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.
@@ -75,7 +84,7 @@ impl Write for Streamed<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Self(file, writeback) = self;
         let len = file.write(bytes)?;
-        writeback.wrote(file, writeback.run.end, len);
+        writeback.wrote(file, writeback.unsubmitted.end, len);
         Ok(len)
     }
 
@@ -93,7 +102,7 @@ mod tests {
         let flushed_ranges = |from: u64, spacing: u64, len: u64| -> Vec<Range<u64>> {
             let mut writeback = Writeback::default();
             let starts = (from..3 * STRIDE).step_by(spacing as usize);
-            starts.filter_map(|at| writeback.due(at..at + len)).collect()
+            starts.filter_map(|at| writeback.take_due_range(at..at + len)).collect()
         };
         let strides = [0..STRIDE, STRIDE..2 * STRIDE, 2 * STRIDE..3 * STRIDE];
         assert_eq!(flushed_ranges(0, 1 << 20, 1 << 20), strides);

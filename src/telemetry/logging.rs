@@ -1,4 +1,7 @@
 //! Log setup: level filter, output format and destination.
+//!
+//! The user gives either a plain level, which applies only to Cairn's own modules, or a filter in
+//! `RUST_LOG` syntax. Either is validated first, so that a typing mistake cannot silence the log.
 
 use std::fs::OpenOptions;
 use std::io::IsTerminal;
@@ -13,7 +16,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, fmt};
 
-use crate::types::error::{Result, usage};
+use crate::types::error::{Error, Result, usage};
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -49,43 +52,49 @@ pub enum LogTarget {
 }
 
 /// These libraries log signing credentials at verbose levels, so they are always capped at warn.
-const QUIET: &str = "reqsign_core=warn,reqsign_aws_core=warn,reqsign_aws_v4=warn";
+const CAPPED_LIBRARIES: &str = "reqsign_core=warn,reqsign_aws_core=warn,reqsign_aws_v4=warn";
 
 /// Validates a level or a filter, and returns it with the standard level names.
 ///
 /// `EnvFilter` takes any unknown word for a module name, so `warning` would silence the log.
 pub(crate) fn parse_log_filter(text: &str) -> Result<String> {
     let text = text.trim();
-    let invalid = |word: &str| {
-        usage(format!(
-            "`{word}` is not a log level: use error, warn, info, debug, trace or off, or a filter \
-             such as info,cairnfs::backends=debug"
-        ))
-    };
-
-    let level = |word: &str| match word.trim().to_ascii_lowercase().as_str() {
-        "warning" => Some("warn".to_owned()),
-        "err" => Some("error".to_owned()),
-        "none" => Some("off".to_owned()),
-        word => (!word.is_empty() && word.parse::<LevelFilter>().is_ok()).then(|| word.to_owned()),
-    };
-
     // Span filters have their own commas and equals signs.
     let filter = if text.contains('[') {
         text.to_owned()
     } else {
         let directives = text.split(',').map(str::trim).filter(|directive| !directive.is_empty());
-        let checked = directives.map(|directive| match directive.split_once('=') {
-            Some((module, word)) => level(word)
-                .map(|level| format!("{}={level}", module.trim()))
-                .ok_or_else(|| invalid(word)),
-            None if directive == "cairnfs" || directive.contains("::") => Ok(directive.to_owned()),
-            None => level(directive).ok_or_else(|| invalid(directive)),
-        });
-        checked.collect::<Result<Vec<_>, _>>()?.join(",")
+        directives.map(parse_directive).collect::<Result<Vec<_>>>()?.join(",")
     };
-    EnvFilter::try_new(&filter).map_err(|_| invalid(text))?;
+    EnvFilter::try_new(&filter).map_err(|_| invalid_level(text))?;
     Ok(filter)
+}
+
+/// Validates one part of a filter: `LEVEL`, `MODULE` or `MODULE=LEVEL`.
+fn parse_directive(directive: &str) -> Result<String> {
+    match directive.split_once('=') {
+        Some((module, level)) => Ok(format!("{}={}", module.trim(), parse_level(level)?)),
+        None if directive == "cairnfs" || directive.contains("::") => Ok(directive.to_owned()),
+        None => parse_level(directive),
+    }
+}
+
+/// Returns the standard name of a level, and accepts common synonyms.
+fn parse_level(word: &str) -> Result<String> {
+    match word.trim().to_ascii_lowercase().as_str() {
+        "warning" => Ok("warn".to_owned()),
+        "err" => Ok("error".to_owned()),
+        "none" => Ok("off".to_owned()),
+        level if !level.is_empty() && level.parse::<LevelFilter>().is_ok() => Ok(level.to_owned()),
+        _ => Err(invalid_level(word)),
+    }
+}
+
+fn invalid_level(word: &str) -> Error {
+    usage(format!(
+        "`{word}` is not a log level: use error, warn, info, debug, trace or off, or a filter \
+         such as info,cairnfs::backends=debug"
+    ))
 }
 
 /// Calls [`init_logging_to`] with standard error as the target.
@@ -113,7 +122,7 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
         filter.clone()
     };
 
-    let filter = EnvFilter::try_new(format!("{full},{QUIET}")).map_err(|error| {
+    let filter = EnvFilter::try_new(format!("{full},{CAPPED_LIBRARIES}")).map_err(|error| {
         format!("log level `{filter}`: {error}; use error, warn, info, debug or trace")
     })?;
     let (writer, colour) = match target {

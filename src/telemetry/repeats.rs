@@ -49,10 +49,13 @@ impl Visit for Fields {
 struct Group {
     /// The message of the first event.
     message: String,
+    /// The distinct texts that have been logged.
     shown: Vec<String>,
+    /// Number of events that were dropped since the last summary.
     hidden: u64,
 }
 
+/// The events so far, by log statement and backend.
 #[derive(Default)]
 struct Groups(HashMap<(Identifier, String), Group>);
 

@@ -1,7 +1,8 @@
 //! Reads, compares and applies the attributes of an inode: everything but its data and its names.
 //!
-//! One type serves both sides of a move, the plain folder and the volume, so that an original can
-//! be compared with its copy.
+//! `cairn adopt` and `cairn leave` move files between a volume and a *plain folder*, which is an
+//! ordinary directory. One type describes both sides, so that an original can be compared with its
+//! copy.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
@@ -25,6 +26,9 @@ use crate::vfs::{SetAttr, Vfs, VfsError};
 const FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 /// The longest value of an extended attribute, and the longest list of names.
 const MAX_XATTR_BYTES: usize = 64 << 10;
+/// The bits of a mode apart from the file type.
+const PERMISSION_BITS: u32 = 0o7777;
+const OWNER_RWX: u32 = 0o700;
 /// The Linux file types, each with its counterpart in a volume.
 const KINDS: [(FileType, FileKind); 7] = [
     (FileType::RegularFile, FileKind::File),
@@ -126,10 +130,15 @@ pub(super) fn set_inode_flags(vfs: &Vfs, ino: Ino, flags: u32) -> Result<(), Vfs
 pub(super) fn make_writable(directory: &Path) -> io::Result<()> {
     set_flags(directory, 0)?;
     let metadata = fs::metadata(directory)?;
-    if metadata.mode() & 0o700 == 0o700 || metadata.uid() != rustix::process::geteuid().as_raw() {
+    if metadata.mode() & OWNER_RWX == OWNER_RWX
+        || metadata.uid() != rustix::process::geteuid().as_raw()
+    {
         return Ok(());
     }
-    fs::set_permissions(directory, Permissions::from_mode(metadata.mode() & 0o7777 | 0o700))
+    fs::set_permissions(
+        directory,
+        Permissions::from_mode(metadata.mode() & PERMISSION_BITS | OWNER_RWX),
+    )
 }
 
 impl Attributes {
@@ -148,7 +157,7 @@ impl Attributes {
 
         Ok(Self {
             kind,
-            mode: metadata.mode() & 0o7777,
+            mode: metadata.mode() & PERMISSION_BITS,
             uid: metadata.uid(),
             gid: metadata.gid(),
             rdev: metadata.rdev() as u32,

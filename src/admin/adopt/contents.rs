@@ -1,7 +1,7 @@
 //! Copies and compares the bytes of a plain file and a file of the volume. Holes are not read.
 //!
-//! Files are processed in aligned chunks of [`CHUNK`] bytes. A seek for data finds the next chunk
-//! that is not entirely a hole, so the work for a sparse file is proportional to its data.
+//! Files are processed in aligned chunks of [`CHUNK_BYTES`] bytes. A seek for data finds the next
+//! chunk that is not entirely a hole, so the work for a sparse file is proportional to its data.
 
 use std::fs::File;
 use std::io;
@@ -15,9 +15,9 @@ use crate::types::Ino;
 use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 
 /// The unit of a copy, which is also the smallest hole that a volume records.
-const CHUNK: u64 = 1 << 20;
-const PAGE: usize = 4096;
-static ZEROS: [u8; PAGE] = [0; PAGE];
+const CHUNK_BYTES: u64 = 1 << 20;
+const PAGE_BYTES: usize = 4096;
+static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 /// Files that are copied or compared at once. More would make a spinning disk seek.
 const THREADS: usize = 2;
@@ -29,11 +29,12 @@ pub(super) fn map_files<T: Sync, R: Send>(files: &[T], work: impl Fn(&T) -> R + 
     results.into_iter().flatten().collect()
 }
 
-/// Returns the start of the first chunk with data, from `offset` on.
+/// Returns the start of the first chunk with data, from `offset` on, or `u64::MAX` if only a hole
+/// follows.
 fn next_plain_chunk(file: &File, offset: u64) -> io::Result<u64> {
     match rustix::fs::seek(file, SeekFrom::Data(offset)) {
         Err(Errno::NXIO) => Ok(u64::MAX),
-        found => Ok(found? / CHUNK * CHUNK),
+        found => Ok(found? / CHUNK_BYTES * CHUNK_BYTES),
     }
 }
 
@@ -49,7 +50,21 @@ fn read_plain<'b>(file: &File, offset: u64, buffer: &'b mut [u8]) -> io::Result<
     Ok(&buffer[..len])
 }
 
-/// Calls `visit` with the offset of each chunk that `next` finds below `size`, until it returns false.
+/// Writes `data` at `offset`, but skips each page of zeros, which leaves a hole.
+fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+    let mut unwritten = 0;
+    for (index, page) in data.chunks(PAGE_BYTES).enumerate() {
+        if *page == ZEROS[..page.len()] {
+            let page_start = index * PAGE_BYTES;
+            file.write_all_at(&data[unwritten..page_start], offset + unwritten as u64)?;
+            unwritten = page_start + page.len();
+        }
+    }
+    file.write_all_at(&data[unwritten..], offset + unwritten as u64)
+}
+
+/// Calls `visit` with the offset of each chunk that `next` finds below `size`. Like
+/// [`Iterator::all`], it stops and returns false as soon as `visit` does.
 fn all_chunks(
     size: u64,
     next: impl Fn(u64) -> io::Result<u64>,
@@ -61,7 +76,7 @@ fn all_chunks(
         if offset < size && !visit(offset)? {
             return Ok(false);
         }
-        offset = offset.saturating_add(CHUNK);
+        offset = offset.saturating_add(CHUNK_BYTES);
     }
     Ok(true)
 }
@@ -70,7 +85,7 @@ fn all_chunks(
 pub(super) fn stored_bytes(file: &File, size: u64) -> io::Result<u64> {
     let mut bytes = 0;
     let count = |offset| {
-        bytes += CHUNK.min(size - offset);
+        bytes += CHUNK_BYTES.min(size - offset);
         Ok(true)
     };
     all_chunks(size, |offset| next_plain_chunk(file, offset), count)?;
@@ -99,14 +114,14 @@ impl<'v> VolumeFile<'v> {
     }
 
     fn buffer(&self) -> Vec<u8> {
-        vec![0; self.size.min(CHUNK) as usize]
+        vec![0; self.size.min(CHUNK_BYTES) as usize]
     }
 
     fn next_chunk(&self, offset: u64) -> io::Result<u64> {
         let seeks_hole = false;
         match self.vfs.seek(self.handle, offset, seeks_hole) {
             Err(VfsError::Posix(Errno::NXIO)) => Ok(u64::MAX),
-            found => Ok(found.map_err(io::Error::other)? / CHUNK * CHUNK),
+            found => Ok(found.map_err(io::Error::other)? / CHUNK_BYTES * CHUNK_BYTES),
         }
     }
 
@@ -141,22 +156,14 @@ impl<'v> VolumeFile<'v> {
         let mut writeback = Writeback::default();
         let copy = |offset| {
             let data = self.read(offset, &mut buffer)?;
-            let mut start = 0;
-            for (index, page) in data.chunks(PAGE).enumerate() {
-                if *page == ZEROS[..page.len()] {
-                    plain.write_all_at(&data[start..index * PAGE], offset + start as u64)?;
-                    start = index * PAGE + page.len();
-                }
-            }
-
-            plain.write_all_at(&data[start..], offset + start as u64)?;
+            write_sparse(plain, offset, data)?;
             writeback.wrote(plain, offset, data.len());
             copied(data.len() as u64);
             Ok(true)
         };
 
         all_chunks(self.size, |offset| self.next_chunk(offset), copy)?;
-        if self.size >= CHUNK {
+        if self.size >= CHUNK_BYTES {
             Writeback::all(plain);
         }
         plain.set_len(self.size)
@@ -166,6 +173,7 @@ impl<'v> VolumeFile<'v> {
     pub fn equals(&self, plain: &File) -> io::Result<bool> {
         let mut volume_buffer = self.buffer();
         let mut plain_buffer = self.buffer();
+        // A chunk is skipped only if it is a hole in both files.
         let next = |offset| match next_plain_chunk(plain, offset)? {
             found if found == offset => Ok(found),
             found => Ok(found.min(self.next_chunk(offset)?)),

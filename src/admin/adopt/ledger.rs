@@ -1,6 +1,9 @@
 //! The ledger: an `SQLite` database of the entries that still have to move, and of how far each has
 //! come.
 //!
+//! A *move* is one `cairn adopt` or `cairn leave`. The ledger has a row for each directory, and one
+//! for each other name (a [`Link`]). The names of one inode form an [`Item`], and move together.
+//!
 //! An interrupted move resumes from the ledger, and memory use does not grow with the number of
 //! files. Changes become durable at [`Ledger::commit`], and are otherwise rolled back.
 
@@ -33,6 +36,8 @@ const LINKS: &str = "SELECT links.id, directory, path, ino, name, copy_name, ino
 const DIRECTORIES: &str =
     "SELECT own.id, own.path, own.ino, above.ino, own.is_merged, own.attributes
     FROM directories own LEFT JOIN directories above ON above.id = own.parent";
+/// The row of the folder itself, which is always added first.
+const TOP_DIRECTORY_ID: i64 = 1;
 /// A batch ends at the first of these limits.
 const BATCH_LINKS: usize = 2048;
 const BATCH_BYTES: u64 = 512 << 20;
@@ -140,8 +145,8 @@ fn os_string(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
     Ok(OsString::from_vec(row.get::<_, Option<Vec<u8>>>(column)?.unwrap_or_default()))
 }
 
-/// `SQLite` opens its file by path, which another user may be able to redirect. So a name is not
-/// trusted to stay in its directory.
+/// Reads a name, and rejects it unless it is a single path component. `SQLite` opens the ledger by
+/// path, so another user may be able to substitute one whose names lead out of their directory.
 fn entry_name(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
     let name = os_string(row, column)?;
     if Path::new(&name).file_name() == Some(&name) {
@@ -233,9 +238,9 @@ impl Ledger {
         self.find_directory("own.id = ?", id)
     }
 
-    /// Returns the folder itself, which is always the first row.
+    /// Returns the row of the folder itself.
     pub fn top(&self) -> Result<Option<DirectoryRow>> {
-        self.directory(1)
+        self.directory(TOP_DIRECTORY_ID)
     }
 
     /// Visits parents before their children, including the directories that `visit` adds.
@@ -295,7 +300,7 @@ impl Ledger {
         self.count("SELECT count(*) FROM links WHERE inode = ?", [inode.cast_signed()])
     }
 
-    /// Returns the size of the items in a state.
+    /// Returns the size of the items in a state. Only the first name of each item is counted.
     pub fn bytes(&self, state: State) -> Result<u64> {
         let sql = "SELECT sum(bytes) FROM links one WHERE state = ?1 AND (inode IS NULL
             OR id = (SELECT min(id) FROM links WHERE inode = one.inode AND state = ?1))";
@@ -320,19 +325,20 @@ impl Ledger {
     /// Returns the next items in `state`, and advances `cursor`, which starts at 0. They cost at
     /// most `space`, unless there is only one.
     pub fn batch(&self, state: State, cursor: &mut i64, space: u64) -> Result<Vec<Item>> {
-        let next = "state = ?1 AND links.id > ?2 AND (inode IS NULL OR links.id = (SELECT min(id)
+        let next_first_name =
+            "state = ?1 AND links.id > ?2 AND (inode IS NULL OR links.id = (SELECT min(id)
             FROM links twin WHERE twin.inode = links.inode AND twin.state = ?1))
             ORDER BY links.id LIMIT 1";
-        let twins = "inode = ? AND state = ? ORDER BY links.id";
+        let all_names = "inode = ? AND state = ? ORDER BY links.id";
 
         let mut items = Vec::new();
         let mut cost = 0;
         let mut count = 0;
         while count < BATCH_LINKS
-            && let Some(first) = self.links(next, params![state as u8, *cursor])?.pop()
+            && let Some(first) = self.links(next_first_name, params![state as u8, *cursor])?.pop()
         {
             let links = match first.inode {
-                Some(inode) => self.links(twins, params![inode.cast_signed(), state as u8])?,
+                Some(inode) => self.links(all_names, params![inode.cast_signed(), state as u8])?,
                 None => vec![first],
             };
             let item = Item { links };

@@ -71,7 +71,7 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
     }
 
     let moved = adoption.moved;
-    end(volume, &opened, ledger)?;
+    end_adoption(volume, &opened, ledger)?;
     Ok(moved)
 }
 
@@ -85,11 +85,11 @@ pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<()> {
     adoption.undo_incomplete_steps()?;
     adoption.originals.discard_all(State::Copied)?;
     adoption.finish_directories()?;
-    end(volume, folder, ledger)
+    end_adoption(volume, folder, ledger)
 }
 
 /// Removes the work directory, the volume's record of the unfinished adoption, and the ledger.
-fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<()> {
+fn end_adoption(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<()> {
     let removed = folder.remove_work_directory().and_then(|()| folder.sync());
     removed.map_err(cannot("remove", &folder.path.join(WORK_DIRECTORY)))?;
     failpoint::reach("adopt.emptied");
@@ -106,7 +106,7 @@ struct Stages {
     /// The bytes that were uploaded when the last wait for the backends ended.
     uploaded: u64,
     /// The registry's count of uploaded bytes at that time.
-    sent_before: u64,
+    registry_bytes_at_upload: u64,
     verified: u64,
     removed: u64,
 }
@@ -135,7 +135,8 @@ struct Adoption<'a> {
     originals: Originals<'a>,
     meter: Meter<'a>,
     stages: Stages,
-    /// The directories that the volume has get the attributes of the folder's.
+    /// Whether the folder replaces the volume's files. The volume's existing directories then get
+    /// the attributes of the folder's.
     is_replacing: bool,
     moved: Moved,
 }
@@ -197,8 +198,9 @@ impl<'a> Adoption<'a> {
         self.originals.put_all_back()?;
         self.originals.discard_all(State::Copying)?;
 
-        // A deleted file must not return: a stale journal would roll its database back. But its
-        // owner may have deleted it in the belief that the volume has it.
+        // The copy of a file that was deleted meanwhile must be discarded: a database's stale
+        // journal, for example, would roll the database back. But the user may have deleted the
+        // file in the belief that the volume has it, so a snapshot keeps the copies first.
         let missing = self.originals.count_missing()?;
         if missing > 0 {
             let name = take_snapshot(self.volume)?;
@@ -220,11 +222,13 @@ impl<'a> Adoption<'a> {
 
     /// Reports the progress, as a weighted sum of the stages.
     fn report(&mut self) {
-        let Stages { copied, uploaded, sent_before, verified, removed } = self.stages;
+        // The registry counts every upload, and each byte goes to several backends. Dividing by the
+        // number of remote copies estimates how much of the folder has been uploaded since.
+        let Stages { copied, uploaded, registry_bytes_at_upload, verified, removed } = self.stages;
         let local_copies = u64::from(!self.volume.registry.is_local_cache());
         let copies = u64::from(self.volume.policy.read().target).saturating_sub(local_copies);
-        let sent =
-            self.volume.registry.uploaded_bytes().saturating_sub(sent_before) / copies.max(1);
+        let sent = self.volume.registry.uploaded_bytes().saturating_sub(registry_bytes_at_upload)
+            / copies.max(1);
         let uploaded = copied.min(uploaded + sent);
 
         let weighted = copied + uploaded * UPLOAD_PARTS + verified.min(copied) + removed;
@@ -233,32 +237,43 @@ impl<'a> Adoption<'a> {
 
     /// Lists the entries that are new, and creates their directories.
     fn survey(&mut self) -> Result<Survey> {
+        let survey = self.list_once_writers_are_gone()?;
+        let is_merging = self.is_merging()?;
+        let ledger = self.ledger;
+        ledger.top_down(|row| self.make_directory(&row, is_merging))?;
+        self.commit()?;
+        Ok(survey)
+    }
+
+    /// Enters the folder's entries in the ledger. While a program has one of the files open for
+    /// writing, this is repeated, up to [`WRITER_CHECKS`] times in all.
+    fn list_once_writers_are_gone(&self) -> Result<Survey> {
         let mut checks = 0;
-        let survey = loop {
+        loop {
             self.ledger.forget_all(State::Found)?;
             let survey = Survey::into_ledger(self.originals.folder, self.ledger, &mut |_| {})?;
             survey.refuse_obstacles()?;
             checks += 1;
-            let Err(failure) = survey.refuse_writers() else { break survey };
+            let Err(failure) = survey.refuse_writers() else { return Ok(survey) };
             if checks >= WRITER_CHECKS || self.volume.shutdown.wait(WRITER_PAUSE) {
                 return Err(failure);
             }
-        };
+        }
+    }
 
-        let ledger = self.ledger;
-        let is_merging = match ledger.top()?.filter(|top| top.ino.is_some()) {
+    /// Returns whether the folder is merged into an existing tree, whose directories then keep
+    /// their own attributes. The first survey decides, and the ledger keeps its decision.
+    fn is_merging(&self) -> Result<bool> {
+        Ok(match self.ledger.top()?.filter(|top| top.ino.is_some()) {
             Some(top) => top.is_merged,
             None if self.is_replacing => false,
-            // The mode of a closed mountpoint is not that of the folder.
+            // A folder that was adopted before is now a mountpoint, whose restrictive mode must not
+            // be copied to the volume's root.
             None => {
                 self.volume.namespace.stats().files > 0
                     || AdoptedFolder::of_volume(&self.volume.dir).is_some()
             }
-        };
-
-        ledger.top_down(|row| self.make_directory(&row, is_merging))?;
-        self.commit()?;
-        Ok(survey)
+        })
     }
 
     /// Creates the volume's counterpart of a directory, or merges it with an existing one.
@@ -407,7 +422,8 @@ impl<'a> Adoption<'a> {
             vfs.link(ino, link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)?;
         }
 
-        // Closing the copy starts its commit, for which a change of attributes would have to wait.
+        // The copy stays open until its attributes are set. Closing it starts its commit, for which
+        // a change of attributes would have to wait.
         let mut copy = None;
         if let Some(plain) = file {
             let copy = copy.insert(VolumeFile::open_new(vfs, ino, attributes.size)?);
@@ -427,7 +443,7 @@ impl<'a> Adoption<'a> {
         // One backend suffices, so uploads that remain are no error.
         let deadline = None;
         volume.drain(deadline, &mut |_| self.report())?;
-        self.stages.sent_before = volume.registry.uploaded_bytes();
+        self.stages.registry_bytes_at_upload = volume.registry.uploaded_bytes();
         self.stages.uploaded = self.stages.copied;
 
         for state in DUPLICATED {
@@ -464,7 +480,7 @@ impl<'a> Adoption<'a> {
             })?;
         }
 
-        // An unmounted cache has no eviction thread.
+        // An unmounted cache has no eviction thread, so evict here until nothing more can go.
         while self.volume.evictor.pass().map_err(failed)?.is_some_and(|evicted| evicted.more) {}
         Ok(())
     }

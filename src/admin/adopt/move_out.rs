@@ -77,7 +77,7 @@ pub(crate) fn prepare(
     volume.vfs.commit_all().map_err(failed)?;
     Ledger::delete(&volume.dir)?;
     let ledger = Ledger::open(&volume.dir)?;
-    let needs = list(volume, &ledger)?;
+    let needs = list_tree(volume, &ledger)?;
     if !force {
         check_space(volume, folder, ledger.bytes(State::Found)?, &needs)?;
         await_replication(volume, progress)?;
@@ -129,7 +129,7 @@ struct DiskNeeds {
 }
 
 /// Adds the live tree to the ledger, and returns what it needs on disk.
-fn list(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
+fn list_tree(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
     let mut needs = DiskNeeds::default();
     ledger.add_directory(None, Path::new(""), Some(Ino::ROOT))?;
     ledger.top_down(|row| {
@@ -179,6 +179,7 @@ fn list_entry(
     if record.nlink == 1 || ledger.link_count(inode)? == 1 {
         needs.inodes += 1;
         needs.largest_bytes = needs.largest_bytes.max(bytes);
+        // The unused remainder of the file's last block.
         needs.overhead_bytes += bytes.wrapping_neg() % BLOCK_BYTES;
     }
     Ok(())
@@ -200,8 +201,10 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, needs: &DiskNeeds) ->
     let stored = volume.store.usage().map_err(failed)?.used_bytes;
     let freed = if folder_device? == volume_device? { stored } else { 0 };
 
-    // The volume's own reserves and metadata have taken a part of the reserve of the adoption.
+    // A file's blocks are freed only after it is written, so the largest file exists twice.
     let data = bytes.min(bytes.saturating_sub(freed) + needs.largest_bytes);
+    // The adoption left `RESERVE_BYTES` free, but the volume's metadata and its own reserves have
+    // used a part of that since. So only a quarter is required here.
     let needed = data + needs.overhead_bytes + RESERVE_BYTES / 4;
     let available = DiskSpace::at(folder).map_err(cannot("examine", folder))?.available;
     if needed <= available {
@@ -218,7 +221,7 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, needs: &DiskNeeds) ->
 /// Checks the space for the files of an unfinished adoption whose originals are gone.
 fn check_space_to_undo(volume: &Volume, folder: &Path) -> Result<()> {
     let ledger = Ledger::temporary()?;
-    let needs = list(volume, &ledger)?;
+    let needs = list_tree(volume, &ledger)?;
     let duplicated = Ledger::open(&volume.dir)?.bytes(State::Copied)?;
     let bytes = ledger.bytes(State::Found)?.saturating_sub(duplicated);
     check_space(volume, folder, bytes, &needs)
@@ -289,22 +292,7 @@ impl<'d> Departure<'d> {
             self.make_directory(&row).map_err(cannot("create", &top.join(&row.path)))
         })?;
 
-        let mut space = 0;
-        let mut cursor = 0;
-        loop {
-            let items = ledger.batch(State::Found, &mut cursor, space)?;
-            let cost: u64 = items.iter().map(Item::cost).sum();
-            if cost > space || items.is_empty() {
-                self.drop_blocks()?;
-                space = batch_bytes(&top).map_err(cannot("examine", &top))?;
-            }
-
-            if items.is_empty() {
-                break;
-            }
-            space = space.saturating_sub(cost);
-            self.write_batch(&items)?;
-        }
+        self.write_all_batches()?;
 
         self.reveal().map_err(cannot("move the files into", &top))?;
         if self.failed.is_empty() {
@@ -321,6 +309,28 @@ impl<'d> Departure<'d> {
             return Ok(());
         }
         Err(damaged(format!("these files are still only in the volume:{}", self.failed)))
+    }
+
+    /// Writes the listed files. Whenever the next batch exceeds the remaining `space`, and at the
+    /// end, the local blocks of the written files are dropped and the space is measured again.
+    fn write_all_batches(&mut self) -> Result<()> {
+        let mut space = 0;
+        let mut cursor = 0;
+        loop {
+            let items = self.ledger.batch(State::Found, &mut cursor, space)?;
+            let cost: u64 = items.iter().map(Item::cost).sum();
+            if cost > space || items.is_empty() {
+                self.drop_blocks()?;
+                let top = &self.folder.path;
+                space = batch_bytes(top).map_err(cannot("examine", top))?;
+            }
+
+            if items.is_empty() {
+                return Ok(());
+            }
+            space = space.saturating_sub(cost);
+            self.write_batch(&items)?;
+        }
     }
 
     /// Returns the attributes with the owner that the mount has shown.
@@ -342,17 +352,7 @@ impl<'d> Departure<'d> {
                 self.displace(top, Path::new(&name))?;
             }
 
-            // An immutable or append-only file cannot be renamed.
-            let flags = flags_of(staged)?;
-            let flagged = if flags == 0 { None } else { Some(open_for_reading(staged)?) };
-            if let Some(file) = &flagged {
-                set_flags_of_file(file, 0)?;
-            }
-            let renamed = rename_new(staged, &top.entry(&name));
-            if let Some(file) = &flagged {
-                set_flags_of_file(file, flags)?;
-            }
-            renamed?;
+            rename_keeping_flags(staged, &top.entry(&name))?;
             failpoint::reach("leave.revealed");
             Ok(())
         })
@@ -387,7 +387,8 @@ impl<'d> Departure<'d> {
         let parent = self.staging.parent_of(path)?;
         if let Some(existing) = if_present(parent.below(Path::new(name)))? {
             make_writable(&existing.itself())?;
-            // Its files must not be more open than they will be. Finishing it reports a refusal.
+            // Restrict access before files arrive, so that they are never exposed. A failure is
+            // ignored here, because `finish_directory` reports attributes that cannot be set.
             if let Some(ino) = row.ino {
                 let attributes =
                     Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
@@ -504,7 +505,8 @@ impl<'d> Departure<'d> {
         let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
         let first = item.first();
         let temporary = self.work.entry(first.work_name());
-        // Once it has its name, another program can put another file there.
+        // The flags are set last, through a descriptor that is opened now: once the file has its
+        // name, another program could put a different file there.
         let flagged = (attributes.flags != 0).then(|| open_for_reading(&temporary));
         self.warn(&first.path(), self.saved(&attributes).apply(open_entry(&temporary)?));
         for link in &item.links[1..] {
@@ -542,6 +544,21 @@ impl<'d> Departure<'d> {
         self.ledger.forget_all(State::Copied)?;
         self.ledger.commit()
     }
+}
+
+/// Renames an entry without replacing another. The immutable and append-only flags forbid a rename,
+/// so they are cleared for it, and set again even if it fails.
+fn rename_keeping_flags(from: &Path, to: &Path) -> io::Result<()> {
+    let flags = flags_of(from)?;
+    if flags == 0 {
+        return rename_new(from, to);
+    }
+
+    let file = open_for_reading(from)?;
+    set_flags_of_file(&file, 0)?;
+    let renamed = rename_new(from, to);
+    set_flags_of_file(&file, flags)?;
+    renamed
 }
 
 fn is_open_for_writing(path: &Path, attributes: &Attributes) -> io::Result<bool> {

@@ -1,8 +1,9 @@
-//! Removes the originals whose copies are protected. No other code deletes a user's file.
+//! Removes the *originals*: the files of a folder that `cairn adopt` has copied into the volume,
+//! once a backend has the copies. No other code deletes a user's file.
 //!
-//! An original is first set aside. Each of its names is unlinked only if it then has no writer, and
-//! equals the volume's copy in every byte and attribute. Otherwise it is put back, and the next pass
-//! copies it again.
+//! An original is first *set aside*, which renames it so that no program can open it by its path.
+//! Each of its names is unlinked only if it then has no writer, and equals the volume's copy in
+//! every byte and attribute. Otherwise it is put back, and the next pass copies it again.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -258,14 +259,15 @@ impl Originals<'_> {
         let batch: Vec<SetAside<'_>> = batch.collect::<Result<_, _>>()?;
 
         let vfs = &self.volume.vfs;
-        let verdicts = map_files(&batch, |names| match names.copy {
+        let is_unchanged_by_name = map_files(&batch, |names| match names.copy {
             Some(copy) => aside.compare(vfs, &names.moved, copy),
             None => Ok(vec![false; names.moved.len()]),
         });
 
-        for (names, verdicts) in batch.iter().zip(verdicts) {
-            let verdicts = self.with_context("compare", names.item.first(), verdicts)?;
-            self.remove_unchanged(names, &verdicts, &aside, state)?;
+        for (names, is_unchanged_by_name) in batch.iter().zip(is_unchanged_by_name) {
+            let is_unchanged_by_name =
+                self.with_context("compare", names.item.first(), is_unchanged_by_name)?;
+            self.remove_unchanged(names, &is_unchanged_by_name, &aside, state)?;
         }
 
         self.volume.vfs.commit_all().map_err(failed)?;
@@ -274,18 +276,22 @@ impl Originals<'_> {
         self.ledger.commit()
     }
 
-    /// Unlinks the names of one item that equal its copy, and puts the others back. `verdicts` says
-    /// for each moved name whether it is unchanged.
+    /// Unlinks the names of one item that equal its copy, and puts the others back.
+    /// `is_unchanged_by_name` says for each moved name whether it is unchanged.
     fn remove_unchanged(
         &self,
         names: &SetAside<'_>,
-        verdicts: &[bool],
+        is_unchanged_by_name: &[bool],
         aside: &Aside<'_>,
         state: State,
     ) -> Result<()> {
-        debug_assert_eq!(verdicts.len(), names.moved.len(), "each name has its own verdict");
+        debug_assert_eq!(
+            is_unchanged_by_name.len(),
+            names.moved.len(),
+            "each name has its own verdict"
+        );
         let mut changed = Vec::new();
-        for (link, is_unchanged) in names.moved.iter().zip(verdicts) {
+        for (link, is_unchanged) in names.moved.iter().zip(is_unchanged_by_name) {
             if *is_unchanged {
                 self.with_context("remove", link, aside.remove(link))?;
                 failpoint::reach("adopt.unlinked");
@@ -297,10 +303,12 @@ impl Originals<'_> {
         if !changed.is_empty() {
             self.put_back(names.item, aside)?;
         }
+        // After an interrupted removal, a differing file may be a new one that took the name. The
+        // copy could then be all that remains of the original, so it is kept.
         if state != State::Removing {
             changed.iter().try_for_each(|link| self.discard_copy(link))?;
         }
-        // Another program has deleted or renamed these.
+        // No removal had begun, so another program has deleted or renamed the missing names.
         if state == State::Copied {
             names.missing.iter().try_for_each(|link| self.discard_copy(link))?;
         }

@@ -17,6 +17,8 @@ use crate::volume::Volume;
 use crate::volume::safety::{Assessor, same_disk_backends};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A pause lasts at least this many times as long as the scan before it, which bounds the CPU use.
+const PAUSE_PER_SCAN: u32 = 4;
 /// Maximum number of verifications that are requested for one content.
 const MAX_VERIFICATIONS: u32 = 3;
 
@@ -46,14 +48,19 @@ fn unprotected(volume: &Volume, missing: &str) -> Error {
 /// A content that has no verified copy on a backend yet.
 struct Pending {
     root: Cid,
-    /// When no backend confirmed the content. Earlier verifications do not count.
+    /// The time at which no backend confirmed having the content, if that happened. Verifications
+    /// from before that time do not count.
     absent_at: Option<Timestamp>,
     verifications: u32,
 }
 
 impl Pending {
     /// Returns whether a verified copy exists, and otherwise requests a verification.
-    fn advance(&mut self, volume: &Volume, locations: &Locations) -> Result<bool> {
+    fn check_or_request_verification(
+        &mut self,
+        volume: &Volume,
+        locations: &Locations,
+    ) -> Result<bool> {
         let Some(record) = volume.namespace.content(&self.root).map_err(failed)? else {
             return Ok(false);
         };
@@ -93,7 +100,7 @@ impl Pending {
     }
 }
 
-/// Waits until each content has a verified copy on a backend. Gives up when no work on them has run
+/// Waits until each content has a verified copy on a backend. Fails when no work on them has run
 /// for `replication.level_deadline_s`.
 pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
     let stored: HashSet<Cid> =
@@ -114,7 +121,7 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
         let start = Instant::now();
         let locations = machine.locations();
         for mut content in std::mem::take(&mut pending) {
-            if content.advance(volume, &locations)? {
+            if content.check_or_request_verification(volume, &locations)? {
                 idle = Duration::ZERO;
             } else {
                 pending.push(content);
@@ -129,7 +136,9 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
         let is_reachable = locations.all.iter().any(|backend| protects(&locations, &backend.id));
         let is_working =
             is_reachable && pending.iter().any(|content| machine.is_busy(&content.root));
-        if idle >= idle_timeout || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 4)) {
+        if idle >= idle_timeout
+            || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * PAUSE_PER_SCAN))
+        {
             return Err(unprotected(volume, "a verified copy of every file"));
         }
 

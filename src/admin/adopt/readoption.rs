@@ -23,8 +23,9 @@ use crate::types::{FileKind, Ino, Name, Timestamp, printable};
 use crate::volume::Volume;
 use crate::volume::mountpoint::transition::Transition;
 
-/// Exists in the volume directory from the snapshot until the folder's directories are listed.
-const REPLACING: &str = "replacing";
+/// A file in the volume directory that marks a replacement in progress. It exists from the snapshot
+/// until the folder's directories are listed.
+const REPLACING_MARKER: &str = "replacing";
 const PAGE_ENTRIES: usize = 1024;
 
 fn nanoseconds(time: Timestamp) -> u64 {
@@ -68,8 +69,10 @@ pub(super) fn note_departure(volume: &Volume, folder: &Path) -> Result<()> {
 fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
     let left_here_at = Transition::time_of_leave(&volume.dir);
     let left_at_ns = if let Some(record) = volume.namespace.facts.departure().map_err(failed)? {
-        // The backends do not know whether the leave has finished, so the folder must show it. One
-        // that has not begun leaves no files there, and the plan refuses an unfinished one.
+        // The record is written before `cairn leave` moves any file, so it does not show that the
+        // leave finished. The machine that left has its own note of that. A recovered volume has
+        // none, and takes files in the folder as the evidence: a leave that never began put none
+        // there, and an unfinished one is refused before this point.
         let is_recovered = record.writer != writer_hash(volume);
         let has_files = fs::read_dir(folder).map_err(cannot("list", folder))?.next().is_some();
         let has_finished = left_here_at.is_some() || (is_recovered && has_files);
@@ -78,7 +81,7 @@ fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
         }
         record.last_change_ns
     } else {
-        // Release 95125673 wrote no record.
+        // Older releases, such as 95125673, wrote no record. Use the time of the leave instead.
         let Some(time) = left_here_at else { return Ok(false) };
         nanoseconds(Timestamp::from_system(time))
     };
@@ -180,7 +183,7 @@ pub(super) fn take_snapshot(volume: &Volume) -> Result<String> {
 /// Unchanged files are copied again too. Comparing them would download them, and the backends still
 /// have their blocks, so nothing is uploaded.
 pub(super) fn clear_superseded_files(volume: &Volume, folder: &Folder) -> Result<bool> {
-    let marker = volume.dir.join(REPLACING);
+    let marker = volume.dir.join(REPLACING_MARKER);
     if !marker.exists() && is_superseded(volume, &folder.path)? {
         take_snapshot(volume)?;
         replace_file(&marker, b"", 0o644).map_err(cannot("write", &marker))?;
@@ -202,7 +205,7 @@ pub(super) fn clear_superseded_files(volume: &Volume, folder: &Folder) -> Result
 
 /// Ends the replacement. From now on, the volume's files are the folder's.
 pub(super) fn end_replacement(volume: &Volume) -> Result<()> {
-    let marker = volume.dir.join(REPLACING);
+    let marker = volume.dir.join(REPLACING_MARKER);
     let removed = if_exists(fs::remove_file(&marker)).map_err(cannot("remove", &marker))?;
     if removed.is_some() {
         fs::File::open(&volume.dir)

@@ -58,9 +58,9 @@ impl<'s> Staging<'s> {
         }
     }
 
-    /// Calls `reveal` with each entry of the tree's top, its path, and the folder, to move it there.
-    /// Hidden names come last, because a sync program starts to work once it finds its hidden
-    /// marker file.
+    /// Calls `reveal` with each entry of the tree's top, its path, and the folder, to move it
+    /// there. Hidden names come last, because a sync program starts to work once it finds its
+    /// hidden marker file.
     pub fn reveal_all(
         &self,
         work: &Directory,

@@ -114,6 +114,37 @@ fn link_group(file: &Metadata) -> u64 {
     xxhash_rust::xxh3::xxh3_64(facts.map(u64::to_le_bytes).as_flattened())
 }
 
+/// Returns the error for an entry that cannot be moved.
+fn refuse<T>(reason: &str) -> io::Result<T> {
+    Err(io::Error::other(reason))
+}
+
+/// Fails unless this user may remove the `entry` at `path` from `directory`, whose metadata is
+/// `parent`.
+fn check_may_remove(
+    directory: &Directory,
+    parent: &Metadata,
+    path: &Path,
+    entry: &Metadata,
+) -> io::Result<()> {
+    let user = rustix::process::geteuid();
+    if user.is_root() {
+        return Ok(());
+    }
+    if flags_of(path)? != 0 {
+        return refuse("only root can move an immutable or append-only file");
+    }
+
+    // The owner of a directory can always make it writable.
+    if parent.uid() != user.as_raw() {
+        let is_protected = parent.mode() & STICKY != 0 && entry.uid() != user.as_raw();
+        if is_protected || rustix::fs::access(directory.itself(), Access::WRITE_OK).is_err() {
+            return refuse("its directory belongs to another user");
+        }
+    }
+    Ok(())
+}
+
 /// The state of a survey in progress.
 struct Walk<'w> {
     folder: &'w Folder,
@@ -193,7 +224,6 @@ impl Walk<'_> {
         name: &OsStr,
         display_path: &Path,
     ) -> io::Result<Entry> {
-        let refuse = |reason: &str| Err(io::Error::other(reason));
         if self.mounts.iter().any(|point| point == display_path) {
             return refuse("another filesystem is mounted here");
         }
@@ -207,16 +237,7 @@ impl Walk<'_> {
             return refuse("its name is longer than 255 bytes");
         }
 
-        let user = rustix::process::geteuid().as_raw();
-        if user != 0 && flags_of(&path)? != 0 {
-            return refuse("only root can move an immutable or append-only file");
-        }
-        if user != 0 && parent.uid() != user {
-            let is_protected = parent.mode() & STICKY != 0 && metadata.uid() != user;
-            if is_protected || rustix::fs::access(directory.itself(), Access::WRITE_OK).is_err() {
-                return refuse("its directory belongs to another user");
-            }
-        }
+        check_may_remove(directory, parent, &path, &metadata)?;
 
         for name in xattr_names(&path)?.iter().filter(|name| !is_storable(name)) {
             self.survey.dropped.add_at(display_path, String::from_utf8_lossy(name));

@@ -1,7 +1,8 @@
 //! `cairn backend drain`: moves all replicas off a backend.
 //!
 //! Draining only marks the backend. The replicator then copies its replicas elsewhere and releases
-//! them, and the command can wait for that or predict its result.
+//! them, and the command can wait for that or predict its result. A *replica* is one location's
+//! copy of a *pin*, which is one distinct file content.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::ticking::with_ticks;
-use crate::metadata::EventKind;
+use crate::metadata::{ContentRecord, EventKind};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::migration::{
     DrainBackend, DrainPreview, DrainReport, PreviewDrain,
@@ -19,7 +20,7 @@ use crate::protocol::progress_label::{pace_suffix, waiting_label};
 use crate::replication::machine::{Content, Job, Locations, Plan, forecast};
 use crate::replication::{Evacuation, VersionTally};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
-use crate::types::{BackendId, ByteSize, counted};
+use crate::types::{BackendId, ByteSize, Cid, counted};
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
 
@@ -31,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The wait fails after this long with no progress and no work in flight.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of pins read per page of a preview.
-const PAGE: usize = 1024;
+const PINS_PER_PAGE: usize = 1024;
 /// Maximum number of paths in a preview.
 const MAX_LISTED_PATHS: usize = 5;
 /// Maximum number of queue rows searched for the cause of a stall.
@@ -51,14 +52,11 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
         location.draining |= location.id == *id;
     }
 
-    let mut preview = empty_preview(id);
-
-    let mut destinations = BTreeMap::new();
-    let mut blocked = Vec::new();
+    let mut tally = PreviewTally::new(id);
     let mut after = None;
     let total = Some(replica_count(volume, id));
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (root, record) in &page {
@@ -66,46 +64,89 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
                 continue;
             }
 
-            preview.files += record.refs;
-            preview.copies += 1;
-            preview.bytes = preview.bytes.saturating_add(record.size);
-
+            tally.add_replica(record);
             let policy = machine.policy_of(record);
             let content = Content { root, record, policy: &policy };
             let outcome = forecast(&content, &machine.moment(&locations));
             if outcome.record.good_copies().any(|copy| copy.backend == *id) {
-                preview.blocked_copies += 1;
-                preview.blocked_bytes = preview.blocked_bytes.saturating_add(record.size);
-                if blocked.is_empty()
-                    && let Plan::Stuck(reason) = outcome.end.plan
-                {
-                    preview.blocked_reason = reason;
-                }
-                if blocked.len() < MAX_LISTED_PATHS {
-                    blocked.push(*root);
-                }
+                tally.add_blocked(root, record, outcome.end.plan);
             }
 
             for step in outcome.steps.into_iter().filter(|step| step.job == Job::Send) {
                 reserve_space(&mut locations, &step.place, record.stored_bytes());
-                let totals = destinations.entry(step.place).or_insert_with_key(|id: &BackendId| {
-                    BackendTotals { id: id.to_string(), copies: 0, bytes: 0 }
-                });
-                totals.copies += 1;
-                totals.bytes = totals.bytes.saturating_add(record.size);
+                tally.add_upload(step.place, record);
             }
         }
 
-        progress(ProgressReport { what: "copies checked".into(), done: preview.copies, total });
+        progress(ProgressReport {
+            what: "copies checked".into(),
+            done: tally.preview.copies,
+            total,
+        });
         if volume.shutdown.is_triggered() {
             return Err(busy("the volume is being unmounted"));
         }
     }
 
-    preview.destinations = destinations.into_values().collect();
-    preview.blocked_paths = volume.paths.paths(blocked).map_err(failed)?.into_values().collect();
-    preview.blocked_paths.sort_unstable();
-    Ok(preview)
+    tally.finish(volume)
+}
+
+/// A preview in progress.
+struct PreviewTally {
+    preview: DrainPreview,
+    destinations: BTreeMap<BackendId, BackendTotals>,
+    /// The first pins whose replicas would have to stay on the backend.
+    blocked_examples: Vec<Cid>,
+}
+
+impl PreviewTally {
+    fn new(id: &BackendId) -> Self {
+        Self {
+            preview: empty_preview(id),
+            destinations: BTreeMap::new(),
+            blocked_examples: Vec::new(),
+        }
+    }
+
+    /// Counts a replica that is on the backend now.
+    fn add_replica(&mut self, record: &ContentRecord) {
+        self.preview.files += record.refs;
+        self.preview.copies += 1;
+        self.preview.bytes = self.preview.bytes.saturating_add(record.size);
+    }
+
+    /// Counts a replica that would stay. The `final_plan` of the first one supplies the reason.
+    fn add_blocked(&mut self, root: &Cid, record: &ContentRecord, final_plan: Plan) {
+        self.preview.blocked_copies += 1;
+        self.preview.blocked_bytes = self.preview.blocked_bytes.saturating_add(record.size);
+        if self.blocked_examples.is_empty()
+            && let Plan::Stuck(reason) = final_plan
+        {
+            self.preview.blocked_reason = reason;
+        }
+        if self.blocked_examples.len() < MAX_LISTED_PATHS {
+            self.blocked_examples.push(*root);
+        }
+    }
+
+    /// Counts a new replica that `destination` would receive.
+    fn add_upload(&mut self, destination: BackendId, record: &ContentRecord) {
+        let totals = self.destinations.entry(destination).or_insert_with_key(|id| BackendTotals {
+            id: id.to_string(),
+            copies: 0,
+            bytes: 0,
+        });
+        totals.copies += 1;
+        totals.bytes = totals.bytes.saturating_add(record.size);
+    }
+
+    fn finish(self, volume: &Volume) -> Result<DrainPreview> {
+        let paths = volume.paths.paths(self.blocked_examples).map_err(failed)?;
+        let mut blocked_paths: Vec<String> = paths.into_values().collect();
+        blocked_paths.sort_unstable();
+        let destinations = self.destinations.into_values().collect();
+        Ok(DrainPreview { destinations, blocked_paths, ..self.preview })
+    }
 }
 
 /// Returns the preview for a backend that has no replicas.

@@ -31,8 +31,9 @@ pub(crate) const OPERATIONS: &[Registered] =
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(10);
 const LISTING_DEADLINE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A pass can end early because a file still has data in the journal.
-const PASSES: u64 = 5;
+/// Maximum number of re-encryption passes that a request waits for. More than one may be needed,
+/// because a pass ends early when a file still has data in the journal.
+const MAX_PASSES: u64 = 5;
 
 /// Stores the keyring on an existing backend, so that it can be opened with `encrypt=1`.
 pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()> {
@@ -88,6 +89,13 @@ pub(crate) fn remembered_states(dir: &Path, specs: &[BackendSpec]) -> Vec<Encryp
     specs.iter().filter(|spec| spec.is_encrypted()).map(state).collect()
 }
 
+/// Returns why a backend is unreachable, if it is. That says more than the failure which results.
+fn outage_cause(volume: &Volume, id: &BackendId) -> Option<String> {
+    let status = volume.registry.statuses().into_iter().find(|status| status.id == *id)?;
+    let is_outage = !status.last_error.is_empty() && volume.registry.get(id).is_none();
+    is_outage.then_some(status.last_error)
+}
+
 impl Operation for ListEncrypted {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<EncryptedBackend>> {
         Ok(remembered_states(&volume.dir, &volume.registry.specs()))
@@ -128,12 +136,13 @@ impl Operation for SyncKeys {
             };
 
             let mut result = volume.collector.reencrypt_step(id).map(drop);
-            for round in 0..PASSES {
+            for round in 0..MAX_PASSES {
                 if !self.wait || result.is_err() || !needs_pass(&state) {
                     break;
                 }
                 let is_interrupted =
                     Interruption::of_client(volume, client).check("the wait").is_err();
+                // The first pass starts at once, and each later one waits a second longer.
                 if is_interrupted || volume.shutdown.wait(Duration::from_secs(round)) {
                     break;
                 }
@@ -142,22 +151,12 @@ impl Operation for SyncKeys {
 
             RecoveryCheck::new(volume).run(id);
             let (encryption, has_keys) = state.progress();
-            let error = result.err();
-
-            // The cause of an outage says more than the failure that it leads to.
-            let status = volume.registry.statuses().into_iter().find(|status| status.id == *id);
-            let outage = status
-                .map(|status| status.last_error)
-                .filter(|cause| !cause.is_empty() && volume.registry.get(id).is_none());
-            report.push(EncryptedBackend {
-                id: id.to_string(),
-                encryption,
-                has_keys: has_keys && error.is_none(),
-                error: error.map(|error| match outage {
-                    Some(cause) => format!("{error}: {cause}"),
-                    None => error.to_string(),
-                }),
+            let error = result.err().map(|error| match outage_cause(volume, id) {
+                Some(cause) => format!("{error}: {cause}"),
+                None => error.to_string(),
             });
+            let has_keys = has_keys && error.is_none();
+            report.push(EncryptedBackend { id: id.to_string(), encryption, has_keys, error });
         }
 
         Ok(report)

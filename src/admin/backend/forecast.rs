@@ -12,25 +12,34 @@ const HIGH_LATENCY: Duration = Duration::from_millis(10);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// The size that a forecast assumes for a volume that is smaller than a hundredth of it.
 const EXAMPLE_BYTES: u64 = 100 << 30;
-/// The requests to a bucket that `scripts/bench traffic` counts in its rows `idle` and `trickle`. A
-/// change on its own also costs a checkpoint, which the files of a series share.
-const IDLE_REQUESTS_PER_MONTH: u64 = 30 * 1900;
+const DAYS_PER_MONTH: u64 = 30;
+/// The requests that an idle mount sends to a bucket. `scripts/bench traffic` measures the daily
+/// number in its row `idle`.
+const IDLE_REQUESTS_PER_MONTH: u64 = DAYS_PER_MONTH * 1900;
+/// The requests for a change that gets a checkpoint of its own (the row `trickle`). Files that
+/// change in quick succession share a checkpoint, and are counted as one request each.
 const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;
+/// Number of requests that measure the latency. The fastest one counts.
+const LATENCY_PROBES: u32 = 3;
 const MICROS_PER_CENT: u64 = 10_000;
 
 /// Returns the notes that are shown when a backend is added: its costs, its latency, and warnings.
 pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
     let scrub_days = volume.runtime_settings.read().replication.scrub_days;
-    let cost = cost(spec, volume.namespace.stats().bytes, scrub_days);
+    let cost = describe_cost(spec, volume.namespace.stats().bytes, scrub_days);
     let notices = volume.registry.notices().into_iter().filter(|(id, _)| *id == spec.id);
     let plaintext = plaintext_warning(spec, &volume.registry.specs());
     let warnings = notices.map(|(_, notice)| notice.to_string()).chain(plaintext);
     let warnings = warnings.map(|warning| format!("warning: {warning}"));
-    cost.into_iter().chain(spec.fees()).chain(latency(volume, spec)).chain(warnings).collect()
+    cost.into_iter()
+        .chain(spec.fees())
+        .chain(latency_advice(volume, spec))
+        .chain(warnings)
+        .collect()
 }
 
 /// Forecasts the monthly cost of a backend, or its monthly use if it has a scrub budget but no price.
-fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {
+fn describe_cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {
     let price = spec.settings().price;
     let budget = spec.scrub_budget();
     let id = &spec.id;
@@ -38,7 +47,9 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
     let bytes = if is_example { EXAMPLE_BYTES } else { volume_bytes };
     let basis = if is_example { "for example" } else { "the whole volume" };
 
-    let scrubbed = (bytes.saturating_mul(30) / scrub_days.max(1)).min(budget.unwrap_or(u64::MAX));
+    // The scrub reads every copy back once in `scrub_days`, up to the backend's budget.
+    let scrubbed =
+        (bytes.saturating_mul(DAYS_PER_MONTH) / scrub_days.max(1)).min(budget.unwrap_or(u64::MAX));
     let usage = format!(
         "{} stored ({basis}) and up to {} downloaded by the scrub",
         ByteSize(bytes),
@@ -79,7 +90,7 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
 
 /// Measures the backend's round trip. Returns advice if it is slow, and the policy makes `close`
 /// wait for it.
-fn latency(volume: &Volume, spec: &BackendSpec) -> Option<String> {
+fn latency_advice(volume: &Volume, spec: &BackendSpec) -> Option<String> {
     let policy = volume.replicator.policies().base();
     if policy.wait_on == WaitOn::Fsync
         || matches!(policy.level, Level::LocalDurability | Level::Progressive)
@@ -93,7 +104,7 @@ fn latency(volume: &Volume, spec: &BackendSpec) -> Option<String> {
         let start = Instant::now();
         volume.bridge.wait(PROBE_DEADLINE, backend.usage()).ok()?.ok().map(|_| start.elapsed())
     };
-    let fastest = (0..3).map_while(request).min()?;
+    let fastest = (0..LATENCY_PROBES).map_while(request).min()?;
     if fastest < HIGH_LATENCY {
         return None;
     }
@@ -112,7 +123,9 @@ mod tests {
 
     #[test]
     fn cost_counts_storage_and_the_scrub() {
-        let of = |url: &str| cost(&BackendSpec::parse(url, &[]).unwrap(), 1_000_000_000_000, 30);
+        let of = |url: &str| {
+            describe_cost(&BackendSpec::parse(url, &[]).unwrap(), 1_000_000_000_000, 30)
+        };
         let priced = "s3://bucket/p?region=us-east-1&price_gb_month=0.02&price_gb_out=0.1";
         assert!(of(priced).unwrap().contains("month: 21.08 for"));
         assert!(of(&format!("{priced}&scrub=full")).unwrap().contains("month: 120.00 for"));
@@ -123,7 +136,7 @@ mod tests {
     #[test]
     fn cost_counts_idle_requests_and_those_of_separate_changes() {
         let spec = BackendSpec::parse("s3://bucket/p?region=us-east-1&price_request=0.001", &[]);
-        let text = cost(&spec.unwrap(), 0, 30).unwrap();
+        let text = describe_cost(&spec.unwrap(), 0, 30).unwrap();
         assert!(text.contains("month: 57.00 for"), "{text}");
         assert!(text.contains(&format!("or {} if", Micros(7_000_000))), "{text}");
     }

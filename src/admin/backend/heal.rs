@@ -1,9 +1,10 @@
 //! `cairn heal`, `cairn backend recover`, `cairn backend read-only`, and the release of surplus
 //! replicas.
 //!
-//! The replicator does this work by itself in the background. A heal has it reconsider the pins of
-//! a [`Scope`] at once, and can wait for the result. A trim does the same for the pins that have
-//! too many replicas.
+//! A *pin* is one distinct file content, and a *replica* is one location's copy of it. The
+//! replicator creates missing replicas and releases surplus ones in the background. A *heal* makes
+//! it reconsider the pins of a [`Scope`] at once, and can wait for the result. A *trim* does the
+//! same for the pins that have too many replicas.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -37,15 +38,18 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 ];
 
 /// Number of pins processed per batch.
-const PAGE: usize = 512;
+const PINS_PER_PAGE: usize = 512;
 /// Maximum number of pins remembered for deduplication below a path. Beyond it, a pin may be
 /// counted twice.
 const MAX_DEDUPLICATED: usize = 1 << 18;
 /// Maximum number of files named for each reason.
 const MAX_LISTED_PATHS: usize = 3;
-/// Minimum interval between progress scans. After a slow scan, a heal pauses for ten times its
-/// duration.
+/// Minimum interval between progress scans.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// After a slow scan, a heal pauses for this many times its duration, which bounds the CPU use.
+const HEAL_PAUSE_FACTOR: u32 = 10;
+/// The same, while the replicas of a recovered backend are verified.
+const VERIFY_PAUSE_FACTOR: u32 = 5;
 /// The wait ends after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The wait fails if a reachable backend verifies nothing for this long.
@@ -102,7 +106,8 @@ impl Scope {
 
         let mut after = None;
         loop {
-            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+            let page =
+                volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
 
@@ -128,7 +133,7 @@ fn each_below(
     visit: &mut dyn FnMut(&[Cid]) -> Result<()>,
 ) -> Result<()> {
     let mut visited = HashSet::new();
-    let mut page = Vec::with_capacity(PAGE);
+    let mut page = Vec::with_capacity(PINS_PER_PAGE);
     each_file(volume, top, &mut |_, root| {
         if visited.len() < MAX_DEDUPLICATED && !visited.insert(root) {
             return Ok(ControlFlow::Continue(()));
@@ -142,7 +147,7 @@ fn each_below(
         }
 
         page.push(root);
-        if page.len() == PAGE {
+        if page.len() == PINS_PER_PAGE {
             visit(&std::mem::take(&mut page))?;
         }
         Ok(ControlFlow::Continue(()))
@@ -162,20 +167,7 @@ impl Operation for Heal {
             (None, None) => Scope::All,
         };
 
-        crate::backends::forget_rejected_passwords();
-        volume.replicator.look_at_space();
-        volume.replicator.ask_those_away();
-        volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
-        RecoveryCheck::new(volume).run_all();
-
-        let settings = volume.runtime_settings.read().replication.clone();
-        if !settings.automatic {
-            // With automatic maintenance off, nothing else writes off the replicas on
-            // long-unreachable backends.
-            let grace = Duration::from_secs(settings.grace_s);
-            volume.replicator.machine().give_up(grace);
-        }
-
+        refresh_backends(volume);
         volume.replicator.rescan_all();
         let wait = self.wait.then(|| Interruption::of_client(volume, client));
         heal_scope(volume, &scope, wait, progress)
@@ -186,6 +178,24 @@ impl Operation for Trim {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<HealReport> {
         let wait = self.wait.then(|| Interruption::of_client(volume, client));
         heal_scope(volume, &Scope::Surplus, wait, progress)
+    }
+}
+
+/// Updates what is known about each backend, so that the heal plans with current facts: its free
+/// space, whether it is reachable again, and whether its checkpoints allow a recovery.
+fn refresh_backends(volume: &Volume) {
+    crate::backends::forget_rejected_passwords();
+    volume.replicator.look_at_space();
+    volume.replicator.ask_those_away();
+    volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
+    RecoveryCheck::new(volume).run_all();
+
+    let settings = volume.runtime_settings.read().replication.clone();
+    if !settings.automatic {
+        // With automatic maintenance off, nothing else writes off the replicas on
+        // long-unreachable backends.
+        let grace = Duration::from_secs(settings.grace_s);
+        volume.replicator.machine().give_up(grace);
     }
 }
 
@@ -314,7 +324,7 @@ fn wait_until_healed(
         }
 
         if progressed_at.elapsed() >= STALL_TIMEOUT
-            || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 10))
+            || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * HEAL_PAUSE_FACTOR))
         {
             return Ok(latest);
         }
@@ -361,7 +371,8 @@ impl Operation for RecoverBackend {
                 progressed_at = Instant::now();
             }
 
-            let pause = start.elapsed().saturating_mul(5).saturating_sub(POLL_INTERVAL);
+            let pause =
+                start.elapsed().saturating_mul(VERIFY_PAUSE_FACTOR).saturating_sub(POLL_INTERVAL);
             if !pause.is_zero() && volume.shutdown.wait(pause) {
                 break;
             }

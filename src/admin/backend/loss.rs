@@ -1,7 +1,8 @@
 //! `cairn simulate-loss`: reports the effect of losing one or more backends.
 //!
 //! The simulation changes nothing. It counts the files that would be lost or would fall below their
-//! policy, and estimates the time and the price of restoring their copies.
+//! policy, and estimates the time and the price of restoring their copies. The work is done per
+//! *pin*, which is one distinct file content, and a [`Harm`] says how badly a pin is affected.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -26,7 +27,7 @@ use crate::volume::lookup::known_backend;
 pub(crate) const OPERATIONS: &[Registered] = &[register::<SimulateLoss>()];
 
 /// Number of pins read per page.
-const PAGE: usize = 1024;
+const PINS_PER_PAGE: usize = 1024;
 /// Maximum number of paths in the report.
 const MAX_LISTED_PATHS: usize = 20;
 /// Maximum number of reasons given for copies that no backend would accept.
@@ -36,22 +37,27 @@ const MAX_SEARCHED_FILES: u64 = 2_000_000;
 
 impl Operation for SimulateLoss {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<LossReport> {
-        let mut gone: Vec<BackendId> = Vec::new();
+        let mut lost_locations: Vec<BackendId> = Vec::new();
         for id in &self.ids {
             let local = BackendId::local();
-            gone.push(if id == local.as_str() { local } else { known_backend(volume, id)? });
+            lost_locations.push(if id == local.as_str() {
+                local
+            } else {
+                known_backend(volume, id)?
+            });
         }
-        gone.sort();
-        gone.dedup();
+        lost_locations.sort();
+        lost_locations.dedup();
 
         let machine = volume.replicator.machine();
         let locations = machine.locations();
-        let mut loss = Loss::new(&gone, &machine.moment(&locations));
+        let mut loss = Loss::new(&lost_locations, &machine.moment(&locations));
         let mut files = FileCounts::default();
         let mut after = None;
         let total = volume.namespace.stats().pins;
         loop {
-            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+            let page =
+                volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
@@ -70,11 +76,12 @@ impl Operation for SimulateLoss {
 
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
         let search = find_affected_files(volume, &affected)?;
-        let versions = Evacuation::new(&volume.replicator).only_at(&gone).map_err(failed)?;
+        let versions =
+            Evacuation::new(&volume.replicator).only_at(&lost_locations).map_err(failed)?;
         Ok(LossReport {
             lost_versions: versions.versions,
             lost_version_bytes: versions.bytes,
-            ..build_report(volume, &gone, &loss, &files, &search)
+            ..build_report(volume, &lost_locations, &loss, &files, &search)
         })
     }
 }
@@ -117,7 +124,8 @@ pub(super) fn find_affected_files(
     let Some(worst) = harm_by_root.values().min().copied() else {
         return Ok(FileSearch { files: Vec::new(), is_complete: true });
     };
-    let enough = harm_by_root.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
+    let worst_pins =
+        harm_by_root.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
     let mut found: Vec<AffectedInode> = Vec::new();
     let mut searched: u64 = 0;
     each_file_of_all(volume, &mut |ino, root| {
@@ -132,7 +140,7 @@ pub(super) fn find_affected_files(
 
         let worst_found = found.iter().filter(|inode| inode.harm == worst).count();
         let has_enough = worst_found >= MAX_LISTED_PATHS
-            || (worst_found >= enough && found.len() >= MAX_LISTED_PATHS);
+            || (worst_found >= worst_pins && found.len() >= MAX_LISTED_PATHS);
         let is_at_limit = searched >= MAX_SEARCHED_FILES;
         Ok(if has_enough || is_at_limit {
             ControlFlow::Break(())
@@ -167,15 +175,15 @@ impl FileCounts {
         let Loss { lost, uncertain, lost_before, below_min, below_target, .. } = *loss;
         loss.add(root, record, policy);
 
-        let entered = |before: Tally, after: Tally| {
+        let files_entering = |before: Tally, after: Tally| {
             debug_assert!(after.contents >= before.contents, "a tally of pins shrank");
             (after.contents - before.contents) * record.refs
         };
-        self.lost += entered(lost, loss.lost);
-        self.uncertain += entered(uncertain, loss.uncertain);
-        self.lost_before += entered(lost_before, loss.lost_before);
-        self.below_min += entered(below_min, loss.below_min);
-        self.below_target += entered(below_target, loss.below_target);
+        self.lost += files_entering(lost, loss.lost);
+        self.uncertain += files_entering(uncertain, loss.uncertain);
+        self.lost_before += files_entering(lost_before, loss.lost_before);
+        self.below_min += files_entering(below_min, loss.below_min);
+        self.below_target += files_entering(below_target, loss.below_target);
     }
 }
 
@@ -198,6 +206,7 @@ fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
     };
     let duration = |(id, healed): (&BackendId, &Healed)| Loss::takes(healed, pace(id));
     let times: Vec<Option<Duration>> = loss.healed.iter().map(duration).collect();
+    // The backends receive in parallel, so the slowest decides. One unknown time makes it unknown.
     let seconds = times
         .iter()
         .copied()
@@ -250,10 +259,10 @@ fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
     }
 }
 
-/// Builds the report for the loss of the locations `gone`.
+/// Builds the report for the loss of the locations `lost_locations`.
 fn build_report(
     volume: &Volume,
-    gone: &[BackendId],
+    lost_locations: &[BackendId],
     loss: &Loss,
     files: &FileCounts,
     search: &FileSearch,
@@ -267,7 +276,7 @@ fn build_report(
         .collect();
 
     LossReport {
-        gone: gone.to_vec(),
+        gone: lost_locations.to_vec(),
         places_left: loss.left(),
         contents: loss.contents,
         lost: tally(&loss.lost, files.lost),

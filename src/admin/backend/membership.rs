@@ -2,10 +2,10 @@
 //!
 //! The list of backends exists twice, in `cairn.toml` and in the registry of the running volume. A
 //! change takes the membership lock, writes the file first and then updates the registry. The
-//! replicator plans every pin again afterwards.
+//! replicator then plans every *pin* (distinct file content) again.
 //!
 //! Different URLs can refer to the same storage, so a new backend is also compared with the
-//! existing ones by the marker that is stored on it.
+//! existing ones by its *marker*, a random identifier that is stored on the backend itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -23,7 +23,7 @@ use crate::backends::peer::members::node_of;
 use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, ChangedBackend, EjectBackend, ImportBackend,
     RemoveBackend, RemovedBackend, SetBackend,
@@ -50,7 +50,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 ];
 
 /// Number of pins read per page.
-const PAGE: usize = 1024;
+const PINS_PER_PAGE: usize = 1024;
 /// Maximum number of pins reported as losing their last replica.
 const MAX_LISTED_CONTENTS: usize = 4096;
 
@@ -197,11 +197,13 @@ fn try_add(
     };
 
     let markers = volume.registry.markers();
-    let twins = existing
+    let same_marker = existing
         .iter()
         .filter(|other| markers.get(&other.id).is_some_and(|id| Some(*id) == opened.id()));
+    // A reachable backend with the same marker is the same storage, unless a test shows that one is
+    // a copy of the other. An unreachable one has probably moved to this URL.
     let mut moved = None;
-    for twin in twins {
+    for twin in same_marker {
         let Some(backend) = volume.registry.get(&twin.id) else {
             moved = moved.or(Some(twin));
             continue;
@@ -227,8 +229,8 @@ fn try_add(
     start_using(volume, spec).map(Addition::Added)
 }
 
-/// Stores a backend's present address in its note, unless the note has one. Reconciliation compares
-/// the addresses, and an earlier release has recorded none.
+/// Records a backend's present address in the metadata, unless one is recorded. Reconciliation
+/// detects a move by comparing addresses, and earlier releases did not record any.
 fn record_address(volume: &Volume, spec: &BackendSpec) -> Result<()> {
     let mut note = BackendNote::load(&volume.namespace, &spec.id).map_err(failed)?;
     note.url.get_or_insert_with(|| spec.without_auth().url);
@@ -239,7 +241,8 @@ fn record_address(volume: &Volume, spec: &BackendSpec) -> Result<()> {
 fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     volume.replicator.look_at_space();
 
-    // The last checkpoint may need patches that only the journals of the other backends have.
+    // The last checkpoint may depend on writes that exist only in the journals of the other
+    // backends. So the new backend needs those writes turned into blocks, and a fresh checkpoint.
     if volume.namespace.stats().files > 0 && volume.registry.write_refusal().is_none() {
         volume.vfs.journal().request_sealing();
         volume.checkpointer.write_local().map_err(failed)?;
@@ -251,7 +254,7 @@ fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
 
     let contents = volume.replicator.replan().map_err(failed)?;
-    let twin = shares_domain(volume, &spec.id);
+    let twin = location_in_same_domain(volume, &spec.id);
     Ok(AddedBackend {
         notes: super::forecast::notes(volume, &spec),
         warning: public_warning(&spec),
@@ -290,8 +293,8 @@ fn relocate(
     spec: &BackendSpec,
     mountpoint: Option<&Path>,
 ) -> Result<AddedBackend> {
-    let writes = volume.registry.write_refusal().is_none();
-    let as_opened = if writes { spec.clone() } else { spec.read_only() };
+    let may_write = volume.registry.write_refusal().is_none();
+    let as_opened = if may_write { spec.clone() } else { spec.read_only() };
     let may_create = false;
     let opened =
         connect::open_backend(&as_opened, &volume.dir, mountpoint, may_create)?.map_err(failed)?;
@@ -408,7 +411,7 @@ fn change_settings(
     }
 
     if changes_lock {
-        // This starts the renewal.
+        // Probing the backend also starts the renewal of its object locks.
         volume.replicator.look_at_space();
     }
 
@@ -455,7 +458,7 @@ pub(super) fn add_or_known(
 }
 
 /// Returns another location in the same failure domain, if any. Replicas on both count as one.
-fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
+fn location_in_same_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
     let domain = volume.registry.domain_of(id)?;
     let mut others: Vec<BackendId> =
         volume.registry.specs().into_iter().map(|spec| spec.id).collect();
@@ -491,7 +494,7 @@ fn find_last_copies(volume: &Volume, id: &BackendId) -> Result<LastCopies> {
     let mut count = 0;
     let mut lost = HashMap::new();
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { return Ok(LastCopies { count, lost }) };
         after = Some(*last);
 
@@ -590,22 +593,27 @@ fn last_copies_error(id: &BackendId, count: u64, paths: &[String]) -> Error {
     ))
 }
 
+/// Indexes the CAR archives in `folder`.
+fn open_archives(folder: &Path, progress: Progress<'_>) -> Result<CarFolder> {
+    let mut report = |blocks| {
+        let what = format!("blocks found in the archives of {}", folder.display());
+        progress(ProgressReport { what, done: blocks, total: None });
+    };
+    CarFolder::open(folder, &mut report)
+        .map_err(|error| not_found(format!("{}: {error}", folder.display())).caused_by(error))
+}
+
 impl Operation for ImportBackend {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<AdoptionReport> {
         let id = known_backend(volume, &self.id)?;
         let dry_run = self.dry_run;
         let folder = self.folder.map(|bytes| PathBuf::from(OsStr::from_bytes(&bytes)));
-        let archives = folder.as_deref().map(|folder| {
-            let mut read = |blocks| {
-                let what = format!("blocks found in the archives of {}", folder.display());
-                progress(ProgressReport { what, done: blocks, total: None });
-            };
-            CarFolder::open(folder, &mut read).map_err(|error| {
-                not_found(format!("{}: {error}", folder.display())).caused_by(error)
-            })
-        });
+        let archives = match &folder {
+            Some(folder) => open_archives(folder, progress)?,
+            None => CarFolder::default(),
+        };
 
-        let archives = archives.transpose()?.unwrap_or_default();
+        // A block in the folder is either a file of its own or a part of an archive.
         let source = folder.map(|folder| {
             let archives = &archives;
             move |cid: &Cid| match block_of_folder(&folder, cid)? {

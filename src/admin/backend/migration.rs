@@ -1,7 +1,8 @@
 //! `cairn backend replace`, `cairn backend rebalance` and `cairn migrate`.
 //!
-//! A migration job is a metadata row that the replication state machine executes. This module
-//! starts, monitors and stops jobs.
+//! Each of these commands creates a *job* that moves replicas between backends. A job is stored in
+//! the metadata as a [`MoveRecord`], so it survives a restart, and the replicator executes it in
+//! the background. This module starts, monitors and stops jobs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -164,13 +165,14 @@ impl Operation for ReplaceBackend {
             }
         };
 
+        // Earlier versions of files that only an unreachable old backend has cannot be moved.
         let from = job.from.clone();
         let is_reachable = from.as_ref().is_some_and(|id| volume.registry.get(id).is_some());
-        let at_stake = Evacuation::new(&volume.replicator).only_at(from.as_slice());
-        let at_stake = at_stake.map_err(failed)?.versions;
+        let exclusive_versions = Evacuation::new(&volume.replicator).only_at(from.as_slice());
+        let exclusive_versions = exclusive_versions.map_err(failed)?.versions;
         let report = execute(volume, job, options, client, progress)?;
-        let unreachable_versions =
-            (at_stake > 0 && !is_reachable && !options.stop).then_some(at_stake);
+        let unreachable_versions = (exclusive_versions > 0 && !is_reachable && !options.stop)
+            .then_some(exclusive_versions);
         Ok(MigrationReport { unreachable_versions, ..report })
     }
 }
@@ -196,6 +198,7 @@ fn add_replacement(
 }
 
 /// Fails if another job involves these backends. Two such jobs could move replicas back and forth.
+/// An empty `ids` stands for all backends, as in a rebalance.
 fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> {
     for ActiveJob { record, .. } in active_jobs(volume) {
         let is_involved =
@@ -258,8 +261,8 @@ fn execute(
 
     let report = match (job.kind, &job.from) {
         (MoveKind::Replace, Some(from)) => {
-            let held = volume.namespace.stats().backends;
-            let (contents, bytes) = held.get(from).copied().unwrap_or_default();
+            let totals_by_backend = volume.namespace.stats().backends;
+            let (contents, bytes) = totals_by_backend.get(from).copied().unwrap_or_default();
             MoveReport { contents, bytes, ..MoveReport::default() }
         }
         _ => machine.survey_move(&job).map_err(failed)?,
@@ -273,6 +276,23 @@ struct Observation {
     record: MoveRecord,
     report: MoveReport,
     bytes_sent: u64,
+}
+
+/// Describes the job `number`, which has ended. If the replicator no longer remembers it, the
+/// `last` observation is used, or else the `job` as it was started.
+fn final_report(
+    volume: &Volume,
+    number: u32,
+    job: &MoveRecord,
+    last: Option<Observation>,
+) -> MigrationReport {
+    let (record, report) = match (volume.replicator.machine().ended_move(number), last) {
+        (Some(ended), _) => ended,
+        (None, Some(last)) => (last.record, last.report),
+        (None, None) => (job.clone(), MoveReport::default()),
+    };
+    let finished = Move { left: 0, left_bytes: 0, ..describe(&record, &report) };
+    MigrationReport { done: true, ..finished.into() }
 }
 
 /// Polls until the job has ended. Fails if it stalls or the wait is interrupted.
@@ -297,13 +317,7 @@ fn wait_until_moved(
 
         let active = active_jobs(volume).find(|active| active.number == number);
         let Some(ActiveJob { record, report, .. }) = active else {
-            let (record, report) = match (volume.replicator.machine().ended_move(number), last) {
-                (Some(ended), _) => ended,
-                (None, Some(last)) => (last.record, last.report),
-                (None, None) => (job.clone(), MoveReport::default()),
-            };
-            let finished = Move { left: 0, left_bytes: 0, ..describe(&record, &report) };
-            return Ok(MigrationReport { done: true, ..finished.into() });
+            return Ok(final_report(volume, number, job, last));
         };
 
         let bytes_sent = volume.replicator.progress().bytes_sent;

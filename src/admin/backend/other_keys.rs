@@ -13,13 +13,13 @@ use crate::types::error::{Result, failed, not_found, usage};
 use crate::volume::Volume;
 use crate::volume::backend::connect::open_backend;
 
-/// The kinds whose keys can lack the right to delete. On an IPFS node, `collect=0` protects the blocks
-/// of other programs.
-const KINDS: [&str; 4] = ["s3", "azblob", "gcs", "webdav"];
+/// The kinds of backend whose keys can lack the right to delete. IPFS nodes are not among them:
+/// there, the purpose of `collect=0` is to protect the blocks of other programs.
+const SUPPORTED_KINDS: [&str; 4] = ["s3", "azblob", "gcs", "webdav"];
 
 /// Returns `spec` with the keys of `source` in place of its own.
 pub(crate) fn with_keys_of(spec: &BackendSpec, source: &str) -> Result<BackendSpec> {
-    if !KINDS.contains(&kind_of(&spec.url)) {
+    if !SUPPORTED_KINDS.contains(&kind_of(&spec.url)) {
         return Err(usage("--auth applies only to S3, Azure, GCS and WebDAV backends"));
     }
     if !source.contains(':') {

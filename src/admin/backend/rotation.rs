@@ -1,8 +1,8 @@
 //! Supports disks that are used in rotation, and are mounted at the same path one after another.
 //!
 //! Each disk is a backend of its own, and is recognized by the marker file on it. Before a new disk
-//! gets its marker, the earlier backends at that path are tied to their own markers, so that none
-//! of them ever opens the new disk.
+//! gets its marker, the earlier backends at that path are *pinned*: their URLs get the id of
+//! their own marker, so that none of them ever opens the new disk.
 
 use std::path::Path;
 
@@ -48,29 +48,17 @@ pub(super) fn prepare(
         earlier.push(spec.clone());
     }
 
-    let model = earlier.iter().find(|spec| Some(&spec.id) == replaced).or(earlier.first());
-    let Some(model) = model else { return Ok(None) };
+    let template = earlier.iter().find(|spec| Some(&spec.id) == replaced).or(earlier.first());
+    let Some(template) = template else { return Ok(None) };
     if !is_new_disk(&path, &earlier)? || volume.registry.write_refusal().is_some() {
         return Ok(None);
     }
 
-    require_mounted_disk(&path, &volume.dir, &model.id)?;
+    require_mounted_disk(&path, &volume.dir, &template.id)?;
+    // Reject an id that is already in use, before anything is changed.
     let taken: Vec<_> = specs.iter().map(|spec| spec.id.clone()).collect();
     BackendSpec::parse(url, &taken).map_err(usage)?;
-
-    let mut inherited = model.unpinned().without("read_only");
-    if replaced != Some(&model.id) {
-        inherited = inherited.without("domain");
-    }
-
-    let new = inherited.moved_to(&requested.unpinned());
-    if model.is_encrypted() && !new.mentions_encryption() {
-        return Err(usage(format!(
-            "backend \"{}\" is encrypted, and these settings rule that out",
-            model.id
-        )));
-    }
-    new.check_parent().map_err(usage)?;
+    let new = inherit_settings(&requested, template, replaced)?;
 
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;
     for spec in &earlier {
@@ -78,14 +66,37 @@ pub(super) fn prepare(
         volume.registry.change(spec.clone(), Err(unplugged));
     }
 
-    Ok(Some(NewDisk { url: initialize(&new, url)?, earlier: model.clone() }))
+    Ok(Some(NewDisk { url: initialize(&new, url)?, earlier: template.clone() }))
+}
+
+/// Returns the specification of a new disk, with the settings of `template` that `requested` does
+/// not give. Only the successor of `template` inherits its failure domain.
+fn inherit_settings(
+    requested: &BackendSpec,
+    template: &BackendSpec,
+    replaced: Option<&BackendId>,
+) -> Result<BackendSpec> {
+    let mut inherited = template.unpinned().without("read_only");
+    if replaced != Some(&template.id) {
+        inherited = inherited.without("domain");
+    }
+
+    let new = inherited.moved_to(&requested.unpinned());
+    if template.is_encrypted() && !new.mentions_encryption() {
+        return Err(usage(format!(
+            "backend \"{}\" is encrypted, and these settings rule that out",
+            template.id
+        )));
+    }
+    new.check_parent().map_err(usage)?;
+    Ok(new)
 }
 
 /// Returns whether the disk at `path` is none of the `earlier` backends of that path.
 fn is_new_disk(path: &Path, earlier: &[BackendSpec]) -> Result<bool> {
     Ok(match marker_at(path).map_err(failed)? {
         Some(found) => earlier.iter().all(|spec| pinned_disk(&spec.url) != Some(disk_id(found))),
-        // With blocks, it is the same disk, which has lost its marker.
+        // A disk with blocks but no marker is an earlier one that has lost its marker.
         None => !path.join("blocks").exists(),
     })
 }

@@ -84,12 +84,12 @@ impl Operation for Import {
         let tolerance = if self.salvage { Tolerance::Damage } else { Tolerance::Index };
         let scanner = scan(&inputs, spool.path(), &allowance, tolerance, progress)?;
         let roots = if roots.is_empty() { Roots::ToImport } else { Roots::Given(&roots) };
-        let read = Archive::complete(scanner, roots).map_err(archive_error)?;
+        let archive = Archive::complete(scanner, roots).map_err(archive_error)?;
         let unpacking = if self.as_car { Unpacking::Car } else { Unpacking::Files };
         let interruption = Interruption::new(volume, inputs.first().cloned());
-        let job = Job { volume, archive: &read, sender: Sender::Owner, interruption };
+        let job = Job { volume, archive: &archive, sender: Sender::Owner, interruption };
         let imported = job.unpack(&self.path, spool, unpacking, progress)?;
-        drop(read);
+        drop(archive);
 
         let waits = await_copies(volume, &self.path, &imported.damaged, progress)?;
         Ok(ImportedTree { waits, ..imported })
@@ -305,9 +305,11 @@ fn cannot_import(error: VfsError) -> Error {
 }
 
 impl Builder<'_, '_, '_> {
+    /// Walks the tree, and creates its inodes.
     fn build(mut self, tree: &Tree<'_>) -> Result<ImportedTree> {
         let intake = self.intake;
-        // The errors of the callbacks only stop the walk; `failure` is the one reported.
+        // The walk's callbacks can return only I/O errors. So an error of the volume is kept in
+        // `failure`, and the callback returns a stand-in that stops the walk.
         let failure = RefCell::new(None);
         let stop = |error: Error| archive::io_error(failure.borrow_mut().insert(error));
 
@@ -376,7 +378,7 @@ impl Builder<'_, '_, '_> {
         Ok(0)
     }
 
-    /// Creates an inode, and returns its number.
+    /// Creates an inode, and returns its number. Attributes that the archive lacks get defaults.
     fn make(&mut self, parent: Ino, name: &Name, mut node: ImportNode) -> Result<u64> {
         if self.job.sender == Sender::Remote {
             strip_privileges(&mut node);

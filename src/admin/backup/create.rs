@@ -1,4 +1,7 @@
 //! `cairn backup create`: connects a backup to the volume's metadata and blocks.
+//!
+//! The backup format is implemented in [`crate::archive::backup`]. This module opens the *target*
+//! (the directory or bucket that stores the backups), and supplies a consistent view of the tree.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
@@ -23,7 +26,8 @@ use crate::volume::lookup::{known_backend, resolve};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CreateBackup>()];
 
-/// The folder of the volume directory that has the indexes of targets without a private key here.
+/// The folder in the volume directory that caches the indexes of encrypted targets whose private
+/// key is not on this machine, and which therefore cannot be read back.
 const CACHE_FOLDER: &str = "backup-cache";
 
 impl Operation for CreateBackup {
@@ -63,6 +67,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
 
     // Block garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
+    // A cut is a consistent view of the tree that includes the writes to files that are still open.
     let freeze = || {
         let cut = volume.vfs.cut(top);
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
@@ -102,7 +107,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         });
     }
 
-    // Its idle connections would count against a server's limit.
+    // The renewal opens its own connections, and a server may limit their total number.
     drop(target);
     created.locked_until = renew_locks(volume, &request.target, &created.id)?;
     Ok(created)

@@ -1,4 +1,7 @@
 //! Adds a backup folder, and describes the targets in one.
+//!
+//! A *target* is a location that stores backups. A *backup folder* is a directory in which HTTP
+//! clients may name targets. The setting `backup.folders` lists them.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -69,6 +72,7 @@ impl Operation for AddBackupFolder {
     }
 }
 
+/// Returns the sorted paths of the direct subdirectories of `folder` that are backup targets.
 fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
     let mut targets = Vec::new();
     for entry in folder.read_dir()?.take(MAX_NESTED) {

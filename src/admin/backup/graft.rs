@@ -28,7 +28,7 @@ use crate::volume::lookup::split_path;
 pub(crate) const OPERATIONS: &[Registered] = &[register::<MakeGrafts>()];
 
 /// The result of one graft, whose failure does not stop the others.
-type Outcome = Result<(), GraftFailure>;
+type GraftOutcome = Result<(), GraftFailure>;
 
 fn refused(error: impl std::fmt::Display) -> GraftFailure {
     GraftFailure::Refused(error.to_string())
@@ -41,13 +41,13 @@ struct Grafter<'g> {
     intake: Intake<'g>,
     requests: File,
     responses: Interruptible<'g>,
-    /// The kernel may cache nothing of the new files until they have their content.
+    /// One guard for each new file, which keeps the kernel from caching it before it has content.
     creations: Vec<Making>,
 }
 
 impl Grafter<'_> {
     /// Applies one graft. An outer error ends the whole request.
-    fn graft(&mut self, path: &[u8], change: GraftChange) -> Result<Outcome> {
+    fn graft(&mut self, path: &[u8], change: GraftChange) -> Result<GraftOutcome> {
         let (mut names, _) = split_path(path)?;
         match change {
             GraftChange::File { root, policy } => {
@@ -70,7 +70,7 @@ impl Grafter<'_> {
         names: &[Name],
         origin: Origin,
         blocks: Option<&str>,
-    ) -> Result<Outcome> {
+    ) -> Result<GraftOutcome> {
         let vfs = &self.volume.vfs;
         let ino = match vfs.resolve(names) {
             Ok(ino) => ino,
@@ -111,7 +111,8 @@ impl Grafter<'_> {
         };
         let ino = self.making.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
 
-        // The policy precedes the content. The client sets it again, and reports a refusal.
+        // The policy is set before the content, so that no copy goes to a backend that it excludes.
+        // A failure is only logged, because the client sets the policy again and reports it then.
         if !policy.is_empty()
             && let Err(error) = self.making.set_policy(ino, policy)
         {
@@ -122,7 +123,7 @@ impl Grafter<'_> {
     }
 
     /// Copies the DAG at `root` from the client, and gives it to `ino` in the given role.
-    fn copy(&mut self, ino: Ino, root: &str, role: Role) -> Result<Outcome> {
+    fn copy(&mut self, ino: Ino, root: &str, role: Role) -> Result<GraftOutcome> {
         let Some(root) = cid::parse(root) else {
             return Ok(Err(GraftFailure::Damaged("an entry has no valid CID".into())));
         };

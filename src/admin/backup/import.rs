@@ -1,5 +1,8 @@
 //! Restores a backup directly into the volume, for HTTP clients. The blocks are stored as they are,
 //! so every file keeps its CID, and the tree appears atomically.
+//!
+//! The tree is built under a hidden name, and its blocks enter the local store through an
+//! [`Intake`]. Quotas are set once it has its real name. A damaged file is reported and skipped.
 
 use std::collections::HashMap;
 
@@ -27,6 +30,9 @@ use crate::volume::Volume;
 use crate::volume::spool::Spool;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ImportBackup>()];
+
+/// The name and the value of an extended attribute.
+type Xattr = (Vec<u8>, Vec<u8>);
 
 fn volume_failure(error: Error) -> BackupError {
     BackupError::Failed(error.to_string())
@@ -58,6 +64,20 @@ fn attributes_of(entry: &Entry) -> SetAttributes {
         mtime: Some(entry.mtime),
         ..SetAttributes::default()
     }
+}
+
+/// Decodes the extended attributes with which an entry is created. A directory starts with only its
+/// access ACL, because the flags among the others could forbid new entries.
+fn initial_xattrs(entry: &Entry) -> Result<Vec<Xattr>, BackupError> {
+    let mut xattrs = Vec::new();
+    for (name, value) in &entry.xattrs {
+        let value = BASE64.decode(value.as_bytes());
+        let value = value.map_err(|error| BackupError::Damaged(error.to_string()))?;
+        xattrs.push((unescape_name(name), value));
+    }
+
+    xattrs.retain(|(name, _)| entry.kind != FileKind::Directory || name == acl::ACCESS);
+    Ok(xattrs)
 }
 
 /// Creates the tree of a backup.
@@ -124,17 +144,8 @@ impl Builder<'_, '_> {
             return Ok(*linked);
         }
 
-        let mut xattrs = Vec::new();
-        for (name, value) in &entry.xattrs {
-            let value = BASE64.decode(value.as_bytes());
-            let value = value.map_err(|error| BackupError::Damaged(error.to_string()))?;
-            xattrs.push((unescape_name(name), value));
-        }
-
+        let xattrs = initial_xattrs(entry)?;
         let node = new_node(entry, volume.clock.now());
-
-        // A directory gets the others last, because its flags would forbid new entries.
-        xattrs.retain(|(name, _)| entry.kind != FileKind::Directory || name == acl::ACCESS);
         let attributes = attributes_of(entry);
         let ino =
             self.making.graft(parent, name, &node, &attributes, &xattrs, None).map_err(fail)?;

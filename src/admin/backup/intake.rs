@@ -89,7 +89,7 @@ impl<'i> Intake<'i> {
             batch_bytes: 0,
             unsynced_bytes: 0,
             pending: Vec::new(),
-            // The first file finds out.
+            // Assume the worst, so that the first file checks the free space.
             is_short_of_disk: true,
             recent_leaves: HashMap::new(),
             recent_files: HashMap::new(),
@@ -123,6 +123,7 @@ impl<'i> Intake<'i> {
             Err(error) => return Ok(Err(error)),
         };
 
+        // A profile is a set of chunking parameters. The empty name stands for the volume's own.
         let profile = match measured.profile.map(|profile| profile.name) {
             Some(name) if name == self.volume.identity.profile => "",
             name => name.unwrap_or(FOREIGN),
@@ -193,6 +194,7 @@ impl<'i> Intake<'i> {
         self.guard.get_or_insert_with(|| self.volume.store.begin_commit());
     }
 
+    /// Writes the batch to the local store, without syncing it.
     fn append(&mut self) -> Result<()> {
         let vfs = &self.volume.vfs;
         let bytes = std::mem::take(&mut self.batch_bytes);
@@ -234,7 +236,8 @@ impl<'i> Intake<'i> {
         Ok(())
     }
 
-    /// Gives a file that is still arriving its beginning as content, and waits for free space.
+    /// Makes `prefix`, the part of a file that has arrived, its temporary content, so that those
+    /// blocks can be uploaded and evicted. Then waits for free space.
     fn commit_prefix(&mut self, ino: Ino, prefix: &[Subtree]) -> Result<()> {
         let mut nodes = Vec::new();
         let mut sink = |cid, data| {
@@ -273,13 +276,15 @@ impl<'i> Intake<'i> {
 struct Copier<'c, 'i> {
     intake: &'c mut Intake<'i>,
     source: Source<'c>,
-    /// The inode that can take a beginning of the content.
+    /// The inode that may temporarily get a prefix of the content. `None` for a directory.
     file: Option<Ino>,
     /// The error of the volume that has stopped the copy.
     failure: Option<Error>,
 }
 
 impl Copier<'_, '_> {
+    /// Keeps an error of the volume in `failure`, and returns a stand-in that stops the visit. The
+    /// visitor's own error type is reserved for errors of the source.
     fn stop_on<T>(&mut self, result: Result<T>) -> Result<T, ContentError> {
         result.map_err(|error| {
             self.failure = Some(error);

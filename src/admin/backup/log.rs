@@ -1,5 +1,6 @@
 //! A volume's backup log, in the folder `backup-log`. It records the last backup, the last
-//! drill, the disk of each directory target, and the targets whose locks it renews.
+//! drill (a trial restore), the disk of each directory target, and the targets whose object locks
+//! the volume renews. A *target* is a location that stores backups.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -15,8 +16,8 @@ use crate::runtime::{if_exists, replace_file};
 use crate::types::error::{Result, failed, not_found};
 use crate::types::{cid, hex, printable};
 
-const BACKUP: &str = "backup.json";
-const DRILL: &str = "drill.json";
+const LAST_BACKUP_FILE: &str = "backup.json";
+const LAST_DRILL_FILE: &str = "drill.json";
 
 /// The folder of a volume's backup log, which has one small file for each record.
 pub(crate) struct BackupLog {
@@ -82,19 +83,19 @@ impl BackupLog {
     }
 
     pub fn last_backup(&self) -> Option<BackupRecord> {
-        self.read_record(BACKUP)
+        self.read_record(LAST_BACKUP_FILE)
     }
 
     pub fn last_drill(&self) -> Option<BackupRecord> {
-        self.read_record(DRILL)
+        self.read_record(LAST_DRILL_FILE)
     }
 
     pub fn note_backup(&self, record: &BackupRecord) {
-        self.write_record(BACKUP, record);
+        self.write_record(LAST_BACKUP_FILE, record);
     }
 
     pub fn note_drill(&self, record: &BackupRecord) {
-        self.write_record(DRILL, record);
+        self.write_record(LAST_DRILL_FILE, record);
     }
 
     /// Remembers where the disk of a directory target is mounted.
@@ -115,6 +116,7 @@ impl BackupLog {
             if_exists(std::fs::read(self.folder.join(target_record_name(path)))).map_err(failed)?;
         let Some(recorded_mount) = recorded else { return Ok(()) };
         let recorded_mount = PathBuf::from(std::ffi::OsString::from_vec(recorded_mount));
+        // Without its disk, the path belongs to a mount further up than the recorded one.
         let is_unmounted = mount_point_of(path)
             .is_ok_and(|current| current != recorded_mount && recorded_mount.starts_with(&current));
         if !is_unmounted {

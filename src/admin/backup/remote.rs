@@ -1,4 +1,5 @@
-//! The backup commands for HTTP clients, which name a configured target.
+//! The backup commands for HTTP clients, which name a configured *target*: a location that stores
+//! backups.
 //!
 //! Each operation resolves the name to a location and its keys, opens the repository there, and runs
 //! the same code of `archive::backup` as the command line. A [`Job`] reports the progress, and stops
@@ -60,7 +61,8 @@ impl Operation for ListBackups {
             listed
                 .backups
                 .retain(|backup| backup.damage.is_some() || backup.backend.as_ref() == Some(id));
-            // A backend that was removed may still have backups.
+            // Report an unknown id only if nothing matched: a removed backend may still have
+            // backups.
             if listed.backups.is_empty() {
                 known_location(job.volume, id)?;
             }
@@ -79,6 +81,7 @@ impl Operation for BrowseBackup {
             return Err(usage(format!("{} is not a directory", printable_path(&self.path))));
         }
 
+        // One entry beyond the limit shows whether another page follows.
         let mut entries = browser.page(&self.path, &directory, &self.after, self.limit + 1)?;
         let has_more = entries.len() > self.limit;
         entries.truncate(self.limit);

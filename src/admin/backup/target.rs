@@ -46,7 +46,7 @@ pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials> {
 }
 
 /// Resolves the links in a path whose last component need not exist.
-fn resolved(path: &Path) -> Option<PathBuf> {
+fn resolve_links(path: &Path) -> Option<PathBuf> {
     match path.symlink_metadata() {
         Ok(_) => path.canonicalize().ok(),
         Err(_) => Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?)),
@@ -80,7 +80,7 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
             .with_hint("check that its disk is mounted")
     };
     let real_folder = folder.canonicalize().map_err(|_| missing())?;
-    let real_path = resolved(&path).ok_or_else(missing)?;
+    let real_path = resolve_links(&path).ok_or_else(missing)?;
     if !real_path.starts_with(&real_folder) {
         return Err(denied(format!(
             "{display_path} is a link that leads outside the backup folders"
@@ -106,9 +106,11 @@ pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<LocatedTarget
         TargetName::Schedule(name) => find_schedule(&settings, name)?.location().map_err(usage)?,
         TargetName::Path(text) => Location::Directory(confine(&settings.backup.folders, text)?),
     };
-    let users = settings.schedules.iter().filter(|spec| spec.location().as_ref() == Ok(&location));
-    let best = users.max_by_key(|spec| (spec.identity.is_some(), spec.encrypt_to.len()));
-    let credentials = best.map(credentials_of).transpose()?.unwrap_or_default();
+    let schedules_of_target =
+        settings.schedules.iter().filter(|spec| spec.location().as_ref() == Ok(&location));
+    let with_most_keys =
+        schedules_of_target.max_by_key(|spec| (spec.identity.is_some(), spec.encrypt_to.len()));
+    let credentials = with_most_keys.map(credentials_of).transpose()?.unwrap_or_default();
     Ok(LocatedTarget { location, credentials })
 }
 

@@ -16,7 +16,7 @@ use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::pieces::write::{check_piece_size, write_pieces};
 use crate::archive::{self, ArchiveError, ExportReport};
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
-use crate::metadata::{Change, DIRECTORY_PROFILE, MetadataError, TreeView};
+use crate::metadata::{Change, DIRECTORY_PROFILE, DentryRecord, MetadataError, TreeView};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{
     Export, ExportBackend, ExportPieces, ExportedBackend, ExportedPieces, ExportedTree, Import,
@@ -36,8 +36,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
     register::<Import>(),
 ];
 
-/// Number of rows read per page.
-const PAGE: usize = 1024;
+const PINS_PER_PAGE: usize = 1024;
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum number of pins per directory in a backend export.
 const PINS_PER_DIRECTORY: usize = 10_000;
@@ -129,20 +128,54 @@ fn name_unreadable_file(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Er
     error.with_hint("--salvage exports the files that can be read, and names the others")
 }
 
-/// The root is a directory of files named by CID, split into subdirectories of
-/// [`PINS_PER_DIRECTORY`] entries if necessary. Each block is read from the fastest location.
+/// The root directory of a backend's export, in which each pin is a file named by its CID. It is
+/// split into numbered subdirectories if it has more than [`PINS_PER_DIRECTORY`] entries.
+#[derive(Default)]
+struct PinDirectory {
+    subdirectories: Vec<DirectoryEntry>,
+    /// The files that are not in a subdirectory yet.
+    files: Vec<DirectoryEntry>,
+}
+
+impl PinDirectory {
+    fn add(&mut self, volume: &Volume, link: Link) -> Result<()> {
+        if self.files.len() == PINS_PER_DIRECTORY {
+            self.store_subdirectory(volume)?;
+        }
+        self.files.push(DirectoryEntry { name: link.cid.to_string(), link });
+        Ok(())
+    }
+
+    fn store_subdirectory(&mut self, volume: &Volume) -> Result<()> {
+        let name = format!("{:06}", self.subdirectories.len());
+        let link = store_directory(volume, std::mem::take(&mut self.files))?;
+        self.subdirectories.push(DirectoryEntry { name, link });
+        Ok(())
+    }
+
+    fn finish(mut self, volume: &Volume) -> Result<Link> {
+        if self.subdirectories.is_empty() {
+            return store_directory(volume, self.files);
+        }
+        self.store_subdirectory(volume)?;
+        store_directory(volume, self.subdirectories)
+    }
+}
+
+/// Exports the pins (distinct file contents) that have a good copy on the backend. Each block is
+/// read from the fastest location, which need not be that backend.
 impl Operation for ExportBackend {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedBackend> {
         let Self { id, fd, version } = self;
         let out = client_output(client, fd)?;
         let id = if id == "local" { BackendId::local() } else { known_backend(volume, &id)? };
         let _hold = volume.store.hold();
-        let mut subdirectories = Vec::new();
-        let mut entries = Vec::new();
+        let mut directory = PinDirectory::default();
         let mut after = None;
         let mut contents = 0u64;
         loop {
-            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+            let page =
+                volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (root, record) in page {
@@ -153,15 +186,9 @@ impl Operation for ExportBackend {
                     continue;
                 }
 
-                if entries.len() == PINS_PER_DIRECTORY {
-                    let name = format!("{:06}", subdirectories.len());
-                    let link = store_directory(volume, std::mem::take(&mut entries))?;
-                    subdirectories.push(DirectoryEntry { name, link });
-                }
-
+                directory
+                    .add(volume, Link { cid: root, size: record.size, tsize: record.tsize })?;
                 contents += 1;
-                let link = Link { cid: root, size: record.size, tsize: record.tsize };
-                entries.push(DirectoryEntry { name: root.to_string(), link });
             }
             progress(ProgressReport { what: "pins found".into(), done: contents, total: None });
         }
@@ -170,13 +197,7 @@ impl Operation for ExportBackend {
             return Err(not_found(format!("nothing to export: {id} holds no good copies")));
         }
 
-        let top = if subdirectories.is_empty() {
-            store_directory(volume, entries)?
-        } else {
-            let name = format!("{:06}", subdirectories.len());
-            subdirectories.push(DirectoryEntry { name, link: store_directory(volume, entries)? });
-            store_directory(volume, subdirectories)?
-        };
+        let top = directory.finish(volume)?;
 
         let mut failed_block = None;
         let report =
@@ -307,6 +328,22 @@ fn count_rules(view: &TreeView<'_>, rows: &[Change]) -> Result<u64> {
     Ok(count)
 }
 
+/// Reads all entries of a directory, in name order.
+fn all_entries(
+    view: &TreeView<'_>,
+    directory: Ino,
+) -> Result<Vec<(Name, DentryRecord)>, MetadataError> {
+    let mut entries = view.dentries_after(directory, None)?;
+    while let Some((last, _)) = entries.last() {
+        let page = view.dentries_after(directory, Some(last))?;
+        if page.is_empty() {
+            break;
+        }
+        entries.extend(page);
+    }
+    Ok(entries)
+}
+
 /// Returns the metadata rows of the subtree rooted at `top`, without the files among `unreadable`.
 fn subtree_rows(
     view: &TreeView<'_>,
@@ -328,14 +365,7 @@ fn subtree_rows(
         }
 
         if inode.kind == FileKind::Directory {
-            let mut entries = view.dentries_after(ino, None)?;
-            while let Some((last, _)) = entries.last() {
-                let page = view.dentries_after(ino, Some(last))?;
-                if page.is_empty() {
-                    break;
-                }
-                entries.extend(page);
-            }
+            let mut entries = all_entries(view, ino)?;
 
             entries.retain(|(_, dentry)| {
                 dentry.kind == FileKind::Directory || !unreadable.contains(&dentry.ino)
@@ -348,7 +378,7 @@ fn subtree_rows(
         }
 
         if ino == top {
-            // Marks the top of the exported tree.
+            // The top of the exported tree is marked by being its own parent.
             inode.parent = ino;
         }
         rows.push(Change::Inode(ino, Some(inode)));

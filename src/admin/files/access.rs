@@ -102,7 +102,7 @@ pub(crate) fn may_replace(
     display_path: &str,
 ) -> Result<()> {
     match (owner, existing) {
-        (Some(FileOwner { uid, .. }), Some(row)) if uid != 0 && uid != row.uid => {
+        (Some(FileOwner { uid, .. }), Some(record)) if uid != 0 && uid != record.uid => {
             let text = format!(
                 "{display_path}: the file belongs to another user; only its owner can replace it"
             );
@@ -159,7 +159,7 @@ fn check_permissions(
         Err(error) => return Err(failed(error)),
     };
     let is_restricted = parent.mode & STICKY != 0 && user.uid != 0 && user.uid != parent.uid;
-    if is_restricted && existing.is_some_and(|row| row.uid != user.uid) {
+    if is_restricted && existing.is_some_and(|record| record.uid != user.uid) {
         return Err(denied("may not change another user's entry in a sticky directory"));
     }
     let gid = user.groups.first().copied().unwrap_or(parent.gid);

@@ -151,30 +151,32 @@ impl Editor<'_> {
 
     /// Deletes `top` depth first, and calls `on_delete` after each entry.
     fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<()> {
-        let mut open = Vec::new();
-        let mut next = Some(top);
+        let mut open_directories = Vec::new();
+        let mut unvisited = Some(top);
         loop {
             if self.volume.shutdown.is_triggered() {
                 return Err(busy("the volume is being unmounted"));
             }
 
-            if let Some(entry) = next.take() {
+            if let Some(entry) = unvisited.take() {
                 let ExistingEntry { ino, record } = self.require_existing(&entry)?;
                 if record.kind == FileKind::Directory {
                     self.require_permission(ino, &record, Principal::READ, &entry.what)?;
-                    open.push(OpenDirectory { entry, ino, after: 0 });
+                    open_directories.push(OpenDirectory { entry, ino, after: 0 });
                 } else {
                     self.delete(&entry)?;
                     on_delete();
                 }
             }
 
-            let Some(directory) = open.last_mut() else { return Ok(()) };
+            let Some(directory) = open_directories.last_mut() else { return Ok(()) };
+            // Take the next entry of the innermost directory, or remove that directory if none is
+            // left.
             let page = self.volume.namespace.read_directory(directory.ino, directory.after, 1);
             let Some((name, child)) = page.map_err(failed)?.entries.pop() else {
                 self.delete(&directory.entry)?;
                 on_delete();
-                open.pop();
+                open_directories.pop();
                 continue;
             };
             directory.after = child.cookie;
@@ -184,7 +186,7 @@ impl Editor<'_> {
                 let above = &directory.entry;
                 let what = format!("{}/{}", above.what, printable_path(name.as_bytes()));
                 let parents = above.parents.iter().chain([&above.name]).cloned().collect();
-                next = Some(EntryPath { parents, parent: directory.ino, name, what });
+                unvisited = Some(EntryPath { parents, parent: directory.ino, name, what });
             }
         }
     }

@@ -1,4 +1,5 @@
-//! `cairn info`, `cid` and `sync`.
+//! Operations on one path: `cairn info` describes it and its replicas, `cairn cid` returns its CID,
+//! and `cairn sync` waits until it has the copies that its policy requires.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -29,8 +30,8 @@ impl Operation for GetInfo {
 
 impl Operation for GetCid {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid> {
-        let (ino, label) = resolve(volume, &self.path)?;
-        let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &label))?;
+        let (ino, display_path) = resolve(volume, &self.path)?;
+        let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &display_path))?;
         Ok(PathCid { cid: volume.vfs.public_cid(ino, &link).map_err(failed)?.to_string() })
     }
 }
@@ -43,8 +44,8 @@ impl Operation for SyncPath {
 
 /// Returns the details and replicas of a file or directory.
 pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
-    let (ino, label) = resolve(volume, path)?;
-    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &label))?;
+    let (ino, display_path) = resolve(volume, path)?;
+    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &display_path))?;
     let is_directory = info.inode.kind == FileKind::Directory;
     let states = volume.replicator.copy_states();
     let copies = info
@@ -53,7 +54,8 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
         .flat_map(|content| &content.copies)
         .map(|copy| InfoCopy {
             backend: copy.backend.to_string(),
-            // The released type has no such state.
+            // The public `CopyState` has no variant for a stale copy. Like a claimed one, it still
+            // has to be verified.
             state: match states.status(copy) {
                 Some(CopyStatus::Stale) => CopyState::Claimed,
                 _ => copy.state,
@@ -66,7 +68,7 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
     let pin: Vec<_> = info.inode.content.zip(info.content.clone()).into_iter().collect();
     let pins = volume.replicator.show_pins(&pin).map_err(failed)?;
     Ok(Info {
-        path: label,
+        path: display_path,
         inode: ino.0,
         kind: info.inode.kind.as_str().to_owned(),
         cid: volume.vfs.public_cid(ino, &info.link).map_err(failed)?.to_string(),
@@ -82,7 +84,8 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
 }
 
 /// Syncs `ino`, and reports progress even while one file takes long, with the bytes that the
-/// backends have stored meanwhile.
+/// backends have stored meanwhile. The inner result is that of the sync, and the outer one that of
+/// the thread which runs it.
 fn sync_reporting(
     volume: &Volume,
     ino: Ino,
@@ -98,7 +101,7 @@ fn sync_reporting(
     let work = || {
         let advance = || volume.advance_whole_points();
         volume.vfs.sync_with(ino, patience, &advance, &mut |synced, found| {
-            // The last one is complete only with the metadata.
+            // The last file is not counted, because the metadata still has to be stored after it.
             done.store(synced.min(found - 1), Ordering::Relaxed);
             total.store(found, Ordering::Relaxed);
         })
@@ -124,20 +127,20 @@ pub(crate) fn sync(
     patience: Patience,
     progress: Progress<'_>,
 ) -> Result<SyncedPath> {
-    let (ino, label) = resolve(volume, path)?;
+    let (ino, display_path) = resolve(volume, path)?;
     volume.replicator.probe_removable_disks();
     let reached = sync_reporting(volume, ino, patience, progress)?;
-    let reached = reached.map_err(|e| vfs_failure(e, &label))?;
+    let reached = reached.map_err(|e| vfs_failure(e, &display_path))?;
     if matches!(reached, WriteResult::BelowQuorum | WriteResult::NoReplication) {
-        let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &label))?;
+        let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &display_path))?;
         let local_counts = !volume.registry.is_local_cache();
-        let wanted = policy.copies_to_wait_for(usize::from(policy.target), local_counts);
-        if wanted > usize::from(local_counts) {
+        let required_copies = policy.copies_to_wait_for(usize::from(policy.target), local_counts);
+        if required_copies > usize::from(local_counts) {
             // The client turns this message into an error.
-            let text = unsynced_message(volume, &label, &policy, wanted);
-            return Ok(SyncedPath { path: label, result: reached, waits: Some(text) });
+            let text = unsynced_message(volume, &display_path, &policy, required_copies);
+            return Ok(SyncedPath { path: display_path, result: reached, waits: Some(text) });
         }
     }
 
-    Ok(SyncedPath { path: label, result: reached, waits: None })
+    Ok(SyncedPath { path: display_path, result: reached, waits: None })
 }

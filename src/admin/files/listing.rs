@@ -21,6 +21,9 @@ use crate::volume::lookup::resolve;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListFiles>()];
 
+/// Starts the cursor of an unsorted page. The directory cookie of the last entry follows it.
+const COOKIE_CURSOR_PREFIX: char = 'd';
+
 /// An entry that has been selected for a page.
 struct Row {
     path: Vec<u8>,
@@ -45,10 +48,10 @@ impl Operation for ListFiles {
 fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
     let path = request.path.as_slice();
     let after = request.after.as_deref();
-    let (ino, label) = resolve(volume, path)?;
+    let (ino, display_name) = resolve(volume, path)?;
     let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
     if kind != FileKind::Directory {
-        return Err(usage(format!("{label} is not a directory; use `info` for a file")));
+        return Err(usage(format!("{display_name} is not a directory; use `info` for a file")));
     }
 
     let limit = usize::from(request.limit.max(1));
@@ -92,13 +95,14 @@ fn unsorted_page(
 ) -> Result<Page> {
     let cookie = match after {
         None => 0,
-        Some(text) => {
-            text.strip_prefix('d').and_then(|n| n.parse().ok()).ok_or_else(cursor_error)?
-        }
+        Some(text) => text
+            .strip_prefix(COOKIE_CURSOR_PREFIX)
+            .and_then(|n| n.parse().ok())
+            .ok_or_else(cursor_error)?,
     };
     let page = volume.namespace.read_directory(ino, cookie, limit).map_err(failed)?;
     let next = match page.entries.last() {
-        Some((_, last)) if !page.last => Some(format!("d{}", last.cookie)),
+        Some((_, last)) if !page.last => Some(format!("{COOKIE_CURSOR_PREFIX}{}", last.cookie)),
         _ => None,
     };
     let rows = page
@@ -117,7 +121,7 @@ fn search(
     limit: usize,
     after: Option<&str>,
 ) -> Result<Page> {
-    let wanted = name.to_lowercase();
+    let lowercase_name = name.to_lowercase();
     let mut walk = match after {
         None => TreeWalk::below(ino, path.to_vec()),
         Some(text) => {
@@ -132,7 +136,7 @@ fn search(
             return Ok(Page { rows, next: None });
         };
         let entry_name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        if String::from_utf8_lossy(entry_name).to_lowercase().contains(&wanted) {
+        if String::from_utf8_lossy(entry_name).to_lowercase().contains(&lowercase_name) {
             rows.push(Row { path, ino: dentry.ino });
         }
 
@@ -174,7 +178,7 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>>
         entries.push((entry, has_pin));
     }
 
-    // Plan all pins of the page in one batch.
+    // The replication state of the whole page is computed in one batch, in the order of `contents`.
     let mut pins = volume.replicator.show_pins(&contents).map_err(failed)?.into_iter();
     let mut listed = Vec::with_capacity(entries.len());
     for (mut entry, has_pin) in entries {

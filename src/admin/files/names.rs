@@ -27,11 +27,11 @@ use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
 use crate::volume::mountpoint::present_path;
 
-/// The advice that follows "already exists" when an upload is refused. The dashboard's `upload.js`
-/// recognises the refusal by those two words, because its released problem code is only `busy`.
+/// The advice that follows "already exists" when an upload is refused. Those two words must stay:
+/// the dashboard's `upload.js` looks for them, because the API's error code is just `busy`.
 const HOW_TO_REPLACE: &str = "send its ETag as If-Match to replace it, or use `replace=true`";
 
-/// Puts `advice` in the place of [`HOW_TO_REPLACE`], in the text of a released `Problem`.
+/// Replaces [`HOW_TO_REPLACE`] with `advice` in the text of an API error.
 pub(crate) fn with_replace_advice(detail: &str, advice: &str) -> String {
     detail.replace(HOW_TO_REPLACE, advice)
 }
@@ -187,8 +187,9 @@ impl NameEditor {
             return Ok(());
         }
 
-        // The mount also refuses a protected name, and a directory that is not writable or whose
-        // path is too long. Only the watchers lose by that.
+        // Fall back to a direct rename. The mount refuses an immutable or append-only entry, and a
+        // directory that is not writable or whose path is too long. The only loss is that programs
+        // which watch the directory get no notification.
         let _making = volume.vfs.begin_making(entry.parent, &entry.name);
         overriding_flags(|| entry.rename_from(volume, entry.parent, from, RenameMode::NoReplace))
             .map_err(|e| vfs_failure(e, &entry.what))

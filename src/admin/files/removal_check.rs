@@ -31,14 +31,14 @@ impl Operation for CheckRemoval {
             return busy("the volume is mounted read-only");
         }
 
-        let directory = record.kind == FileKind::Directory;
-        if directory
+        let is_directory = record.kind == FileKind::Directory;
+        if is_directory
             && !volume.namespace.read_directory(ino, 0, 1).map_err(failed)?.entries.is_empty()
         {
             return busy("directory not empty; remove its entries first");
         }
 
-        let size = if directory { 0 } else { record.size };
-        Ok(RemovalPreview { dry_run: true, path: entry.what, directory, size })
+        let size = if is_directory { 0 } else { record.size };
+        Ok(RemovalPreview { dry_run: true, path: entry.what, directory: is_directory, size })
     }
 }

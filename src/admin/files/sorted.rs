@@ -18,7 +18,7 @@ use crate::vfs::{HIDDEN, VfsError};
 use crate::volume::Volume;
 
 /// Number of entries read from the metadata at once.
-const BATCH: usize = 4096;
+const ENTRIES_PER_READ: usize = 4096;
 
 /// The fields by which entries are compared, in order of precedence.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -58,6 +58,7 @@ impl SortKey {
         fields
     }
 
+    /// Encodes the key as `f` for a file or `s` for a subdirectory, followed by `NUMBER.NAME`.
     pub fn to_cursor(&self) -> String {
         let SortFields { number, name, .. } = self.fields();
         format!("{}{number}.{}", if self.is_file { 'f' } else { 's' }, path_in_url(name))
@@ -76,6 +77,8 @@ fn collate(name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(lower.len() + 4);
     for run in lower.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
         if run[0].is_ascii_digit() {
+            // Drop leading zeros, and put the number of digits first, so that longer numbers sort
+            // later. The `0` before it keeps numbers where digits sort among other characters.
             let digits = &run[run.iter().take_while(|digit| **digit == b'0').count()..];
             key.extend([b'0', u8::try_from(digits.len()).unwrap_or(u8::MAX)]);
             key.extend(digits);
@@ -128,7 +131,8 @@ pub(super) fn sorted_page(
 ) -> Result<SortedPage> {
     let after = after.map(|cursor| SortKey::from_cursor(order, cursor).ok_or_else(cursor_error));
     let after = after.transpose()?;
-    let mut first = BinaryHeap::with_capacity(limit + 1);
+    // A max-heap, so that the entry that sorts last is dropped when the page overflows.
+    let mut page = BinaryHeap::with_capacity(limit + 1);
     let mut cookie = 0;
     let mut total = 0;
     let mut has_more = false;
@@ -137,7 +141,8 @@ pub(super) fn sorted_page(
             return Err(busy("the volume is being unmounted"));
         }
 
-        let batch = volume.namespace.read_directory(directory, cookie, BATCH).map_err(failed)?;
+        let batch =
+            volume.namespace.read_directory(directory, cookie, ENTRIES_PER_READ).map_err(failed)?;
         for (name, entry) in batch.entries {
             cookie = entry.cookie;
             if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
@@ -152,9 +157,9 @@ pub(super) fn sorted_page(
                 continue;
             }
 
-            first.push((key, entry.ino));
-            if first.len() > limit {
-                first.pop();
+            page.push((key, entry.ino));
+            if page.len() > limit {
+                page.pop();
                 has_more = true;
             }
         }
@@ -164,10 +169,10 @@ pub(super) fn sorted_page(
         }
     }
 
-    let first = first.into_sorted_vec();
-    debug_assert!(first.len() <= limit, "the page exceeds its limit");
-    let next = if has_more { first.last().map(|(key, _)| key.to_cursor()) } else { None };
-    let entries = first
+    let page = page.into_sorted_vec();
+    debug_assert!(page.len() <= limit, "the page exceeds its limit");
+    let next = if has_more { page.last().map(|(key, _)| key.to_cursor()) } else { None };
+    let entries = page
         .iter()
         .map(|(key, ino)| SortedEntry { name: key.fields().name.clone(), ino: *ino })
         .collect();

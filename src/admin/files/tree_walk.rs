@@ -2,7 +2,8 @@
 //!
 //! The walk keeps one [`Level`] for each directory on the current path, and reads its entries in
 //! small batches. Its position is a short list of numbers, so a listing can continue in a later
-//! request without any state in the daemon.
+//! request without any state in the daemon. Those numbers are *cookies*: each directory entry has
+//! one, and a directory can be read from any cookie on.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use crate::metadata::{DentryRecord, MetadataError, Namespace};
 use crate::types::{FileKind, Ino, Name};
 
 /// Number of entries read per batch.
-const ENTRIES: usize = 64;
+const ENTRIES_PER_READ: usize = 64;
 
 /// The walk's position in one directory on the current path.
 struct Level {
@@ -52,6 +53,7 @@ impl TreeWalk {
                 break;
             }
 
+            // Read the entry with this cookie, which is the subdirectory that the walk was inside.
             let page = namespace.read_directory(level.directory, cookie.saturating_sub(1), 1)?;
             let Some((name, dentry)) = page.entries.into_iter().next() else { break };
             if dentry.cookie != *cookie || dentry.kind != FileKind::Directory {
@@ -77,7 +79,8 @@ impl TreeWalk {
     ) -> Result<Option<(Vec<u8>, DentryRecord)>, MetadataError> {
         while let Some(level) = self.levels.last_mut() {
             if level.buffered.is_empty() {
-                let page = namespace.read_directory(level.directory, level.cookie, ENTRIES)?;
+                let page =
+                    namespace.read_directory(level.directory, level.cookie, ENTRIES_PER_READ)?;
                 level.buffered = page.entries.into();
             }
 

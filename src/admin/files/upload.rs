@@ -39,6 +39,7 @@ pub(crate) struct FileUpload {
     /// `None` once the file is closed.
     handle: Option<HandleId>,
     offset: u64,
+    /// Keeps the kernel from caching the target's name. `None` once the file has that name.
     making: Option<Making>,
     /// Records the hidden file, so that the next open removes it after a crash.
     spool: Option<Spool>,
@@ -190,8 +191,8 @@ fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Writte
     // `Info` holds the result as its serialized name.
     info.result = Some(decode(encode(&synced.result)?)?);
     let (ino, what) = resolve(volume, path)?;
-    let row = volume.vfs.attributes(ino).map_err(|e| vfs_failure(e, &what))?;
-    let tag = found(ino, &row).filter(|found| !found.is_directory).map(|found| found.tag());
+    let record = volume.vfs.attributes(ino).map_err(|e| vfs_failure(e, &what))?;
+    let tag = found(ino, &record).filter(|found| !found.is_directory).map(|found| found.tag());
     Ok(Written { info: encode(&info)?, tag, is_new })
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The files come in the order of their paths, and the content records are stored in the order of
 //! their CIDs. In a large volume, each lookup would therefore decompress a table block. So a long
-//! inventory reads the records once, in their own order, into a compact index.
+//! inventory reads the records once, in their own order, into a compact index. It maps each
+//! content to its [`Holding`]: the copies that it has, and the number that it should have.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -114,7 +115,8 @@ impl<'h> Holdings<'h> {
 
     /// Returns the holding of the content `root`, or `None` if the volume no longer stores it.
     pub fn look_up(&mut self, root: &Cid) -> Result<Option<Rc<Holding>>> {
-        // The index is read once the lookups have cost as much, so a small directory never pays for it.
+        // The index is built only when the single lookups have cost as much as building it would,
+        // so a small directory never pays for it.
         if self.index.is_none() && self.lookups * RECORDS_PER_LOOKUP > self.capacity as u64 {
             self.index = Some(Index::read(self.catalog, &self.states, self.capacity)?);
         }

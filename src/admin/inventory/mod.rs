@@ -1,7 +1,8 @@
 //! `cairn inventory`: writes one row for each path, with its attributes and its copies.
 //!
-//! The rows describe one moment: a cut of the live tree, or an earlier state. The tree is walked
-//! depth first with an explicit stack, and each directory is read one page at a time.
+//! The rows describe one moment: a consistent view of the live tree, or an earlier state (a
+//! snapshot or restore point). The tree is walked depth first with an explicit stack, and each
+//! directory is read one page at a time.
 
 mod holdings;
 
@@ -49,8 +50,8 @@ const COLUMNS: [(&str, ColumnType); 18] = [
 /// Number of rows between progress reports.
 const PROGRESS_EVERY: u64 = 4096;
 const CACHED_OWNERS: usize = 4096;
-/// The index of the copies takes at most this part of the memory budget.
-const INDEX_SHARE: u64 = 8;
+/// The index of the copies takes at most the memory budget divided by this number.
+const INDEX_BUDGET_DIVISOR: u64 = 8;
 
 fn cannot_write(error: std::io::Error) -> Error {
     failed(format!("cannot write the inventory: {error}"))
@@ -195,7 +196,7 @@ impl Lister<'_> {
 
 impl Operation for WriteInventory {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<SavedTable> {
-        let (names, label) = split_path(&self.path)?;
+        let (names, display_path) = split_path(&self.path)?;
         let state = self.at.as_deref().map(|at| State::select(volume, at)).transpose()?;
         let state = state.filter(|state| !state.is_current());
         let interruption = Interruption::of_client(volume, client);
@@ -204,7 +205,7 @@ impl Operation for WriteInventory {
             let out = client_output(client, self.fd)?;
             let states = volume.replicator.copy_states();
             let contents = volume.namespace.stats().pins;
-            let memory = volume.memory.budget / INDEX_SHARE;
+            let memory = volume.memory.budget / INDEX_BUDGET_DIVISOR;
             let lister = Lister {
                 volume,
                 tree,
@@ -219,11 +220,11 @@ impl Operation for WriteInventory {
         let rows = if let Some(state) = &state {
             let (view, top) = state.open(volume, &names)?;
             let missing =
-                || not_found(format!("{label} did not exist at {}", printable(&state.name)));
+                || not_found(format!("{display_path} did not exist at {}", printable(&state.name)));
             list(&view, &volume.namespace.views.now().map_err(failed)?, top.ok_or_else(missing)?)?
         } else {
             let (top, _) = resolve(volume, &self.path)?;
-            let view = volume.vfs.cut(top).map_err(|error| vfs_failure(error, &label))?.view;
+            let view = volume.vfs.cut(top).map_err(|error| vfs_failure(error, &display_path))?.view;
             list(&view, &view, top)?
         };
         Ok(SavedTable { rows, format: self.format, at: state.map(|state| state.moment()) })

@@ -1,5 +1,8 @@
 //! `cairn pin ls`: one page of pins, in index order or in tree order below a path.
 //!
+//! A *pin* is one distinct file content, with the copies that it must have. Listing a pin means
+//! *planning* it: the replicator works out its replication state and the work that remains.
+//!
 //! A page that is not the last one ends with a cursor. In index order it encodes the key of the last
 //! pin. In tree order it is `t` followed by the position of the walk, as numbers joined by dots.
 
@@ -28,18 +31,23 @@ const PLAN_BATCH: usize = 64;
 /// The alphabet of base32 CIDs (multibase prefix `b`).
 const BASE_32: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
+const BITS_PER_DIGIT: usize = 5;
+/// An upper bound on the length of a CID prefix, as text and as bytes.
+const MAX_CID_LEN: usize = 64;
+
 /// Returns the start and end of the range of binary CIDs whose text form begins with `text`.
 fn cid_range(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     if is_cid_reference(text) {
         let cid = parse_cid(text).map_err(usage)?.narrow();
         let bytes = stored_cid_version(volume, cid)?.to_bytes();
+        // Appending a zero byte gives the next larger key, so the range holds only this CID.
         let end = [bytes.as_slice(), &[0]].concat();
         return Ok((bytes, end));
     }
 
     let digit = |byte: u8| BASE_32.iter().position(|letter| *letter == byte);
     let digits: Option<Vec<usize>> = match text.strip_prefix('b') {
-        Some(rest) if text.len() <= 64 => rest.bytes().map(digit).collect(),
+        Some(rest) if text.len() <= MAX_CID_LEN => rest.bytes().map(digit).collect(),
         _ => None,
     };
     let digits = digits.ok_or_else(|| {
@@ -47,8 +55,10 @@ fn cid_range(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
         usage(format!("`{text}` is neither a path in the mount nor a CID prefix (b...)"))
     })?;
 
+    // A prefix need not end at a byte boundary. The smallest CID that has it continues with zero
+    // bits, and the largest with one bits.
     let start = pack_digits(&digits, Padding::Zeros);
-    let end = [pack_digits(&digits, Padding::Ones), vec![0xff; 64]].concat();
+    let end = [pack_digits(&digits, Padding::Ones), vec![u8::MAX; MAX_CID_LEN]].concat();
     Ok((start, end))
 }
 
@@ -63,7 +73,7 @@ enum Padding {
 fn pack_digits(digits: &[usize], padding: Padding) -> Vec<u8> {
     let mut bits = Vec::new();
     for digit in digits {
-        bits.extend((0..5).rev().map(|shift| digit >> shift & 1 == 1));
+        bits.extend((0..BITS_PER_DIGIT).rev().map(|shift| digit >> shift & 1 == 1));
     }
     bits.resize(bits.len().div_ceil(8) * 8, padding == Padding::Ones);
 
@@ -188,11 +198,11 @@ fn list_below(
         // Collect the candidates and plan them in one batch.
         let mut paths = Vec::new();
         let mut found = Vec::new();
-        let mut ended = false;
+        let mut is_walk_finished = false;
         debug_assert!(pins.len() < limit, "a full page must end the listing");
         while found.len() < PLAN_BATCH.min(limit - pins.len()) && examined < MAX_EXAMINED {
             let Some((path, dentry)) = walk.next(namespace).map_err(failed)? else {
-                ended = true;
+                is_walk_finished = true;
                 break;
             };
             examined += 1;
@@ -213,7 +223,7 @@ fn list_below(
             }
         }
 
-        if ended {
+        if is_walk_finished {
             break None;
         }
         if pins.len() >= limit || examined >= MAX_EXAMINED {

@@ -1,4 +1,6 @@
 //! `cairn pin replicate`: retries replication, and optionally waits for the target replica count.
+//!
+//! The unit of work is the *pin*: one distinct file content, which identical files share.
 
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::replicate_to::replicate_to;
@@ -25,6 +27,7 @@ impl Operation for ReplicatePins {
 
 /// A pin whose replication was requested.
 struct Requested {
+    /// The path or CID that names the pin in messages.
     label: String,
     root: Cid,
     size: u64,
@@ -82,22 +85,22 @@ fn replicate(
     progress: Progress<'_>,
 ) -> Result<PinsReplicated> {
     let meter = Meter::start(volume, selectors, "files replicated".into())?;
-    let mut work =
+    let mut replication =
         Replication { volume, client, wait, meter, complete: 0, failures: Failures::default() };
     let mut contents = 0u64;
     let mut page = Vec::new();
     let files = each_pin(volume, selectors, &mut |label, root, record| {
         contents += 1;
         page.push(Requested { label: label.to_owned(), root, size: record.size });
-        if page.len() < MAX_IN_FLIGHT { Ok(()) } else { work.run_page(&mut page, progress) }
+        if page.len() < MAX_IN_FLIGHT { Ok(()) } else { replication.run_page(&mut page, progress) }
     })?;
 
-    work.run_page(&mut page, progress)?;
-    if work.failures.count > 0 {
+    replication.run_page(&mut page, progress)?;
+    if replication.failures.count > 0 {
         let text = format!(
             "{} fewer copies than the target: {}. Add or reconnect a backend, or lower the target",
-            counted(work.failures.count, "file has", "files have"),
-            work.failures.text()
+            counted(replication.failures.count, "file has", "files have"),
+            replication.failures.text()
         );
         return Err(Error::new(ErrorCode::Degraded, text));
     }
@@ -105,7 +108,7 @@ fn replicate(
     Ok(PinsReplicated {
         contents,
         files,
-        complete: wait.then_some(work.complete),
+        complete: wait.then_some(replication.complete),
         to: None,
         there_before: None,
     })
@@ -128,8 +131,8 @@ fn target_state(volume: &Volume, root: &Cid) -> Result<TargetState> {
         return Ok(TargetState::Reached);
     }
 
-    let shown = volume.replicator.show_pins(&[(*root, record)]).map_err(failed)?;
-    let Some(pin) = shown.into_iter().next() else { return Ok(TargetState::Reached) };
+    let pins = volume.replicator.show_pins(&[(*root, record)]).map_err(failed)?;
+    let Some(pin) = pins.into_iter().next() else { return Ok(TargetState::Reached) };
     if pin.have >= pin.target {
         return Ok(TargetState::Reached);
     }

@@ -40,6 +40,7 @@ fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<St
 
 /// An upload in flight.
 struct Upload {
+    /// The path or CID that names the pin (the file content) in messages.
     label: String,
     root: Cid,
     size: u64,
@@ -51,11 +52,11 @@ struct Placement<'v> {
     client: i32,
     id: &'v BackendId,
     meter: Meter,
-    window: Vec<Upload>,
+    in_flight: Vec<Upload>,
     /// Number of pins whose upload has finished.
     placed: u64,
     /// Number of pins that the backend had already.
-    present: u64,
+    already_present: u64,
     failures: Failures,
 }
 
@@ -76,7 +77,7 @@ impl Placement<'_> {
             let current = volume.namespace.content(&root).map_err(failed)?;
             let record = current.as_ref().unwrap_or(record);
             if record.good_copies().any(|copy| copy.backend == *id) {
-                self.present += 1;
+                self.already_present += 1;
                 self.meter.skip(record.size);
                 return Ok(());
             }
@@ -86,6 +87,7 @@ impl Placement<'_> {
                 return Ok(());
             }
 
+            // Queue the upload, which succeeds unless the pin or the backend's queue is busy.
             let ids = std::slice::from_ref(id);
             let watches_outcome = false;
             let machine = volume.replicator.machine();
@@ -96,18 +98,18 @@ impl Placement<'_> {
         }
 
         volume.replicator.wake();
-        debug_assert!(self.window.len() < MAX_IN_FLIGHT, "too many uploads are in flight");
-        self.window.push(Upload { label: label.to_owned(), root, size: record.size });
-        while self.window.len() >= MAX_IN_FLIGHT {
+        debug_assert!(self.in_flight.len() < MAX_IN_FLIGHT, "too many uploads are in flight");
+        self.in_flight.push(Upload { label: label.to_owned(), root, size: record.size });
+        while self.in_flight.len() >= MAX_IN_FLIGHT {
             self.poll(progress)?;
         }
         Ok(())
     }
 
-    /// Waits briefly, then removes finished uploads from the window and counts their results.
+    /// Waits briefly, then removes finished uploads from `in_flight` and counts their results.
     fn poll(&mut self, progress: Progress<'_>) -> Result<()> {
         sleep_unless_closing(self.volume, self.client)?;
-        for upload in std::mem::take(&mut self.window) {
+        for upload in std::mem::take(&mut self.in_flight) {
             // Read in this order, so that an upload that ends in between does not count as failed.
             let is_busy = self.volume.replicator.machine().is_busy(&upload.root);
             let record = self.volume.namespace.content(&upload.root).map_err(failed)?;
@@ -116,7 +118,7 @@ impl Placement<'_> {
             match record.filter(|record| !has_replica(record)) {
                 None => self.placed += 1,
                 Some(_) if is_busy => {
-                    self.window.push(upload);
+                    self.in_flight.push(upload);
                     continue;
                 }
                 Some(record) => {
@@ -161,9 +163,9 @@ pub(crate) fn replicate_to(
         client,
         id: &id,
         meter: Meter::start(volume, selectors, format!("files copied to {id}"))?,
-        window: Vec::new(),
+        in_flight: Vec::new(),
         placed: 0,
-        present: 0,
+        already_present: 0,
         failures: Failures::default(),
     };
 
@@ -172,11 +174,11 @@ pub(crate) fn replicate_to(
         contents += 1;
         placement.submit(label, root, &record, progress)
     })?;
-    while wait && !placement.window.is_empty() {
+    while wait && !placement.in_flight.is_empty() {
         placement.poll(progress)?;
     }
 
-    let Placement { placed, present, failures, .. } = placement;
+    let Placement { placed, already_present, failures, .. } = placement;
     if failures.count > 0 {
         let count = counted(failures.count, "file", "files");
         let text = format!("{count} cannot be copied to {id}: {}", failures.text());
@@ -188,6 +190,6 @@ pub(crate) fn replicate_to(
         files,
         complete: wait.then_some(placed),
         to: Some(id.to_string()),
-        there_before: Some(present),
+        there_before: Some(already_present),
     })
 }

@@ -1,4 +1,8 @@
 //! Resolves the paths and CIDs in a request to pins.
+//!
+//! A *pin* is one distinct file content, which identical files share. A *selector* is a path, which
+//! stands for every file at or below it, or a CID. A visitor gets each pin with a *label*: the path
+//! or CID by which messages name it.
 
 use std::collections::HashSet;
 
@@ -43,8 +47,9 @@ pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecor
     }
 }
 
-/// Returns the CID under which the pin of `root` is stored: that of either version, or the block
-/// file of an imported directory.
+/// Returns the CID under which the pin of `root` is stored. That may be `root` itself, the same CID
+/// in the other CID version, or the alias under which an imported directory's nodes are kept.
+/// Returns `root` if none of them is stored.
 pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid> {
     let alias = (root.codec() == cid::DAG_PB).then(|| cid::raw_alias(&root));
     for form in [Some(root), cid::other_version(&root), alias].into_iter().flatten() {
@@ -76,6 +81,7 @@ pub(super) fn each_pin(
     each_content(volume, selectors, &mut |label, root, record| {
         let is_path = label.starts_with('/');
         let is_new = !visited.contains(&root);
+        // A path is one file. A CID stands for all files that have it, but is counted only once.
         files += if is_path { 1 } else { u64::from(is_new) * record.refs };
         if !is_new {
             return Ok(());

@@ -43,7 +43,7 @@ impl Operation for Unpin {
 fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned> {
     let &Unpin { ref of, files, dry_run } = request;
     let mut roots = Vec::<Cid>::new();
-    let mut tops = HashSet::new();
+    let mut selected_inodes = HashSet::new();
     for selector in of {
         match selector {
             What::Cid(text) => {
@@ -53,13 +53,14 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
                 volume.vfs.check_rule(ino, UNPINNED_POLICY).map_err(|e| vfs_failure(e, &text))?;
-                tops.insert(ino);
+                selected_inodes.insert(ino);
             }
         }
     }
 
     roots.sort_unstable();
     roots.dedup();
+    // Without `--files`, a CID is refused, and its files are found only to name them in the error.
     let limit = if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS };
     let mut files_by_root = files_of(volume, &roots, limit, progress)?;
     if !files && let Some(root) = roots.first() {
@@ -76,24 +77,24 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
 
     let found = locate_files(volume, &roots, &files_by_root)?;
 
-    tops.extend(files_by_root.values().flatten());
+    selected_inodes.extend(files_by_root.values().flatten());
     volume.vfs.commit_all().map_err(failed)?;
-    let effect = UnpinEffect::predict(volume, &tops, UNPINNED_POLICY, progress)?;
+    let effect = UnpinEffect::predict(volume, &selected_inodes, UNPINNED_POLICY, progress)?;
     let mut unpinned = Vec::new();
     for selector in of {
         let What::Path(path) = selector else { continue };
         unpinned.push(unpin_path(volume, path, None, dry_run, progress)?);
     }
 
-    let shared = !found.is_empty() && !dry_run;
+    let unpins_by_cid = !found.is_empty() && !dry_run;
     for FoundFile { root, path } in found {
         let path = path.strip_prefix(b"/").unwrap_or(&path);
         unpinned.push(unpin_path(volume, path, Some(&root), dry_run, progress)?);
     }
 
-    if shared {
-        // A walk below one path keeps the policies that a pin has from other files. Only a walk
-        // from the root sees all of its files.
+    if unpins_by_cid {
+        // A pin's policy is derived from all files that share it. Updating one path cannot lower
+        // it, because that walk does not see the other files. So walk the whole volume.
         let mut report = |done| {
             progress(ProgressReport { what: "files updated".into(), done, total: None });
         };
@@ -227,6 +228,24 @@ fn still_referenced_error(
     )))
 }
 
+/// Totals over the files below one unpinned path.
+#[derive(Default)]
+struct PinCounts {
+    contents: u64,
+    /// Number of contents that several files have.
+    shared: u64,
+    copies_on_backends: u64,
+}
+
+impl PinCounts {
+    fn add(&mut self, record: &ContentRecord) {
+        self.contents += 1;
+        self.shared += u64::from(record.refs > 1);
+        let on_backends = record.good_copies().filter(|copy| !copy.backend.is_local());
+        self.copies_on_backends += on_backends.count() as u64;
+    }
+}
+
 /// Unpins one path. If it was found by CID, fails unless it still has that CID.
 fn unpin_path(
     volume: &Volume,
@@ -235,16 +254,7 @@ fn unpin_path(
     dry_run: bool,
     progress: Progress<'_>,
 ) -> Result<UnpinnedPath> {
-    let mut contents = 0u64;
-    let mut shared = 0u64;
-    let mut copies = 0u64;
-    let mut count = |record: &ContentRecord| {
-        contents += 1;
-        shared += u64::from(record.refs > 1);
-        let elsewhere = record.good_copies().filter(|copy| !copy.backend.is_local());
-        copies += elsewhere.count() as u64;
-        contents
-    };
+    let mut counts = PinCounts::default();
 
     let text = display_path(path);
     let (ino, _) = resolve(volume, path)?;
@@ -256,11 +266,12 @@ fn unpin_path(
                  the command again"
             )));
         };
-        count(&record);
+        counts.add(&record);
     } else {
         let selector = What::Path(path.to_vec());
         each_content(volume, &[selector], &mut |_, _, record| {
-            let done = count(&record);
+            counts.add(&record);
+            let done = counts.contents;
             progress(ProgressReport { what: "files checked".into(), done, total: None });
             Ok(())
         })?;
@@ -276,9 +287,9 @@ fn unpin_path(
     Ok(UnpinnedPath {
         path: text,
         cid: found_by.map(ToString::to_string),
-        contents,
-        copies_elsewhere: copies,
-        shared,
+        contents: counts.contents,
+        copies_elsewhere: counts.copies_on_backends,
+        shared: counts.shared,
         policy: UNPINNED_POLICY.to_owned(),
         undo: format!("cairn policy set {before} PATH"),
     })

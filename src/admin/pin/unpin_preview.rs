@@ -40,6 +40,23 @@ struct SharedPin {
     policy: Policy,
 }
 
+/// Walks the whole volume, and raises the policy of each shared pin to what its other files
+/// require.
+fn include_other_files(
+    change: &RuleChange<'_>,
+    shared: &mut HashMap<Cid, SharedPin>,
+) -> Result<()> {
+    if shared.is_empty() {
+        return Ok(());
+    }
+    each_file_of_all(change.volume, &mut |ino, root| {
+        if let Some(pin) = shared.get_mut(&root) {
+            pin.require(change.policy_of(ino)?.policy);
+        }
+        Ok(ControlFlow::Continue(()))
+    })
+}
+
 impl SharedPin {
     /// Takes the policy of another file with this content, if its limits are higher.
     fn require(&mut self, policy: Policy) {
@@ -93,15 +110,7 @@ impl UnpinEffect {
             })?;
         }
 
-        if !shared.is_empty() {
-            each_file_of_all(volume, &mut |ino, root| {
-                if let Some(pin) = shared.get_mut(&root) {
-                    pin.require(change.policy_of(ino)?.policy);
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
-        }
-
+        include_other_files(&change, &mut shared)?;
         for (root, pin) in &shared {
             if let Some(record) = volume.namespace.content(root).map_err(failed)? {
                 effect.add(root, &record, &pin.policy, pin.selected_files, &moment);
@@ -153,6 +162,7 @@ struct RuleChange<'c> {
     volume: &'c Volume,
     tops: &'c HashSet<Ino>,
     rule: &'c str,
+    /// The volume's policy, to which the rules of a file's ancestors are applied.
     base: Policy,
 }
 

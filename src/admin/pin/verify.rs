@@ -1,8 +1,9 @@
 //! `cairn pin verify`: reads replicas back and reports which were good, repaired or unreadable.
 //!
-//! The replicator does the reading. This module queues a request for each selected pin, keeps a
-//! window of the pins in flight, and counts their outcomes as they finish. A verification of the
-//! whole volume also covers the checkpoints and packs on the backends.
+//! The replicator does the reading. This module queues a request for each selected *pin* (distinct
+//! file content), keeps a window of the pins in flight, and counts their outcomes as they finish.
+//!
+//! A verification of the whole volume also covers the checkpoints and packs on the backends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -53,7 +54,7 @@ struct VerificationTally {
     /// Replicas skipped because they were verified recently.
     recent: u64,
     bad: Failures,
-    unread: Failures,
+    unreadable: Failures,
     contents: u64,
 }
 
@@ -70,12 +71,12 @@ impl VerificationTally {
             )));
         }
 
-        if self.unread.count > 0 {
+        if self.unreadable.count > 0 {
             let text = format!(
                 "{} could not be read back: {}. No damage is known; `cairn backend list` shows \
                  which backend is unreachable",
-                counted(self.unread.count, "copy", "copies"),
-                self.unread.text()
+                counted(self.unreadable.count, "copy", "copies"),
+                self.unreadable.text()
             );
             return Err(Error::new(ErrorCode::Degraded, text));
         }
@@ -120,11 +121,11 @@ impl ReplicaFilter<'_> {
 
             let subject = format!("{label} at {}", copy.backend);
             if location.paused {
-                tally.unread.add(&subject, "paused; run `cairn queue resume`");
+                tally.unreadable.add(&subject, "paused; run `cairn queue resume`");
             } else if location.readable {
                 readable.push(copy.backend.clone());
             } else {
-                tally.unread.add(&subject, "the backend is unreachable");
+                tally.unreadable.add(&subject, "the backend is unreachable");
             }
         }
 
@@ -135,7 +136,8 @@ impl ReplicaFilter<'_> {
 impl Operation for VerifyPins {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<PinsVerified> {
         let verified = verify(volume, &self, client, progress);
-        // After the verification, which would otherwise not report the damage that this repairs.
+        // The recovery check repairs damage, so it runs second. Otherwise the verification would
+        // not report that damage.
         if self.of.iter().any(is_whole_volume) {
             RecoveryCheck::new(volume).run_all();
         }
@@ -189,7 +191,9 @@ impl Verification<'_> {
             progress(self.meter.report());
 
             if !are_all_readable(volume, &backends) {
-                self.tally.unread.add(label, "a backend became unavailable during verification");
+                self.tally
+                    .unreadable
+                    .add(label, "a backend became unavailable during verification");
                 self.meter.skip(record.size);
                 return Ok(());
             }
@@ -287,7 +291,7 @@ fn verify(
 
     let mut tally = verification.tally;
     let metadata_repaired = if wait && !request.audit && selectors.iter().any(is_whole_volume) {
-        verify_metadata(volume, client, only.as_ref(), &mut tally.unread, progress)?
+        verify_metadata(volume, client, only.as_ref(), &mut tally.unreadable, progress)?
     } else {
         0
     };
@@ -317,13 +321,14 @@ fn verify_metadata(
     volume: &Volume,
     client: i32,
     only: Option<&BackendId>,
-    unread: &mut Failures,
+    unreadable: &mut Failures,
     progress: Progress<'_>,
 ) -> Result<u64> {
     let mut repaired = 0;
     let checkpointer = &volume.checkpointer;
     let locations = volume.registry.backend_table().read().locations();
     let is_selected = |id: &BackendId| !id.is_local() && only.is_none_or(|only| only == id);
+    // `takes(0)` selects the backends that currently accept writes, which a repair needs.
     for location in
         locations.all.iter().filter(|location| is_selected(&location.id) && location.takes(0))
     {
@@ -333,7 +338,9 @@ fn verify_metadata(
         match verified.and_then(|blocks| Ok(blocks + scrub_packs(volume, &location.id)?)) {
             Ok(blocks) => repaired += blocks,
             Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume, client)?,
-            Err(error) => unread.add(&format!("metadata at {}", location.id), &error.to_string()),
+            Err(error) => {
+                unreadable.add(&format!("metadata at {}", location.id), &error.to_string());
+            }
         }
         progress(ProgressReport { what: label, done: 1, total: Some(1) });
     }
@@ -385,11 +392,13 @@ fn tally_if_finished(
             // A replica already known to be bad is uploaded again instead of verified.
             Some(Outcome::Bad(_) | Outcome::Stored(..)) if is_good(id) => tally.repaired += 1,
             Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&subject, &cause),
-            Some(Outcome::Failed(reason)) => tally.unread.add(&subject, reason),
+            Some(Outcome::Failed(reason)) => tally.unreadable.add(&subject, reason),
             Some(Outcome::Verified(_) | Outcome::Released(_)) => tally.verified += 1,
             Some(Outcome::Audited) => tally.audited += 1,
             None => {
-                tally.unread.add(&subject, "the backend became unavailable during verification");
+                tally
+                    .unreadable
+                    .add(&subject, "the backend became unavailable during verification");
             }
         }
     }

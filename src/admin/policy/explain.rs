@@ -1,4 +1,8 @@
 //! `cairn policy explain`: the source of each rule of a path, and the resulting placement.
+//!
+//! A path's policy is built in steps: the volume's default, then the options of this mount, then
+//! the *rule* of each ancestor that has one, from the root down. A later step overrides the earlier
+//! ones. The explanation lists the steps, and which of them decided each option.
 
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::ContentRecord;
@@ -25,11 +29,11 @@ impl Operation for ExplainPolicy {
         let (ino, path) = resolve(volume, &self.path)?;
         let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &path))?;
         let path_rules = volume.vfs.rules_at(ino).map_err(|e| vfs_failure(e, &path))?;
-        let book = volume.replicator.policies();
+        let policies = volume.replicator.policies();
         let default = volume.policy.read().clone();
         let base = default.overridden_by(&volume.policy_override).map_err(failed)?;
         let texts: Vec<String> = path_rules.iter().map(|(_, rule)| rule.clone()).collect();
-        let resolved = book.resolve(&base, &texts);
+        let resolved = policies.resolve(&base, &texts);
 
         let volume_rule =
             |from: &str, text| AppliedRule { from: from.to_owned(), text, on_path: None };
@@ -40,7 +44,7 @@ impl Operation for ExplainPolicy {
             steps.push(RuleStep { rule, policy: base });
         }
 
-        let definitions = book.definitions();
+        let definitions = policies.definitions();
         for ((ancestor, text), (policy, problem)) in path_rules.iter().zip(&resolved.steps) {
             let from = volume.namespace.path_of(*ancestor).map_err(failed)?.unwrap_or_default();
             let (name, _) = split_rule(text);
@@ -65,7 +69,7 @@ impl Operation for ExplainPolicy {
             kind: info.inode.kind,
             policy: resolved.policy.to_string(),
             values: resolved.policy,
-            parts: origins(&steps),
+            parts: source_of_each_option(&steps),
             rules: steps.into_iter().map(|step| step.rule).collect(),
             content,
             empty: info.inode.kind == FileKind::File && info.content.is_none(),
@@ -95,14 +99,14 @@ fn content_policies(volume: &Volume, root: &Cid, record: &ContentRecord) -> Cont
     /// The number of the volume's own policy.
     const VOLUME_POLICY: u32 = 0;
 
-    let book = volume.replicator.policies();
+    let policies = volume.replicator.policies();
     let numbers = if record.policies.is_empty() { &[VOLUME_POLICY][..] } else { &record.policies };
-    let reference = |&number| PolicyReference { number, rules: book.expression_of(number) };
+    let reference = |&number| PolicyReference { number, rules: policies.expression_of(number) };
     ContentPolicies {
         cid: root.to_string(),
         files: record.refs,
         asked_by: numbers.iter().map(reference).collect(),
-        policy: book.of(&record.policies).to_string(),
+        policy: policies.of(&record.policies).to_string(),
         pin: record.pin,
     }
 }
@@ -128,7 +132,7 @@ fn placement(location: replication::ExplainedPlace) -> Placement {
 }
 
 /// Returns the last rule that set each policy option.
-fn origins(steps: &[RuleStep]) -> Vec<Part> {
+fn source_of_each_option(steps: &[RuleStep]) -> Vec<Part> {
     let mut parts = Policy::default().parts().map(|(key, value)| Part {
         part: key.to_owned(),
         value,

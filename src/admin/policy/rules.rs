@@ -2,7 +2,7 @@
 //!
 //! The volume has a default policy and any number of named policies, which `cairn.toml` stores. A
 //! path can have a rule of its own, which is stored in its inode and applies to the tree below it.
-//! After a change, the affected pins are planned again.
+//! After a change, the replicator plans the affected *pins* (distinct file contents) again.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -99,7 +99,8 @@ fn rule_failure(error: VfsError, path: &str) -> Error {
     }
 }
 
-/// Fails if `policy` excludes a voting store, which must hold every file.
+/// Fails if `policy` excludes a voting store: a cluster node's own disk, which must hold every
+/// file.
 fn refuse_excluded_voter(volume: &Volume, policy: &Policy) -> Result<()> {
     let voters = volume.registry.voting.newest_set().unwrap_or_default().voters;
     let Some(id) = voters.values().find(|id| policy.exclude.contains(id)) else { return Ok(()) };
@@ -305,11 +306,11 @@ fn delete_if_unused(volume: &Volume, name: &str) -> Result<()> {
 /// Returns some paths that use a named policy, followed by the number of further ones.
 fn paths_using(volume: &Volume, name: &str) -> Result<Vec<String>> {
     let mut inos = Vec::new();
-    let mut more = 0u64;
+    let mut unlisted = 0u64;
     let scan = volume.namespace.each_policy(&mut |ino, text| {
         let (rule_name, _) = split_rule(text);
         if rule_name == Some(name) {
-            if inos.len() < MAX_LISTED_PATHS { inos.push(ino) } else { more += 1 }
+            if inos.len() < MAX_LISTED_PATHS { inos.push(ino) } else { unlisted += 1 }
         }
         ControlFlow::Continue(())
     });
@@ -323,8 +324,8 @@ fn paths_using(volume: &Volume, name: &str) -> Result<Vec<String>> {
         });
     }
 
-    if more > 0 {
-        used.push(format!("{more} more"));
+    if unlisted > 0 {
+        used.push(format!("{unlisted} more"));
     }
     Ok(used)
 }

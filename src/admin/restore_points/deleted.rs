@@ -95,7 +95,7 @@ impl DirectoryNames {
 }
 
 /// Opens a restore point, unless it has just expired.
-fn open(namespace: &Namespace, point: u64) -> Result<Option<TreeView<'_>>, MetadataError> {
+fn open_point(namespace: &Namespace, point: u64) -> Result<Option<TreeView<'_>>, MetadataError> {
     match namespace.views.at(point) {
         Err(MetadataError::NotFound) => Ok(None),
         view => view.map(Some),
@@ -115,7 +115,7 @@ struct Search<'n> {
     current: TreeView<'n>,
     /// The text that a name must contain, in lower case.
     term: Option<String>,
-    capacity: usize,
+    max_found: usize,
     names: DirectoryNames,
     /// The directory of the last entry.
     directory: Ino,
@@ -143,9 +143,10 @@ impl Search<'_> {
             Entry::Vacant(vacant) => vacant,
         };
 
-        let Some(view) = open(&self.volume.namespace, point)? else { return Ok(None) };
+        let Some(view) = open_point(&self.volume.namespace, point)? else { return Ok(None) };
         let mut path = self.names.path_of(&view, point, directory)?;
         if let Some(names) = &path
+            // Without a search term, a directory that is itself deleted stands for its entries.
             && self.term.is_none()
             && self.current.find_inode(directory)?.is_none_or(|inode| inode.nlink == 0)
             && self.current.resolve(Ino::ROOT, names)?.is_none()
@@ -169,7 +170,8 @@ impl Search<'_> {
             return Ok(());
         }
 
-        let is_full = self.found.len() >= self.capacity;
+        // A full list takes only deletions that are newer than its oldest one.
+        let is_full = self.found.len() >= self.max_found;
         if is_full
             && self.found.keys().next_back().is_some_and(|last| Reverse(number) >= last.point)
         {
@@ -187,27 +189,34 @@ impl Search<'_> {
             return Ok(());
         }
 
-        let Some(view) = open(&self.volume.namespace, number)? else { return Ok(()) };
+        let Some(view) = open_point(&self.volume.namespace, number)? else { return Ok(()) };
         let Some(old) = node_at(&view, &path)? else { return Ok(()) };
+        // If the inode still has as many names as it had then, it was only renamed.
         let links = if old.is_directory() { 1 } else { old.inode.nlink };
         if self.current.find_inode(old.ino)?.is_some_and(|moved| moved.nlink >= links) {
             return Ok(());
         }
 
         let entry = describe(self.volume, &self.current, &path, &old)?;
-        if let Some(older) = self.points.insert(path.clone(), number) {
+        let last_seen = rfc3339_rounded_up(point.created);
+        self.insert(number, path, DeletedPath { entry, last_seen });
+        Ok(())
+    }
+
+    /// Lists `path` as last seen at `point`, in place of any older entry for it. Drops the last
+    /// entry if the list then exceeds its limit.
+    fn insert(&mut self, point: u64, path: Vec<Name>, deleted: DeletedPath) {
+        if let Some(older) = self.points.insert(path.clone(), point) {
             self.found.remove(&Rank { point: Reverse(older), path: path.clone() });
         }
 
-        let last_seen = rfc3339_rounded_up(point.created);
-        self.found.insert(Rank { point: Reverse(number), path }, DeletedPath { entry, last_seen });
-        if self.found.len() > self.capacity
+        self.found.insert(Rank { point: Reverse(point), path }, deleted);
+        if self.found.len() > self.max_found
             && let Some((last, _)) = self.found.pop_last()
         {
             self.points.remove(&last.path);
         }
         debug_assert_eq!(self.found.len(), self.points.len(), "each path is listed once");
-        Ok(())
     }
 }
 
@@ -215,6 +224,7 @@ impl Operation for ListDeleted {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths> {
         volume.vfs.finish_restore_point().map_err(failed)?;
         let current = volume.namespace.views.now().map_err(failed)?;
+        // `None` stands for all directories.
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
             // A directory that was deleted and created again has had several inodes.
             let (names, _) = split_path(path)?;
@@ -230,7 +240,7 @@ impl Operation for ListDeleted {
             volume,
             current,
             term: self.name.as_deref().map(str::to_lowercase),
-            capacity: limit + 1,
+            max_found: limit + 1,
             names: DirectoryNames::default(),
             directory: Ino::ROOT,
             paths: HashMap::new(),

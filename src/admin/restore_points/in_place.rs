@@ -1,5 +1,9 @@
 //! Makes a part of the current tree equal to an earlier state, changing only what differs.
 //!
+//! The two trees are compared entry by entry. In each compared pair, `old` is the entry of the
+//! earlier state, which is to be restored, and `new` is the current one. A restored entry is built
+//! under a hidden name, and then renamed into place.
+//!
 //! Each file is replaced atomically, but the tree is not. Running an interrupted restore again
 //! completes it. It restores immutable and append-only flags, but never removes or overrides one.
 
@@ -57,6 +61,7 @@ impl Protected {
     }
 }
 
+/// Compares the attributes, apart from the immutable and append-only flags.
 fn has_same_attributes(old: &TreeNode, new: &TreeNode) -> bool {
     old.has_attributes_of(new) || old.without_flags().has_attributes_of(&new.without_flags())
 }
@@ -154,7 +159,8 @@ impl InPlace<'_, '_> {
             set.map_err(|error| vfs_failure(error, &path_of(names)))?;
         }
 
-        // So does the mode, so that they are never more open than they were.
+        // The mode is restricted first too, so that restored files are never more exposed than
+        // before.
         let is_restricted = new.flags().is_empty()
             && !has_same_attributes(old, new)
             && vfs.restrict_directory_to(new.ino, old).map_err(failed)?;
@@ -237,7 +243,8 @@ impl InPlace<'_, '_> {
         let Some(name) = parents.pop_if(is_visible) else { return Ok(()) };
         let entry = EntryPath { parents, parent: directory.staging.directory, name, what };
 
-        // A file whose attributes alone differ is as readable afterwards as it is now.
+        // Leave the entry alone if its earlier content is lost or unreachable. That does not matter
+        // if only the attributes differ, because the file is then as readable afterwards as now.
         if let Some(old) = &pair.old
             && !pair.new.as_ref().is_some_and(|new| old.has_content_of(new))
             && self
@@ -300,7 +307,8 @@ impl InPlace<'_, '_> {
             self.editor.remove_all(volume, entry, new.inode.kind)?;
         }
 
-        // The mount renames no protected file.
+        // The mount refuses to rename an immutable or append-only file, so the flags are set
+        // afterwards.
         let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
         volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
         let replaced = self.editor.replace(volume, staged, entry);

@@ -13,7 +13,7 @@ use crate::volume::Volume;
 
 /// A directory that changed this shortly before a state may still have been changing.
 const RECENT_S: i64 = 10;
-/// A state before a burst that lasted no longer than this may be a pause within one deletion.
+/// A tree that stayed unchanged for no longer than this may have been in a pause of one deletion.
 const PAUSE_S: i64 = 60;
 
 /// The change of a tree from one state to the next.
@@ -25,6 +25,7 @@ enum Change {
     Other,
 }
 
+/// Classifies how the tree at `names` changed from `previous` to `state`.
 fn change_between(
     volume: &Volume,
     names: &[Name],
@@ -36,7 +37,7 @@ fn change_between(
     let (new, new_top) = state.open(volume, names)?;
     let mut walk = Comparison::new(&old, old_top, &new, new_top).map_err(failed)?;
     let mut removed = 0u64;
-    let mut newer = 0u64;
+    let mut added_or_changed = 0u64;
     let mut is_recent = false;
     while let Some(step) = walk.step().map_err(failed)? {
         let Compared::Entry(pair) = step else { continue };
@@ -47,7 +48,7 @@ fn change_between(
                     && new.inode.mtime != old.inode.mtime
                     && state.time.seconds.saturating_sub(new.inode.mtime.seconds) <= RECENT_S;
             }
-            _ => newer += 1,
+            _ => added_or_changed += 1,
         }
 
         if pair.old.iter().chain(&pair.new).any(TreeNode::is_directory) {
@@ -55,9 +56,15 @@ fn change_between(
         }
     }
 
-    if removed == 0 && newer == 0 {
+    // A deletion was in progress if a directory had just changed, and removals outnumber the other
+    // changes. A state that precedes a burst of changes was taken in a pause, so it counts only if
+    // there were no other changes at all.
+    if removed == 0 && added_or_changed == 0 {
         Ok(Change::Nothing)
-    } else if is_recent && removed > newer && (lasted_s.is_none() || newer == 0) {
+    } else if is_recent
+        && removed > added_or_changed
+        && (lasted_s.is_none() || added_or_changed == 0)
+    {
         Ok(Change::PartialDeletion)
     } else {
         Ok(Change::Other)
@@ -75,14 +82,14 @@ pub(super) fn last_state_with(volume: &Volume, names: &[Name]) -> Result<State> 
     // cause such states.
     let mut oldest_equal: Option<State> = None;
     for previous in states {
-        let first = oldest_equal.as_ref().unwrap_or(&state);
-        let before_s = state.time.seconds.saturating_sub(first.time.seconds);
-        let after_s = state.lasted_before_burst_s(volume.clock.now()).unwrap_or(0);
-        if before_s.saturating_add(after_s) > PAUSE_S {
+        let oldest = oldest_equal.as_ref().unwrap_or(&state);
+        let unchanged_before_s = state.time.seconds.saturating_sub(oldest.time.seconds);
+        let unchanged_after_s = state.lasted_before_burst_s(volume.clock.now()).unwrap_or(0);
+        if unchanged_before_s.saturating_add(unchanged_after_s) > PAUSE_S {
             break;
         }
 
-        match change_between(volume, names, &previous, first)? {
+        match change_between(volume, names, &previous, oldest)? {
             Change::Nothing => oldest_equal = Some(previous),
             Change::PartialDeletion => {
                 state = previous;

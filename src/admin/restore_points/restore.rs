@@ -262,6 +262,7 @@ impl Operation for RestorePath {
 
         // Blocks local garbage collection until the restored files refer to their content.
         let _hold = volume.store.hold();
+        // The user asked for files to be replaced, so that is not reported as a mass change.
         let _intended = volume.vfs.bursts().intend_losses();
         if self.at.is_none() && self.to.is_none() && volume.vfs.resolve(&names).is_ok() {
             return Err(version_required_error(volume, &names));
@@ -274,6 +275,7 @@ impl Operation for RestorePath {
         require_readable(volume, Arc::clone(&sources), top, &inode, &names)?;
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.check("the restore").is_err();
+        // Versions that are stored only as differences to another version need their blocks first.
         let rebuilt =
             volume.vfs.rebuild_deltas_for_restore(&view, top, sources.as_ref(), &is_cancelled);
         rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;

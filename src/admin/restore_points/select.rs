@@ -69,6 +69,7 @@ impl State {
         }
 
         states.sort_by_key(|state| state.time.as_nanos());
+        // Times are shown in whole seconds, unless that would select the following state instead.
         let mut next_second = None;
         for state in states.iter_mut().rev() {
             let second = Some(rfc3339_rounded_up(state.time));
@@ -98,11 +99,22 @@ impl State {
         })?;
 
         states.retain(Self::covers_whole_volume);
-        let hint = match states.first() {
-            Some(first) => format!(
+        let hint = Self::hint_for_too_early(volume, states.first());
+
+        let is_earlier = |state: &Self| state.time.as_nanos() <= time.as_nanos();
+        states.into_iter().rfind(is_earlier).ok_or_else(|| {
+            let time = local_time(&rfc3339(time));
+            not_found(format!("there is no restore point from {time} or earlier")).with_hint(hint)
+        })
+    }
+
+    /// Returns the advice for a time before the `oldest` state, or for a volume that has none.
+    fn hint_for_too_early(volume: &Volume, oldest: Option<&Self>) -> String {
+        match oldest {
+            Some(oldest) => format!(
                 "the oldest is {} of {}; older states are in backups (`cairn backup ls`)",
-                printable(&first.name),
-                exact_local_time(&first.moment().time)
+                printable(&oldest.name),
+                exact_local_time(&oldest.moment().time)
             ),
             None if volume.restore_points.interval().is_some() => {
                 "the volume has none yet; `cairn trash ls` lists deleted files".to_owned()
@@ -110,13 +122,7 @@ impl State {
             None => "they are off, so try `cairn trash ls`; turn them on with `cairn config set \
                      restore_points.interval_s=5m`"
                 .to_owned(),
-        };
-
-        let is_earlier = |state: &Self| state.time.as_nanos() <= time.as_nanos();
-        states.into_iter().rfind(is_earlier).ok_or_else(|| {
-            let time = local_time(&rfc3339(time));
-            not_found(format!("there is no restore point from {time} or earlier")).with_hint(hint)
-        })
+        }
     }
 
     /// Returns false for a snapshot of a single directory.

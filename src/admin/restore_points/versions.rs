@@ -45,6 +45,8 @@ pub(super) fn never_existed(names: &[Name]) -> Error {
     not_found(problem).with_hint("a file that lived only briefly may be in `cairn trash ls`")
 }
 
+/// Returns whether a path is unchanged between two states. A directory always counts as changed,
+/// because its entries are not compared.
 fn is_same_version(older: Option<&TreeNode>, newer: Option<&TreeNode>) -> bool {
     match (older, newer) {
         (Some(older), Some(newer)) => {
@@ -81,6 +83,7 @@ impl Operation for ListVersions {
 
         let first = states.iter().position(|path| path.node.is_some());
         let states = &states[first.ok_or_else(|| never_existed(&names))?..];
+        // Of consecutive states with the same version, only the last is listed.
         let mut versions = Vec::new();
         for (position, PathState { state, node }) in states.iter().enumerate() {
             let next = states.get(position + 1);

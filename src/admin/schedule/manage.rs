@@ -41,7 +41,7 @@ impl Operation for ListSchedules {
 
 /// Keeps an HTTP client from naming any path or URL that `cairn.toml` does not already allow. The
 /// target of another schedule is allowed, and supplies the keys.
-fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
+fn restrict_for_http(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     let Some(target) = spec.target.clone() else { return Ok(()) };
     if spec.location().is_err()
         || !settings.schedules.iter().any(|other| other.location() == spec.location())
@@ -51,7 +51,7 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
         spec.target = Some(path.to_string_lossy().into_owned());
     }
 
-    let peers: Vec<_> =
+    let same_target: Vec<_> =
         settings.schedules.iter().filter(|other| other.location() == spec.location()).collect();
     let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 4] = [
         ("exclude_file", |spec| &spec.exclude_file),
@@ -61,23 +61,28 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     ];
 
     for (key, file) in files {
-        if file(spec).is_some() && peers.iter().all(|peer| file(peer) != file(spec)) {
+        if file(spec).is_some() && same_target.iter().all(|peer| file(peer) != file(spec)) {
             let text = format!("{key}: a file cannot be named over HTTP");
             return Err(Error::new(ErrorCode::Denied, text).with_hint("use `cairn schedule add`"));
         }
     }
 
+    inherit_keys(spec, &same_target);
+    Ok(())
+}
+
+/// Gives `spec` the keys that it lacks, from the other schedules of the same target.
+fn inherit_keys(spec: &mut ScheduleSpec, same_target: &[&ScheduleSpec]) {
     if spec.identity.is_none() && spec.passphrase_file.is_none() {
-        spec.identity = peers.iter().find_map(|peer| peer.identity.clone());
-        spec.passphrase_file = peers.iter().find_map(|peer| peer.passphrase_file.clone());
+        spec.identity = same_target.iter().find_map(|peer| peer.identity.clone());
+        spec.passphrase_file = same_target.iter().find_map(|peer| peer.passphrase_file.clone());
     }
 
     if spec.encrypt_to.is_empty()
-        && let Some(peer) = peers.first()
+        && let Some(peer) = same_target.first()
     {
         spec.encrypt_to.clone_from(&peer.encrypt_to);
     }
-    Ok(())
 }
 
 /// Checks the location, the Object Lock and the keys of a schedule's target, if it has one.
@@ -105,7 +110,7 @@ fn prepare_backup(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
         Patterns::read_file(file.as_ref())?;
     }
 
-    // A disk that is missing now stays known.
+    // If the target's disk is not mounted now, keep the earlier record of where it belongs.
     let log = BackupLog::of(&volume.dir);
     let target = spec.location()?;
     if log.refuse_missing_disk(&target).is_ok() {
@@ -120,8 +125,9 @@ impl Operation for SetSchedule {
         let mut spec = self.schedule;
         let volume = job.volume;
         let settings = settings(job.volume)?;
-        if job.client == 0 {
-            restrict(&mut spec, &settings)?;
+        let is_http_client = job.client == 0;
+        if is_http_client {
+            restrict_for_http(&mut spec, &settings)?;
         }
 
         spec.check()?;

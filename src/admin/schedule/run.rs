@@ -114,10 +114,11 @@ impl Permit {
         performed.map(|()| run)
     }
 
-    /// Tells a failure of the task itself from an interruption.
+    /// Distinguishes a failure of the task itself from an interruption.
     fn classify_failure(&self, failure: &Error, client: i32) -> RunResult {
         let volume = &self.volume;
-        // A replaced session fails its reads, and the next one repeats the run.
+        // Reads fail while the volume closes, which is not damage. The next session repeats the
+        // run.
         if volume.shutdown.is_triggered() {
             return RunResult::Interrupted;
         }
@@ -198,8 +199,8 @@ pub(super) fn update_remote_alarms(volume: &Volume) {
     }
 }
 
-/// Raises or clears the alarms of a schedule. They use the released kinds, so that hooks which are
-/// already configured receive them.
+/// Raises or clears the alarms of a schedule. They reuse existing alarm kinds instead of adding
+/// one, so that hooks which are already configured receive them.
 pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
     let found = volume
         .schedule_log

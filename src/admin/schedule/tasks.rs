@@ -107,7 +107,8 @@ fn expire_snapshots(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
     Ok(())
 }
 
-/// Fails with `code` if there are problems, and names the first.
+/// Fails with `code` if there are problems, and names the first. The message starts with their
+/// count, the noun in the right number, and `predicate`: "3 files could not be read".
 fn require_no_problems(
     problems: &Problems,
     code: ErrorCode,
@@ -257,7 +258,7 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     )
 }
 
-/// Restores this volume's newest backups into a scratch directory, to prove that they can be.
+/// Restores this volume's newest backups into a scratch directory, to show that a restore works.
 fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = open(job, spec)?;
     let volume = job.volume.identity.id.to_string();

@@ -17,9 +17,9 @@ use crate::volume::workers::hooks;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListEvents>(), register::<TestHooks>()];
 
-/// The interval between checks of whether a follower is still connected.
+/// The interval between checks of whether a client that follows the log is still connected.
 pub(crate) const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of events sent to a follower per batch.
+/// Maximum number of events sent to such a client per batch.
 pub(crate) const PAGE: usize = 256;
 
 impl Operation for ListEvents {
@@ -64,6 +64,7 @@ fn check_backend(volume: &Volume, id: &str) -> Result<()> {
         return Ok(());
     }
 
+    // A backend that has been removed is still a valid filter, as long as events mention it.
     let kinds = vec![EventKind::BackendRemoved.as_str().to_owned()];
     let removals = EventQuery { kinds, limit: EventQuery::LIMIT_MAX, ..EventQuery::default() };
     let removals = volume.log.query(&removals).map_err(failed)?.events;

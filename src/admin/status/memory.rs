@@ -6,6 +6,8 @@ use crate::volume::Volume;
 
 /// Returns the bytes that `part` uses, if known.
 fn used_bytes(volume: &Volume, part: &str) -> Option<u64> {
+    // Some caches count entries, not bytes. Their use is estimated as the same fraction of their
+    // budget as of their capacity.
     let prorate = |bytes: u64, capacity: u64, count: u64| bytes * count / capacity.max(1);
     let memory = &volume.memory;
     let (rows, directories) = volume.vfs.cached();
@@ -15,6 +17,7 @@ fn used_bytes(volume: &Volume, part: &str) -> Option<u64> {
             let (_, in_memory) = volume.vfs.dirty_bytes();
             Some(in_memory)
         }
+        // Three quarters of this part are for metadata rows, and one quarter for directories.
         "rows" => Some(
             prorate(memory.rows / 4 * 3, memory.cached_rows() as u64, rows)
                 + prorate(memory.rows / 4, memory.cached_directories() as u64, directories),

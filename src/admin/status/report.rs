@@ -45,7 +45,7 @@ use crate::volume::{Volume, file_names};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register::<ListBackends>()];
 
-/// `cairn snapshot ls` lists the others.
+/// Maximum number of held restore points in the status. `cairn snapshot ls` lists all of them.
 const MAX_HOLDS: usize = 100;
 /// A backend that has just come back is usually checked within this time.
 const RECONCILE_WAIT: Duration = Duration::from_millis(200);
@@ -73,7 +73,7 @@ pub fn status_json(volume: &Volume) -> Value {
 
 /// Returns the status, in which every suggested command names the volume.
 fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
-    let mut status = collect(volume, mountpoint);
+    let mut status = collect_sections(volume, mountpoint);
     if let Some(safety) = &mut status.safety
         && let Some(hidden) = HiddenFiles::of(&volume.dir)
         && hidden.problem() != status.summary
@@ -88,6 +88,12 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         }
     }
 
+    name_volume_in_commands(&mut status, &volume.dir);
+    status
+}
+
+/// Adds the volume in `dir` to each command that the texts of `status` suggest.
+fn name_volume_in_commands(status: &mut VolumeStatus, dir: &Path) {
     let verdict = std::iter::once(&mut status.summary).chain(&mut status.next_step);
     let alarms = status.alarms.iter_mut().flat_map(|alarm| [&mut alarm.detail, &mut alarm.advice]);
     let warnings = status.safety.iter_mut().flat_map(|safety| {
@@ -101,12 +107,12 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
 
     let errors = status.backends.iter_mut().map(|backend| &mut backend.last_error);
     for text in verdict.chain(alarms).chain(warnings).chain(errors) {
-        *text = name_volume(text, &volume.dir);
+        *text = name_volume(text, dir);
     }
-    status
 }
 
-/// Returns a note on a backend that is to get every file, lacks some, and has no whole state yet.
+/// Returns a note on a backend that is to get every file, lacks some, and has no *whole
+/// state* yet: a restore point for which it has all the data.
 fn without_whole_state(volume: &Volume, safety: &Safety) -> Option<String> {
     if volume.restore_points.interval().is_none() || safety.following.is_some() {
         return None;
@@ -157,7 +163,7 @@ fn complete_safety(volume: &Volume, safety: &mut Safety) {
 }
 
 /// Gathers all sections of the status from the volume's counters and the backends' known states.
-fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
+fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     volume.checkpointer.await_reconciled(RECONCILE_WAIT);
     let assessor = Assessor::new(volume);
     let mut safety = assessor.assess();
@@ -285,7 +291,7 @@ fn next_step_with_alarms(step: Option<String>, alarms: &[replication::Alarm]) ->
         return alarms.first().map(|alarm| as_sentence(&advice(alarm)));
     };
 
-    // The usual advice for a full backend frees nothing that its last whole state keeps.
+    // A full backend keeps the data of its last whole state, which the usual advice does not free.
     if let Some(alarm) = alarms.iter().find(|alarm| alarm.subject.ends_with(WHOLE_POINT_ALARM)) {
         step.push(' ');
         step.push_str(&as_sentence(&format!("if that is not enough, {}", advice(alarm))));

@@ -1,6 +1,7 @@
 //! Finds files whose copies count as separate, but are on one physical disk or only in memory.
 //!
-//! That happens on a volume with too few disks; see [`crate::volume::backend::disks`].
+//! Copies count as separate if they are in different *failure domains*. Two domains can still share
+//! a disk. That happens on a volume with too few disks; see [`crate::volume::backend::disks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,17 +33,19 @@ struct Storage<'p> {
 pub(super) fn find(volume: &Volume, locations: &Locations, target: usize) -> Option<SharedDisks> {
     let storages = storages(volume, locations);
     let Dependence { backend, cause } = find_dependence(&storages)?;
-    let is_short = |holders: &Holders| {
-        let held: Vec<_> =
+    let lacks_independent_copies = |holders: &Holders| {
+        let storages_of_copies: Vec<_> =
             holders.copies.iter().filter_map(|copy| storages.get(&copy.id)).collect();
-        let domains: BTreeSet<_> = held.iter().map(|storage| storage.domain).collect();
-        count_independent(&held) < domains.len().min(target)
+        let domains: BTreeSet<_> =
+            storages_of_copies.iter().map(|storage| storage.domain).collect();
+        count_independent(&storages_of_copies) < domains.len().min(target)
     };
-    let files = volume.namespace.holdings.coverage().files(is_short);
+    let files = volume.namespace.holdings.coverage().files(lacks_independent_copies);
     (files > 0).then_some(SharedDisks { files, cause, backend })
 }
 
-/// Returns a note if a directory backend may share a disk with another location, for all Cairn knows.
+/// Returns a note if a directory backend may share a disk with another location, because a
+/// filesystem hides which disks it uses.
 pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
     let locations = volume.registry.locations();
     let mut storages = storages(volume, &locations);

@@ -20,6 +20,8 @@ impl Operation for GetStats {
     }
 }
 
+/// Updates, for each backend, the number of files that it lacks, and the time of the newest state
+/// for which it has all the data.
 fn update_coverage(volume: &Volume) {
     let backends = Assessor::new(volume).assess().backends;
     metrics().clear_backend_coverage();
@@ -28,19 +30,32 @@ fn update_coverage(volume: &Volume) {
         let time = backend.whole.as_ref().and_then(|whole| whole.time.parse().ok());
         let time_s = time.map_or(0, jiff::Timestamp::as_second);
         let lacking = backend.total_files.saturating_sub(backend.files);
-        metrics().backend_coverage(&backend.id, time_s, lacking.try_into().unwrap_or(i64::MAX));
+        metrics().backend_coverage(&backend.id, time_s, gauge_value(lacking));
     }
 }
 
 /// Refreshes the gauges and returns all metrics as text. Makes no backend requests.
 fn stats(volume: &Volume) -> String {
+    update_process_gauges(volume);
+    update_store_gauges(volume);
+    update_replication_gauges(volume);
+    update_coverage(volume);
+    update_checkpoint_gauges(volume);
+    metrics().encode()
+}
+
+fn gauge_value(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+/// Updates the gauges of the daemon's memory, threads and open files.
+fn update_process_gauges(volume: &Volume) {
     let metrics = metrics();
-    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let (dirty, memory) = volume.vfs.dirty_bytes();
-    metrics.vfs_dirty_bytes.set(number(dirty));
-    metrics.vfs_memory_bytes.set(number(memory));
-    for PartUse { name: part, limit: bound, used } in memory::parts(volume) {
-        metrics.memory_part(part, number(bound), used.map(number));
+    let (dirty, in_memory) = volume.vfs.dirty_bytes();
+    metrics.vfs_dirty_bytes.set(gauge_value(dirty));
+    metrics.vfs_memory_bytes.set(gauge_value(in_memory));
+    for PartUse { name, limit, used } in memory::parts(volume) {
+        metrics.memory_part(name, gauge_value(limit), used.map(gauge_value));
     }
 
     for (name, status) in Worker::statuses() {
@@ -49,45 +64,54 @@ fn stats(volume: &Volume) -> String {
     }
 
     let (resident, peak) = resident_bytes();
-    metrics.daemon_resident_bytes.set(number(resident));
-    metrics.daemon_most_resident_bytes.set(number(peak));
-    metrics.vfs_nodes.set(number(volume.vfs.nodes_held()));
-    metrics.vfs_open_files.set(number(volume.vfs.open_handles()));
+    metrics.daemon_resident_bytes.set(gauge_value(resident));
+    metrics.daemon_most_resident_bytes.set(gauge_value(peak));
+    metrics.vfs_nodes.set(gauge_value(volume.vfs.nodes_held()));
+    metrics.vfs_open_files.set(gauge_value(volume.vfs.open_handles()));
+}
 
+fn update_store_gauges(volume: &Volume) {
+    let metrics = metrics();
     match volume.store.usage() {
         Ok(usage) => {
-            metrics.store_used_bytes.set(number(usage.used_bytes));
-            metrics.store_available_bytes.set(number(usage.available_bytes));
-            metrics.store_capacity_bytes.set(number(usage.capacity_bytes));
+            metrics.store_used_bytes.set(gauge_value(usage.used_bytes));
+            metrics.store_available_bytes.set(gauge_value(usage.available_bytes));
+            metrics.store_capacity_bytes.set(gauge_value(usage.capacity_bytes));
         }
         Err(error) => tracing::warn!(%error, "cannot read the local store's disk usage"),
     }
 
     crate::volume::workers::eviction::update_gauges(volume);
+}
+
+fn update_replication_gauges(volume: &Volume) {
+    let metrics = metrics();
     let stats = volume.namespace.stats();
     let [below_min, below_target, ..] = stats.pins_by_state;
-    metrics.replication_queue_length.set(number(stats.queued));
-    metrics.replication_queue_failed.set(number(stats.failed));
-    metrics.replication_pins_below_min.set(number(below_min));
-    metrics.replication_pins_below_target.set(number(below_target));
+    metrics.replication_queue_length.set(gauge_value(stats.queued));
+    metrics.replication_queue_failed.set(gauge_value(stats.failed));
+    metrics.replication_pins_below_min.set(gauge_value(below_min));
+    metrics.replication_pins_below_target.set(gauge_value(below_target));
 
     let is_writable = |state| matches!(state, BackendState::Up | BackendState::Degraded);
     let statuses = volume.registry.statuses();
     let unavailable = statuses.iter().filter(|status| !is_writable(status.state)).count();
-    metrics.replication_backends_away.set(number(unavailable as u64));
-    update_coverage(volume);
+    metrics.replication_backends_away.set(gauge_value(unavailable as u64));
+}
+
+/// Updates the age and the copies of the newest checkpoint, and how far a follower lags behind.
+fn update_checkpoint_gauges(volume: &Volume) {
+    let metrics = metrics();
     let checkpoint = volume.checkpointer.status();
-    metrics.checkpoint_age_seconds.set(number(checkpoint.age_s));
+    metrics.checkpoint_age_seconds.set(gauge_value(checkpoint.age_s));
     metrics.checkpoint_copies.set(i64::from(checkpoint.copies));
 
-    if let Some(follower) = &volume.follower {
-        let lag_ms = crate::volume::safety::following(follower).lag_ms;
-        metrics
-            .follower_lag_seconds
-            .set(lag_ms.map_or(f64::INFINITY, |ms| Duration::from_millis(ms).as_secs_f64()));
-    } else {
-        metrics.follower_lag_seconds.set(0.0);
-    }
-
-    metrics.encode()
+    let lag_s = match &volume.follower {
+        Some(follower) => {
+            let lag_ms = crate::volume::safety::following(follower).lag_ms;
+            lag_ms.map_or(f64::INFINITY, |ms| Duration::from_millis(ms).as_secs_f64())
+        }
+        None => 0.0,
+    };
+    metrics.follower_lag_seconds.set(lag_s);
 }

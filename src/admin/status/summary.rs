@@ -1,5 +1,6 @@
 //! Derives the volume's state, the summary that explains it, and the next step.
 //!
+//! A *finding* is one problem with its remedy, and the *verdict* is the state with its explanation.
 //! The state follows from the most serious finding, and so do the summary and the next step, so
 //! they cannot contradict each other. None of them names a file, because tokens that are bound to a
 //! user can read them.
@@ -140,7 +141,7 @@ impl<'a> Diagnosis<'a> {
         // A follower neither makes copies nor knows which are being made.
         let is_writer = safety.following.is_none();
         let [below_min, below_target, ..] =
-            self.stats.pins_by_state.map(|pins| pins * u64::from(is_writer));
+            if is_writer { self.stats.pins_by_state } else { [0; 4] };
 
         // The findings, from the most serious to the least.
         if let Some(verdict) = self.first_condition(safety, ConditionKind::needs_operator) {
@@ -234,7 +235,7 @@ impl<'a> Diagnosis<'a> {
 
     /// Explains why files have fewer than `needed` copies under `policy`.
     fn shortage_cause(&self, policy: &Policy, needed: usize) -> Finding {
-        let obstacle = self
+        let known_cause = self
             .outage()
             .or_else(|| self.too_few_domains(policy, needed))
             .or_else(|| self.paused_queue())
@@ -243,14 +244,15 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| self.failures())
             .or_else(|| self.read_only());
 
-        obstacle.unwrap_or_else(|| {
+        let [below_min, below_target, ..] = self.stats.pins_by_state;
+        known_cause.unwrap_or_else(|| {
             if self.stats.queued > 0 && self.volume.is_served() {
                 let remedy = format!("Run {} to wait for them.", self.command("heal --wait"));
                 Finding::new("Copies are being made.", remedy)
             } else if self.stats.queued > 0 {
                 let remedy = format!("Mount the volume, or run {}.", self.command("heal --wait"));
                 Finding::new("Copies are queued, but the volume is not mounted.", remedy)
-            } else if self.stats.pins_by_state[..2] == [0, 0] {
+            } else if below_min == 0 && below_target == 0 {
                 Finding::new("A backend is still storing the latest metadata.", self.wait_advice())
             } else {
                 let remedy = format!(
@@ -322,13 +324,13 @@ impl<'a> Diagnosis<'a> {
             | ConditionKind::LocalOnlyFiles
             | ConditionKind::LocalSyncs
             | ConditionKind::OpenFilesOverdue => {
-                let obstacle = self
+                let known_cause = self
                     .outage()
                     .or_else(|| self.paused_queue())
                     .or_else(|| self.backend_problem())
                     .or_else(|| self.unplugged())
                     .or_else(|| self.read_only());
-                cause(obstacle).unwrap_or_else(|| with_remedy(self.wait_advice()))
+                cause(known_cause).unwrap_or_else(|| with_remedy(self.wait_advice()))
             }
         }
     }
@@ -621,10 +623,10 @@ impl<'a> Diagnosis<'a> {
     }
 }
 
-/// Explains why `cairn sync` could not make the `needed` copies of the path `label`.
+/// Explains why `cairn sync` could not make the `needed` copies of `path`.
 pub(crate) fn unsynced_message(
     volume: &Volume,
-    label: &str,
+    path: &str,
     policy: &Policy,
     needed: usize,
 ) -> String {
@@ -632,9 +634,9 @@ pub(crate) fn unsynced_message(
     let backends = volume.registry.statuses();
     let Finding { problem, remedy, .. } =
         Diagnosis::new(volume, &stats, &backends).shortage_cause(policy, needed);
-    let label = if label == "/" { "The volume" } else { label };
+    let path = if path == "/" { "The volume" } else { path };
     format!(
-        "{label} is saved on this disk, but durability level {} has not been reached. {problem} \
+        "{path} is saved on this disk, but durability level {} has not been reached. {problem} \
          {remedy}",
         policy.level.as_str()
     )

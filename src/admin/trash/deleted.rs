@@ -159,7 +159,8 @@ fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
                     inodes.push(FormerFile { root, ino, inode });
                 }
             }
-            // Rows come newest first, so this ends at the first one after the deletion.
+            // Rows come newest first, and overwrite each other here until the file's inode is
+            // found. So the time that remains is from the first row after the deletion.
             Change::Content(root, Some(record)) if record.refs == 0 && wanted.contains(&root) => {
                 times.insert(root, record.accessed_s);
             }
@@ -197,16 +198,10 @@ fn paths_of(files: &[PathBuf], inodes: Vec<FormerFile>) -> HashMap<Cid, DeletedF
     found
 }
 
-/// Returns the deleted inodes of every kind that the checkpoints last saw at or below `top`, and the
-/// deleted directories above it, by their whole paths. Stops after more than `limit` paths.
-pub(super) fn deleted_along(
-    volume: &Volume,
-    top: &[Name],
-    limit: usize,
-) -> Result<BTreeMap<Vec<Name>, InodeRecord>, MetadataError> {
-    let files = checkpoints_newest_first(&volume.dir.join("checkpoints"));
+/// Returns the last known entry of each directory in the checkpoint `files`.
+fn directory_entries(files: &[PathBuf]) -> HashMap<Ino, FormerEntry> {
     let mut directories = HashMap::new();
-    for row in rows_of(&files, Table::Dentries) {
+    for row in rows_of(files, Table::Dentries) {
         if let Change::Dentry(parent, name, Some(entry)) = row
             && entry.kind == FileKind::Directory
             && directories.len() < MAX_DIRECTORIES
@@ -214,6 +209,18 @@ pub(super) fn deleted_along(
             directories.entry(entry.ino).or_insert(FormerEntry { parent, name });
         }
     }
+    directories
+}
+
+/// Returns the deleted inodes of every kind that the checkpoints last saw at or below `top`, and
+/// the deleted directories above it, by their whole paths. Stops after more than `limit` paths.
+pub(super) fn deleted_along(
+    volume: &Volume,
+    top: &[Name],
+    limit: usize,
+) -> Result<BTreeMap<Vec<Name>, InodeRecord>, MetadataError> {
+    let files = checkpoints_newest_first(&volume.dir.join("checkpoints"));
+    let directories = directory_entries(&files);
 
     // Rows come newest first, so each inode gets its last name, and each path its last inode.
     let mut visited = HashSet::new();
@@ -226,6 +233,7 @@ pub(super) fn deleted_along(
 
         let PartialPath { mut names, is_rooted } = path_of(&directories, parent);
         names.push(name);
+        // Keep the paths that lead to `top`, and those that continue below it.
         if !is_rooted || names.iter().zip(top).any(|(own, wanted)| own != wanted) {
             continue;
         }

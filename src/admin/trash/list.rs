@@ -14,7 +14,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ListTrash>()];
 /// Maximum number of metadata rows scanned for one page of the trash.
 const MAX_SCANNED_ROWS: usize = 10_000;
 /// Number of rows read at once.
-const PAGE: usize = 1000;
+const ROWS_PER_READ: usize = 1000;
 
 /// Consecutive contents of the trash in CID order, with the files that last had them.
 pub(super) struct Batch {
@@ -35,7 +35,8 @@ impl Batch {
         let mut contents = Vec::new();
         let mut scanned = 0;
         let has_more = loop {
-            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+            let page =
+                volume.namespace.contents_page(after.as_ref(), ROWS_PER_READ).map_err(failed)?;
             if page.is_empty() {
                 break false;
             }
@@ -43,10 +44,7 @@ impl Batch {
             scanned += page.len();
             for (cid, record) in page {
                 after = Some(cid);
-                if record.refs == 0
-                    && record.profile != DIRECTORY_PROFILE
-                    && record.good_copies().next().is_some()
-                {
+                if is_in_trash(&record) {
                     contents.push((cid, record));
                 }
 
@@ -64,6 +62,11 @@ impl Batch {
         let deleted = find_deleted(volume, &roots).map_err(failed)?;
         Ok(Self { contents, deleted, next: if has_more { after } else { None } })
     }
+}
+
+/// Returns whether a content is file data that nothing refers to, and of which a good copy remains.
+fn is_in_trash(record: &ContentRecord) -> bool {
+    record.refs == 0 && record.profile != DIRECTORY_PROFILE && record.good_copies().next().is_some()
 }
 
 fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> TrashEntry {

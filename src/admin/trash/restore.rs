@@ -1,7 +1,9 @@
 //! `cairn trash restore`, by CID or by last known path.
 //!
-//! The trash holds only contents. The names and attributes of their files are reconstructed from
-//! the restore points and the local checkpoints, as far as those still have them.
+//! The *trash* consists of the contents that no file refers to any more, and that garbage
+//! collection has not deleted yet. It has no names. The names and attributes of their files are
+//! reconstructed from the restore points and the local checkpoints, as far as those still have
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +45,10 @@ const MAX_POINTS: usize = 8;
 /// Number of skipped files that the report names.
 const MAX_LISTED_FILES: usize = 100;
 
+const OWNER_BITS: u32 = 0o700;
+/// The permission bits and the sticky bit, without setuid and setgid.
+const UNPRIVILEGED_BITS: u32 = 0o1777;
+
 /// Describes a new inode that only its owner can access.
 fn private_node(volume: &Volume, kind: FileKind, owner: Option<&InodeRecord>) -> NewNode {
     NewNode {
@@ -60,7 +66,7 @@ fn private_node(volume: &Volume, kind: FileKind, owner: Option<&InodeRecord>) ->
 fn attributes_of(old: Option<&InodeRecord>) -> SetAttributes {
     SetAttributes {
         // An ACL is not restored, and without it the mode could grant more than it did.
-        mode: old.map(|old| old.mode & if old.has_xattrs { 0o700 } else { 0o1777 }),
+        mode: old.map(|old| old.mode & if old.has_xattrs { OWNER_BITS } else { UNPRIVILEGED_BITS }),
         mtime: old.map(|old| old.mtime),
         ..SetAttributes::default()
     }
@@ -92,13 +98,13 @@ fn check_count(files: usize) -> Result<()> {
 }
 
 /// Returns the record of content that can be restored.
-fn stored(volume: &Volume, root: &Cid) -> Result<Option<ContentRecord>> {
+fn find_restorable(volume: &Volume, root: &Cid) -> Result<Option<ContentRecord>> {
     let record = volume.namespace.content(root).map_err(failed)?;
     Ok(record.filter(|record| record.good_copies().next().is_some()))
 }
 
-fn restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord> {
-    stored(volume, root)?.ok_or_else(|| {
+fn require_restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord> {
+    find_restorable(volume, root)?.ok_or_else(|| {
         not_found(format!(
             "{root} is unknown or was already collected; `cairn trash ls` lists what can be restored"
         ))
@@ -147,7 +153,7 @@ fn create_file(
 impl Operation for RestoreTrash {
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RestoredFile> {
         let root = stored_cid_version(volume, parse_cid(&self.cid)?)?;
-        let record = restorable(volume, &root)?;
+        let record = require_restorable(volume, &root)?;
         let (mut parents, path) = split_path(&self.path)?;
         let name = parents
             .pop()
@@ -190,7 +196,7 @@ fn supersedes(
         return Ok(current.is_none() && !needs_content);
     };
     let is_newer = current.is_none_or(|current| age_key(current) < age_key(candidate));
-    Ok(is_newer && stored(volume, &root)?.is_some())
+    Ok(is_newer && find_restorable(volume, &root)?.is_some())
 }
 
 /// Returns the newest trashed file of each path at or below `top`, by its path below `top`.
@@ -293,7 +299,7 @@ impl<'v> PathRestore<'v> {
     }
 
     /// Returns the entry for the last of `names`, and makes `staging` that of its directory.
-    fn enter(&mut self, parent: Ino, names: &[Name]) -> Result<EntryPath> {
+    fn entry_in(&mut self, parent: Ino, names: &[Name]) -> Result<EntryPath> {
         if self.staging.directory != parent {
             std::mem::replace(&mut self.staging, StagingName::new(parent)).close(self.volume)?;
         }
@@ -319,7 +325,7 @@ impl<'v> PathRestore<'v> {
                 Err(error) => return Err(failed(error)),
             }
 
-            let entry = self.enter(parent, &names[..=depth])?;
+            let entry = self.entry_in(parent, &names[..=depth])?;
             let saved =
                 self.find_saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
             let saved = saved.map_err(failed)?.map(|saved| saved.node);
@@ -359,7 +365,7 @@ impl<'v> PathRestore<'v> {
             return Ok(());
         };
 
-        let entry = self.enter(parent, &names)?;
+        let entry = self.entry_in(parent, &names)?;
         let Some(root) = content_root(old) else {
             self.staging.create(volume, &self.editor, &entry, |hidden| {
                 let created = create_empty(volume, parent, hidden, old);
@@ -369,7 +375,7 @@ impl<'v> PathRestore<'v> {
             return Ok(());
         };
 
-        let record = restorable(volume, &root)?;
+        let record = require_restorable(volume, &root)?;
         match volume.replicator.fetch_all(&[root]) {
             Err(error @ ReplicationError::NoGoodCopy { .. }) => {
                 self.skip(&entry.what, &error);
@@ -426,7 +432,8 @@ impl Operation for RestoreTrashPath {
         volume.vfs.finish_restore_point().map_err(failed)?;
         let mut files = files_below(volume, &top)?;
 
-        // The trash knows one path of each content, and no entry that lacks content of its own.
+        // The trash yields only one path for each content, and nothing for directories, links and
+        // empty files. Add those from the checkpoints and from the newest restore point.
         let deleted = deleted_along(volume, &top, MAX_FILES).map_err(failed)?;
         let points = PathRestore::points_with(volume, &top).map_err(failed)?;
         let saved = match points.first() {

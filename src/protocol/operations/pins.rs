@@ -4,7 +4,7 @@
 //! select pins with [`What`].
 //!
 //! Some responses have two types. The daemon encodes a crate-private one, such as [`PinListing`],
-//! and clients decode the same JSON as a released one, such as [`PinsPage`].
+//! and clients decode the same JSON as a public one, which cannot change, such as [`PinsPage`].
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

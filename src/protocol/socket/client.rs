@@ -1,4 +1,8 @@
 //! The client side of the control socket.
+//!
+//! A connection carries one request, as a line of JSON. The daemon answers with lines of progress
+//! or stream items, and then the result. A request may take any time, so silence is not an error.
+//! Instead, the client then probes over a second connection whether the daemon is hung.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -16,7 +20,7 @@ use crate::protocol::released::command::Command;
 use crate::protocol::request::{Message, encode};
 use crate::types::error::{Error, Failure, Result, failed};
 
-/// After this much silence, the client checks that the daemon still runs. It waits as long for that.
+/// After this much silence, the client probes the daemon. The probe has the same timeout.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The time that a connection may wait in a full queue, and a request in a full buffer.
 const SEND_TIMEOUT: Duration = Duration::from_mins(1);
@@ -63,16 +67,16 @@ pub(crate) fn send(
     send_within(volume, message, Duration::MAX, progress, item)
 }
 
-/// Like [`send`], and fails once the daemon has been hung for `patience`. A daemon that is only busy
-/// with the request is not hung, however long that takes.
+/// Like [`send`], and fails once the daemon has been hung for `hang_timeout`. A daemon that is only
+/// busy with the request is not hung, however long that takes.
 pub(crate) fn send_within(
     volume: &Path,
     message: &Message,
-    patience: Duration,
+    hang_timeout: Duration,
     progress: &mut dyn FnMut(ProgressReport),
     item: &mut dyn FnMut(Value) -> bool,
 ) -> Option<Result<Value>> {
-    Some(Connection::open(volume, patience)?.exchange(message.to_wire(), progress, item))
+    Some(Connection::open(volume, hang_timeout)?.exchange(message.to_wire(), progress, item))
 }
 
 fn broken(error: std::io::Error) -> Error {
@@ -82,11 +86,11 @@ fn broken(error: std::io::Error) -> Error {
 struct Connection<'c> {
     volume: &'c Path,
     stream: UnixStream,
-    patience: Duration,
+    hang_timeout: Duration,
 }
 
 impl<'c> Connection<'c> {
-    fn open(volume: &'c Path, patience: Duration) -> Option<Self> {
+    fn open(volume: &'c Path, hang_timeout: Duration) -> Option<Self> {
         let ShortPath { directory: _directory, path } = short_path(volume).ok()?;
         let flags = SocketFlags::CLOEXEC;
         let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None);
@@ -95,7 +99,7 @@ impl<'c> Connection<'c> {
         set_socket_timeout(&socket, Timeout::Send, Some(SEND_TIMEOUT)).ok()?;
         set_socket_timeout(&socket, Timeout::Recv, Some(PROBE_INTERVAL)).ok()?;
         rustix::net::connect(&socket, &SocketAddrUnix::new(path).ok()?).ok()?;
-        Some(Self { volume, stream: socket.into(), patience })
+        Some(Self { volume, stream: socket.into(), hang_timeout })
     }
 
     fn exchange(
@@ -133,7 +137,9 @@ impl<'c> Connection<'c> {
         progress: &mut dyn FnMut(ProgressReport),
     ) -> Result<Vec<u8>> {
         let mut line = Vec::new();
-        // The timeouts are added up, so a suspended machine does not count.
+        // The timeouts are added up instead of reading a clock, so that time in which the machine
+        // was suspended does not count. Each round has two: that of the read, and that of the
+        // probe.
         let mut hung_for = Duration::ZERO;
         loop {
             match reader.read_until(b'\n', &mut line) {
@@ -144,29 +150,31 @@ impl<'c> Connection<'c> {
                 Err(_) => hung_for = Duration::ZERO,
             }
 
-            if hung_for >= self.patience {
+            if hung_for >= self.hang_timeout {
                 let seconds = hung_for.as_secs();
-                let problem = format!("{} has not responded for {seconds} s", self.daemon());
+                let problem =
+                    format!("{} has not responded for {seconds} s", self.describe_daemon());
                 return Err(failed(problem).with_hint(
                     "if it was stopped, continue it with `kill -CONT`; otherwise end it with \
                      `kill -9`, and mount again",
                 ));
             } else if !hung_for.is_zero() {
-                let what = waiting_label(&format!("{} does not respond", self.daemon()));
+                let what = waiting_label(&format!("{} does not respond", self.describe_daemon()));
                 progress(ProgressReport { what, done: 0, total: None });
             }
         }
     }
 
-    /// Sends an empty request, which a daemon of any release refuses at once.
+    /// Returns whether the daemon fails to answer an empty request, which a running daemon of any
+    /// release refuses at once.
     fn is_hung(&self) -> bool {
         // A daemon that is closing has removed its socket, and finishes the running commands.
-        let Some(mut probe) = Self::open(self.volume, self.patience) else { return false };
+        let Some(mut probe) = Self::open(self.volume, self.hang_timeout) else { return false };
         let response = probe.stream.write_all(b"\n").and_then(|()| probe.stream.read(&mut [0]));
         response.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
-    fn daemon(&self) -> String {
+    fn describe_daemon(&self) -> String {
         match rustix::net::sockopt::socket_peercred(&self.stream) {
             Ok(peer) => format!("the daemon (process {})", peer.pid.as_raw_nonzero()),
             Err(_) => "the daemon".to_owned(),

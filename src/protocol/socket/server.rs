@@ -6,13 +6,15 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
 
 use super::wire::{Envelope, Response, ShortPath, VERSION, short_path};
 use crate::protocol::handler::Handler;
 use crate::protocol::request::Message;
 use crate::runtime::{Worker, if_exists};
-use crate::types::error::usage;
+use crate::types::error::{Result, usage};
 
 /// Maximum number of concurrent connections. Further ones are closed immediately.
 const MAX_CONNECTIONS: usize = 32;
@@ -26,6 +28,9 @@ const READ_DEADLINE: Duration = Duration::from_secs(10);
 /// A client that reads nothing for this long is disconnected.
 const WRITE_DEADLINE: Duration = Duration::from_mins(1);
 
+/// Minimum interval between progress reports, so that a slow terminal does not slow the work.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Creates the control socket and serves commands on a background thread until the process exits.
 ///
 /// # Errors
@@ -37,26 +42,25 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o600))?;
 
-    let open = Arc::new(AtomicUsize::new(0));
+    let connections = Arc::new(AtomicUsize::new(0));
     Worker::new("cairn-control").run(move || {
         for stream in listener.incoming() {
             let Ok(stream) = stream else { continue };
-            if open.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
-                open.fetch_sub(1, Ordering::AcqRel);
+            if connections.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
+                connections.fetch_sub(1, Ordering::AcqRel);
                 continue;
             }
 
             let handler = Arc::clone(&handler);
-            let open = Arc::clone(&open);
-            let counted = Arc::clone(&open);
+            let counter = Arc::clone(&connections);
             let started = Worker::new("cairn-command").run(move || {
                 if let Err(error) = serve_connection(&stream, handler.as_ref()) {
                     tracing::debug!(%error, "a control client disconnected");
                 }
-                counted.fetch_sub(1, Ordering::AcqRel);
+                counter.fetch_sub(1, Ordering::AcqRel);
             });
             if started.is_err() {
-                open.fetch_sub(1, Ordering::AcqRel);
+                connections.fetch_sub(1, Ordering::AcqRel);
             }
         }
     })
@@ -68,59 +72,53 @@ fn send(mut stream: &UnixStream, response: &Response) -> std::io::Result<()> {
     stream.write_all(&line)
 }
 
+/// Reads one request from a client, executes it, and sends the response.
 pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
     stream.set_read_timeout(Some(READ_DEADLINE))?;
     stream.set_write_timeout(Some(WRITE_DEADLINE))?;
     let mut line = String::new();
     BufReader::new(stream).take(MAX_REQUEST).read_line(&mut line)?;
-    let request: Envelope = match serde_json::from_str(&line) {
-        Ok(request) => request,
-        Err(error) => {
-            let failure = usage(format!("cannot decode the request: {error}"));
-            return send(stream, &Response::Error(failure));
-        }
-    };
 
-    if request.version != VERSION {
-        let text = format!(
+    match parse_request(&line).and_then(|message| execute(stream, handler, &message)) {
+        Ok(value) => send(stream, &Response::Ok(value)),
+        Err(failure) => send(stream, &Response::Error(failure)),
+    }
+}
+
+fn parse_request(line: &str) -> Result<Message> {
+    let envelope: Envelope = serde_json::from_str(line)
+        .map_err(|error| usage(format!("cannot decode the request: {error}")))?;
+    if envelope.version != VERSION {
+        return Err(usage(format!(
             "protocol mismatch: the daemon uses version {VERSION} and the client uses {}; use \
              the same cairn version for both",
-            request.version
-        );
-        return send(stream, &Response::Error(usage(text)));
+            envelope.version
+        )));
     }
+    Message::from_wire(envelope.request)
+}
 
-    let message = match Message::from_wire(request.request) {
-        Ok(message) => message,
-        Err(failure) => return send(stream, &Response::Error(failure)),
-    };
-    let streamed = handler.call_stream(&message, &mut |value| match value {
+/// Executes a request, and meanwhile sends its stream items or its progress to the client.
+fn execute(stream: &UnixStream, handler: &dyn Handler, message: &Message) -> Result<Value> {
+    let streamed = handler.call_stream(message, &mut |value| match value {
         Some(value) => send(stream, &Response::Item(value)).is_ok(),
         None => has_reader(stream),
     });
-    match streamed {
-        Some(Ok(value)) => return send(stream, &Response::Ok(value)),
-        Some(Err(failure)) => return send(stream, &Response::Error(failure)),
-        None => {}
+    if let Some(result) = streamed {
+        return result;
     }
 
     let client = rustix::net::sockopt::socket_peercred(stream)
         .map_or(0, |peer| peer.pid.as_raw_nonzero().get());
-    let mut reported_at = std::time::Instant::now();
-    let result = handler.call(&message, client, &mut |report| {
-        // Send at most five reports a second, so that a slow terminal does not slow the work.
-        if reported_at.elapsed() >= Duration::from_millis(200) {
-            reported_at = std::time::Instant::now();
+    let mut reported_at = Instant::now();
+    handler.call(message, client, &mut |report| {
+        if reported_at.elapsed() >= PROGRESS_INTERVAL {
+            reported_at = Instant::now();
             if let Err(error) = send(stream, &Response::Progress(report)) {
                 tracing::trace!(%error, "cannot send progress to the client");
             }
         }
-    });
-
-    match result {
-        Ok(value) => send(stream, &Response::Ok(value)),
-        Err(failure) => send(stream, &Response::Error(failure)),
-    }
+    })
 }
 
 /// Returns whether the client's end of the connection is still open.

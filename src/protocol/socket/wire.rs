@@ -13,6 +13,7 @@ use crate::types::error::Error;
 /// Version of the wire protocol.
 pub(super) const VERSION: u32 = 1;
 
+/// The one line that a client sends.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Envelope {
     pub(crate) version: u32,
@@ -20,6 +21,7 @@ pub(super) struct Envelope {
     pub(crate) request: Value,
 }
 
+/// A line that the daemon sends. `Ok` or `Error` is the last one.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Response {

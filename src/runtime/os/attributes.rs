@@ -94,6 +94,8 @@ impl SavedAttributes {
         let has_same_users = metadata.uid() == self.uid
             && metadata.gid() == self.gid
             && read_acl(path, acl::ACCESS)?.as_deref() == self.access_acl();
+        // With another owner, group or ACL, the bits apply to other users, so all of them are
+        // removed.
         let removed = GROUP_AND_OTHERS & if has_same_users { !self.mode } else { u32::MAX };
         if metadata.mode() & removed == 0 {
             Ok(())
@@ -108,6 +110,7 @@ impl SavedAttributes {
     pub fn apply(&self, file: impl AsFd) -> Vec<Refusal> {
         let path = &descriptor_path(&file);
         let mut refusals = Vec::new();
+        // Records a failure, and returns whether the attribute was set.
         let mut check = |attribute: &str, result: io::Result<()>| {
             let Err(error) = result else { return true };
             refusals.push(Refusal { attribute: attribute.into(), error });
@@ -126,14 +129,14 @@ impl SavedAttributes {
 
         let mut mode = self.mode;
         if !has_owner && !metadata.is_dir() {
-            // The program would run as whoever restored it.
+            // Otherwise a setuid program would run as the user who restored it.
             mode &= !acl::SETUID_AND_SETGID;
         }
         if !has_group && metadata.gid() != self.gid {
             mode = acl::common_mode(mode, self.access_acl());
         }
 
-        // The access ACL changes the mode, which may then forbid setting the others.
+        // The access ACL comes last: it changes the mode, which may then forbid setting the others.
         for (name, value) in self.xattrs.iter().filter(|(name, _)| name != acl::ACCESS) {
             let set = rustix::fs::setxattr(path, &name[..], value, XattrFlags::empty());
             check(&printable_path(name), set.map_err(Into::into));
@@ -163,8 +166,8 @@ impl SavedAttributes {
     /// Sets the saved access ACL, adjusted to `mode`, or removes the file's if none was saved.
     fn replace_acl(&self, path: &Path, mode: u32) -> io::Result<()> {
         let Some(saved) = self.access_acl() else { return remove_acl(path, acl::ACCESS) };
-        let mut list = Acl::parse(saved).ok_or(Errno::INVAL)?;
-        list.set_mode(mode);
-        Ok(rustix::fs::setxattr(path, acl::ACCESS, &list.to_bytes(), XattrFlags::empty())?)
+        let mut parsed = Acl::parse(saved).ok_or(Errno::INVAL)?;
+        parsed.set_mode(mode);
+        Ok(rustix::fs::setxattr(path, acl::ACCESS, &parsed.to_bytes(), XattrFlags::empty())?)
     }
 }

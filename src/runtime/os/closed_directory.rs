@@ -1,6 +1,7 @@
-//! A directory whose mode lets nobody but root list it.
+//! Gives temporary access to a *closed* directory: one whose mode lets nobody but root list it.
 //!
-//! A mountpoint is closed so that it does not look like an empty folder while nothing is mounted.
+//! Cairn closes a mountpoint so that it does not look like an empty folder while nothing is
+//! mounted.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;

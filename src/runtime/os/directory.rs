@@ -27,6 +27,7 @@ const FOLLOWING: OFlags = DIRECTORY.difference(OFlags::NOFOLLOW);
 /// The kernel's limit on the links in one path.
 const MAX_LINKS: u32 = 40;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
+const GROUP_AND_OTHERS: u32 = 0o077;
 const STICKY: u32 = 0o1000;
 
 /// Returns a path that leads to an open file, whatever its names are now.
@@ -122,7 +123,7 @@ impl Directory {
             let text = format!("{} belongs to user {}; remove it", name.display(), stat.st_uid);
             return Err(io::Error::new(ErrorKind::PermissionDenied, printable(&text)));
         }
-        if stat.st_mode & 0o077 != 0
+        if stat.st_mode & GROUP_AND_OTHERS != 0
             && let Err(error) =
                 fs::set_permissions(directory.itself(), PermissionsExt::from_mode(0o700))
         {
@@ -194,7 +195,8 @@ impl Walk {
         if FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
             return Err(Errno::NOTDIR.into());
         }
-        // These links stand for an open file, and their text may lead to another.
+        // A link in `/proc` stands for an open file, and its text may name a different one. So the
+        // kernel has to follow it.
         if fstatfs(&directory)?.f_type == rustix::fs::PROC_SUPER_MAGIC {
             return Ok(openat(&directory, name, FOLLOWING, Mode::empty())?);
         }
@@ -229,6 +231,7 @@ fn others_can_replace(directory: &OwnedFd, name: &OsStr) -> io::Result<bool> {
     if parent.st_mode & WRITABLE_BY_OTHERS == 0 {
         return Ok(false);
     }
+    // Others may write here. Only the sticky bit keeps them from replacing an entry that root owns.
     let entry = openat(directory, name, ENTRY, Mode::empty()).and_then(fstat);
     Ok(parent.st_mode & STICKY == 0 || !entry.is_ok_and(|entry| entry.st_uid == 0))
 }

@@ -155,11 +155,14 @@ fn drive_of(name: String) -> String {
 
 /// Returns the branches of a mergerfs pool that can hold new files.
 fn branches(pool: &Path) -> Vec<PathBuf> {
-    let mut value = vec![0; 1 << 16];
+    const MAX_XATTR_BYTES: usize = 64 << 10;
+
+    let mut value = vec![0; MAX_XATTR_BYTES];
     let length =
         rustix::fs::getxattr(pool.join(".mergerfs"), "user.mergerfs.branches", &mut value[..]);
     let list = String::from_utf8_lossy(&value[..length.unwrap_or(0)]);
 
+    // The list has the form `PATH=MODE:PATH=MODE`, in which `RO` is a read-only branch.
     let branches = list.split(':').filter_map(|branch| branch.rsplit_once('='));
     branches.filter(|(_, mode)| !mode.starts_with("RO")).map(|(path, _)| path.into()).collect()
 }

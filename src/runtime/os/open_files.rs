@@ -14,7 +14,8 @@ use crate::types::printable;
 /// The most uses that a scan returns, apart from those for writing.
 const MAX_USES: usize = 4096;
 
-/// The owner's permission bits. On a link in `/proc/PID/fd`, they give the descriptor's access mode.
+/// The owner's permission bits. On a link in `/proc/PID/fd`, they give the descriptor's access
+/// mode.
 const OWNER_READ: u32 = 0o400;
 const OWNER_WRITE: u32 = 0o200;
 
@@ -122,8 +123,8 @@ impl Process {
 
     fn mappings_below(&self, top: &Path) -> Vec<FileUse> {
         let mut uses = Vec::new();
-        // A line is `ADDRESSES PERMISSIONS OFFSET DEVICE INODE PATH`. The permissions end in `s` for
-        // a shared mapping, whose changes reach the file.
+        // A line is `ADDRESSES PERMISSIONS OFFSET DEVICE INODE PATH`. The permissions end in `s`
+        // for a shared mapping, whose changes reach the file.
         for line in self.read_text("maps").lines() {
             let path = Path::new(line.find('/').map_or("", |start| &line[start..]));
             if path.starts_with(top) {

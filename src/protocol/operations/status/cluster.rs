@@ -2,6 +2,10 @@
 //!
 //! A [`ClusterStatus`] is the view of the one node that was asked. That node queries the others, so
 //! the report can lack the details of a node that did not respond.
+//!
+//! The nodes elect a *leader*, the only one that writes, and each election starts a new *epoch*. A
+//! live node holds a *lease* in etcd. A *voting store* is a node's own disk that holds every file;
+//! writes need a majority of them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -127,7 +131,7 @@ impl ClusterNode {
         self.can_lead.map(|can| if can { "yes" } else { "no" })
     }
 
-    /// Returns its problem and its obstacle.
+    /// Returns the node's problem, and the reason why it cannot lead, as far as it has them.
     pub fn remarks(&self) -> impl Iterator<Item = String> {
         let verb = if self.state == NodeState::Leader { "write" } else { "take over" };
         let obstacle = self.obstacle.as_ref().map(|cause| format!("cannot {verb}: {cause}"));
@@ -179,8 +183,8 @@ pub(crate) struct ClusterStatus {
 impl ClusterStatus {
     const BEFORE_REMEDY: &str = "; ";
 
-    /// Returns an entry of `warnings`, which is released as a list of texts. `remedy` must have no
-    /// semicolon.
+    /// Returns an entry of `warnings`. Each entry is a single string in the API, so the remedy is
+    /// appended after a semicolon, and must not contain one itself.
     pub(crate) fn warning(problem: &str, remedy: &str) -> String {
         format!("{problem}{}{remedy}", Self::BEFORE_REMEDY)
     }

@@ -1,4 +1,4 @@
-//! The requests of `cairn status` and `cairn backend list`, and the released types that describe
+//! The requests of `cairn status` and `cairn backend list`, and the public types that describe
 //! their responses.
 //!
 //! The daemon encodes a [`VolumeStatus`], and clients can decode the same JSON as a [`Status`]. The
@@ -16,8 +16,8 @@ use crate::replication::BackendState;
 /// The command that a status suggests if the volume needs another backend.
 pub(crate) const ADD_BACKEND: &str = "backend add";
 
-/// Returns whether the `next_step` of a status suggests [`ADD_BACKEND`]. That released field is a
-/// text.
+/// Returns whether the `next_step` of a status suggests [`ADD_BACKEND`]. The API has that step only
+/// as text.
 pub(crate) fn suggests_new_backend(next_step: &str) -> bool {
     next_step.contains(ADD_BACKEND)
 }

@@ -1,7 +1,8 @@
 //! The responses of `cairn status` and `cairn backend list`.
 //!
-//! The released [`Backend`](super::report::Backend) can read a [`Location`] but not write it: it
-//! omits fields that are `null` on the wire, and adds fields to the local store.
+//! The daemon encodes these types. Clients can decode a [`Location`] as the public
+//! [`Backend`](super::report::Backend), but that type would encode different JSON: it omits fields
+//! that are `null` on the wire, and adds fields to the local store.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +68,8 @@ pub(crate) struct VolumeStatus {
 }
 
 impl VolumeStatus {
-    /// Returns whether only the absence of a removable disk, which is not overdue, denies `ok`.
+    /// Returns whether the state would be `ok` if it were not for a removable disk that is
+    /// unplugged, and not yet overdue.
     pub fn awaits_disk(&self) -> bool {
         self.safety.as_ref().is_some_and(|safety| safety.awaits_disk)
     }
