@@ -174,9 +174,10 @@ impl From<Error> for Problem {
             ErrorCode::Changed => ProblemCode::Changed,
             ErrorCode::Denied => ProblemCode::Forbidden,
         };
-        let has_own_hint = matches!(code, ProblemCode::Busy | ProblemCode::Forbidden);
+        // For the other codes, the API's default hint replaces that of the error.
+        let keeps_own_hint = matches!(code, ProblemCode::Busy | ProblemCode::Forbidden);
         let hint = match failure.hint() {
-            Some(own) if has_own_hint => own.to_owned(),
+            Some(own) if keeps_own_hint => own.to_owned(),
             _ => code.hint().to_owned(),
         };
         Self::new(code, failure).hint(hint)

@@ -22,9 +22,9 @@ use crate::runtime::SystemClock;
 use crate::types::error::{Failure, not_found};
 
 /// A handler that responds to every command with `NotFound`.
-struct Empty;
+struct NotFoundHandler;
 
-impl Handler for Empty {
+impl Handler for NotFoundHandler {
     fn handle(
         &self,
         _: Command,
@@ -47,16 +47,21 @@ fn start_server() -> Server {
     let auth = Arc::new(Auth::new(dir.path(), Arc::new(SystemClock)));
     let (_, token) = auth.create("fuzz", Role::Admin, None, None).unwrap();
     let site = Site { cookie: "cairn_x".into(), ..Site::default() };
-    let partial: PathBuf = dir.path().join("uploads");
-    let provider =
-        Provider::new(Arc::new(Empty), auth, site, Files::new(|_| Router::new()), partial);
+    let uploads_dir: PathBuf = dir.path().join("uploads");
+    let provider = Provider::new(
+        Arc::new(NotFoundHandler),
+        auth,
+        site,
+        Files::new(|_| Router::new()),
+        uploads_dir,
+    );
     let token = format!("Bearer {}", token.expose());
     Server { app: router(Arc::new(provider)), token, runtime: Runtime::new().unwrap(), _dir: dir }
 }
 
 /// Generates values that are meaningful to the API or random bytes, with equal probability.
 fn arbitrary_value() -> impl Strategy<Value = Vec<u8>> {
-    const KNOWN: &[&str] = &[
+    const MEANINGFUL: &[&str] = &[
         "",
         "/",
         "..",
@@ -88,25 +93,26 @@ fn arbitrary_value() -> impl Strategy<Value = Vec<u8>> {
     ];
 
     prop_oneof![
-        proptest::sample::select(KNOWN).prop_map(|word| word.as_bytes().to_vec()),
+        proptest::sample::select(MEANINGFUL).prop_map(|word| word.as_bytes().to_vec()),
         proptest::collection::vec(any::<u8>(), 0..40),
     ]
 }
 
 /// Generates a route path with arbitrary values for its parameters.
 fn path() -> impl Strategy<Value = String> {
-    let known: Vec<String> =
+    let api_routes: Vec<String> =
         routes::document()["paths"].as_object().unwrap().keys().cloned().collect();
     let pages =
         ["/", "/files", "/file", "/pins/{cid}", "/backends/{id}", "/trends", "/sign-in", "/{x}"];
-    let all: Vec<String> = known.into_iter().chain(pages.map(str::to_owned)).collect();
-    (proptest::sample::select(all), arbitrary_value()).prop_map(|(path, word)| {
+    let paths: Vec<String> = api_routes.into_iter().chain(pages.map(str::to_owned)).collect();
+    (proptest::sample::select(paths), arbitrary_value()).prop_map(|(path, word)| {
         let word = percent_encode(&word, NON_ALPHANUMERIC).to_string();
         let parts = path.split('/').map(|part| if part.starts_with('{') { &word } else { part });
         parts.collect::<Vec<_>>().join("/")
     })
 }
 
+/// Generates a query string with parameter names that the API knows, and one that it does not.
 fn query() -> impl Strategy<Value = String> {
     const NAMES: &[&str] = &[
         "path", "after", "limit", "state", "cid", "name", "format", "since", "status", "match",
@@ -122,6 +128,7 @@ fn query() -> impl Strategy<Value = String> {
     })
 }
 
+/// Generates arbitrary values for the headers that the API reads.
 fn headers() -> impl Strategy<Value = Vec<(&'static str, Vec<u8>)>> {
     const NAMES: &[&str] = &[
         "cookie",

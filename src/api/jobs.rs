@@ -88,7 +88,7 @@ pub(super) struct IdempotencyKey<'k> {
     pub fingerprint: Option<&'k str>,
 }
 
-/// `None` while the job is running.
+/// The result of a job as its watch channel holds it: `None` while the job is running.
 type JobResult = Option<Result<Value>>;
 
 /// An idempotency key and its owner. Two callers can use the same key without a conflict.
@@ -141,6 +141,21 @@ pub(super) enum ChangeOutcome {
 fn now() -> String {
     let now = Timestamp::from_system(std::time::SystemTime::now());
     humantime::format_rfc3339_seconds(now.to_system()).to_string()
+}
+
+/// Returns the record of a job that starts now.
+fn running_job(id: String, caller: &Caller, description: &str) -> Job {
+    Job {
+        id,
+        what: description.to_owned(),
+        who: caller.name.clone(),
+        state: JobState::Running,
+        began: now(),
+        ended: None,
+        progress: None,
+        answer: None,
+        problem: None,
+    }
 }
 
 fn update_job(entries: &Mutex<VecDeque<JobEntry>>, id: &str, update: impl FnOnce(&mut Job)) {
@@ -271,17 +286,7 @@ impl Jobs {
         reserve_slot(&mut entries)?;
         let id = uuid::Uuid::now_v7().simple().to_string();
         let (sender, ended) = watch::channel(None);
-        let job = Job {
-            id: id.clone(),
-            what: description.to_owned(),
-            who: caller.name.clone(),
-            state: JobState::Running,
-            began: now(),
-            ended: None,
-            progress: None,
-            answer: None,
-            problem: None,
-        };
+        let job = running_job(id.clone(), caller, description);
         entries.push_back(JobEntry { job, key, request_hash, ended: ended.clone() });
         debug_assert!(entries.len() <= MAX_RETAINED, "no finished job could be evicted");
         drop(entries);
@@ -328,14 +333,17 @@ impl Jobs {
     ) -> Result<ChangeOutcome, Problem> {
         let JobHandle { id, mut ended } = self.begin(handler, caller, description, message, key)?;
         let waited = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
-        match waited.map(|ended| ended.map(|ended| ended.clone())) {
-            Ok(Ok(Some(result))) => Ok(ChangeOutcome::Done(result?)),
-            Ok(_) => {
-                let text = "the job was aborted; see daemon.log for the cause";
-                Err(Problem::new(ProblemCode::Failed, text))
-            }
-            Err(_) => Ok(ChangeOutcome::Running(Box::new(self.get(&id)?))),
-        }
+        let Ok(received) = waited.map(|received| received.ok().and_then(|result| result.clone()))
+        else {
+            return Ok(ChangeOutcome::Running(Box::new(self.get(&id)?)));
+        };
+
+        // The channel closes without a result only if the job's task was cut short, as by a panic.
+        let Some(result) = received else {
+            let text = "the job was aborted; see daemon.log for the cause";
+            return Err(Problem::new(ProblemCode::Failed, text));
+        };
+        Ok(ChangeOutcome::Done(result?))
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) const MAX_FOLLOWERS: usize = 128;
 /// Maximum number of concurrent file and archive transfers. Each uses one or two threads.
 const MAX_TRANSFERS: usize = 8;
 /// Time that a request waits for a command. A started command keeps running after the timeout.
-const DEADLINE: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Capacity of the cache of per-user file routers.
 const MAX_CACHED_USERS: usize = 64;
 /// The `client` argument of a [`Handler`] for a request that no local process has sent.
@@ -62,8 +62,11 @@ pub struct Site {
 /// Routers that serve files by path with range support, like `cairn gateway`, one for each level of
 /// access.
 pub struct Files {
+    /// Builds the router for a user who is not in `users` yet.
     make: Box<dyn Fn(Access) -> Router + Send + Sync>,
+    /// Serves every file.
     all: Router,
+    /// Serves the files that all users may read.
     others: Router,
     /// Routers by user name.
     users: Cache<String, Router>,
@@ -100,13 +103,16 @@ pub struct Provider {
     pub(super) site: Site,
     /// The mountpoint, or else the volume directory, by which the pages name the volume.
     pub(super) folder: Option<PathBuf>,
+    /// Permits for HTTP requests; see [`MAX_REQUESTS`].
     pub(super) requests: Semaphore,
+    /// Permits for commands on blocking threads; see [`MAX_COMMANDS`].
     commands: Arc<Semaphore>,
     pub(super) jobs: Jobs,
     pub(super) files: Files,
     /// Permits for event stream clients.
     pub(super) followers: Arc<Semaphore>,
     event_watch: Arc<EventWatch>,
+    /// Permits for uploads and downloads; see [`MAX_TRANSFERS`].
     transfers: Arc<Semaphore>,
     /// Incomplete resumable uploads.
     pub(super) partial: UploadStore,
@@ -187,7 +193,8 @@ impl Provider {
         self.run_blocking(move |handler| handler.call(&message, NO_CLIENT, &mut |_| {})).await
     }
 
-    /// Runs `request` on a blocking thread once a permit is free, and waits until the [`DEADLINE`].
+    /// Runs `request` on a blocking thread once a permit is free, and waits for at most
+    /// [`COMMAND_TIMEOUT`].
     async fn run_blocking(
         &self,
         request: impl FnOnce(&dyn Handler) -> Result<Value> + Send + 'static,
@@ -203,11 +210,11 @@ impl Provider {
             task.await
         };
 
-        match tokio::time::timeout(DEADLINE, work).await {
+        match tokio::time::timeout(COMMAND_TIMEOUT, work).await {
             Ok(Ok(response)) => response.map_err(Problem::from),
             Ok(Err(error)) => Err(Problem::new(ProblemCode::Failed, error.to_string())),
             Err(_) => {
-                let text = format!("no response within {} s", DEADLINE.as_secs());
+                let text = format!("no response within {} s", COMMAND_TIMEOUT.as_secs());
                 Err(Problem::new(ProblemCode::Timeout, text))
             }
         }
@@ -268,8 +275,8 @@ impl Provider {
         let work = tokio::task::spawn_blocking(move || {
             handler.audit(&caller_name, &description, &outcome);
         });
-        if let Err(cut) = work.await {
-            tracing::error!(%cut, "cannot record a change in the audit log");
+        if let Err(join_error) = work.await {
+            tracing::error!(cut = %join_error, "cannot record a change in the audit log");
         }
     }
 }

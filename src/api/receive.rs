@@ -27,6 +27,13 @@ const BUFFERED_CHUNKS: usize = 4;
 /// Idle time after which the client is considered disconnected.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// A message from the connection to the writer of an upload.
+pub(super) enum BodyEvent {
+    Data(Bytes),
+    /// The body is complete. If the channel closes without this, the body was truncated.
+    End,
+}
+
 /// Returns the error for a truncated body.
 fn truncated_body() -> Error {
     Error::new(ErrorCode::Usage, "the request body is incomplete; it was discarded")
@@ -35,36 +42,36 @@ fn truncated_body() -> Error {
 /// Writes all chunks to `upload` and finishes it. Fails if the body is truncated.
 pub(super) fn write_all(
     mut upload: Box<dyn Upload>,
-    chunks: &mut mpsc::Receiver<Option<Bytes>>,
+    chunks: &mut mpsc::Receiver<BodyEvent>,
 ) -> Result<Written> {
     loop {
         match chunks.blocking_recv() {
-            Some(Some(data)) => upload.write(&data)?,
-            Some(None) => return Ok(upload.finish()?),
+            Some(BodyEvent::Data(data)) => upload.write(&data)?,
+            Some(BodyEvent::End) => return Ok(upload.finish()?),
             None => return Err(truncated_body()),
         }
     }
 }
 
-/// Feeds a body to `write`, which runs on a blocking thread. A `None` chunk marks the end of the
-/// body; if the channel closes without one, the body was truncated.
+/// Feeds a body to `write`, which runs on a blocking thread, and returns its result.
 pub(super) async fn receive<T: Send + 'static, E>(
     provider: &Provider,
     mut chunks: impl Stream<Item = Result<Bytes, E>> + Unpin,
-    write: impl FnOnce(&mut mpsc::Receiver<Option<Bytes>>) -> Result<T> + Send + 'static,
+    write: impl FnOnce(&mut mpsc::Receiver<BodyEvent>) -> Result<T> + Send + 'static,
 ) -> Result<T, Problem> {
     let _permit = provider.transfers()?;
-    let (sender, mut receiver) = mpsc::channel::<Option<Bytes>>(BUFFERED_CHUNKS);
+    let (sender, mut receiver) = mpsc::channel::<BodyEvent>(BUFFERED_CHUNKS);
     let written = tokio::task::spawn_blocking(move || write(&mut receiver));
     loop {
-        let chunk = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
-            Ok(Some(Ok(chunk))) => Some(chunk),
-            Ok(None) => None,
+        let event = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
+            Ok(Some(Ok(chunk))) => BodyEvent::Data(chunk),
+            Ok(None) => BodyEvent::End,
+            // The connection has broken or stalled, so the end marker is not sent.
             Ok(Some(Err(_))) | Err(_) => break,
         };
-        let is_last = chunk.is_none();
+        let is_last = matches!(event, BodyEvent::End);
         // A closed channel means that the writer failed; its result carries the error.
-        if sender.send(chunk).await.is_err() || is_last {
+        if sender.send(event).await.is_err() || is_last {
             break;
         }
     }

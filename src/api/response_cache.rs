@@ -47,14 +47,17 @@ impl ResponseCache {
         compute: impl AsyncFnOnce() -> Result<Bytes, Problem>,
     ) -> Result<Bytes, Problem> {
         let started_before = self.computations.load(Ordering::Acquire);
-        let current = activity();
+        let current_activity = activity();
         let mut last = self.last.lock().await;
         if let Some(cached) = &*last {
-            let is_fresh = current.is_some()
-                && cached.activity == current
+            let is_fresh = current_activity.is_some()
+                && cached.activity == current_activity
                 && cached.response.is_ok()
                 && cached.started.elapsed() < TTL;
-            if cached.number > started_before || is_fresh {
+            // A computation that started while this call waited for the lock has seen every change
+            // that preceded the call.
+            let started_after_call = cached.number > started_before;
+            if started_after_call || is_fresh {
                 return cached.response.clone();
             }
         }

@@ -59,8 +59,8 @@ const DESTRUCTIVE: &[(Method, &str)] = &[
     (Method::PUT, "/api/schedules/{name}"),
 ];
 
-/// The routes that take options in their body, but ignored any body in release 37b5821. They still
-/// ignore the other fields.
+/// The routes that take options in their body, and ignore its unknown fields. An earlier release
+/// (37b5821) ignored their whole body, so existing clients may send anything there.
 const OPEN_BODIES: &[&str] =
     &["/api/replication/pins/{cid}/register", "/api/replication/pins/{cid}/replicate"];
 
@@ -101,17 +101,26 @@ fn body_fields(operation: &Operation, schemas: &Schemas) -> Vec<String> {
 
 /// The input that one method of a route declares.
 struct DeclaredInput {
+    /// The names of the query parameters.
     parameters: Vec<String>,
     body: DeclaredBody,
+    /// The names of the fields of the JSON body.
     fields: Vec<String>,
+    /// Whether the method can change anything, unlike `GET`, `HEAD` and `OPTIONS`.
     is_change: bool,
+    /// Whether the route is in [`DESTRUCTIVE`].
     is_destructive: bool,
+    /// Whether the route is below [`FILES_PREFIX`].
     is_file: bool,
 }
 
 /// Returns whether `name` is `dry_run` in any spelling, or one typing error away from it.
 fn resembles_dry_run(name: &str) -> bool {
-    let letters: String = name.chars().filter(char::is_ascii_alphanumeric).take(16).collect();
+    // The client chooses the name, so this bounds the cost of the edit distance.
+    const MAX_COMPARED_CHARS: usize = 16;
+
+    let letters: String =
+        name.chars().filter(char::is_ascii_alphanumeric).take(MAX_COMPARED_CHARS).collect();
     let letters = letters.to_ascii_lowercase();
     letters.starts_with("dry") || strsim::damerau_levenshtein(&letters, "dryrun") <= 1
 }
@@ -223,6 +232,7 @@ impl DeclaredInput {
                 continue;
             }
 
+            // A parameter may be repeated with the same value. In a download, the last value wins.
             match kept.iter_mut().find(|earlier| Parameter::decode(earlier).name == name) {
                 None => kept.push(pair),
                 Some(earlier) if *earlier == pair || is_download => *earlier = pair,
@@ -257,24 +267,7 @@ impl DeclaredInput {
         let body = body.map_err(unreadable_body)?;
         parts.headers.remove(CONTENT_LENGTH);
         let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(&body) else {
-            let text = String::from_utf8_lossy(body.trim_ascii());
-            if text.is_empty() {
-                return Ok(Body::empty());
-            }
-
-            // A form, or broken JSON, may ask for a dry run too.
-            let mut words = text.split(|c: char| !c.is_alphanumeric() && !"_-".contains(c));
-            let name = words.find(|word| resembles_dry_run(word)).unwrap_or(WHOLE_BODY);
-            self.check_ignorable(UnknownInput { kind: "input", name, is_false: false })?;
-
-            let media_type = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-            let is_json = media_type.is_some_and(|name| name.starts_with(b"application/json"));
-            if self.body == DeclaredBody::Open && (is_json || text.starts_with(['{', '['])) {
-                // Malformed options, which the handler reports.
-                return Ok(body.into());
-            }
-            ignored.push(WHOLE_BODY.to_owned());
-            return Ok(Body::empty());
+            return self.filter_non_object(parts, body, ignored);
         };
 
         for (name, value) in fields.iter().filter(|(name, _)| !declared.contains(name)) {
@@ -285,6 +278,33 @@ impl DeclaredInput {
         fields.retain(|name, _| declared.contains(name));
         parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         Ok(Value::Object(fields).to_string().into())
+    }
+
+    /// Like [`Self::filter_body`], for a body that is not a JSON object.
+    fn filter_non_object(
+        &self,
+        parts: &Parts,
+        body: Bytes,
+        ignored: &mut Vec<String>,
+    ) -> Result<Body, Problem> {
+        let text = String::from_utf8_lossy(body.trim_ascii());
+        if text.is_empty() {
+            return Ok(Body::empty());
+        }
+
+        // A form, or broken JSON, may ask for a dry run too.
+        let mut words = text.split(|c: char| !c.is_alphanumeric() && !"_-".contains(c));
+        let name = words.find(|word| resembles_dry_run(word)).unwrap_or(WHOLE_BODY);
+        self.check_ignorable(UnknownInput { kind: "input", name, is_false: false })?;
+
+        let media_type = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+        let is_json = media_type.is_some_and(|name| name.starts_with(b"application/json"));
+        if self.body == DeclaredBody::Open && (is_json || text.starts_with(['{', '['])) {
+            // The client meant to send options, so the handler reports them as malformed.
+            return Ok(body.into());
+        }
+        ignored.push(WHOLE_BODY.to_owned());
+        Ok(Body::empty())
     }
 
     async fn filter(

@@ -22,6 +22,9 @@ use crate::protocol::operations::files::GetCid;
 use crate::types::error::{Error, Result, failed, not_found, usage};
 use crate::types::printable;
 
+/// Size of the buffer for the `user.cairn.cid` attribute.
+const MAX_CID_ATTRIBUTE_BYTES: usize = 256;
+
 /// One element of the JSON output.
 #[derive(Serialize)]
 struct CidRow {
@@ -83,14 +86,15 @@ fn locate(
         return Ok(Source::Disk(path.to_owned()));
     };
 
-    let TargetPath { target, path: inner } = Target::of_path_in(path, Some(volume.to_owned()))?;
+    let TargetPath { target, path: path_in_volume } =
+        Target::of_path_in(path, Some(volume.to_owned()))?;
     if uses_volume_cid {
-        return Ok(Source::Volume(target.call(&GetCid { path: inner }, output)?.cid));
+        return Ok(Source::Volume(target.call(&GetCid { path: path_in_volume }, output)?.cid));
     }
 
     let text = "--profile and --no-hidden read the files; mount the volume first";
     let root = target.mountpoint().ok_or(usage(text))?;
-    Ok(Source::Disk(root.join(std::ffi::OsStr::from_bytes(&inner))))
+    Ok(Source::Disk(root.join(std::ffi::OsStr::from_bytes(&path_in_volume))))
 }
 
 /// Computes the CID of the argument `typed`, which is at `on_disk`, with a progress display.
@@ -116,10 +120,10 @@ fn hash_argument(
 /// Prefers the extended attribute, which is available to anyone who can read the file. Falls back
 /// to the daemon for symlinks, on which the kernel does not support `user.` attributes.
 fn cid_in_mount(path: &Path) -> Result<Option<String>> {
-    let Some(MountedPath { volume, path: inner }) = mount_containing(path)? else {
+    let Some(MountedPath { volume, path: path_in_volume }) = mount_containing(path)? else {
         return Ok(None);
     };
-    let mut value = [0; 256];
+    let mut value = [0; MAX_CID_ATTRIBUTE_BYTES];
     let needs_daemon = |errno| match errno {
         Errno::NODATA | Errno::PERM | Errno::OPNOTSUPP => true,
         // FUSE keeps root out of another user's mount.
@@ -130,7 +134,7 @@ fn cid_in_mount(path: &Path) -> Result<Option<String>> {
         Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
         Err(errno) if needs_daemon(errno) => {
             let target = Target::of_volume(Some(volume))?;
-            Ok(Some(target.call(&GetCid { path: inner }, &Output::new(true))?.cid))
+            Ok(Some(target.call(&GetCid { path: path_in_volume }, &Output::new(true))?.cid))
         }
         Err(Errno::NOENT) => {
             Err(not_found(format!("{}: no such file or directory", path.display())))
@@ -165,7 +169,7 @@ struct Frame {
     name: String,
     /// The entries that are still to be hashed.
     pending: Vec<PathBuf>,
-    built: Vec<DirectoryEntry>,
+    hashed: Vec<DirectoryEntry>,
 }
 
 fn failure(path: &Path, error: impl std::fmt::Display) -> Error {
@@ -173,7 +177,11 @@ fn failure(path: &Path, error: impl std::fmt::Display) -> Error {
 }
 
 /// Hashes a file or a symlink. Returns `None` for any other kind of entry.
-fn hash_leaf(path: &Path, profile: &Profile, progress: &mut HashProgress) -> Result<Option<Link>> {
+fn hash_file_or_symlink(
+    path: &Path,
+    profile: &Profile,
+    progress: &mut HashProgress,
+) -> Result<Option<Link>> {
     let meta = std::fs::symlink_metadata(path).map_err(|e| match e.kind() {
         std::io::ErrorKind::NotFound => not_found(format!("{}: {e}", path.display())),
         _ => failure(path, e),
@@ -203,7 +211,7 @@ fn open_directory(path: &Path, name: String, no_hidden: bool) -> Result<Frame> {
             pending.push(entry.path());
         }
     }
-    Ok(Frame { name, pending, built: Vec::new() })
+    Ok(Frame { name, pending, hashed: Vec::new() })
 }
 
 /// Computes the CID of `path` by reading it. Returns `None` for devices, pipes and sockets.
@@ -216,7 +224,7 @@ fn cid_on_disk(
     let is_directory =
         |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
     if !is_directory(path) {
-        return hash_leaf(path, profile, progress);
+        return hash_file_or_symlink(path, profile, progress);
     }
 
     let mut stack = vec![open_directory(path, String::new(), no_hidden)?];
@@ -226,17 +234,18 @@ fn cid_on_disk(
             let name = escape_name(child.file_name().unwrap_or_default().as_bytes());
             if is_directory(&child) {
                 stack.push(open_directory(&child, name, no_hidden)?);
-            } else if let Some(link) = hash_leaf(&child, profile, progress)? {
-                top.built.push(DirectoryEntry { name, link });
+            } else if let Some(link) = hash_file_or_symlink(&child, profile, progress)? {
+                top.hashed.push(DirectoryEntry { name, link });
             }
             continue;
         }
 
+        // All entries of the top directory are hashed, so it can be built and added to its parent.
         let Some(directory) = stack.pop() else { return Ok(None) };
-        let link = build_directory(profile, directory.built, &mut |_, _| Ok(()))
+        let link = build_directory(profile, directory.hashed, &mut |_, _| Ok(()))
             .map_err(|e| failure(path, e))?;
         match stack.last_mut() {
-            Some(parent) => parent.built.push(DirectoryEntry { name: directory.name, link }),
+            Some(parent) => parent.hashed.push(DirectoryEntry { name: directory.name, link }),
             None => return Ok(Some(link)),
         }
     }

@@ -5,8 +5,8 @@
 //! is `$CAIRN_VOLUME`, then the mount that holds the working directory, then the default volume.
 //!
 //! Commands use the daemon's control socket. If no daemon is running, this process opens the volume
-//! and executes the command itself. Selecting another user's volume makes root act as that user
-//! (`owner`).
+//! and executes the command itself. If root selects another user's volume, the whole command is run
+//! again as that user (see the `owner` module).
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
@@ -58,7 +58,8 @@ fn fuse_mounts() -> Vec<MountEntry> {
     crate::runtime::Mount::all().unwrap_or_default().into_iter().filter_map(entry).collect()
 }
 
-/// Returns where the mounted volume that was at `volume` is now.
+/// Returns the present path of a volume that was mounted from the path `volume`. It differs if the
+/// volume directory has since been moved together with its mountpoint.
 pub(super) fn present_volume(volume: PathBuf) -> PathBuf {
     let mounts = crate::runtime::Mount::all().unwrap_or_default();
     let mount = mounts.iter().find(|mount| mount.source == volume);
@@ -175,8 +176,8 @@ pub(super) fn mount_containing_literal(absolute: &Path) -> Option<MountedPath> {
     let (below, mount) =
         holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()))?;
     let is_top = below.as_os_str().is_empty();
-    let inner = if is_top { mount.root } else { mount.root.join(below) };
-    Some(MountedPath { volume: mount.volume, path: inner.into_os_string().into_vec() })
+    let path_in_volume = if is_top { mount.root } else { mount.root.join(below) };
+    Some(MountedPath { volume: mount.volume, path: path_in_volume.into_os_string().into_vec() })
 }
 
 fn volume_of_working_directory() -> Option<PathBuf> {
@@ -259,12 +260,16 @@ impl Target {
         }
 
         let target = Self::of_volume(volume)?;
-        let inner = from_root(path);
+        let path_in_volume = from_root(path);
+        // Decide whether `path` means a path through a mount, or one from the volume's root.
         let in_mount = match (path.components().next(), mount_containing(path)?) {
+            // A leading `.` or `..` clearly refers to the working directory.
             (Some(Component::CurDir | Component::ParentDir), found) => found,
-            // Every relative path is in a mount if the working directory is.
+            // If the working directory is in a mount, so is every relative path, which says nothing
+            // about what the user meant.
             (Some(Component::Normal(_)), _) if volume_of_working_directory().is_some() => None,
-            (_, Some(_)) if target.mounted_path_exists(&inner) => None,
+            // Both readings are possible, and the one from the volume's root wins.
+            (_, Some(_)) if target.mounted_path_exists(&path_in_volume) => None,
             (_, found) => found,
         };
         match in_mount {
@@ -272,7 +277,7 @@ impl Target {
                 let target = target.agreeing_with(&mounted.volume, path)?;
                 Ok(TargetPath { target, path: mounted.path })
             }
-            None => Ok(TargetPath { target, path: inner.into_os_string().into_vec() }),
+            None => Ok(TargetPath { target, path: path_in_volume.into_os_string().into_vec() }),
         }
     }
 
@@ -389,8 +394,9 @@ impl Target {
 
     /// Returns where the volume is still mounted, if the daemon of that mount has exited.
     pub fn dead_mount(&self) -> Option<PathBuf> {
-        // A daemon has the lock from before its mount until after its unmount, and either may happen
-        // meanwhile.
+        // A daemon holds the lock from before its mount until after its unmount. The lock is
+        // checked both before and after the mount table is read, so that a daemon that starts or
+        // stops in between is not taken for a dead one.
         if Lock::is_held(&self.volume) {
             return None;
         }
@@ -398,8 +404,8 @@ impl Target {
         if Lock::is_held(&self.volume) { None } else { Some(mountpoint) }
     }
 
-    fn mounted_path_exists(&self, inner: &Path) -> bool {
-        self.mountpoint().is_some_and(|root| root.join(inner).symlink_metadata().is_ok())
+    fn mounted_path_exists(&self, path_in_volume: &Path) -> bool {
+        self.mountpoint().is_some_and(|root| root.join(path_in_volume).symlink_metadata().is_ok())
     }
 
     /// Returns the volume directory. [`crate::types::named_path`] gives its name for the user.
@@ -451,7 +457,8 @@ impl Target {
         let response = handler.call(&message, pid, &mut progress);
         bar.clear();
 
-        // A background thread can meet the damage first, which then fails any step.
+        // If a background thread finds damaged metadata first, the request or the close fails with
+        // an unrelated error. Such a failure is reported as the damage that caused it.
         let classify = |failure| blame_damaged_metadata(&self.volume, failure);
         handler.close().map_err(Error::from).map_err(classify)?;
         print_repeats();
@@ -470,10 +477,10 @@ impl Target {
             Err(failure) => return Some(Err(failure)),
         };
 
-        let mut failure = None;
-        let mut forward = |value| forward_item::<R>(value, item, &mut failure);
-        let response = send(&self.volume, &message, &mut |_| {}, &mut forward)?;
-        Some(match failure {
+        let mut decoder = StreamDecoder { item, failure: None };
+        let response =
+            send(&self.volume, &message, &mut |_| {}, &mut |value| decoder.forward(value))?;
+        Some(match decoder.failure {
             Some(failure) => Err(failure),
             None => response.and_then(decode),
         })
@@ -494,32 +501,35 @@ impl Target {
         let terminated = termination_flag()?;
         let handler = offline(self.open(intent_of(request))?);
 
-        let mut failure = None;
-        let mut forward = |value| forward_item::<R>(value, item, &mut failure);
+        let mut decoder = StreamDecoder { item, failure: None };
         let response = handler.call_stream(&message, &mut |value| {
-            value.is_none_or(&mut forward) && !terminated.load(Ordering::Acquire)
+            value.is_none_or(|value| decoder.forward(value)) && !terminated.load(Ordering::Acquire)
         });
         handler.close()?;
 
-        if let Some(failure) = failure {
+        if let Some(failure) = decoder.failure {
             return Err(failure);
         }
         decode(response.unwrap_or(Ok(Value::Null))?)
     }
 }
 
-/// Decodes one item of a stream and passes it to `item`. Returns whether the stream goes on. An item
-/// that cannot be decoded ends it, and leaves its error in `failure`.
-fn forward_item<R: StreamRequest>(
-    value: Value,
-    item: &mut dyn FnMut(R::Item) -> bool,
-    failure: &mut Option<Error>,
-) -> bool {
-    match decode(value) {
-        Ok(decoded) => item(decoded),
-        Err(error) => {
-            *failure = Some(error);
-            false
+/// Decodes the items of a stream for a callback, and keeps the error that ended the stream.
+struct StreamDecoder<'a, T> {
+    item: &'a mut dyn FnMut(T) -> bool,
+    failure: Option<Error>,
+}
+
+impl<T: serde::de::DeserializeOwned> StreamDecoder<'_, T> {
+    /// Passes one item on, and returns whether the stream continues. An item that cannot be decoded
+    /// ends it.
+    fn forward(&mut self, value: Value) -> bool {
+        match decode(value) {
+            Ok(decoded) => (self.item)(decoded),
+            Err(error) => {
+                self.failure = Some(error);
+                false
+            }
         }
     }
 }

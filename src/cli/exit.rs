@@ -32,6 +32,7 @@ pub(super) fn on_termination(mut handle: impl FnMut(i32) + Send + 'static) -> Re
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
 
+    // The handlers are registered on this thread, so they are in place when this function returns.
     let runtime_context = runtime.enter();
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -39,12 +40,13 @@ pub(super) fn on_termination(mut handle: impl FnMut(i32) + Send + 'static) -> Re
 
     let wait = move || {
         loop {
-            handle(runtime.block_on(async {
+            let number = runtime.block_on(async {
                 tokio::select! {
                     _ = interrupt.recv() => libc::SIGINT,
                     _ = terminate.recv() => libc::SIGTERM,
                 }
-            }));
+            });
+            handle(number);
         }
     };
     Worker::new("cairn-signals").run(wait).map_err(failed)

@@ -40,7 +40,7 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
             if !defined.changed {
                 output.note(&format!("apply it with `cairn policy set {name} PATH`"));
             }
-            note_unknown(&defined.unknown_backends, output);
+            note_unknown_backends(&defined.unknown_backends, output);
         }
         PolicyVerb::Ls { volume } => {
             print_policies(&Target::of_volume(volume)?.call(&ListPolicies {}, output)?, output);
@@ -81,6 +81,21 @@ fn print_policies(list: &Policies, output: &Output) {
     }
 }
 
+/// Resolves the path whose policy is meant. No path, or a volume directory, stands for the volume's
+/// own policy. The root of a mount does not: it is the path `/`, which can have a rule of its own.
+fn policy_scope(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<Scope> {
+    match path {
+        Some(dir) if is_volume_directory(&dir) => {
+            Ok(Scope::whole_volume(Target::of_volume_or_path(Some(dir), volume)?))
+        }
+        Some(path) => {
+            let TargetPath { target, path } = Target::of_path_in(&path, volume)?;
+            Ok(Scope { target, path: Some(path) })
+        }
+        None => Ok(Scope::whole_volume(Target::of_volume(volume)?)),
+    }
+}
+
 fn show(path_or_name: Option<PathBuf>, selection: MountOrVolume, output: &Output) -> Result<()> {
     // An existing path takes precedence over a policy name, unless a mount follows it;
     // `./archive` is always a path.
@@ -94,16 +109,7 @@ fn show(path_or_name: Option<PathBuf>, selection: MountOrVolume, output: &Output
     };
 
     let path = if name.is_some() { None } else { path_or_name };
-    let Scope { target, path } = match path {
-        Some(dir) if is_volume_directory(&dir) => {
-            Scope::whole_volume(Target::of_volume_or_path(Some(dir), volume)?)
-        }
-        Some(path) => {
-            let TargetPath { target, path } = Target::of_path_in(&path, volume)?;
-            Scope { target, path: Some(path) }
-        }
-        None => Scope::whole_volume(Target::of_volume(volume)?),
-    };
+    let Scope { target, path } = policy_scope(path, volume)?;
     output.text(&target.call(&ShowPolicy { path, name }, output)?, "policy");
     Ok(())
 }
@@ -140,17 +146,9 @@ fn set(
     let text = text
         .into_string()
         .map_err(|text| usage(format!("{} is not a valid policy", text.display())))?;
-    let Scope { target, path } = match path {
-        // A volume directory stands for the volume's own policy, unlike the root of its mount.
-        Some(dir) if is_volume_directory(&dir) => {
-            Scope::whole_volume(Target::of_volume_or_path(Some(dir), volume)?)
-        }
-        Some(path) => {
-            let TargetPath { target, path } = Target::of_path_in(&path, volume)?;
-            Scope { target, path: Some(path).filter(|path| !(dry_run && path.is_empty())) }
-        }
-        None => Scope::whole_volume(Target::of_volume(volume)?),
-    };
+    let Scope { target, path } = policy_scope(path, volume)?;
+    // Only the volume's policy can be previewed, so in a dry run the root of a mount stands for it.
+    let path = path.filter(|path| !(dry_run && path.is_empty()));
 
     let change = target.call(&SetPolicy { path, text, dry_run }, output)?;
     print_change(&change, &target, output);
@@ -171,7 +169,7 @@ fn print_change(change: &PolicyChange, target: &Target, output: &Output) {
                 format!("Set the policy of {path}: {}", change.policy)
             };
             output.lines(change, &[text]);
-            note_unknown(&change.unknown_backends, output);
+            note_unknown_backends(&change.unknown_backends, output);
             if let Some(warning) = &change.warning {
                 output.note(&format!("warning: {warning}"));
             }
@@ -218,7 +216,7 @@ fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
     lines
 }
 
-fn note_unknown(backends: &[String], output: &Output) {
+fn note_unknown_backends(backends: &[String], output: &Output) {
     for id in backends {
         output.note(&format!(
             "the volume has no backend `{}` (`cairn backend list` shows them)",

@@ -1,8 +1,8 @@
 //! `cairn publish`: makes a path in a mount publicly available through a Kubo node.
 //!
 //! The volume exports the tree as a CAR archive, which is streamed to the node and pinned there. The
-//! optional MFS and IPNS names are then moved to the new root, and only after that is the previous
-//! publication unpinned.
+//! optional names in MFS (Kubo's own file tree) and IPNS (mutable IPFS names) are then moved to the
+//! new root, and only after that is the previous publication unpinned.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
@@ -101,12 +101,12 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec> 
 
 /// Runs `cairn publish`.
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
-    let TargetPath { target, path: inner } =
+    let TargetPath { target, path: path_in_volume } =
         Target::of_path_in(&request.path, request.volume.clone())?;
     let spec = find_kubo(&target, &request.to, output)?;
 
     // The name depends only on the volume and path, so publishing again replaces the pin.
-    let name = format!("{}/{}", Identity::load(target.volume())?.id, inner.escape_ascii());
+    let name = format!("{}/{}", Identity::load(target.volume())?.id, path_in_volume.escape_ascii());
     let kubo = publisher(&spec, &name).map(Arc::new).map_err(|error| kubo_failure(&error))?;
     let bridge = Bridge::start(1).map_err(failed)?;
     if request.stop {
@@ -123,7 +123,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
         return Ok(());
     }
 
-    let root = upload(&target, inner, &kubo, &bridge, output)?;
+    let root = upload(&target, path_in_volume, &kubo, &bridge, output)?;
     if let Some(path) = &request.mfs {
         wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, Some(&root)))?;
     }
@@ -153,32 +153,40 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
 /// CID.
 fn upload(
     target: &Target,
-    inner: Vec<u8>,
+    path_in_volume: Vec<u8>,
     kubo: &Arc<Publisher>,
     bridge: &Bridge,
     output: &Output,
 ) -> Result<Cid> {
     let (reader, writer) = std::io::pipe().map_err(failed)?;
-    let (complete, is_complete) = tokio::sync::oneshot::channel();
+    // The uploader cannot tell a failed export from the end of the archive, so success is signalled
+    // separately.
+    let (complete_sender, complete_receiver) = tokio::sync::oneshot::channel();
     let kubo = Arc::clone(kubo);
     let bridge = bridge.clone();
-    let import =
-        move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(reader), is_complete));
+    let import = move || {
+        wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(reader), complete_receiver))
+    };
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
 
-    let export =
-        Export { path: inner, fd: writer.as_raw_fd(), version: 1, metadata: false, salvage: false };
+    let export = Export {
+        path: path_in_volume,
+        fd: writer.as_raw_fd(),
+        version: 1,
+        metadata: false,
+        salvage: false,
+    };
     let written = target.call(&export, output);
     let is_abandoned = has_no_reader(&writer);
     drop(writer);
 
     if written.is_ok() {
         // If the uploader has already stopped, its result carries the error.
-        if complete.send(()).is_err() {
+        if complete_sender.send(()).is_err() {
             tracing::debug!("upload to Kubo stopped before the end of the archive");
         }
     } else {
-        drop(complete);
+        drop(complete_sender);
     }
 
     let uploaded = uploader.join().map_err(|_| failed("the upload thread panicked"))?;
@@ -191,6 +199,8 @@ fn upload(
     }
 }
 
+/// Returns whether the read end of `pipe` is closed, which `poll` reports as an error on the write
+/// end.
 fn has_no_reader(pipe: &std::io::PipeWriter) -> bool {
     let mut ends = [PollFd::new(pipe, PollFlags::ERR)];
     poll(&mut ends, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)

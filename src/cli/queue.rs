@@ -1,7 +1,8 @@
 //! `cairn queue`: inspects and controls the replication queue.
 //!
-//! The queue has an entry for each pin that lacks copies. Listing, pausing and resuming apply to a
-//! whole volume or backend, whereas retrying and cancelling take a selection of files.
+//! The queue has an entry for each pin that lacks copies. A pin is the content of a file, which
+//! identical files share. Listing, pausing and resuming apply to a whole volume or backend, whereas
+//! retrying and cancelling take a selection of files.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -137,6 +138,7 @@ fn resolve_volume(named: MountOrVolume, output: &Output) -> Result<Target> {
 
 fn retry(named: PinSelection, output: &Output) -> Result<()> {
     let Selection { target, mut selectors } = resolve_selectors(&named.of, named.volume)?;
+    // The root selects everything, which the request expresses as an empty selection.
     if selectors.iter().any(is_root) {
         selectors.clear();
     }

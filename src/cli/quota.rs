@@ -100,6 +100,7 @@ pub(super) enum QuotaVerb {
     },
 }
 
+/// Formats the share of a limit that is used, or a dash if there is no limit.
 fn percent(used: u64, percent: Option<u64>) -> String {
     match percent {
         Some(0) if used > 0 => "<1%".into(),

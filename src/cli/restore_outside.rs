@@ -21,6 +21,9 @@ use crate::runtime::{
 use crate::types::Suggestion;
 use crate::types::error::{Result, failed, usage};
 
+/// The mode bit that lets a file's owner write to it.
+const OWNER_WRITE: u32 = 0o200;
+
 /// Copies the old version from where the mount shows it, without the files that cannot be read.
 pub(super) fn copy_out(
     target: &Target,
@@ -47,26 +50,30 @@ pub(super) fn copy_out(
     let from = mount.entry(OsStr::from_bytes(&path));
     let staging = Staging::beside(to).map_err(cannot_copy)?;
 
-    let result = run_cp(&from, &staging.copy())?;
+    let result = run_cp(&from, &staging.copy_path())?;
     let status = result.status;
 
     // The messages of `cp` name the paths of descriptors, which mean nothing to the user.
-    let complaints = String::from_utf8_lossy(&result.stderr)
-        .replace(&*for_child(&staging.copy()).to_string_lossy(), &shown)
+    let messages = String::from_utf8_lossy(&result.stderr)
+        .replace(&*for_child(&staging.copy_path()).to_string_lossy(), &shown)
         .replace(
             &*for_child(&mount.itself()).to_string_lossy(),
             &format!("{}/", mountpoint.display()),
         );
-    complaints.lines().for_each(print_stderr);
+    messages.lines().for_each(print_stderr);
 
     if status.success() && report.lost_files == 0 {
         staging.publish().map_err(cannot_copy)?;
         return Ok(RestoredPath { path: shown, ..report });
     }
 
-    let is_created = staging.copy().symlink_metadata().is_ok();
-    let copied =
-        if is_created { remove_truncated(&from, &staging.copy()) } else { Ok(Copied::default()) };
+    // Some files are missing or incomplete. Delete the incomplete ones, and keep the others.
+    let is_created = staging.copy_path().symlink_metadata().is_ok();
+    let copied = if is_created {
+        remove_truncated(&from, &staging.copy_path())
+    } else {
+        Ok(Copied::default())
+    };
     staging.publish().map_err(cannot_copy)?;
     let copied = copied.map_err(|error| {
         failed(format!("{shown} is incomplete, and may contain truncated files: {error}"))
@@ -146,22 +153,29 @@ impl Staging {
         Ok(Self { _temporary: temporary, directory, parent, name: name.to_owned() })
     }
 
-    fn copy(&self) -> PathBuf {
+    fn copy_path(&self) -> PathBuf {
         self.directory.entry(&self.name)
     }
 
     /// Moves the copy to the destination, if there is one.
     fn publish(self) -> io::Result<()> {
-        let Some(copy) = if_exists(open_entry(&self.copy()))? else { return Ok(()) };
+        let Some(copy) = if_exists(open_entry(&self.copy_path()))? else { return Ok(()) };
         let opened = descriptor_path(&copy);
         let metadata = opened.metadata()?;
         // A directory must be writable to get another parent.
-        let is_sealed = metadata.is_dir() && metadata.mode() & 0o200 == 0;
-        if is_sealed {
-            fs::set_permissions(&opened, fs::Permissions::from_mode(metadata.mode() | 0o200))?;
+        let is_read_only_directory = metadata.is_dir() && metadata.mode() & OWNER_WRITE == 0;
+        if is_read_only_directory {
+            fs::set_permissions(
+                &opened,
+                fs::Permissions::from_mode(metadata.mode() | OWNER_WRITE),
+            )?;
         }
-        rename_new(&self.copy(), &self.parent.entry(&self.name))?;
-        if is_sealed { fs::set_permissions(&opened, metadata.permissions()) } else { Ok(()) }
+        rename_new(&self.copy_path(), &self.parent.entry(&self.name))?;
+        if is_read_only_directory {
+            fs::set_permissions(&opened, metadata.permissions())
+        } else {
+            Ok(())
+        }
     }
 }
 

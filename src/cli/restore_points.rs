@@ -164,6 +164,7 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
     check_time_zone(Some(&from)).and(check_time_zone(Some(&to)))?;
     let TargetPath { target, path } = Target::of_path_or_root(path.as_deref(), volume)?;
     let request = CompareTrees { from, to, path, limit };
+    // A time before the oldest restore point is not found, and is replaced by that point.
     let comparison = match target.call(&request, output) {
         Err(failure) if failure.code == ErrorCode::NotFound => {
             let from = oldest_state_after(&target, &request.from, output)?.ok_or(failure)?;
@@ -263,6 +264,8 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let Restore { path: typed, at, to, delete, volume } = arguments;
     check_time_zone(at.as_deref())?;
     let TargetPath { target, path } = Target::of_destination(&typed, volume.clone())?;
+    // With `--volume`, the destination is always a path in that volume. Without it, it may be
+    // outside, and this process then copies the files there.
     if volume.is_none()
         && let Some(to) = to.as_deref()
     {

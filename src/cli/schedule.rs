@@ -126,7 +126,8 @@ fn absolute(path: Option<PathBuf>) -> Result<Option<String>> {
     path.map(|path| absolute_text(&path)).transpose()
 }
 
-/// Formats a duration without `m`, which retention would read as months.
+/// Formats an age for `keep_within`. Minutes are written as `min`, because that setting reads `m`
+/// as months.
 fn format_retention_age(age: Duration) -> String {
     let text = humantime::format_duration(age).to_string();
     let terms = text
@@ -178,7 +179,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     let source = arguments.path.as_deref().or(mountpoint.as_deref());
     let exclude = arguments.exclusions.patterns(source);
 
-    // Each run reads the file again. This only warns of its lines.
+    // Each run reads the exclude file itself. It is read here only to check it and print warnings.
     arguments.exclusions.patterns_of_file(source, output)?;
     let path = match (arguments.path, mountpoint) {
         (Some(path), _) => Target::of_path_in(&path, Some(target.volume().to_owned()))?.path,
@@ -195,6 +196,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     };
 
     let rules = arguments.keep.retention(output);
+    // Zero means that a rule is absent, and `cairn.toml` then omits it.
     let count = |count: u32| (count > 0).then_some(count);
     let schedule = ScheduleSpec {
         name: arguments.name,

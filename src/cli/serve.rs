@@ -28,7 +28,7 @@ use crate::types::input::address::parse_listen_address;
 use crate::types::{printable, readable_url};
 
 /// Timeout for one call to the store.
-const DEADLINE: Duration = Duration::from_mins(1);
+const STORE_CALL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Arguments of `cairn serve`.
 #[derive(Debug, Args)]
@@ -105,6 +105,19 @@ fn store_error(error: BackendError) -> Error {
     Error::new(code, error.message)
 }
 
+/// Returns the URL for the value of `--store`, which is a URL or the path of a directory.
+fn store_url(store: String) -> Result<String> {
+    if store.contains("://") {
+        return Ok(store);
+    }
+
+    let path = std::path::absolute(expand_home(store.into())?).map_err(failed)?;
+    let url = Url::from_file_path(&path).map_err(|()| {
+        Error::new(ErrorCode::Usage, format!("{} is not a valid path", path.display()))
+    })?;
+    Ok(url.into())
+}
+
 /// Runs `cairn serve` until it is interrupted.
 pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
     let usage = |text: String| Error::new(ErrorCode::Usage, text);
@@ -116,19 +129,12 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
         (None, store) => store.unwrap_or_default(),
     };
 
-    let url = if store.contains("://") {
-        store
-    } else {
-        let path = expand_home(store.into())?;
-        let path = std::path::absolute(path).map_err(failed)?;
-        let url = Url::from_file_path(&path);
-        url.map_err(|()| usage(format!("{} is not a valid path", path.display())))?.into()
-    };
+    let url = store_url(store)?;
 
     let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(error.to_string()))?;
     let create = true;
     let store = open_in(&spec, create, None).map_err(store_error)?;
-    let store = wrap::standard(store, DEADLINE, &spec.settings());
+    let store = wrap::standard(store, STORE_CALL_TIMEOUT, &spec.settings());
     let AccessOptions { tokens, cert, key, insecure } = arguments.access;
     let tls = cert.zip(key);
     let scheme = if tls.is_some() { "cairn+https" } else { "cairn" };
@@ -176,7 +182,7 @@ fn serve_http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Res
     Ok(run_serve(target.volume(), listen, |url| announce(&DashboardUrl { url: url.to_owned() }))?)
 }
 
-/// Reports why the daemon stopped serving.
+/// Reports why the daemon stopped serving. `started` says whether it had begun to listen.
 fn report_shutdown(
     ended: Result<Option<ServerStopped>>,
     started: bool,

@@ -12,6 +12,7 @@ use crate::volume::file_names::printable_once;
 pub(crate) fn sync(path: Option<&Path>, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let TargetPath { target, path } = Target::of_path_or_root(path, volume)?;
     let synced = target.call(&SyncPath { path }, output)?;
+    // `waits` explains why the required copies could not be made.
     if let Some(text) = &synced.waits {
         output.printed_json(&synced);
         return Err(Error::new(ErrorCode::Degraded, text.clone()));

@@ -392,7 +392,7 @@ fn usage(text: String) -> Error {
 fn start_logging(verb: &Verb, logging: LogOptions<'_>) -> Result<()> {
     let default_filter = match verb {
         Verb::Serve(_) => "info",
-        // The report has each warning, with its fix.
+        // The doctor's report already has each warning, with its fix.
         Verb::Doctor(_) => "error",
         // The silenced storage engine modules log an error when a compaction is deferred to the
         // mount.

@@ -175,8 +175,8 @@ pub(super) fn pin_name(pin: &Pin) -> Markup {
     }
 }
 
-/// Describes a failure domain, which is storage that fails as a unit, for a person. `domain` has the
-/// form `KIND:NAME`. A device is named after its shortest mountpoint.
+/// Describes a failure domain, which is storage that fails as a unit, for a person. `domain` has
+/// the form `KIND:NAME`. A device is named after its shortest mountpoint.
 fn domain_name(domain: &str, mounts: &[Mount]) -> String {
     match domain.split_once(':') {
         Some(("device", device)) => {

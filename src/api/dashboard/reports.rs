@@ -1,7 +1,8 @@
 //! Renders the responses that need a table or a list of figures.
 //!
 //! These are the results of jobs that change nothing: the map of pins, a simulated loss and the
-//! preview of a policy.
+//! preview of a policy. A *pin* is a file's content together with the copies that it must have;
+//! responses count pins in fields named `contents`.
 
 use maud::{Markup, html};
 
@@ -29,8 +30,11 @@ const HEAT_COLUMNS: [HeatColumn; 6] = [
 
 /// Returns the CSS class for a cell that counts `part` of `total` files.
 fn intensity(part: u64, total: u64) -> &'static str {
-    match part * 10 / total.max(1) {
-        _ if part == 0 => "",
+    if part == 0 {
+        return "";
+    }
+    let tenths = part * 10 / total.max(1);
+    match tenths {
         0..=2 => "faint",
         3..=7 => "half",
         _ => "full",
@@ -58,10 +62,10 @@ pub(super) fn map(report: &PinMap) -> Markup {
                 @for row in &report.rows {
                     @let name = &row.name;
                     @let files = row.files;
-                    @let to = path_in_url(format!("{path}/{name}").as_bytes());
+                    @let url_path = path_in_url(format!("{path}/{name}").as_bytes());
                     tr {
                         th scope="row" {
-                            @if row.directory { a href={ "/files?path=" (to) } { (name) "/" } }
+                            @if row.directory { a href={ "/files?path=" (url_path) } { (name) "/" } }
                             @else { (name) }
                         }
                         td.number data-column="Files" { div { (grouped(files)) } }
@@ -78,6 +82,7 @@ pub(super) fn map(report: &PinMap) -> Markup {
     }
 }
 
+/// Formats the number and size of the pins in one category of a loss simulation.
 fn tally(part: &LossTally) -> String {
     if part.contents == 0 {
         return "none".to_owned();

@@ -38,7 +38,8 @@ impl From<Error> for ErrorPage {
 impl IntoResponse for ErrorPage {
     fn into_response(self) -> Response {
         let Self(problem) = self;
-        // The default hints of these codes address API clients.
+        // A problem's own hint is kept. Some default hints are written for API clients, so they are
+        // replaced with advice that suits a browser.
         let hint = match problem.code {
             code if problem.hint != code.hint() => problem.hint.as_str(),
             ProblemCode::Usage | ProblemCode::MediaType => "go back and check your input",

@@ -78,7 +78,7 @@ const TABS: &[Tab] = &[
             PageLink { path: "/backends", title: "Backends" },
             PageLink { path: "/policies", title: "Policies" },
             PageLink { path: "/pins", title: "Pins" },
-            PageLink { path: "/cluster", title: CLUSTER },
+            PageLink { path: "/cluster", title: CLUSTER_TITLE },
         ],
     },
     Tab {
@@ -93,7 +93,7 @@ const TABS: &[Tab] = &[
 
 /// The title of the page about the cluster. Most volumes have none, so the navigation lists that
 /// page only while it is open. Other pages link to it if there is a cluster.
-const CLUSTER: &str = "Cluster";
+const CLUSTER_TITLE: &str = "Cluster";
 
 /// Maximum number of job results shown on one page.
 const MAX_NOTICES: usize = 64;
@@ -271,7 +271,9 @@ fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
     let current_tabs = TABS.iter().filter(|tab| tab.has_page(title));
     let siblings: Vec<&PageLink> = current_tabs
         .flat_map(|tab| tab.pages)
-        .filter(|page| is_allowed(page.path) && (page.title != CLUSTER || title == CLUSTER))
+        .filter(|page| {
+            is_allowed(page.path) && (page.title != CLUSTER_TITLE || title == CLUSTER_TITLE)
+        })
         .collect();
 
     html! {

@@ -88,7 +88,7 @@ struct FileRouterError {
 }
 
 /// Converts an error response of the file router to a [`Problem`].
-async fn into_problem(response: Response) -> Problem {
+async fn file_router_problem(response: Response) -> Problem {
     let status = response.status();
     let code = match status {
         StatusCode::BAD_REQUEST | StatusCode::NOT_ACCEPTABLE => ProblemCode::Usage,
@@ -176,8 +176,8 @@ fn info_subject(uri: &Uri) -> Option<Vec<u8>> {
 
 /// Returns `uri` without the `/api` prefix, which the file router does not have.
 fn file_router_uri(uri: &Uri) -> Result<Uri, Problem> {
-    let full = uri.path_and_query().map_or("/", |full| full.as_str());
-    let stripped = full.strip_prefix("/api").unwrap_or(full);
+    let path_and_query = uri.path_and_query().map_or("/", |target| target.as_str());
+    let stripped = path_and_query.strip_prefix("/api").unwrap_or(path_and_query);
     stripped.parse().map_err(|error| usage(format!("{stripped}: {error}")))
 }
 
@@ -209,9 +209,10 @@ pub(super) async fn get(
         return Ok((Extension(params.unused(ResourceKind::Info)), Json(info)).into_response());
     }
 
+    // A 416 passes through unchanged, because its `Content-Range` tells the client the file's size.
     let is_error = response.status().is_client_error() || response.status().is_server_error();
     if is_error && response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
-        return Err(into_problem(response).await);
+        return Err(file_router_problem(response).await);
     }
 
     // Only a file has an entity tag.

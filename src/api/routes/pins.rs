@@ -1,5 +1,7 @@
 //! Routes that verify, replicate, register and unpin content, and retry or cancel queued work.
 //!
+//! A pin is a file's content, identified by its CID, together with the copies that it must have.
+//!
 //! Most operations have two routes: one takes a selection of CIDs and paths in its body, and the
 //! other a single CID in its URL. Both build the same request and submit it as a job.
 
@@ -146,6 +148,8 @@ impl ReplicateOptions {
     fn into_request(self, selectors: Vec<What>) -> Result<Message, Problem> {
         let Self { to, target_backends, force, wait, backend_name, action } = self;
         check_action(action.as_deref(), &["replicate"])?;
+        // Three fields can name the destination, and at most one of them may be used. The plain
+        // request covers `to` without `force`; everything else needs the per-backend request.
         let mut backends = match (to, target_backends, backend_name) {
             (to, None, None) if !force => {
                 let request = ReplicatePins { of: selectors, to, wait: wait.unwrap_or(false) };

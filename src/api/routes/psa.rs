@@ -22,6 +22,7 @@ use crate::protocol::operations::pin_requests::{
     RemovePinRequest, RequestFilter, RequestState, WantedPin,
 };
 use crate::protocol::request::Request;
+use crate::types::Timestamp;
 
 /// Default and maximum number of pin requests per page.
 const DEFAULT_PAGE_SIZE: usize = 10;
@@ -61,11 +62,22 @@ fn usage(text: impl Into<String>) -> Problem {
 
 /// Parses a comma-separated list. `noun` names an element in error messages.
 fn parse_list<T: DeserializeOwned>(text: Option<&str>, noun: &str) -> Result<Vec<T>, Problem> {
-    let word = |word: &str| {
+    let parse_word = |word: &str| {
         T::deserialize(StrDeserializer::<DecodeError>::new(word.trim()))
             .map_err(|_| usage(format!("invalid {noun} `{}`", word.escape_debug())))
     };
-    text.into_iter().flat_map(|text| text.split(',')).map(word).collect()
+    text.into_iter().flat_map(|text| text.split(',')).map(parse_word).collect()
+}
+
+/// Parses the parameter `before` or `after`, if it was given.
+fn parse_time_bound(text: Option<&str>) -> Result<Option<Timestamp>, Problem> {
+    let Some(text) = text else { return Ok(None) };
+    time_of(text).map(Some).ok_or_else(|| usage("before and after must be RFC 3339 times"))
+}
+
+fn parse_meta(text: &str) -> Result<BTreeMap<String, String>, Problem> {
+    serde_json::from_str(text)
+        .map_err(|error| usage(format!("meta must be a JSON object of strings: {error}")))
 }
 
 impl Filter {
@@ -84,25 +96,15 @@ impl Filter {
             states.push(RequestState::Pinned);
         }
 
-        let time = |text: Option<String>| {
-            let Some(text) = text else { return Ok(None) };
-            match time_of(&text) {
-                Some(time) => Ok(Some(time.as_nanos())),
-                None => Err(usage("before and after must be RFC 3339 times")),
-            }
-        };
-        let meta: Option<BTreeMap<String, String>> =
-            self.meta.map(|meta| serde_json::from_str(&meta)).transpose().map_err(|error| {
-                usage(format!("meta must be a JSON object of strings: {error}"))
-            })?;
+        let meta = self.meta.as_deref().map(parse_meta).transpose()?;
 
         Ok(RequestFilter {
             cids,
             name: self.name,
             matching: self.matching.unwrap_or_default(),
             states,
-            before: time(self.before)?,
-            after: time(self.after)?,
+            before: parse_time_bound(self.before.as_deref())?.map(Timestamp::as_nanos),
+            after: parse_time_bound(self.after.as_deref())?.map(Timestamp::as_nanos),
             meta: meta.unwrap_or_default(),
             limit,
         })

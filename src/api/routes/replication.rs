@@ -20,7 +20,8 @@ use crate::protocol::operations::status::safety::StatusReport;
 use crate::protocol::request::{Request, encode};
 use crate::types::ByteSize;
 
-fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
+/// Parses the optional query parameter `name` as a time, in seconds since the Unix epoch.
+fn unix_seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
     Ok(time_parameter(name, text.as_deref())?.map(|time| time.seconds))
 }
 
@@ -30,6 +31,7 @@ pub(super) async fn status(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, Problem> {
+    // The status for a token that is bound to a user depends on that user, so it is not cached.
     if caller.user.is_some() {
         return Ok(Json(provider.call_as(&caller, GetStatus {}).await?).into_response());
     }
@@ -85,6 +87,7 @@ pub(super) async fn pins(
     VolumePath(path): VolumePath,
     QueryParams(params): QueryParams<PinsParams>,
 ) -> JsonResult<<ListPins as Request>::Response> {
+    // `VolumePath` supplies the same parameter as bytes, which need not be UTF-8.
     let path = if params.path.is_some() { path } else { None };
     let prefix = match (path, params.cid) {
         (Some(_), Some(_)) => {
@@ -100,8 +103,8 @@ pub(super) async fn pins(
         prefix,
         min_size: params.min_size.map(|ByteSize(bytes)| bytes),
         max_size: params.max_size.map(|ByteSize(bytes)| bytes),
-        since_s: seconds("since", params.since)?,
-        until_s: seconds("until", params.until)?,
+        since_s: unix_seconds("since", params.since)?,
+        until_s: unix_seconds("until", params.until)?,
         sort: params.sort,
         limit: page_size(params.limit)?,
         after: params.after,

@@ -166,12 +166,10 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let mut document = documented_routes().into_openapi();
     add_security_schemes(document.components.get_or_insert_with(Components::new));
 
-    // `OpenAPI` has no syntax for wildcard path parameters.
-    let paths = std::mem::take(&mut document.paths.paths);
-    document
-        .paths
-        .paths
-        .extend(paths.into_iter().map(|(path, item)| (path.replace("{*", "{"), item)));
+    // `OpenAPI` has no syntax for wildcard path parameters, so `{*path}` becomes `{path}`.
+    for (path, item) in std::mem::take(&mut document.paths.paths) {
+        document.paths.paths.insert(path.replace("{*", "{"), item);
+    }
 
     for (path, item) in &mut document.paths.paths {
         complete_operations(path, item);
@@ -181,7 +179,8 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let mut document = serde_json::to_value(document).unwrap_or_default();
     describe_bodies(&mut document);
 
-    // The released `Pin` type cannot gain fields, so its schema lacks this one.
+    // Responses include `paths`, but adding it to the public `Pin` type would break the library's
+    // API. The derived schema therefore lacks it.
     document["components"]["schemas"]["Pin"]["properties"]["paths"] = json!({
         "type": "array",
         "items": { "type": "string" },

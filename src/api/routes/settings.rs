@@ -215,6 +215,8 @@ impl Settings {
             .without_unchanged(current)
             .add_to(&mut patch, backends)?;
 
+        // IPFS Kit's names may also appear outside `settings`. `GET` does not return them there, so
+        // they always count as a request, even if they repeat the current value.
         let top_level = IpfsKitSettings {
             min_replicas: self.min_replicas,
             target_replicas: self.target_replicas,

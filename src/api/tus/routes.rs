@@ -21,13 +21,13 @@ use crate::api::auth::{Access, Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
 use crate::api::provider::Provider;
-use crate::api::receive::receive;
+use crate::api::receive::{BodyEvent, receive};
 use crate::api::routes::files::expected;
 use crate::api::routes::types::ProviderState;
 use crate::protocol::handler::{Expected, Written};
 
-const VERSION: &str = "1.0.0";
-const RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
+const TUS_VERSION: &str = "1.0.0";
+const TUS_RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
 const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
 const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
 const UPLOAD_EXPIRES: HeaderName = HeaderName::from_static("upload-expires");
@@ -39,8 +39,8 @@ fn usage(text: impl Into<String>) -> Problem {
 
 /// Applies the rules for all tus requests and responses. It must run before routing.
 pub(crate) async fn follow_protocol(mut request: Request, next: Next) -> Response {
-    let rest = request.uri().path().strip_prefix("/api/uploads");
-    if !rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+    let subpath = request.uri().path().strip_prefix("/api/uploads");
+    if !subpath.is_some_and(|subpath| subpath.is_empty() || subpath.starts_with('/')) {
         return next.run(request).await;
     }
 
@@ -53,18 +53,18 @@ pub(crate) async fn follow_protocol(mut request: Request, next: Next) -> Respons
     }
 
     let mut response = next.run(request).await;
-    response.headers_mut().insert(RESUMABLE, HeaderValue::from_static(VERSION));
+    response.headers_mut().insert(TUS_RESUMABLE, HeaderValue::from_static(TUS_VERSION));
     if response.status() == StatusCode::PRECONDITION_FAILED {
-        response.headers_mut().insert("tus-version", HeaderValue::from_static(VERSION));
+        response.headers_mut().insert("tus-version", HeaderValue::from_static(TUS_VERSION));
     }
     response
 }
 
 fn check_version(headers: &HeaderMap) -> Result<(), Problem> {
-    if headers.get(RESUMABLE).is_some_and(|version| version == VERSION) {
+    if headers.get(TUS_RESUMABLE).is_some_and(|version| version == TUS_VERSION) {
         return Ok(());
     }
-    let text = format!("the Tus-Resumable header is missing or is not {VERSION}");
+    let text = format!("the Tus-Resumable header is missing or is not {TUS_VERSION}");
     Err(Problem::new(ProblemCode::Changed, text)
         .hint("use a tus 1.0 client, or upload the whole file with PUT /api/files/PATH"))
 }
@@ -87,7 +87,7 @@ fn metadata(headers: &HeaderMap, name: &str) -> Option<Vec<u8>> {
 fn tus_response(status: StatusCode) -> Response {
     let mut response = status.into_response();
     let headers = response.headers_mut();
-    headers.insert(RESUMABLE, HeaderValue::from_static(VERSION));
+    headers.insert(TUS_RESUMABLE, HeaderValue::from_static(TUS_VERSION));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
@@ -112,20 +112,20 @@ enum Appended {
     Complete { length: u64, written: Written },
 }
 
-/// Appends `body` at offset `from` and finishes the upload if it is complete. Bytes received before
+/// Appends `body` at `offset` and finishes the upload if it is complete. Bytes received before
 /// a disconnect are kept.
 async fn append(
     provider: &Arc<Provider>,
     access: Access,
     id: String,
-    from: u64,
+    offset: u64,
     body: Body,
 ) -> Result<Response, Problem> {
     let shared = Arc::clone(provider);
     let upload_id = id.clone();
     let appended = receive(provider, body.into_data_stream(), move |chunks| {
-        let mut upload = shared.partial.resume(&upload_id, from)?;
-        while let Some(Some(data)) = chunks.blocking_recv() {
+        let mut upload = shared.partial.resume(&upload_id, offset)?;
+        while let Some(BodyEvent::Data(data)) = chunks.blocking_recv() {
             upload.write(&data)?;
         }
 
@@ -143,6 +143,7 @@ async fn append(
         return Ok(progress_response(StatusCode::NO_CONTENT, &provider.partial.offset(&id)?));
     };
 
+    // The response to the last chunk has no expiry time, so this placeholder is removed again.
     let complete =
         UploadProgress { received: length, length, expires: std::time::SystemTime::now() };
     let mut response = progress_response(StatusCode::NO_CONTENT, &complete);
@@ -158,7 +159,7 @@ async fn append(
 pub(crate) async fn options() -> Response {
     let mut response = tus_response(StatusCode::NO_CONTENT);
     let headers = response.headers_mut();
-    headers.insert("tus-version", HeaderValue::from_static(VERSION));
+    headers.insert("tus-version", HeaderValue::from_static(TUS_VERSION));
     let extensions = "creation,creation-with-upload,expiration,termination";
     headers.insert("tus-extension", HeaderValue::from_static(extensions));
     response
@@ -241,8 +242,8 @@ pub(crate) async fn send(
         ));
     }
 
-    let from = byte_count(&headers, &UPLOAD_OFFSET)?;
-    append(&provider, caller.access(), id, from, body).await
+    let offset = byte_count(&headers, &UPLOAD_OFFSET)?;
+    append(&provider, caller.access(), id, offset, body).await
 }
 
 /// Abort an upload (admin).

@@ -28,7 +28,7 @@ const MAX_FINISHED: usize = 256;
 /// Idle time after which an upload expires.
 const EXPIRY: Duration = Duration::from_hours(24);
 /// Bytes between syncs, which bounds the data that must be sent again after a crash.
-const SYNC_EVERY: u64 = 64 << 20;
+const SYNC_EVERY_BYTES: u64 = 64 << 20;
 /// Buffer size for copying a completed upload into the filesystem.
 const READ_BYTES: usize = 1 << 20;
 
@@ -141,6 +141,12 @@ fn read_sync_record(folder: &Path) -> io::Result<SyncRecord> {
     Ok(SyncRecord { length: u64::from_le_bytes(bytes), time })
 }
 
+/// Atomically records the durable `length` of an upload's data.
+fn write_sync_record(folder: &Path, length: u64) -> io::Result<()> {
+    const OWNER_READ_WRITE: u32 = 0o600;
+    replace_file(&folder.join("synced"), &length.to_le_bytes(), OWNER_READ_WRITE)
+}
+
 impl UploadStore {
     /// Creates a store in `dir`. The directory is created with the first upload.
     pub fn new(dir: PathBuf) -> Self {
@@ -173,6 +179,8 @@ impl UploadStore {
             let folder = entry?.path();
             let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
 
+            // The record is read under the lock, so that no connection takes the upload between the
+            // two observations.
             let busy = self.busy.lock();
             let is_busy = busy.contains(&id);
             let state = read_sync_record(&folder).ok();
@@ -307,7 +315,7 @@ pub(crate) struct ActiveUpload<'u> {
 }
 
 impl ActiveUpload<'_> {
-    /// Appends `data`, syncing every [`SYNC_EVERY`] bytes.
+    /// Appends `data`, syncing every [`SYNC_EVERY_BYTES`] bytes.
     ///
     /// # Errors
     /// Returns `Usage` if the data exceeds the declared length. Also fails on I/O errors.
@@ -323,7 +331,7 @@ impl ActiveUpload<'_> {
 
         self.data.write_all(data).map_err(failed)?;
         self.received = received;
-        if self.received - self.synced >= SYNC_EVERY { self.sync() } else { Ok(()) }
+        if self.received - self.synced >= SYNC_EVERY_BYTES { self.sync() } else { Ok(()) }
     }
 
     /// Makes the received bytes durable and records their length.
@@ -336,8 +344,7 @@ impl ActiveUpload<'_> {
     pub fn sync(&mut self) -> Result<()> {
         let recorded = self.received.min(self.info.length.saturating_sub(1));
         self.data.sync_data().map_err(failed)?;
-        replace_file(&self.folder.join("synced"), &recorded.to_le_bytes(), 0o600)
-            .map_err(failed)?;
+        write_sync_record(&self.folder, recorded).map_err(failed)?;
         self.synced = self.received;
         Ok(())
     }
@@ -366,9 +373,11 @@ impl ActiveUpload<'_> {
             Err(failure) => failure.code == ErrorCode::Degraded,
         };
         let removed = if is_created {
-            replace_file(&self.folder.join("synced"), &self.info.length.to_le_bytes(), 0o600)
+            write_sync_record(&self.folder, self.info.length)
                 .and_then(|()| fs::remove_file(self.folder.join("data")))
         } else if self.info.length == 0 {
+            // An empty upload has no last byte to hold back, so if it were kept it would look
+            // complete to the client.
             fs::remove_dir_all(&self.folder)
         } else {
             Ok(())

@@ -129,7 +129,8 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
 
     let volume = enter_volume(request, &folder, output)?;
 
-    // The mountpoint of an earlier adoption may hide files.
+    // An earlier adoption leaves its mountpoint closed, and files may lie hidden in it. This guard
+    // makes the folder accessible while the files move.
     let reopened = Reopened::at(&folder).map_err(failed)?;
     let plan = Plan::new(folder, volume, &request.backends, request.local.change(), output)?;
     let Plan { folder, volume, .. } = &plan;
@@ -164,7 +165,8 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         output.note(&format!("warning: the folder will look empty while unmounted: {error}"));
     }
 
-    // With its unit enabled, the folder is mounted through that. It is mounted after a failure too.
+    // The systemd unit is enabled first, so that the mount goes through it. If that fails, the
+    // folder is still mounted, and the error is returned at the end.
     let enabled = if extras.autostart { enable_autostart(folder, volume) } else { Ok(()) };
     mount_existing(volume, folder, output).map_err(|failure| failure.with_hint(&hint))?;
     if let Some(note) = &shell_note {
@@ -255,7 +257,7 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
     let config = Settings::load(volume).map_err(usage)?;
     for url in &request.backends {
         let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
-        if !config.backends.iter().any(|known| known.is_same_backend(&spec)) {
+        if !config.backends.iter().any(|backend| backend.is_same_backend(&spec)) {
             let add = Suggestion::cairn("backend add").arg(&spec.url).on(volume);
             return busy(format!("to add the backend, run {add}"));
         }
@@ -278,7 +280,8 @@ fn prepare_volume(plan: &Plan, output: &Output) -> Result<()> {
     failpoint::reach("adopt.remembered");
 
     if plan.is_return {
-        // A resumed adoption no longer knows that the leave has changed the role.
+        // `cairn leave` made the local store a cache. Its role is restored before the return is
+        // recorded, because an adoption that resumes after that point would not know to do it.
         Config::set_local(dir, &LocalChange { cache_bytes: None, ..local }).map_err(failed)?;
         Transition::begin_return(dir, &plan.folder)?;
     }
@@ -303,18 +306,24 @@ fn prepare_volume(plan: &Plan, output: &Output) -> Result<()> {
         Config::set_policy(dir, &plan.policy).map_err(failed)?;
     }
 
-    let mut flags = config.access.mount_flags().unwrap_or_default();
-    flags.retain(|flag| !plan.mount_flags.contains(flag));
-    flags.extend(&plan.mount_flags);
-    let values = [(MOUNT_FLAGS_KEY.to_owned(), AccessConfig::mount_flags_text(&flags))].into();
-    Config::set(dir, &values).map_err(failed)?;
+    add_mount_flags(plan, &config)?;
 
     if exists { Ok(()) } else { raise_capacity_alarms(plan, &config, output) }
 }
 
+/// Adds the restrictions of the folder's filesystem, such as `nosuid`, to the volume's mount flags.
+fn add_mount_flags(plan: &Plan, config: &Settings) -> Result<()> {
+    let mut flags = config.access.mount_flags().unwrap_or_default();
+    flags.retain(|flag| !plan.mount_flags.contains(flag));
+    flags.extend(&plan.mount_flags);
+    let values = [(MOUNT_FLAGS_KEY.to_owned(), AccessConfig::mount_flags_text(&flags))].into();
+    Config::set(&plan.volume, &values).map_err(failed)?;
+    Ok(())
+}
+
 /// Raises the capacity alarms of a new volume that are too low for the folder's size.
 fn raise_capacity_alarms(plan: &Plan, config: &Settings, output: &Output) -> Result<()> {
-    let least_alarm = alarm_bytes(&plan.survey);
+    let min_alarm_bytes = alarm_bytes(&plan.survey);
     let alarms = [
         ("capacity.alarm_bytes", config.capacity.alarm_bytes),
         ("capacity.local_alarm_bytes", config.capacity.local_alarm_bytes),
@@ -322,8 +331,8 @@ fn raise_capacity_alarms(plan: &Plan, config: &Settings, output: &Output) -> Res
 
     let mut values = BTreeMap::new();
     for (key, ByteSize(limit)) in alarms {
-        if limit < least_alarm {
-            values.insert(key.to_owned(), least_alarm.to_string());
+        if limit < min_alarm_bytes {
+            values.insert(key.to_owned(), min_alarm_bytes.to_string());
         }
     }
 
@@ -353,6 +362,16 @@ fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
             return Ok(status);
         }
     }
+}
+
+/// Returns the backend to recover from if this machine is lost. One that has every file is
+/// preferred, and then one that is not a fixed disk, which would likely be lost with the machine.
+fn best_backend_for_recovery(backends: &[BackendSpec]) -> Option<&BackendSpec> {
+    backends.iter().min_by_key(|spec| {
+        let may_lack_files = spec.options().complete == Some(false) || spec.is_read_only();
+        let is_fixed_disk = spec.path().is_some() && !spec.is_removable();
+        (may_lack_files, is_fixed_disk)
+    })
 }
 
 /// Returns the instructions for recovering the folder from the backend `url` on another machine.
@@ -398,13 +417,7 @@ fn finish_and_report(
     }
 
     let config = Settings::load(volume).map_err(usage)?;
-    // A disk that is always attached is likely to be lost with the machine.
-    let is_attached = |spec: &&BackendSpec| spec.path().is_some() && !spec.is_removable();
-    let is_share =
-        |spec: &&BackendSpec| spec.options().complete == Some(false) || spec.is_read_only();
-    if let Some(backend) =
-        config.backends.iter().min_by_key(|spec| (is_share(spec), is_attached(spec)))
-    {
+    if let Some(backend) = best_backend_for_recovery(&config.backends) {
         // Without `disk=`, the command also works with a disk that replaces this one.
         lines.extend(recovery_lines(&backend.unpinned().url, folder, volume));
     }

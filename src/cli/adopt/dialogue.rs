@@ -90,11 +90,15 @@ pub(super) fn confirm(plan: &[String], yes: bool) -> Result<()> {
     }
 }
 
-/// Makes SIGINT and SIGTERM print `hint` and end the process, once every original has its name. A move
-/// survives being killed at any moment, so a second signal ends it at once.
+/// Makes SIGINT and SIGTERM print `hint` and end the process.
+///
+/// A move briefly renames original files while it compares them, and holds [`SET_ASIDE`] meanwhile.
+/// The first signal waits for that lock, so that every original has its name again. A move survives
+/// being killed at any moment, so a second signal ends it at once.
 pub(super) fn stop_on_signal(hint: String) -> Result<()> {
     fn exit(signal: i32, hint: &str) -> ! {
         print_stderr(format_args!("\ncairn: interrupted\nhint: {hint}"));
+        // Shells report a death by a signal as 128 plus its number.
         std::process::exit(128 + signal)
     }
 

@@ -111,6 +111,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
 
     let mut moved = Moved::default();
     if move_out::is_unfinished(volume) {
+        // As a cache, the local store may free the blocks of the files that have moved out.
         move_out::become_cache(volume)?;
         moved = with_volume(volume, Intent::Inspect, output, |volume, progress| {
             move_out::leave(volume, folder, progress)

@@ -67,17 +67,19 @@ fn can_return(volume: &Path, folder: &Path, urls: &[String]) -> bool {
         return false;
     }
 
-    let known = Settings::load(volume).map(|settings| settings.config.backends).unwrap_or_default();
-    // The user may have deleted the backend, to start over.
+    let backends =
+        Settings::load(volume).map(|settings| settings.config.backends).unwrap_or_default();
+    // The backend must still exist. The user may have deleted it in order to start over.
     let create = false;
     let is_its_backend = |url: &String| {
         let Ok(spec) = BackendSpec::parse(url, &[]) else { return false };
-        known.iter().any(|backend| backend.is_same_backend(&spec))
+        backends.iter().any(|backend| backend.is_same_backend(&spec))
             && open_plain(&spec.read_only(), create).is_ok()
     };
     urls.is_empty() || urls.iter().any(is_its_backend)
 }
 
+/// Returns whether `cairn leave` has moved the files of `volume` out to `folder`.
 fn has_left(volume: &Path, folder: &Path) -> bool {
     Transition::has_left(volume)
         && Transition::Left.folder(volume).is_ok_and(|left| left.as_deref() == Some(folder))
@@ -94,16 +96,19 @@ fn former_role(config: &Config) -> LocalRole {
 
 /// Returns the volume that the folder remembers or has left, or else an unused path.
 pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
-    // The folder that had this path may have moved on with its parent.
+    // A volume is remembered by path. It may belong to an earlier folder of this path, which has
+    // since been moved elsewhere together with its parent.
     let is_its_own = |volume: &PathBuf| {
         volume.is_dir()
             && AdoptedFolder::of_volume(volume).is_none_or(|adopted| adopted.is_at(folder))
     };
-    if let Some(known) = remembered(folder).filter(is_its_own) {
-        return with_same_owner(folder, &known);
+    if let Some(volume) = remembered(folder).filter(is_its_own) {
+        return with_same_owner(folder, &volume);
     }
 
     let preferred = preferred_volume_path(folder)?;
+    // Try `NAME`, `NAME-2`, `NAME-3` and so on until one is unused. If the folder can return to one
+    // of the volumes on the way, the last of those is chosen instead.
     let mut unused = preferred.clone();
     let mut number = 1;
     let mut former = None;
@@ -174,6 +179,9 @@ fn available_bytes(path: &Path) -> Result<u64> {
 
 /// Returns the free bytes that the adoption needs on the volume's filesystem.
 fn space_needed(folder: &Path, volume: &Path, role: LocalRole, survey: &Survey) -> Result<u64> {
+    // On the same filesystem, removing each original makes room for the next file, so only the
+    // largest file and those whose removal frees nothing exist twice. On another one, the volume
+    // needs room for all files, unless it is a cache and can evict them as they are uploaded.
     let duplicated_bytes = if device_of(volume)? == device_of(folder)? {
         survey.bytes.min(survey.largest_bytes + survey.unfreed_bytes)
     } else if role == LocalRole::Cache {
@@ -309,7 +317,8 @@ impl Plan {
             needed_bytes,
         };
 
-        // A resumed adoption has copied some of the files that the survey counts.
+        // A resumed adoption has already copied some of the files that the survey counts, so the
+        // estimate would be too high.
         if !is_resumed {
             plan.check_space(role)?;
         }

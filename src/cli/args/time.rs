@@ -9,8 +9,10 @@ use crate::types::Timestamp;
 use crate::types::error::{Result, usage};
 use crate::types::input::time::{civil_time, local_time, rfc3339};
 
-/// Returns the note for a time without a zone that differs from its local reading, or the refusal of
-/// one that lies in the future only as UTC.
+/// Compares the two readings of a time without a zone: as UTC, and in the local `zone`.
+///
+/// Returns `None` if `text` is not such a time or both readings agree, and otherwise a note for the
+/// user. Fails if only the UTC reading lies in the future, since local time was then likely meant.
 fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Option<String>> {
     let Some(civil) = civil_time(text) else { return Ok(None) };
     let Ok(utc) = civil.to_zoned(TimeZone::UTC) else { return Ok(None) };

@@ -449,13 +449,13 @@ fn set(
     let specs = Settings::load(target.volume())
         .map(|settings| settings.config.backends)
         .unwrap_or_default();
-    // The volume reports an unknown backend or an invalid setting.
-    let old = specs.iter().find(|spec| spec.id.as_str() == request.id);
-    let new = old.and_then(|old| old.with(&request.values).ok());
-    let starts_encrypting = new.as_ref().is_some_and(BackendSpec::is_encrypted)
-        && !old.is_some_and(BackendSpec::is_encrypted);
+    // An unknown backend or an invalid setting is ignored here, because the request reports it.
+    let old_spec = specs.iter().find(|spec| spec.id.as_str() == request.id);
+    let new_spec = old_spec.and_then(|spec| spec.with(&request.values).ok());
+    let starts_encrypting = new_spec.as_ref().is_some_and(BackendSpec::is_encrypted)
+        && !old_spec.is_some_and(BackendSpec::is_encrypted);
     if starts_encrypting {
-        ensure_keys_of(&target, new.as_ref().map(|spec| &spec.url), output)?;
+        ensure_keys_of(&target, new_spec.as_ref().map(|spec| &spec.url), output)?;
     }
 
     let response = target.call(&request, output)?;
@@ -496,10 +496,11 @@ fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) 
     print_added(&added, output);
 
     let is_derived = !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
-    let base = BackendSpec::parse(&request.url, &[]).map_err(usage)?.id;
-    // Derived IDs are released behaviour that scripts rely on, so a poor one is only pointed out.
-    let is_poor =
-        (added.id != base || base.as_str() == "cairn") && Removable::of(&added.url).is_none();
+    let default_id = BackendSpec::parse(&request.url, &[]).map_err(usage)?.id;
+    // An ID is poor if it had to be altered to be unique, or is just `cairn`. Scripts rely on how
+    // IDs are derived, so a poor one is only pointed out.
+    let is_poor = (added.id != default_id || default_id.as_str() == "cairn")
+        && Removable::of(&added.url).is_none();
     if is_derived && is_poor {
         let id = &added.id;
         output.note(&format!(

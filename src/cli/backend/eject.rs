@@ -63,7 +63,8 @@ fn is_named(spec: &BackendSpec, name: &str) -> bool {
     spec.id.as_str() == name || spec.is_on_disk(name)
 }
 
-/// Returns a mounted folder with a backend that `name` stands for.
+/// Returns a mounted folder with a backend that `name` stands for, preferring one whose backend is
+/// on a separate disk that is present. Fails if `name` stands for several such disks.
 fn folder_with(name: &str) -> Result<Option<Target>> {
     struct Candidate {
         target: Target,
@@ -110,7 +111,9 @@ fn eject_from(
     let mut ejected = Vec::new();
     for spec in backends {
         let id = spec.id.to_string();
-        // It is ejected already, or is another disk that takes turns at this path.
+        // Only a backend that is up is ejected, and only one that is down is put back into use. A
+        // backend that is down is ejected already, or is on another disk that is mounted at the
+        // same path at other times.
         let is_down = locations
             .iter()
             .any(|location| location.id == id && location.state == BackendState::Down);
@@ -120,6 +123,7 @@ fn eject_from(
 
         match folder.target.call(&EjectBackend { id, ..*request }, output) {
             Ok(backend) => ejected.push(backend),
+            // With `--undo`, a backend that stays unreachable is taken to be on such another disk.
             Err(error) if is_down && error.code == ErrorCode::Degraded => {}
             Err(error) => return Err(output.failure(&error)),
         }
@@ -136,6 +140,23 @@ fn warn_unless_removable(backend: &EjectedBackend, target: &Target, output: &Out
     }
 }
 
+/// Returns the volume from which to eject the backend `name`. Without `--volume`, that is the
+/// default volume if it has such a backend, and otherwise a mounted folder that does.
+fn select_volume(volume: Option<PathBuf>, name: &str) -> Result<Target> {
+    if volume.is_some() {
+        return Target::of_volume(volume);
+    }
+
+    match Target::of_volume(None) {
+        Ok(default) if backends_of(&default)?.iter().any(|spec| is_named(spec, name)) => {
+            Ok(default)
+        }
+        Ok(default) => Ok(folder_with(name)?.unwrap_or(default)),
+        Err(error) if error.code == ErrorCode::NotFound => folder_with(name)?.ok_or(error),
+        Err(error) => Err(error),
+    }
+}
+
 /// Runs `cairn backend eject`. Without `--volume`, any mounted folder may have the backend.
 pub(super) fn eject(
     mut request: EjectBackend,
@@ -145,19 +166,7 @@ pub(super) fn eject(
     if request.id.contains('/') {
         request.id = std::path::absolute(&request.id).map_err(failed)?.display().to_string();
     }
-    let is_implied = volume.is_none();
-    let target = match Target::of_volume(volume) {
-        Err(error) if is_implied && error.code == ErrorCode::NotFound => {
-            folder_with(&request.id)?.ok_or(error)?
-        }
-        Ok(implied)
-            if is_implied
-                && !backends_of(&implied)?.iter().any(|spec| is_named(spec, &request.id)) =>
-        {
-            folder_with(&request.id)?.unwrap_or(implied)
-        }
-        target => target?,
-    };
+    let target = select_volume(volume, &request.id)?;
 
     let named = target.call(&request, output)?;
     warn_unless_removable(&named, &target, output);

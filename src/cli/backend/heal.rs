@@ -66,14 +66,15 @@ pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result
     Ok(())
 }
 
+/// Prints `summary`, and one note for each group of files that could not be changed.
 fn print_report(report: &HealReport, summary: String, output: &Output) {
     output.lines(report, &[summary]);
     for blocked in &report.cannot {
         let names = if blocked.paths.is_empty() { &blocked.first } else { &blocked.paths };
-        let more = if (names.len() as u64) < blocked.contents { ", ..." } else { "" };
+        let ellipsis = if (names.len() as u64) < blocked.contents { ", ..." } else { "" };
         let count = files(blocked.contents);
         let reason = printable(&blocked.reason);
-        output.note(&format!("{count} left unchanged ({}{more}): {reason}", names.join(", ")));
+        output.note(&format!("{count} left unchanged ({}{ellipsis}): {reason}", names.join(", ")));
     }
 }
 

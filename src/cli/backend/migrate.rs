@@ -60,6 +60,7 @@ pub(super) fn print_rebalance_report(report: &RebalanceReport, output: &Output) 
     note_unmoved(&report.migration, output);
 }
 
+/// Prints, by reason, how many copies will not move and how many have to wait.
 fn note_unmoved(report: &MigrationReport, output: &Output) {
     for (reason, count) in &report.job.stays {
         let count = counted(*count, "copy stays", "copies stay");

@@ -117,8 +117,8 @@ pub(crate) fn print_table(locations: &[Location]) {
 pub(super) fn detail_lines(backend: &Location) -> Vec<String> {
     let details = backend.backend();
     let of_capacity = backend.capacity_bytes.map(|bytes| format!(" of {}", ByteSize(bytes)));
-    let storage = details.map(|details| &details.cost_per_month).filter(|cost| *cost != "0");
-    let requests = details.map(|details| &details.spent_this_month).filter(|cost| *cost != "0");
+    let storage_cost = details.map(|details| &details.cost_per_month).filter(|cost| *cost != "0");
+    let request_cost = details.map(|details| &details.spent_this_month).filter(|cost| *cost != "0");
     let latency = details.map(|details| details.latency_ms).filter(|ms| *ms > 0);
     let rows = [
         ("Backend", Some(format!("{} ({})", backend.id, backend.kind))),
@@ -133,8 +133,8 @@ pub(super) fn detail_lines(backend: &Location) -> Vec<String> {
             Some(format!("{}{}", ByteSize(backend.used_bytes), of_capacity.unwrap_or_default())),
         ),
         ("Latency", latency.map(|ms| format!("{ms} ms"))),
-        ("Storage cost", storage.map(|cost| format!("{cost} a month"))),
-        ("Request cost", requests.map(|cost| format!("{cost} this month"))),
+        ("Storage cost", storage_cost.map(|cost| format!("{cost} a month"))),
+        ("Request cost", request_cost.map(|cost| format!("{cost} this month"))),
     ];
 
     let rows = rows.into_iter().filter_map(|(label, value)| Some((label, value?)));

@@ -253,11 +253,11 @@ impl ExcludeArguments {
         let lines = self.exclude_file.as_deref().map(Patterns::read_file).transpose()?;
         let lines = lines.unwrap_or_default();
 
-        let mut missing = lines.iter().chain(&self.exclude).filter(|line| source.misses(line));
-        if let Some(first) = missing.next() {
+        let mut outside = lines.iter().chain(&self.exclude).filter(|line| source.misses(line));
+        if let Some(first) = outside.next() {
             output.note(&format!(
                 "warning: {} outside the directory that is backed up, such as `{}`",
-                counted(1 + missing.count() as u64, "excluded path is", "excluded paths are"),
+                counted(1 + outside.count() as u64, "excluded path is", "excluded paths are"),
                 printable(first)
             ));
         }
@@ -293,6 +293,7 @@ pub(crate) struct KeepArguments {
 }
 
 impl KeepArguments {
+    /// Converts the options to rules, and prints any note from the parsing of `--keep-within`.
     pub fn retention(&self, output: &Output) -> Retention {
         if let Some((_, Some(note))) = &self.keep_within {
             output.note(note);

@@ -1,5 +1,8 @@
 //! Runs the `cairn backup` commands. Only `create` uses a volume.
 //!
+//! A *target* is the directory or bucket that stores backups. The type [`Target`] is unrelated: it
+//! addresses a volume. A *drill* is a trial restore into a scratch directory.
+//!
 //! `create` asks the volume to write the backup. The commands that read or prune a target open it
 //! in this process, so they work after the volume is lost. Those that find damage print their report
 //! first, and then fail.
@@ -97,6 +100,7 @@ fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
     dirs.filter(|dir| Identity::exists(dir)).filter_map(|dir| own_volume(&dir).ok())
 }
 
+/// Extends the object lock of the target `from`, or with `stop` ends its renewal.
 fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Location::parse(from)?;
     let named = volume.map(|dir| Target::of_volume(Some(dir))).transpose()?;
@@ -129,7 +133,8 @@ fn stop_renewing(
     match locks::stop(target) {
         Ok(had_lock) if had_lock || was_recorded => {}
         Ok(_) => return Err(not_found(format!("{target} has no lock"))),
-        // The target may be gone for good.
+        // The target may be gone for good, and the volumes have forgotten it, which is what
+        // matters.
         Err(error) if was_recorded => output.note(&format!("warning: {error}")),
         Err(error) => return Err(error),
     }
@@ -162,6 +167,9 @@ fn drill_backups(
         })?;
         output.lines(&drilled, &text::drilled(&drilled, target.has_met_archived()));
 
+        // The result is recorded in the log of the volume that was backed up, if that is on this
+        // machine. After a failed drill nothing more is recorded, so that the failure stays the
+        // latest entry.
         let is_source = |dir: &PathBuf| {
             Identity::load(dir).is_ok_and(|identity| identity.id.to_string() == manifest.volume)
         };
@@ -263,13 +271,14 @@ fn check_backend(volume: Option<&PathBuf>, id: &str, output: &Output) -> Result<
     let volume = volume.ok_or_else(|| usage("--backend needs a destination in a Cairn mount"))?;
     let backends = Target::of_volume(Some(volume.clone()))?.call(&ListBackends {}, output)?;
     let ids = || backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local");
-    if ids().any(|known| known == id) { Ok(()) } else { Err(unknown_backend(id, ids())) }
+    if ids().any(|other| other == id) { Ok(()) } else { Err(unknown_backend(id, ids())) }
 }
 
 fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
     let QuotaLimits { bytes, inodes } = limits.parse().map_err(failed)?;
     let directory = directory.canonicalize().map_err(failed)?;
-    // The files are restored, so root must not repeat the command as another user.
+    // Selecting another user's volume would make root run the whole command again as that user. The
+    // files are restored already, so fail here instead.
     if let Some(dir) = volume_of(&directory)? {
         own_volume(&dir)?;
     }
@@ -296,10 +305,11 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         check_backend(volume.as_ref(), id, output)?;
     }
 
-    let inner = |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect();
+    let paths_in_backup =
+        |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect();
     let options = restore::Options {
-        include: inner(&arguments.include),
-        priority: inner(&arguments.priority),
+        include: paths_in_backup(&arguments.include),
+        priority: paths_in_backup(&arguments.priority),
         on_conflict: arguments.on_conflict.into(),
         into_mount: volume.is_some(),
         ..restore::Options::new(destination)

@@ -1,8 +1,9 @@
 //! Restores a backup into a mount with the help of its daemon.
 //!
-//! A graft is a change that only the volume can make. This process sends the grafts to the daemon,
-//! and supplies the blocks that they need through two pipes. After the restore, it waits for the
-//! copies that the policy requires.
+//! A file that is written to a mount is hashed anew, and could get another CID than it had. Such a
+//! file is *grafted* instead: the volume creates it directly from the backup's blocks. This process
+//! sends the grafts to the daemon, and supplies the blocks that they need through two pipes. After
+//! the restore, it waits for the copies that the policy requires.
 
 use std::cell::OnceCell;
 use std::os::fd::AsRawFd;
@@ -31,6 +32,7 @@ pub(super) struct Mount {
     /// `None` for the volume of another user, whose daemon takes no requests from this one.
     target: Option<Target>,
     profile: Profile,
+    /// Why the daemon accepts no grafts, or `None` if it does. Determined on first use.
     obstacle: OnceCell<Option<String>>,
 }
 
@@ -72,6 +74,9 @@ impl Mount {
         Ok(())
     }
 
+    /// Asks the daemon to make `grafts` below the directory `top`, and serves its requests for
+    /// blocks from `load` meanwhile. Returns one entry for each graft, which is `None` if it was
+    /// made.
     fn send(
         &self,
         top: Vec<u8>,
@@ -88,7 +93,7 @@ impl Mount {
         let call = move || {
             let request_fd = request_end.as_raw_fd();
             let response_fd = response_end.as_raw_fd();
-            // The restore shows the progress.
+            // JSON mode suppresses the progress display, since the restore shows its own.
             target.call(&MakeGrafts { top, grafts, request_fd, response_fd }, &Output::new(true))
         };
         let (served, response) = side_by_side(serve, call)?;

@@ -1,7 +1,9 @@
 //! The output of the `cairn backup` commands.
 //!
 //! Each function converts one command's result to the lines that are printed without `--json`. A
-//! summary comes first, and any problems follow as lists of paths. Where a function takes
+//! summary comes first, and any problems follow as lists of paths.
+//!
+//! A *part* is one of the files in which a backup target stores data. Where a function takes
 //! `has_archived`, it says whether some of the unreadable parts are only in an archive tier.
 
 use std::path::Path;
@@ -156,10 +158,10 @@ pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
         add_problems(&mut lines, &title, &backup.lost_nodes);
     }
 
-    let whole = verified.backups.iter().filter(|backup| backup.is_whole()).count();
+    let intact = verified.backups.iter().filter(|backup| backup.is_whole()).count();
     let total = counted(verified.backups.len() as u64, "backup", "backups");
-    lines.push(match verified.backups.len() - whole {
-        0 => format!("No damage found in {} of {total}.", grouped(whole as u64)),
+    lines.push(match verified.backups.len() - intact {
+        0 => format!("No damage found in {} of {total}.", grouped(intact as u64)),
         damaged if has_archived => {
             format!("{} of {total} cannot be read in full now.", grouped(damaged as u64))
         }

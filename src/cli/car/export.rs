@@ -67,6 +67,8 @@ pub(in crate::cli) fn export(arguments: ExportArguments, output: &Output) -> Res
     }
 }
 
+/// Writes the tree at `path` into the new or empty directory `dir`, as Filecoin pieces of at most
+/// `piece_size` padded bytes.
 fn export_pieces(
     path: &Path,
     dir: &Path,
@@ -75,7 +77,7 @@ fn export_pieces(
     output: &Output,
 ) -> Result<()> {
     check_piece_size(piece_size).map_err(usage)?;
-    let TargetPath { target, path: inner } = Target::of_path_in(path, volume)?;
+    let TargetPath { target, path: path_in_volume } = Target::of_path_in(path, volume)?;
     let directory = match Directory::open(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             open_parent(dir).and_then(|_| Directory::create_all(dir, 0o777))
@@ -92,10 +94,10 @@ fn export_pieces(
     }
 
     let opened = File::open(directory.itself()).map_err(|e| failure(dir, e))?;
-    let exported =
-        target.call(&ExportPieces { path: inner, fd: opened.as_raw_fd(), piece_size }, output)?;
+    let exported = target
+        .call(&ExportPieces { path: path_in_volume, fd: opened.as_raw_fd(), piece_size }, output)?;
 
-    // The directory may be new too.
+    // Sync the whole filesystem, because the directory itself may be new and not yet durable.
     rustix::fs::syncfs(&opened).map_err(|error| failure(dir, error.into()))?;
     let pieces = counted(exported.pieces, "piece", "pieces");
     let padded = ByteSize(exported.padded_bytes);
@@ -115,11 +117,12 @@ fn export_pieces(
 fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
     let ExportArguments { path, car_version: version, metadata, salvage, volume, .. } = arguments;
     let file = arguments.output.unwrap_or_default();
-    let TargetPath { target, path: inner } = Target::of_path_in(&path, volume)?;
+    let TargetPath { target, path: path_in_volume } = Target::of_path_in(&path, volume)?;
     let out = OutputFile::open(&file)?;
     let prints_summary = !out.is_stdout();
-    let exported = out
-        .write(|fd| target.call(&Export { path: inner, fd, version, metadata, salvage }, output))?;
+    let exported = out.write(|fd| {
+        target.call(&Export { path: path_in_volume, fd, version, metadata, salvage }, output)
+    })?;
 
     if prints_summary {
         let size = ByteSize(exported.bytes);

@@ -45,6 +45,7 @@ pub(in crate::cli) struct ImportArguments {
     volume: Option<PathBuf>,
 }
 
+/// Opens an archive, and returns a descriptor from which the daemon of `volume` may read it.
 fn open(file: &Path, volume: &Path) -> Result<OwnedFd> {
     if file == Path::new("-") {
         return through_pipe(std::io::stdin(), "standard input".to_owned());
@@ -60,6 +61,8 @@ fn open(file: &Path, volume: &Path) -> Result<OwnedFd> {
     Ok(opened.into())
 }
 
+/// Copies `input` into a pipe on a new thread, and returns the pipe's read end. `name` identifies
+/// the input in an error message.
 fn through_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<OwnedFd> {
     let (reader, mut writer) = std::io::pipe().map_err(failed)?;
     // The thread is not joined: it stops at end of input or when the process exits.

@@ -33,7 +33,7 @@ struct Probed {
 
 /// Opens a backend without creating it, and runs the probe that a mount runs.
 fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
-    let other = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
+    let io_failure = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
     let timeout = || {
         let text = format!("no response within {} s", PROBE_TIMEOUT.as_secs());
         BackendError::new(ErrorKind::Timeout, text)
@@ -45,11 +45,14 @@ fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
             backend.probe().await?;
             backend.usage().await
         };
-        let bridge = Bridge::start(1).map_err(other)?;
+        let bridge = Bridge::start(1).map_err(io_failure)?;
         let usage = bridge.wait_unless_stalled(PROBE_TIMEOUT, calls).map_err(|_| timeout())??;
         Ok(Probed { usage, is_writable: !backend.capabilities().read_only })
     };
-    unless_stalled_blocking(PROBE_TIMEOUT, work).map_err(other)?.unwrap_or_else(|| Err(timeout()))
+    // Opening a backend can block too, so the whole probe has a timeout as well as its requests.
+    unless_stalled_blocking(PROBE_TIMEOUT, work)
+        .map_err(io_failure)?
+        .unwrap_or_else(|| Err(timeout()))
 }
 
 fn backend_problem(check: Check<'_>, spec: &BackendSpec, error: BackendError) -> Finding {
@@ -57,6 +60,7 @@ fn backend_problem(check: Check<'_>, spec: &BackendSpec, error: BackendError) ->
     check.error(&failed(error), &fix)
 }
 
+/// Returns the advice for a backend that has failed with `error`.
 fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
     let id = &spec.id;
     let is_directory = spec.path().is_some();
@@ -119,8 +123,9 @@ fn check_backend(
 ) -> Finding {
     let name = format!("backend {}", spec.id);
     let check = Check(&name);
-    let is_marked = reported.is_some_and(|reported| reported.is(|details| details.read_only));
-    let read_only = is_marked || spec.is_read_only();
+    let is_set_read_only =
+        reported.is_some_and(|reported| reported.is(|details| details.read_only));
+    let read_only = is_set_read_only || spec.is_read_only();
     let mount_view = if is_mounted { reported } else { None };
     if let Some(node) = node_of(&spec.url) {
         return check_node_store(&name, node, mount_view);

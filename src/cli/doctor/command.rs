@@ -134,7 +134,7 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         checks.extend(check_cluster(target, output));
     }
 
-    // Only a mount that has just responded is entered.
+    // Accessing the mountpoint could hang unless its daemon has just responded.
     if is_mounted
         && status.is_ok()
         && let Some(mountpoint) = target.mountpoint()

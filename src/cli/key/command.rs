@@ -3,6 +3,9 @@
 //! The keyring has one slot for each passphrase or key that can open the encrypted backends. A
 //! change takes two steps: the keyring in the volume is edited, and then copied to every encrypted
 //! backend. `cairn key sync` repeats the second step if it has failed.
+//!
+//! A *rotation* starts a new key *epoch*: new data is encrypted with a new key, and old data is
+//! re-encrypted in the background.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -152,6 +155,13 @@ fn slot_table(slots: &[SlotRow<'_>]) -> Table {
     table
 }
 
+/// Durably writes a new file that only its owner can read. Fails if it exists.
+fn write_private_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let mut file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(content)?;
+    file.sync_all()
+}
+
 /// The volume and the keyring that a subcommand of `cairn key` works on.
 struct KeyCommand<'o> {
     target: Target,
@@ -277,6 +287,8 @@ impl KeyCommand<'_> {
             .with_hint("a mount keeps trying; so does `cairn key sync`"))
     }
 
+    /// Adds a slot. If the volume has no keyring yet, this creates one, with a recovery key as
+    /// well.
     fn add(&self, request: &AddKey) -> Result<()> {
         let existing = self.keys.load().map_err(key_failure)?;
         match &existing {
@@ -290,6 +302,7 @@ impl KeyCommand<'_> {
         let post_quantum =
             existing.as_ref().map_or(request.post_quantum, |keyring| keyring.post_quantum);
         let label = &request.label;
+        // `None` stands for a recovery key, which is generated below.
         let slot = match &request.recipient {
             Some(recipient) => Some(NewSlot::recipient(recipient, label)),
             None if request.recovery => None,
@@ -326,11 +339,7 @@ impl KeyCommand<'_> {
             return Ok(());
         }
 
-        let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(file);
-        created
-            .and_then(|mut out| {
-                out.write_all(text.expose().as_bytes()).and_then(|()| out.sync_all())
-            })
+        write_private_file(file, text.expose().as_bytes())
             .map_err(|error| failed(format!("cannot write {}: {error}", shown(file))))?;
 
         let summary = format!(
@@ -392,6 +401,7 @@ impl KeyCommand<'_> {
         }
     }
 
+    /// Reports a slot that was left out when the local keyring and a backend's were merged.
     fn note_dropped(&self, Slot { id, label, .. }: &Slot) {
         self.output.note(&format!(
             "slot {} ({}) was in only one of the two keyrings, and was left out; unless it was \

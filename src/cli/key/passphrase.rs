@@ -34,7 +34,8 @@ pub(crate) struct PassphraseOptions {
     passphrase_command: Option<String>,
 }
 
-/// Asks for a passphrase without echo. Returns `None` without a terminal, or if the answer is empty.
+/// Asks for a passphrase without echo. Returns `None` without a terminal, or if the answer is
+/// empty.
 fn prompt(text: &str) -> Result<Option<Passphrase>> {
     if !std::io::stdin().is_terminal() {
         return Ok(None);

@@ -1,4 +1,7 @@
 //! Sends changes of the keyring to the volume's writer, and creates the first keys.
+//!
+//! The keyring holds the keys of the encrypted backends. It has one *slot* for each passphrase,
+//! recovery key or age key that can unlock them.
 
 use std::path::Path;
 
@@ -27,7 +30,8 @@ fn print_recovery_key(key: &Secret) {
     ));
 }
 
-/// Fails if the volume has lost its keyring, which a new one would not replace.
+/// Fails if an encrypted backend has keys, or may have. The volume has then lost its keyring, and a
+/// new one could not decrypt the existing data.
 pub(super) fn refuse_second_keyring(dir: &Path) -> Result<()> {
     let config = Settings::load(dir).map_err(usage)?;
     let may_have_keys = |spec: &&BackendSpec| !key_files(spec).is_ok_and(|files| files.is_empty());
@@ -119,7 +123,7 @@ fn create_if_needed<'u>(
         refuse_second_keyring(dir)?;
     }
 
-    // A new location cannot be opened yet.
+    // An error is ignored here, because a backend that has yet to be created cannot be opened.
     if let Some(spec) =
         specs.iter().find(|spec| key_files(spec).is_ok_and(|files| !files.is_empty()))
     {

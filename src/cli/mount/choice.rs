@@ -35,12 +35,12 @@ impl Choice {
     pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self> {
         let chosen = |volume| Ok(Self { volume, is_guest: false });
         let named = request.volume.as_ref().or(options.volume.as_ref());
-        let last = remembered(mountpoint);
+        let remembered_volume = remembered(mountpoint);
         if request.remembered {
             if named.is_some() {
                 return Err(usage("--remembered and --volume exclude each other"));
             }
-            return chosen(require_remembered(mountpoint, last)?);
+            return chosen(require_remembered(mountpoint, remembered_volume)?);
         }
 
         let candidate = volume_dir(named)?;
@@ -49,9 +49,9 @@ impl Choice {
             || [&request.follow, &request.cluster, &options.follow, &options.cluster]
                 .iter()
                 .any(|url| url.is_some());
-        let falls_to_default = !is_named && request.backends.is_empty() && !options.create;
-        if falls_to_default
-            && last.is_none()
+        let wants_existing_default = !is_named && request.backends.is_empty() && !options.create;
+        if wants_existing_default
+            && remembered_volume.is_none()
             && mountpoint.metadata().is_ok_and(|metadata| is_closed(&metadata))
         {
             return Err(not_found(format!(
@@ -63,27 +63,29 @@ impl Choice {
             ));
         }
 
-        let Some(last) = last.filter(|last| !is_named && !is_same_directory(last, &candidate))
-        else {
+        let Some(remembered_volume) = remembered_volume.filter(|remembered_volume| {
+            !is_named && !is_same_directory(remembered_volume, &candidate)
+        }) else {
             return chosen(candidate);
         };
 
         // Any other volume would make an adopted folder look empty.
-        let is_adopted = is_adopted_into(&last, mountpoint);
-        match (Identity::exists(&candidate) && !is_adopted, Identity::exists(&last)) {
+        let is_adopted = is_adopted_into(&remembered_volume, mountpoint);
+        let can_use_default = Identity::exists(&candidate) && !is_adopted;
+        match (can_use_default, Identity::exists(&remembered_volume)) {
             (true, true) => {
                 print_stderr(format_args!(
                     "cairn: warning: mounting the default volume, but {} was last the mountpoint of \
                      {}; for those files, unmount it and run {}",
                     shown(mountpoint),
-                    shown(&last),
-                    Suggestion::cairn("mount").path(mountpoint).on(&last)
+                    shown(&remembered_volume),
+                    Suggestion::cairn("mount").path(mountpoint).on(&remembered_volume)
                 ));
                 Ok(Self { volume: candidate, is_guest: true })
             }
-            (false, true) => chosen(with_same_owner(mountpoint, &last)?),
+            (false, true) => chosen(with_same_owner(mountpoint, &remembered_volume)?),
             (false, false) if request.backends.is_empty() && !options.create => {
-                Err(missing(mountpoint, &last))
+                Err(missing(mountpoint, &remembered_volume))
             }
             (_, false) => chosen(candidate),
         }
@@ -100,11 +102,13 @@ impl Choice {
     }
 }
 
-/// Returns the volume `last` that `mountpoint` remembers. Fails if there is none, or it is missing.
-fn require_remembered(mountpoint: &Path, last: Option<PathBuf>) -> Result<PathBuf> {
-    match last {
-        Some(last) if Identity::exists(&last) => with_same_identity(mountpoint, &last),
-        Some(last) => Err(missing(mountpoint, &last)),
+/// Returns the volume that `mountpoint` remembers. Fails if there is none, or it is missing.
+fn require_remembered(mountpoint: &Path, remembered_volume: Option<PathBuf>) -> Result<PathBuf> {
+    match remembered_volume {
+        Some(remembered_volume) if Identity::exists(&remembered_volume) => {
+            with_same_identity(mountpoint, &remembered_volume)
+        }
+        Some(remembered_volume) => Err(missing(mountpoint, &remembered_volume)),
         None => Err(usage(format!("{} remembers no volume", shown(mountpoint)))
             .with_hint("mount it once with --volume DIR")),
     }

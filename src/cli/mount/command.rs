@@ -53,6 +53,9 @@ use crate::volume::{Volume, VolumeMode, check_local};
 
 /// Time for which a remount retries while files are open for writing.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
+const REMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which the parent checks whether a daemon that has not reported yet has exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefix of an informational line in the `ready` pipe, after which the parent keeps waiting.
 const NOTICE: &str = "notice";
 /// Encodes a newline within a message in the `ready` pipe.
@@ -153,7 +156,7 @@ fn prepare_mount(request: &Mount, mut options: Options, output: &Output) -> Resu
     }
 
     if !Identity::exists(&choice.volume) {
-        // A refusal must leave no directory behind.
+        // Check the options before the volume directory is created, so that a refusal leaves none.
         sharing_of(request, &options)?;
     }
 
@@ -399,20 +402,25 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
         notify_daemon()?;
     }
 
+    remount_in_kernel(&mountpoint, &kernel)?;
+    if kernel.read_only {
+        notify_daemon()?;
+    }
+    Ok(())
+}
+
+/// Changes the kernel's flags of a mount, retrying for [`REMOUNT_TIMEOUT`] while it is busy.
+fn remount_in_kernel(mountpoint: &Path, options: &MountOptions) -> Result<()> {
     let start = Instant::now();
     let pause = Shutdown::default();
     loop {
-        match crate::fuse::remount(&mountpoint, &kernel) {
-            Ok(()) if kernel.read_only => return notify_daemon().map(drop),
-            Ok(()) => return Ok(()),
-            // The kernel counts a file as open until the daemon has received its close.
-            Err(error)
-                if error.kind() == std::io::ErrorKind::ResourceBusy
-                    && start.elapsed() < REMOUNT_TIMEOUT
-                    && !pause.wait(Duration::from_millis(20)) => {}
-            Err(error) => {
-                return Err(failed(format!("{}: remount: {error}", mountpoint.display())));
-            }
+        let Err(error) = crate::fuse::remount(mountpoint, options) else { return Ok(()) };
+
+        // The kernel counts a file as open until the daemon has received its close.
+        let may_retry =
+            error.kind() == std::io::ErrorKind::ResourceBusy && start.elapsed() < REMOUNT_TIMEOUT;
+        if !may_retry || pause.wait(REMOUNT_RETRY_INTERVAL) {
+            return Err(failed(format!("{}: remount: {error}", mountpoint.display())));
         }
     }
 }
@@ -425,6 +433,7 @@ fn prepare(
     sharing: &Sharing,
     start: &StartOptions,
 ) -> Result<()> {
+    // The daemon of a background mount finds the volume prepared by its parent.
     if request.ready.is_some() {
         return Ok(());
     }
@@ -460,7 +469,7 @@ fn prepare_volume(
     warn_of_plaintext(dir, backends)?;
     if !Identity::exists(dir) {
         let options = create_options(backends, "", "unixfs-v1-2025", local)?;
-        warn_of_existing(dir, backends, AfterWarning::CredentialPrompt)?;
+        warn_of_existing(dir, backends, AfterWarning::AskForConsent)?;
         ensure_keys(dir, backends)?;
         Volume::create(dir, &options)?;
         print_stderr(format_args!("cairn: created a new, empty volume in {}", shown(dir)));
@@ -468,7 +477,7 @@ fn prepare_volume(
     }
 
     let config = Settings::load(dir).map_err(usage)?;
-    let mut new = Vec::new();
+    let mut new_urls = Vec::new();
     for url in backends {
         let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
         match config.backends.iter().find(|attached| attached.is_same_backend(&spec)) {
@@ -477,13 +486,13 @@ fn prepare_volume(
                 "{} is already attached as backend \"{}\"; keeping its settings",
                 spec.url, attached.id
             )),
-            None => new.push(url),
+            None => new_urls.push(url),
         }
     }
 
-    if !new.is_empty() {
-        ensure_keys(dir, new.iter().copied())?;
-        add_to_unmounted(dir, &new, start)?;
+    if !new_urls.is_empty() {
+        ensure_keys(dir, new_urls.iter().copied())?;
+        add_to_unmounted(dir, &new_urls, start)?;
     }
     Ok(())
 }
@@ -633,7 +642,7 @@ fn await_ready(
 ) -> Result<()> {
     let mut exit_status = None;
     loop {
-        if let Ok(text) = receiver.recv_timeout(Duration::from_millis(100)) {
+        if let Ok(text) = receiver.recv_timeout(EXIT_POLL_INTERVAL) {
             return parse_status(&text);
         }
 

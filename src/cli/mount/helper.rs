@@ -30,10 +30,14 @@ fn usage(problem: impl std::fmt::Display) -> Error {
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, PartialEq, Eq)]
 struct HelperCall {
+    /// The positional arguments: the volume directory and the mountpoint.
     paths: Vec<PathBuf>,
     options: Vec<String>,
+    /// `-N`: the mount namespace to enter.
     namespace: Option<OsString>,
+    /// `-s`: ignore unsupported options instead of failing.
     sloppy: bool,
+    /// `-f`: run the checks, but do not mount.
     fake: bool,
     verbose: bool,
     help: bool,
@@ -60,6 +64,8 @@ impl HelperCall {
         Ok(call)
     }
 
+    /// Applies a group of short flags, such as `-sv`. A flag that takes a value uses the remainder
+    /// of the group, or else the next of the `arguments`.
     fn take_flags(
         &mut self,
         mut flags: &[u8],
@@ -175,13 +181,13 @@ pub(crate) fn translate(arguments: &[OsString]) -> Result<Option<Vec<OsString>>>
         return Ok(None);
     }
 
-    let mut line = ["cairn", "mount", "--must-exist"].map(OsString::from).to_vec();
+    let mut command_line = ["cairn", "mount", "--must-exist"].map(OsString::from).to_vec();
     if !call.verbose {
-        line.push("--quiet".into());
+        command_line.push("--quiet".into());
     }
-    line.extend([mountpoint.into_os_string(), "--volume".into(), volume.into()]);
-    line.extend(call.options.iter().flat_map(|word| ["-o", word].map(OsString::from)));
-    Ok(Some(line))
+    command_line.extend([mountpoint.into_os_string(), "--volume".into(), volume.into()]);
+    command_line.extend(call.options.iter().flat_map(|word| ["-o", word].map(OsString::from)));
+    Ok(Some(command_line))
 }
 
 /// Handles `-f` (fake mount): runs only the checks that have no side effects.
@@ -208,16 +214,17 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<()>
 mod tests {
     use super::*;
 
-    fn arguments(line: &str) -> Vec<OsString> {
-        line.split(' ').map(Into::into).collect()
+    fn arguments(command_line: &str) -> Vec<OsString> {
+        command_line.split(' ').map(Into::into).collect()
     }
 
     #[test]
     fn translates_mount_8_arguments() {
-        let line = translate(&arguments("/srv/volume /mnt -sn -o rw,noatime,create")).unwrap();
+        let command_line =
+            translate(&arguments("/srv/volume /mnt -sn -o rw,noatime,create")).unwrap();
         let expected = "cairn mount --must-exist --quiet /mnt --volume /srv/volume \
                         -o rw -o noatime -o create";
-        assert_eq!(line, Some(arguments(expected)));
+        assert_eq!(command_line, Some(arguments(expected)));
     }
 
     #[test]
@@ -232,12 +239,16 @@ mod tests {
             help: false,
         };
 
-        for line in [
+        for command_line in [
             "v -s -f -n -v -o ro,noatime -o sync -N 7 -t fuse.cairn -- -m",
             "-sfnvronoatime,sync -N7 -tcairn -- v -m",
             "-sfo ro,noatime,sync -vN 7 v -- -m",
         ] {
-            assert_eq!(HelperCall::parse(&arguments(line)).unwrap(), expected, "{line}");
+            assert_eq!(
+                HelperCall::parse(&arguments(command_line)).unwrap(),
+                expected,
+                "{command_line}"
+            );
         }
         assert!(
             HelperCall::parse(&arguments("v m -N"))

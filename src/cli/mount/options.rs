@@ -69,9 +69,9 @@ pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {
 }
 
 fn is_ignored(key: &str) -> bool {
-    let mut known =
+    let mut ignored =
         [FOR_OTHERS, WITHOUT_EFFECT, FROM_MOUNT_TABLE].into_iter().flat_map(str::split_whitespace);
-    key.starts_with("x-") || key.starts_with("X-") || known.any(|known| known == key)
+    key.starts_with("x-") || key.starts_with("X-") || ignored.any(|option| option == key)
 }
 
 impl Options {
@@ -154,7 +154,8 @@ impl Options {
         if word == *flag {
             self.kernel.push(word.to_owned());
         } else if RESTRICTIONS.contains(flag) {
-            // It lifts a restriction that the volume would add.
+            // An option such as `suid` is kept, so that it can lift a restriction (`nosuid`) that
+            // the volume's settings would otherwise add.
             self.kernel.push((*opposite).to_owned());
         }
         true
@@ -162,7 +163,7 @@ impl Options {
 
     /// Returns the access times that the mount updates, according to `noatime` and `nodiratime`.
     pub fn access_times(&self) -> AccessTimes {
-        let has = |word| self.kernel.iter().any(|known| known == word);
+        let has = |word| self.kernel.iter().any(|flag| flag == word);
         match (has("noatime"), has("nodiratime")) {
             (true, _) => AccessTimes::None,
             (false, true) => AccessTimes::NotDirectories,

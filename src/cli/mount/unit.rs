@@ -22,12 +22,19 @@ use crate::volume::mountpoint::memory::state_directory;
 const TEMPLATE: &str = include_str!("../../../scripts/packaging/cairn-folder@.service");
 /// The path of the program in the template.
 const PACKAGED_PROGRAM: &str = "/usr/bin/cairn";
-const WANTS: &str = "default.target.wants";
+const WANTS_DIRECTORY: &str = "default.target.wants";
 /// The longest instance name with which the unit's name has 255 bytes.
 const MAX_INSTANCE_BYTES: usize = 255 - "cairn-folder@.service".len();
 /// Time that `systemctl` may take before the user hears of the wait.
-const QUIET_WAIT: Duration = Duration::from_secs(10);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 
+/// The mode bits that let users other than the owner write to a file.
+const GROUP_OR_OTHER_WRITE: u32 = 0o022;
+/// Number of hex digits of the hash that names the unit of a folder with a long path.
+const INSTANCE_HASH_DIGITS: usize = 32;
+
+/// Returns whether units belong to the system's service manager, as root's do, or else to the
+/// user's.
 fn is_system() -> bool {
     rustix::process::geteuid().is_root()
 }
@@ -46,9 +53,8 @@ pub(crate) fn has_systemd() -> bool {
 pub(crate) fn check_program() -> Result<()> {
     let program = program_path().map_err(failed)?;
     let metadata = fs::metadata(&program).map_err(failed)?;
-    if !is_system()
-        || metadata.uid() == 0 && metadata.mode() & 0o022 == 0 && !is_replaceable(&program)
-    {
+    let only_root_writes = metadata.uid() == 0 && metadata.mode() & GROUP_OR_OTHER_WRITE == 0;
+    if !is_system() || (only_root_writes && !is_replaceable(&program)) {
         return Ok(());
     }
     let problem =
@@ -87,7 +93,7 @@ fn systemctl(arguments: &[&str]) -> io::Result<()> {
     let waited = done.clone();
     let notice = format!("cairn: waiting for `systemctl {}`", arguments.join(" "));
     Worker::new("cairn-unit").run(move || {
-        if !waited.wait(QUIET_WAIT) {
+        if !waited.wait(WAIT_NOTICE_DELAY) {
             print_stderr(notice);
         }
     })?;
@@ -120,7 +126,7 @@ impl Unit {
         let mut instance = escaped(path, is_plain).replace('/', "-");
         let unnamed_folder = (instance.len() > MAX_INSTANCE_BYTES).then(|| folder.to_owned());
         if unnamed_folder.is_some() {
-            blake3::hash(path).to_hex()[..32].clone_into(&mut instance);
+            blake3::hash(path).to_hex()[..INSTANCE_HASH_DIGITS].clone_into(&mut instance);
         }
 
         let name = format!("cairn-folder@{instance}.service");
@@ -134,7 +140,7 @@ impl Unit {
 
     /// Returns the path of the symbolic link that enables the unit.
     fn link(&self) -> PathBuf {
-        self.directory.join(WANTS).join(&self.name)
+        self.directory.join(WANTS_DIRECTORY).join(&self.name)
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -148,13 +154,14 @@ impl Unit {
             format!("[Service]\nEnvironment=XDG_STATE_HOME={}", unit_word(&state_directory()?));
         let mut text = TEMPLATE.to_owned();
         if let Some(folder) = &self.unnamed_folder {
-            // An argument would otherwise have its variables expanded.
+            // `%f` stands for the path in the unit's name, which here is only a hash. `\x24` is
+            // `$`, which must be doubled so that systemd does not expand a variable.
             text = text.replace("%f", &unit_word(folder).replace("\\x24", "$$"));
         }
         let text = text.replace(&format!("{PACKAGED_PROGRAM} "), &format!("{program} "));
         let text = text.replacen("[Service]", &service, 1);
 
-        fs::create_dir_all(self.directory.join(WANTS))?;
+        fs::create_dir_all(self.directory.join(WANTS_DIRECTORY))?;
         let file = self.directory.join(&self.name);
         crate::runtime::replace_file(&file, text.as_bytes(), 0o644)?;
         if self.is_enabled() { Ok(()) } else { symlink(file, self.link()) }
@@ -169,7 +176,7 @@ impl Unit {
         systemctl(&["daemon-reload"])?;
         let started = systemctl(&["start", &self.name]);
         if started.is_err() {
-            // It would keep trying.
+            // systemd would otherwise keep restarting the failed unit.
             self.stop();
         }
         started

@@ -30,6 +30,8 @@ const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
 /// Time that an unmount waits for a daemon that is hung.
 const HUNG_DEADLINE: Duration = Duration::from_secs(30);
 
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The output of `cairn umount`.
 #[derive(Serialize)]
 #[serde(untagged)]
@@ -109,7 +111,7 @@ pub(crate) fn umount(
         None => detach_dead_mount(&dir)?,
     };
 
-    // The daemon may have been one of an earlier release.
+    // A daemon of an earlier release does not record that its mountpoint is an adopted folder.
     if let Some(mountpoint) = &mountpoint {
         AdoptedFolder::recognize(&dir, mountpoint);
     }
@@ -135,8 +137,10 @@ fn detach_dead_mount(dir: &Path) -> Result<UnmountOutcome> {
     Ok(UnmountOutcome::Detached { mountpoint, pending: 0, checkpoint: None })
 }
 
-/// A daemon of release 95125673 unmounts by the path that it was given, which fails after a rename of
-/// a directory above it. Returns `None` if the refusal stands.
+/// Unmounts directly, after a `refusal` that an older daemon may have given by mistake.
+///
+/// A daemon of release 95125673 unmounts by the path that it was started with, which fails once a
+/// directory above that path has been renamed. Returns `None` if the refusal stands.
 fn unmount_moved(
     dir: &Path,
     mountpoint: Option<&Path>,
@@ -167,7 +171,7 @@ fn await_exit(dir: &Path) -> Result<()> {
     let start = Instant::now();
     let pause = Shutdown::default();
     while Lock::is_held(dir) {
-        if start.elapsed() > UMOUNT_DEADLINE || pause.wait(Duration::from_millis(20)) {
+        if start.elapsed() > UMOUNT_DEADLINE || pause.wait(LOCK_POLL_INTERVAL) {
             return Err(Error::new(
                 ErrorCode::Busy,
                 "the volume is unmounted, but the daemon is still writing; see daemon.log in the \

@@ -148,13 +148,14 @@ fn open_special_file(path: &Path, entry: &File, owner: u32) -> Result<Kind> {
 /// Follows the links at the end of `path`. Another user's link leads only to a directory of theirs.
 fn resolve(path: &Path) -> Result<Kind> {
     let fail = |error| failure(path, error);
-    let mut next = path.to_owned();
-    let mut link_owners = Vec::new();
-    // The next path leads through this directory's descriptor.
+    let mut current_path = path.to_owned();
+    let mut untrusted_link_owners = Vec::new();
+    // After a link, `current_path` leads through the descriptor of the link's directory, which must
+    // therefore stay open until that path has been opened.
     let mut link_directory = None;
 
     for _ in 0..MAX_LINKS {
-        let directory = open_parent(&next).map_err(|error| match error.kind() {
+        let directory = open_parent(&current_path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
                 not_found(format!("cannot write {}: its directory does not exist", shown(path)))
             }
@@ -162,9 +163,9 @@ fn resolve(path: &Path) -> Result<Kind> {
         })?;
         drop(link_directory.take());
 
-        let Entry { name, opened } = Entry::open(path, &next, &directory)?;
+        let Entry { name, opened } = Entry::open(path, &current_path, &directory)?;
         let owner = directory.itself().metadata().map_err(fail)?.uid();
-        if let Some(other) = link_owners.iter().find(|uid| **uid != owner) {
+        if let Some(other) = untrusted_link_owners.iter().find(|uid| **uid != owner) {
             return Err(failed(format!(
                 "{} is a link of user {other} to a directory that is not that user's; if you mean \
                  that file, name it directly",
@@ -181,7 +182,8 @@ fn resolve(path: &Path) -> Result<Kind> {
             return open_special_file(path, &entry, metadata.uid());
         }
 
-        // Such a link stands for an open file, as /dev/stdout does, and its text may name none.
+        // A link in /proc, to which /dev/stdout leads, stands for an open file. Its text need not
+        // be a path, so the kernel has to follow it.
         let filesystem = rustix::fs::fstatfs(&directory).map_err(|error| fail(error.into()))?;
         if filesystem.f_type == rustix::fs::PROC_SUPER_MAGIC {
             return File::options()
@@ -192,9 +194,9 @@ fn resolve(path: &Path) -> Result<Kind> {
         }
 
         let text = rustix::fs::readlinkat(&entry, "", Vec::new()).map_err(|e| fail(e.into()))?;
-        next = directory.entry(std::ffi::OsStr::from_bytes(text.as_bytes()));
+        current_path = directory.entry(std::ffi::OsStr::from_bytes(text.as_bytes()));
         if !is_trusted(metadata.uid()) {
-            link_owners.push(metadata.uid());
+            untrusted_link_owners.push(metadata.uid());
         }
         link_directory = Some(directory);
     }
@@ -258,7 +260,8 @@ fn replace<T>(
     written
 }
 
-/// Pipes, most devices and the directories of some filesystems have nothing to sync.
+/// Syncs `file`, unless it does not support that, like pipes, most devices and the directories of
+/// some filesystems.
 fn sync_if_possible(file: &File) -> io::Result<()> {
     match file.sync_all() {
         Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),
@@ -277,7 +280,7 @@ fn write_through<T>(path: &Path, mut out: File, write: impl FnOnce(i32) -> Resul
 
     let written = write(writer.as_raw_fd());
     drop(writer);
-    // A failure of the copy breaks the pipe, so it is the cause of the writer's.
+    // A failed copy breaks the pipe and so fails the writer too. Its error is reported first.
     let copied = copy.join().map_err(|_| failed("the output thread panicked"))?;
     let name = if path == Path::new("-") { Path::new("standard output") } else { path };
     copied.map_err(|error| failure(name, error))?;

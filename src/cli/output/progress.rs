@@ -35,11 +35,13 @@ struct Advance {
 }
 
 impl Advance {
-    /// Returns the report's label, without the pace that its sender may have appended.
+    /// Returns the report's label, without its pace: the rate and time left that some senders
+    /// append.
     fn label(&self) -> &str {
         let (label, _pace) = split_pace(&self.report.what);
         label
     }
+
     /// Returns the text to show instead of the rate, if the work has stalled.
     fn stall(&self, now: Instant) -> Option<String> {
         let idle = now.saturating_duration_since(self.received);
@@ -147,10 +149,12 @@ impl Progress {
     /// Records a report, and returns the text to show if an update is due.
     fn update(&mut self, report: &ProgressReport, now: Instant) -> Option<String> {
         let (label, _) = split_pace(&report.what);
+        // A new label or a falling count starts a new phase, whose rate is measured afresh.
         self.phase.take_if(|phase| phase.label != label || report.done < phase.done);
         let start = || Phase { label: label.to_owned(), started: now, done: report.done };
         let phase = self.phase.get_or_insert_with(start);
 
+        // A report that repeats the last one keeps that one's time, from which a stall is measured.
         let mut advance = self.advance.lock();
         let is_same = |last: &Advance| last.report.done == report.done && last.label() == label;
         advance.take_if(|last| !is_same(last));
@@ -206,10 +210,12 @@ fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String
     } else if advanced > 0 && elapsed >= SHORTEST_SAMPLE {
         let advanced = u128::from(advanced);
         let millis = elapsed.as_millis();
-        let per =
-            |unit_millis: u128| u64::try_from(advanced * unit_millis / millis).unwrap_or(u64::MAX);
-        parts.push(match per(1000) {
-            0 => format!(", {}/h", amount(per(3_600_000))),
+        let rate_per = |period: Duration| {
+            u64::try_from(advanced * period.as_millis() / millis).unwrap_or(u64::MAX)
+        };
+        // A rate below one item per second is shown per hour.
+        parts.push(match rate_per(Duration::from_secs(1)) {
+            0 => format!(", {}/h", amount(rate_per(Duration::from_hours(1)))),
             rate => format!(", {}/s", amount(rate)),
         });
 

@@ -12,8 +12,8 @@ use crate::runtime::Directory;
 use crate::types::error::{Result, failed, usage};
 use crate::volume::identity::Identity;
 
-/// Returns the absolute path that root may take `path` for. A last link is followed only outside the
-/// mounts.
+/// Resolves `path` through only those links that root can trust. A link in the last component is
+/// followed only if it lies outside all mounts.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
     let Some((parent, name)) = absolute.parent().zip(absolute.file_name()) else {
@@ -42,21 +42,31 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Fails unless root may take `typed` for the path `inner` of the volume in `dir`. The volume follows
-/// no link in `inner`, so a later change cannot redirect the command.
-pub(in crate::cli) fn refuse_planted_links(typed: &Path, dir: &Path, inner: &[u8]) -> Result<()> {
-    let is_literal = from_root(typed).as_os_str().as_bytes() == inner;
+/// Checks that the argument `typed` leads to `path_in_volume` of the volume in `dir` without
+/// passing through an untrusted link. The check applies only to root.
+///
+/// The volume follows no link in `path_in_volume`, so a later change cannot redirect the command.
+pub(in crate::cli) fn refuse_planted_links(
+    typed: &Path,
+    dir: &Path,
+    path_in_volume: &[u8],
+) -> Result<()> {
+    let is_literal = from_root(typed).as_os_str().as_bytes() == path_in_volume;
     if is_literal || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
     let path = expand_home(typed.to_owned()).map_err(usage)?;
-    if inner.is_empty() && Identity::exists(&path) {
+    if path_in_volume.is_empty() && Identity::exists(&path) {
         return Ok(());
     }
 
     let resolved = resolve(&path).map_err(|error| failed(format!("{}: {error}", shown(typed))))?;
     match mount_containing_literal(&resolved) {
-        Some(mounted) if mounted.path == inner && is_same_directory(&mounted.volume, dir) => Ok(()),
+        Some(mounted)
+            if mounted.path == path_in_volume && is_same_directory(&mounted.volume, dir) =>
+        {
+            Ok(())
+        }
         _ => Err(failed(format!("{} has changed meanwhile; run this again", shown(typed)))),
     }
 }

@@ -34,7 +34,7 @@ const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 const CHUNK_BYTES: usize = 64 << 10;
 /// The maximum rounds of copying after the child has exited. Another process may have inherited the
 /// child's pipes, and never stop writing.
-const LAST_ROUNDS: u32 = 64;
+const MAX_ROUNDS_AFTER_EXIT: u32 = 64;
 
 /// Runs the command `arguments` as the user `owner`, on the volume in `dir`. Returns its exit code.
 pub(super) fn run_as(owner: u32, dir: &Path, arguments: &[OsString]) -> Result<i32> {
@@ -43,7 +43,8 @@ pub(super) fn run_as(owner: u32, dir: &Path, arguments: &[OsString]) -> Result<i
     let mut child = start(owner, dir, arguments).map_err(cannot)?;
     let status = relay(&mut child, &terminated).map_err(cannot)?;
 
-    // The other codes describe the volume, and have nothing to do with permissions.
+    // A general failure, a usage error or "not found" (1 to 3) may be due to the change of user.
+    // The other codes describe the state of the volume.
     if matches!(status.code(), Some(1..=3)) {
         print_stderr(format_args!(
             "cairn: this ran as {}, who owns {}, without root's environment and terminal",
@@ -51,6 +52,7 @@ pub(super) fn run_as(owner: u32, dir: &Path, arguments: &[OsString]) -> Result<i
             shown(dir)
         ));
     }
+    // Shells report a death by a signal as 128 plus its number.
     Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1))
 }
 
@@ -148,12 +150,14 @@ impl Stream {
 /// Replaces control characters, with which output could make a terminal type or hide text.
 #[derive(Default)]
 struct TerminalFilter {
+    /// The last byte seen, because a character can be split between two reads.
     previous: u8,
 }
 
 impl TerminalFilter {
     fn clean(&mut self, bytes: &mut [u8]) {
         for byte in bytes {
+            // In UTF-8, the C1 control characters U+0080 to U+009F are 0xc2 and a second byte.
             let is_c1 = self.previous == 0xc2 && (0x80..=0x9f).contains(byte);
             self.previous = *byte;
             if is_c1 || byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t') {
@@ -182,7 +186,7 @@ fn relay(child: &mut Child, terminated: &AtomicBool) -> io::Result<ExitStatus> {
         copy_ready(&mut streams, &mut buffer)?;
     };
 
-    for _ in 0..LAST_ROUNDS {
+    for _ in 0..MAX_ROUNDS_AFTER_EXIT {
         if streams.is_empty() || !copy_ready(&mut streams, &mut buffer)? {
             break;
         }

@@ -26,8 +26,8 @@ use crate::types::error::{Result, usage};
 use crate::types::input::time::parse_time;
 use crate::types::{ByteSize, Timestamp, grouped};
 
-/// Number of scanned rows after which a listing stops and prints a cursor.
-const MAX_SCANNED_ROWS: u64 = 1_000_000;
+/// Number of scanned pins after which a listing stops and prints a cursor.
+const MAX_SCANNED_PINS: u64 = 1_000_000;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PinVerb {
@@ -303,8 +303,9 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
     let listing = fetch_pages(target, request, output)?;
     output.lines(&listing, &text::list_lines(&listing.pins));
     match (listing.examined, &listing.next) {
-        (rows, Some(next)) if rows >= MAX_SCANNED_ROWS => {
-            output.note(&format!("scanned {} pins; continue with --after {next}", grouped(rows)));
+        (examined, Some(next)) if examined >= MAX_SCANNED_PINS => {
+            output
+                .note(&format!("scanned {} pins; continue with --after {next}", grouped(examined)));
         }
         (_, Some(next)) => output.note(&format!("more results: use --after {next}")),
         (_, None) if listing.pins.is_empty() => output.note("no pins found"),
@@ -377,8 +378,8 @@ fn seconds_since(time: Timestamp) -> u64 {
     time.to_system().elapsed().map_or(0, |age| age.as_secs())
 }
 
-/// Fetches pages until the limit is reached, the listing ends or [`MAX_SCANNED_ROWS`] rows were
-/// scanned. Each request scans a bounded number of rows, so a page may be empty.
+/// Fetches pages until the limit is reached, the listing ends or [`MAX_SCANNED_PINS`] pins were
+/// scanned. Each request scans a bounded number of pins, so a page may be empty.
 fn fetch_pages(target: &Target, mut request: ListPins, output: &Output) -> Result<PinListing> {
     let mut pins = Vec::new();
     let mut examined = 0;
@@ -388,7 +389,7 @@ fn fetch_pages(target: &Target, mut request: ListPins, output: &Output) -> Resul
         let count = u16::try_from(page.pins.len()).unwrap_or(u16::MAX);
         pins.extend(page.pins);
         request.limit = request.limit.saturating_sub(count);
-        if request.limit == 0 || page.next.is_none() || examined >= MAX_SCANNED_ROWS {
+        if request.limit == 0 || page.next.is_none() || examined >= MAX_SCANNED_PINS {
             return Ok(PinListing { pins, examined, next: page.next });
         }
         request.after = page.next;

@@ -289,19 +289,22 @@ pub(super) fn verified_lines(total: &PinsVerified) -> Vec<String> {
 
 pub(super) fn replicated_line(total: &PinsReplicated) -> String {
     let selected = selection(total.files, total.contents);
-    let present = total.there_before.unwrap_or(0);
+    let already_present = total.there_before.unwrap_or(0);
     match (&total.to, total.complete) {
         _ if total.contents == 0 => "There are no files with data to replicate.".into(),
         (None, None) => {
             format!("Requested the missing copies of {selected}; --wait waits for them.")
         }
         (None, Some(_)) => format!("No copies of {selected} are missing."),
-        (Some(to), _) if present == total.contents => format!("{to} already holds {selected}."),
+        (Some(to), _) if already_present == total.contents => {
+            format!("{to} already holds {selected}.")
+        }
         (Some(to), complete) => {
             let verb = if complete.is_some() { "Copied" } else { "Started copying" };
-            let had = (present > 0).then(|| format!("; it already held {}", grouped(present)));
-            let count = files(total.contents.saturating_sub(present));
-            format!("{verb} {count} to {to}{}.", had.unwrap_or_default())
+            let already_held = (already_present > 0)
+                .then(|| format!("; it already held {}", grouped(already_present)));
+            let count = files(total.contents.saturating_sub(already_present));
+            format!("{verb} {count} to {to}{}.", already_held.unwrap_or_default())
         }
     }
 }
@@ -316,8 +319,8 @@ pub(super) fn unpinned_lines(total: &PinsUnpinned) -> Vec<String> {
     }
 
     if total.unpinned.len() > MAX_UNPINNED_PATHS {
-        let more = total.unpinned.len() - MAX_UNPINNED_PATHS;
-        lines.push(format!("  and {more} more; --json lists them all"));
+        let unlisted = total.unpinned.len() - MAX_UNPINNED_PATHS;
+        lines.push(format!("  and {unlisted} more; --json lists them all"));
     }
 
     if total.files_kept > 0 {

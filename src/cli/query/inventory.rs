@@ -77,12 +77,18 @@ impl Inventory {
 
         let path = from_root(self.path.as_deref().unwrap_or(Path::new("")));
         // Hints must not name the temporary volume, so it gets an output of its own.
-        let inner = Output::new(output.is_json());
-        self.save(&Target::of_volume(Some(dir))?, path.into_os_string().into_vec(), file, &inner)?;
+        let scratch_output = Output::new(output.is_json());
+        self.save(
+            &Target::of_volume(Some(dir))?,
+            path.into_os_string().into_vec(),
+            file,
+            &scratch_output,
+        )?;
         report_gaps(&recovery, output)
     }
 }
 
+/// Prints the ways in which the recovered state is incomplete. Fails if data is lost or damaged.
 fn report_gaps(recovery: &Recovery, output: &Output) -> Result<()> {
     for spec in &recovery.unreachable {
         output.note(&format!(

@@ -45,10 +45,10 @@ pub(crate) fn status(
     verbose: bool,
     output: &Output,
 ) -> Result<()> {
-    let names_none = target.mountpoint.is_none()
+    let names_no_volume = target.mountpoint.is_none()
         && target.volume.is_none()
         && std::env::var_os("CAIRN_VOLUME").is_none_or(|dir| dir.is_empty());
-    let lists_folders = names_none && !output.is_json() && std::io::stdout().is_terminal();
+    let lists_folders = names_no_volume && !output.is_json() && std::io::stdout().is_terminal();
     let target = match Target::of_volume_or_path(target.mountpoint, target.volume) {
         Err(error) if error.code == ErrorCode::NotFound && lists_folders && has_folders() => {
             return status_of_all(check, output);
@@ -123,6 +123,7 @@ impl Report<'_> {
         }
     }
 
+    /// Prints the state, its summary, the conditions that the summary omits, and the next step.
     fn print_verdict(&self) {
         let status = self.status;
         let conditions = || self.safety().into_iter().flat_map(|safety| &safety.conditions);
@@ -146,6 +147,7 @@ impl Report<'_> {
         }
     }
 
+    /// Prints the alarms, conflicts, warnings and notes.
     fn print_problems(&self) {
         let status = self.status;
         self.print_list("ALARM", status.alarms.iter().map(|alarm| self.describe_alarm(alarm)));
@@ -185,7 +187,7 @@ impl Report<'_> {
         }
 
         let heading = format!("{} (since {since})", alarm_title(kind, subject));
-        // The released `Alarm` and the summary are texts, so only their words show a repetition.
+        // Both are plain text, so the alarm counts as repeated if the summary has its first clause.
         let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
         if !self.status.summary.contains(first_clause) {
             return format!("{heading}: {detail}");
@@ -219,7 +221,8 @@ impl Report<'_> {
         self.print_field("last drill", drill.as_deref().unwrap_or("none"));
     }
 
-    /// Prints the oldest of the backends' last successful checks.
+    /// Prints when a recovery from the backends was last checked: the oldest of their latest
+    /// passes.
     fn print_recovery_check(&self) {
         let backends = || self.safety().into_iter().flat_map(|safety| &safety.backends);
         let oldest = backends().filter_map(|backend| backend.recovery_checked.as_ref()).min();
@@ -236,6 +239,7 @@ impl Report<'_> {
         self.print_field("recovery", &text);
     }
 
+    /// Prints each backend's last whole state: the newest one for which it has all the data.
     /// Without `--verbose`, leaves out the backends that have the present state.
     fn print_whole_states(&self) {
         let backends = self.safety().into_iter().flat_map(|safety| &safety.backends);
@@ -412,6 +416,7 @@ impl Report<'_> {
         }
     }
 
+    /// Prints the fields that only `--verbose` shows, and the full table of backends.
     fn print_details(&self) {
         let VolumeStatus { volume, checkpoint, memory, capacity, backends, .. } = self.status;
         self.print_field("volume", &format!("{} ({volume})", self.dir.display()));

@@ -21,8 +21,10 @@ use crate::types::{Cid, Suggestion, Timestamp, counted, printable};
 use crate::volume::file_names::printable_once;
 
 /// Width of the backend column while following, when the ids to come are not known.
-const BACKEND_WIDTH: usize = 10;
+const FOLLOW_BACKEND_WIDTH: usize = 10;
 const MAX_BACKEND_WIDTH: usize = 64;
+/// Length of a version 0 CID. A shorter subject is taken for a name, even if it parses as a CID.
+const MIN_CID_CHARS: usize = 46;
 
 /// Parses the value of `--flag` as an age, a date or a time.
 pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp> {
@@ -92,7 +94,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
 /// Prints events as they occur, until the daemon ends the stream. Fails without a daemon.
 fn follow_events(target: &Target, query: EventQuery, output: &Output) -> Result<()> {
     let response = target.subscribe(&ListEvents { query, follow: true }, &mut |event| {
-        print_event(output, &event, BACKEND_WIDTH);
+        print_event(output, &event, FOLLOW_BACKEND_WIDTH);
         true
     });
     let response = response.ok_or_else(|| {
@@ -110,7 +112,7 @@ fn follow_events(target: &Target, query: EventQuery, output: &Output) -> Result<
 
 /// Prints one page of events, and says how to get those that did not fit.
 fn print_page(target: &Target, query: EventQuery, output: &Output) -> Result<()> {
-    let from_start = query.after.is_some();
+    let pages_forward = query.after.is_some();
     let page = target.call(&ListEvents::page(query), output)?.into_page()?;
     let backends = page.events.iter().filter_map(|event| event.backend.as_ref());
     let width = backends.map(String::len).max().unwrap_or(0).min(MAX_BACKEND_WIDTH);
@@ -123,7 +125,7 @@ fn print_page(target: &Target, query: EventQuery, output: &Output) -> Result<()>
     }
 
     if page.more {
-        let text = if from_start {
+        let text = if pages_forward {
             format!("more events: use --after {}", page.next)
         } else {
             "earlier events omitted; raise --limit, or use --after 0 to start at the \
@@ -256,7 +258,7 @@ fn print_event(output: &Output, event: &Event, backend_width: usize) {
 /// Joins an event's subject and detail. A file's path, which the detail has, precedes its CID.
 fn describe(event: &Event) -> String {
     let Event { subject, detail, count, .. } = event;
-    let is_cid = subject.parse::<Cid>().is_ok() && subject.len() >= 46;
+    let is_cid = subject.parse::<Cid>().is_ok() && subject.len() >= MIN_CID_CHARS;
     if event.backend.as_ref() == Some(subject) {
         let help = EventKind::from_name(&event.kind).map_or("", EventKind::help);
         return if detail.is_empty() { help.to_owned() } else { detail.clone() };

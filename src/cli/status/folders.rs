@@ -28,6 +28,7 @@ struct Row {
     next_step: Option<String>,
     files: Option<u64>,
     bytes: Option<u64>,
+    /// The state as the text output shows it.
     #[serde(skip)]
     label: &'static str,
     /// The error code with which `--check` fails.
@@ -62,7 +63,8 @@ impl Row {
             return unmounted.explained_by(&moving);
         }
 
-        // Each folder has hints of its own, and no progress display.
+        // Each folder gets its own `Output`, so that hints name its volume. JSON mode suppresses
+        // the progress display.
         match query(&folder.target, &Output::new(true)) {
             Ok(status) => Self {
                 state: status.state.as_str(),
@@ -83,6 +85,7 @@ impl Row {
         }
     }
 
+    /// Replaces the summary and the next step with those of `error`.
     fn explained_by(self, error: &Error) -> Self {
         let next_step = error.hint().map(str::to_owned);
         Self { summary: error.problem().to_owned(), next_step, ..self }

@@ -46,19 +46,21 @@ fn describe(info: &Info, from_root: &Path, volume: &Path) -> Vec<String> {
         format!("policy  {}", printable(&info.policy)),
     ];
 
-    let about = |verb| Suggestion::cairn(verb).path(from_root).on(volume);
+    let command_for_path = |verb| Suggestion::cairn(verb).path(from_root).on(volume);
     let copies = match info.pin {
         Some(PinState::BelowMin) => {
-            format!("below the policy's minimum ({})", about("policy explain"))
+            format!("below the policy's minimum ({})", command_for_path("policy explain"))
         }
         Some(PinState::BelowTarget) => {
-            format!("below the policy's target ({})", about("policy explain"))
+            format!("below the policy's target ({})", command_for_path("policy explain"))
         }
         Some(PinState::AtTarget) => "at the policy's target".to_owned(),
         Some(PinState::OverMax) => {
             format!("above the policy's maximum ({})", Suggestion::cairn("trim").on(volume))
         }
-        None if info.kind == "directory" => format!("kept per file ({})", about("pin ls")),
+        None if info.kind == "directory" => {
+            format!("kept per file ({})", command_for_path("pin ls"))
+        }
         None => "none needed: it is stored in the metadata checkpoints".to_owned(),
     };
 

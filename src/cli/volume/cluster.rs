@@ -127,13 +127,13 @@ fn leave(target: &Target, node: Option<String>, output: &Output) -> Result<()> {
     }
 
     let left = target.call(&LeaveCluster { node }, output)?;
-    let rest = match (left.had_store, left.is_mounted) {
+    let consequence = match (left.had_store, left.is_mounted) {
         (true, true) => " Its store is no longer used; unmount the node.",
         (true, false) => " Its store is no longer used.",
         (false, true) => " Its mount is now a read-only follower.",
         (false, false) => "",
     };
-    let text = format!("Node \"{}\" has left the cluster.{rest}", printable(&left.node));
+    let text = format!("Node \"{}\" has left the cluster.{consequence}", printable(&left.node));
     output.sentence(&left, &text);
     Ok(())
 }

@@ -13,7 +13,7 @@ pub(crate) enum AfterWarning {
     /// The command goes on.
     Continue,
     /// A user at a terminal must agree before the command goes on.
-    CredentialPrompt,
+    AskForConsent,
 }
 
 /// Warns if `backends` already hold a volume, which the user may rather want to recover.
@@ -38,7 +38,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], next: AfterWarni
     }
 
     let needs_consent =
-        next == AfterWarning::CredentialPrompt && !existing.is_empty() && is_interactive();
+        next == AfterWarning::AskForConsent && !existing.is_empty() && is_interactive();
     if needs_consent && !output::ask("Create a new, empty volume anyway?").map_err(failed)? {
         return Err(failed("no volume was created"));
     }

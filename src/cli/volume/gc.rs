@@ -145,6 +145,8 @@ fn describe(pass: &GcPass, run: bool) -> String {
     }
 }
 
+/// Describes the counters of the location `id`. A block is *dead* if nothing references it, and
+/// *due* once its grace period has ended.
 fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     let mut parts = vec![match counts.dead_blocks {
         0 => format!("{id}: no unreferenced data"),
@@ -192,6 +194,7 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
     let lines: Vec<String> = report.locations.iter().map(|pass| describe(pass, run)).collect();
     output.lines(&report, &lines);
 
+    // A backend's last whole state is the newest restore point for which it has all the data.
     if abandon_whole {
         output.note(if no_grace {
             "the backend has no whole state until it has caught up"
@@ -315,7 +318,7 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
 }
 
 fn list_trash(target: &Target, request: &ListTrash, output: &Output) -> Result<()> {
-    let is_first = request.after.is_none();
+    let is_first_page = request.after.is_none();
     let page = target.call(request, output)?;
     let lines = if page.contents.is_empty() { Vec::new() } else { trash_table(&page).lines() };
     output.lines(&page, &lines);
@@ -325,7 +328,7 @@ fn list_trash(target: &Target, request: &ListTrash, output: &Output) -> Result<(
             output.note(&format!("there may be more results: use --after {next}"));
         }
         None if !lines.is_empty() => {}
-        None if is_first => output
+        None if is_first_page => output
             .note("the trash is empty; `cairn restore PATH` brings back what a restore point has"),
         None => output.note("there are no more deleted files"),
     }

@@ -43,7 +43,8 @@ pub(super) fn may_prompt(output: &Output) -> bool {
     !output.is_json() && is_interactive() && std::io::stdout().is_terminal()
 }
 
-/// Returns the path that a backend has recorded, unless files there could run without being asked to.
+/// Returns the mountpoint that a backend has recorded, if it is safe to propose. Files in a system
+/// directory, a `bin` directory or a hidden one could be run automatically, so those are refused.
 fn proposed_path(recorded: Option<&str>) -> Option<PathBuf> {
     let path = expand_home(recorded?.into()).ok()?;
     let is_ordinary = |part: Component<'_>| match part {
@@ -95,13 +96,15 @@ fn folder_using(url: &str) -> Option<PathBuf> {
     let spec = BackendSpec::parse(url, &[]).ok()?;
     let uses_it = |folder: &Folder| {
         let settings = Settings::load(folder.target.volume());
-        settings
-            .is_ok_and(|settings| settings.backends.iter().any(|known| known.is_same_place(&spec)))
+        settings.is_ok_and(|settings| {
+            settings.backends.iter().any(|backend| backend.is_same_place(&spec))
+        })
     };
     own_folders().into_iter().find(uses_it).map(|folder| folder.path)
 }
 
-/// Names a directory without settings by its path, as a user would.
+/// Returns the command that recovers from `url`. A `file:` URL without settings is written as a
+/// path.
 fn recovery_command(url: &str) -> Suggestion {
     let command = Suggestion::cairn("recover --from");
     match BackendSpec::parse(url, &[]).ok().and_then(|spec| spec.path()) {
@@ -154,7 +157,8 @@ pub(super) fn choose_folders(
     }
     listing.iter().for_each(print_stderr);
 
-    // The failure of one folder must not keep the user from the others.
+    // The failure of one folder must not keep the user from the others. `outcome` stays `None` as
+    // long as the user has declined every folder.
     let mut outcome = None;
     for held in folders {
         if let Some(folder) = folder_using(&held.url)
@@ -317,7 +321,8 @@ pub(super) fn offer_mount(
     let Some(folder) = choose_mountpoint(proposed, dir)? else { return Ok(false) };
     let autostart = wants_autostart(&folder)?;
 
-    // Here the user sees a wait for the previous owner, or its refusal. A unit would only log them.
+    // Take ownership in this process first, so that the user sees any wait for the previous owner,
+    // or its refusal. A systemd unit would only log them.
     let target = Target::of_volume(Some(dir.to_owned()))?;
     output.set_volume(dir);
     target

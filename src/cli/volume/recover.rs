@@ -2,6 +2,9 @@
 //!
 //! The recovery itself is in `volume::recovery`. This file selects the state to recover, reports
 //! which files are missing or unreadable, and chooses the exit code.
+//!
+//! The backends may lack the data of some recent changes. `--whole` then selects the *last whole
+//! state*: the newest restore point for which they have all the data.
 
 use std::path::{Path, PathBuf};
 
@@ -257,7 +260,7 @@ fn summary_lines<S>(
 /// Asks the user to check the time of a state that was recovered from an encrypted volume.
 fn note_age_if_encrypted(recovery: &Recovery, output: &Output) {
     if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
-        // Authentication cannot reveal that the newest objects were removed.
+        // Encryption detects altered objects, but not that someone has removed the newest ones.
         let written =
             humantime::format_rfc3339_seconds(recovery.recovered.manifest.created.to_system());
         output.note(&format!(
@@ -404,7 +407,7 @@ fn report_whole_files(state: &WholeState, is_verified: bool) {
 
 /// Reports the gaps of the newest state.
 fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: bool) {
-    let Recovery { recovered, unreadable, unreachable, .. } = recovery;
+    let recovered = &recovery.recovered;
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
     if *count > 0 {
         print_stderr(format_args!(
@@ -420,35 +423,8 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
         print_file_list(paths.iter().map(|path| printable(path)), *count, dir);
     }
 
-    if unreadable.files > 0 {
-        let count = counted(unreadable.files, "file", "files");
-        print_stderr(format_args!("cairn: {count} cannot be read from the reachable backends:"));
-        let lines = unreadable.first.iter().map(|file| {
-            let ids: Vec<&str> = file.backends.iter().map(BackendId::as_str).collect();
-            let holders = match (ids.is_empty(), unreachable.is_empty()) {
-                (false, _) => ids.join(", "),
-                (true, false) => "an unreachable backend, if any".into(),
-                (true, true) => "no known backend".into(),
-            };
-            format!("{}  (on {holders})", file.path)
-        });
-
-        print_file_list(lines, unreadable.files, dir);
-        for (id, files) in &unreadable.by_backend {
-            print_stderr(format_args!(
-                "cairn: attach backend \"{id}\" to read {} of them",
-                grouped(*files)
-            ));
-        }
-
-        for spec in unreachable {
-            print_stderr(format_args!(
-                "cairn: if backend \"{}\" is lost, run {}; files that only it had then return in \
-                 their previous version, if they have one",
-                spec.id,
-                Suggestion::cairn("backend remove").arg(&spec.id).words("--force").on(dir)
-            ));
-        }
+    if recovery.unreadable.files > 0 {
+        report_unreadable(recovery, dir);
     }
 
     if recovery.unchecked_files > 0 {
@@ -462,17 +438,50 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
     report_count(readable, recovery.files, is_verified);
 }
 
+/// Lists the files that no reachable backend can supply, and how to get them back.
+fn report_unreadable(recovery: &Recovery, dir: &Path) {
+    let Recovery { unreadable, unreachable, .. } = recovery;
+    let count = counted(unreadable.files, "file", "files");
+    print_stderr(format_args!("cairn: {count} cannot be read from the reachable backends:"));
+    let lines = unreadable.first.iter().map(|file| {
+        let ids: Vec<&str> = file.backends.iter().map(BackendId::as_str).collect();
+        let holders = match (ids.is_empty(), unreachable.is_empty()) {
+            (false, _) => ids.join(", "),
+            (true, false) => "an unreachable backend, if any".into(),
+            (true, true) => "no known backend".into(),
+        };
+        format!("{}  (on {holders})", file.path)
+    });
+
+    print_file_list(lines, unreadable.files, dir);
+    for (id, files) in &unreadable.by_backend {
+        print_stderr(format_args!(
+            "cairn: attach backend \"{id}\" to read {} of them",
+            grouped(*files)
+        ));
+    }
+
+    for spec in unreachable {
+        print_stderr(format_args!(
+            "cairn: if backend \"{}\" is lost, run {}; files that only it had then return in \
+             their previous version, if they have one",
+            spec.id,
+            Suggestion::cairn("backend remove").arg(&spec.id).words("--force").on(dir)
+        ));
+    }
+}
+
 /// Prints the first of `total` files, and where to find the others.
 fn print_file_list(lines: impl ExactSizeIterator<Item = String>, total: u64, dir: &Path) {
-    let more = total - lines.len() as u64;
+    let unlisted = total - lines.len() as u64;
     for line in lines {
         print_stderr(format_args!("  {line}"));
     }
-    if more > 0 {
+    if unlisted > 0 {
         let full_list = LossList::path_in(dir);
         print_stderr(format_args!(
             "  and {} more; all are in {}",
-            grouped(more),
+            grouped(unlisted),
             shown(&full_list)
         ));
     }

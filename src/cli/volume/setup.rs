@@ -241,12 +241,12 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
         rows.push(Setting { key: key.clone(), value, origin: *origin });
     }
 
-    let mut from_file = |line: &str, key: String, value: Value| {
+    let mut add_file_setting = |line: &str, key: String, value: Value| {
         lines.push(format!("{line}  # file"));
         rows.push(Setting { key, value, origin: Origin::File });
     };
     for (name, text) in &config.policies {
-        from_file(
+        add_file_setting(
             &format!("policies.{name} = \"{text}\""),
             format!("policies.{name}"),
             text.as_str().into(),
@@ -264,17 +264,17 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
             deadline_s: hook.deadline_s,
         })?;
         let line = format!("hook {number} = {name}, on {}", alarms.join(", "));
-        from_file(&line, format!("hooks.{number}"), value);
+        add_file_setting(&line, format!("hooks.{number}"), value);
     }
 
     for spec in &settings.schedules {
         let line = format!("schedule {} = {}", spec.name, spec.summary());
-        from_file(&line, format!("schedules.{}", spec.name), encode(spec)?);
+        add_file_setting(&line, format!("schedules.{}", spec.name), encode(spec)?);
     }
 
     for backend in &config.backends {
         let line = format!("backend {} = \"{}\"", backend.id, readable_url(&backend.url));
-        from_file(&line, format!("backends.{}", backend.id), backend.url.as_str().into());
+        add_file_setting(&line, format!("backends.{}", backend.id), backend.url.as_str().into());
     }
     output.lines(&rows, &lines);
     Ok(())

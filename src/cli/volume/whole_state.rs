@@ -89,8 +89,8 @@ pub(super) fn suggest_whole_state(wholeness: &Wholeness, dir: &Path, output: &Ou
     }
 }
 
-/// Judges a recovery of the newest state. Fails if a whole state was `wanted` and this one has gaps,
-/// or if it has later changes without some earlier ones.
+/// Judges a recovery of the newest state. Fails if a whole state was `wanted` and this one has
+/// gaps, or if it has later changes without some earlier ones.
 pub(super) fn outcome_of_newest(
     wholeness: &Wholeness,
     wanted: Wanted,

@@ -293,8 +293,8 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
         return Ok(View::redirect("/backends", &[job]));
     }
 
-    // A failure that names the directory is shown at the address field. A job keeps only the text of
-    // its error, so the text is searched for the address.
+    // A failure that names the directory is shown at the address field. A job keeps only the text
+    // of its error, so the text is searched for the address.
     let address = fields.value("place");
     if let Some(problem) = &job.problem
         && address.starts_with('/')

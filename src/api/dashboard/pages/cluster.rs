@@ -1,7 +1,8 @@
 //! The page that shows the nodes of a cluster, or the lag of a follower.
 //!
 //! The nodes of a cluster elect one *leader*, which writes to the volume. The *epoch* numbers the
-//! leaderships. A *follower* shows another machine's changes, and its *lag* is how far it is behind.
+//! leaderships. A *follower* shows another machine's changes, and its *lag* is how far it is
+//! behind.
 
 use maud::{Markup, html};
 

@@ -47,7 +47,7 @@ const OLDER: Input =
 const SORT: Input =
     Input::new("sort", "Sort by", "A search by name or path is sorted within each page.");
 /// The fields under "More filters".
-const FOLDED: [&str; 5] = ["backend", "min_size", "max_size", "older", "sort"];
+const FOLDED_FILTERS: [&str; 5] = ["backend", "min_size", "max_size", "older", "sort"];
 
 /// Value and label of each state filter.
 const STATES: &[(&str, &str)] = &[
@@ -75,6 +75,7 @@ struct Matches {
     pins: Vec<Pin>,
     /// Paths of the folders whose names match the search.
     folders: Vec<String>,
+    /// The cursor of the next page, if there is one.
     next: Option<String>,
 }
 
@@ -126,8 +127,10 @@ fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
 
 /// Returns whether `text` is a CID, or begins like the CID of a file.
 fn is_cid_prefix(text: &str) -> bool {
+    // In base32, the CID of a raw block starts with `bafk`, and that of a UnixFS node with `bafy`.
     let is_base32 = text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7'));
-    is_cid_reference(text) || is_base32 && (text.starts_with("bafk") || text.starts_with("bafy"))
+    let has_file_prefix = text.starts_with("bafk") || text.starts_with("bafy");
+    is_cid_reference(text) || (is_base32 && has_file_prefix)
 }
 
 /// Names a pin by a current file in preference to that file's versions in snapshots, and counts
@@ -187,7 +190,7 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Matches,
         return list(view, request).await;
     }
 
-    // Files are found in tree order, so only the page can be sorted.
+    // A search by path or name returns files in tree order, so each page is sorted here.
     let sort = request.sort.take();
     let mut matches = if term.contains('/') {
         request.prefix = Some(What::Path(term.trim_matches('/').into()));
@@ -198,6 +201,7 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Matches,
 
     match sort.as_deref() {
         Some("size") => matches.pins.sort_by_key(|pin| Reverse(pin.size)),
+        // The only other choice in `ORDERS` is `age`.
         Some(_) => matches.pins.sort_by(|a, b| a.created.cmp(&b.created)),
         None => {}
     }
@@ -233,7 +237,7 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
     let term = fields.value("find").to_owned();
     let matches = find_or_reject(&view, &mut fields, &term, request).await?;
 
-    let filters = fields.query(&[&FOLDED[..], &["state"]].concat());
+    let filters = fields.query(&[&FOLDED_FILTERS[..], &["state"]].concat());
     let address = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
     let first_page = address(&term);
     let is_first_page = fields.non_empty("after").is_none();
@@ -284,7 +288,7 @@ fn search_form(fields: &Fields, backends: &[Location]) -> Markup {
     html! {
         form method="get" action="/pins" role="search" {
             div.grid { (FIND.text(fields)) (STATE.select(fields, STATES)) }
-            details open[!fields.query(&FOLDED).is_empty()] {
+            details open[!fields.query(&FOLDED_FILTERS).is_empty()] {
                 summary { "Size, age, backend and order" }
                 div.grid {
                     (MIN_SIZE.text(fields))
@@ -322,7 +326,7 @@ fn bulk_actions(view: &View, backends: &[Location]) -> Markup {
     }
 }
 
-fn table(pins: &[Pin], can_choose: bool, outages: &Outages) -> Markup {
+fn table(pins: &[Pin], has_checkboxes: bool, outages: &Outages) -> Markup {
     html! {
         table {
             (head(&["File and CID", "#Size", "#Copies", "Locations"]))
@@ -331,7 +335,7 @@ fn table(pins: &[Pin], can_choose: bool, outages: &Outages) -> Markup {
                     @let id = pin.cid.as_deref().unwrap_or_default();
                     tr data-cid=(id) {
                         th scope="row" {
-                            @if can_choose {
+                            @if has_checkboxes {
                                 input type="checkbox" name="cid" value=(id)
                                     aria-label={ "Select " (pin.path.as_deref().unwrap_or(id)) };
                                 " "

@@ -37,8 +37,8 @@ const LEVELS: &[Choice] = &[
     ("TIERED", "All copies of the first tier"),
     ("PROGRESSIVE", "First copy"),
 ];
-const WAITS: &[Choice] = &[("close", "close and fsync"), ("fsync", "fsync only")];
-const DEGRADED: &[Choice] =
+const WAIT_ON_CHOICES: &[Choice] = &[("close", "close and fsync"), ("fsync", "fsync only")];
+const ON_DEGRADED_CHOICES: &[Choice] =
     &[("queue", "Store locally, replicate later"), ("fail", "Fail the write")];
 const DOMAINS: &[Choice] =
     &[("device", "Disk"), ("host", "Host"), ("site", "Site"), ("provider", "Provider")];
@@ -75,7 +75,7 @@ const SELECTS: [Select; 5] = [
     },
     Select {
         input: Input::new("wait_on", "Wait on", "The system calls that wait for that durability."),
-        choices: WAITS,
+        choices: WAIT_ON_CHOICES,
     },
     Select {
         input: Input::new(
@@ -83,7 +83,7 @@ const SELECTS: [Select; 5] = [
             "During an outage",
             "What a write does if too few backends are reachable.",
         ),
-        choices: DEGRADED,
+        choices: ON_DEGRADED_CHOICES,
     },
     Select {
         input: Input::new(
@@ -116,21 +116,24 @@ const DEFINITION: Input =
         .required();
 
 /// Returns the names of the policy's fields that have one value.
-fn single_names() -> impl Iterator<Item = &'static str> {
+fn single_valued_names() -> impl Iterator<Item = &'static str> {
     COUNTS.into_iter().chain(SELECTS.map(|select| select.input)).map(|input| input.name)
 }
 
+/// Returns the names of the fields under "Advanced policy settings".
 fn advanced_names() -> impl Iterator<Item = &'static str> {
     SELECTS.map(|select| select.input).into_iter().chain(BACKEND_LISTS).map(|input| input.name)
 }
 
 /// Returns the form's values for a policy.
 fn policy_values(policy: &Policy) -> Fields {
-    let singles =
-        policy.parts().into_iter().filter(|(key, _)| single_names().any(|name| name == *key));
+    let single_valued = policy
+        .parts()
+        .into_iter()
+        .filter(|(key, _)| single_valued_names().any(|name| name == *key));
     let prefer = policy.prefer.iter().map(|id| ("prefer", id.to_string()));
     let exclude = policy.exclude.iter().map(|id| ("exclude", id.to_string()));
-    Fields::of(singles.chain(prefer).chain(exclude))
+    Fields::of(single_valued.chain(prefer).chain(exclude))
 }
 
 /// A valid number of copies, which is the lower bound for the following ones.
@@ -166,7 +169,7 @@ fn check_counts(fields: &mut Fields) {
 /// Converts the form to policy text, and marks the invalid fields.
 fn policy_text(fields: &mut Fields) -> String {
     check_counts(fields);
-    for name in single_names() {
+    for name in single_valued_names() {
         if fields.error(name).is_none()
             && let Err(error) = Policy::check_option(name, fields.value(name))
         {
@@ -174,10 +177,10 @@ fn policy_text(fields: &mut Fields) -> String {
         }
     }
 
-    let singles = single_names().map(|name| format!("{name}={}", fields.value(name)));
+    let single_valued = single_valued_names().map(|name| format!("{name}={}", fields.value(name)));
     let lists = BACKEND_LISTS
         .map(|Input { name, .. }| format!("{name}={}", fields.values_of(name).join("/")));
-    singles.chain(lists).collect::<Vec<_>>().join(",")
+    single_valued.chain(lists).collect::<Vec<_>>().join(",")
 }
 
 /// The form that was submitted and is shown again. The others show the current values.
@@ -198,7 +201,7 @@ async fn page(view: &View, submitted: Submitted) -> Page {
     let current = view.call(GetSettings {}).await?;
     let policies = view.call(ListPolicies {}).await?;
     let backends = view.call(ListBackends {}).await?;
-    let ids: Vec<&str> =
+    let backend_ids: Vec<&str> =
         backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local").collect();
     let saved = policy_values(&current.values);
     let policy = submitted.policy.as_ref().unwrap_or(&saved);
@@ -211,7 +214,7 @@ async fn page(view: &View, submitted: Submitted) -> Page {
         section aria-labelledby="own" {
             h2 #own { "Volume policy" }
             @if is_admin {
-                (form(policy, &saved, &ids))
+                (form(policy, &saved, &backend_ids))
             } @else {
                 p { code.whole { (policies.volume) } }
             }
@@ -317,6 +320,8 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     }
 }
 
+/// Saves or previews the volume's policy, as `action` says. A saved policy redirects; a preview or
+/// an error shows the form again with the submitted values.
 async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResult {
     let text = policy_text(&mut fields);
     let dry_run = action == Action::PreviewPolicy;
@@ -386,8 +391,8 @@ mod tests {
         let shown = serde_json::to_value(&policy).unwrap();
         for (name, choices) in [
             ("level", LEVELS),
-            ("wait_on", WAITS),
-            ("on_degraded", DEGRADED),
+            ("wait_on", WAIT_ON_CHOICES),
+            ("on_degraded", ON_DEGRADED_CHOICES),
             ("distinct", DOMAINS),
             ("strategy", STRATEGIES),
         ] {

@@ -11,17 +11,18 @@ use crate::api::dashboard::components::{capital, inline_code};
 use crate::api::dashboard::view::{Layout, Visitor};
 use crate::api::routes::document;
 
+/// Returns the string under `key` in a JSON object, or an empty string if there is none.
 fn text<'v>(value: &'v Value, key: &str) -> &'v str {
     value[key].as_str().unwrap_or_default()
 }
 
 /// Returns a short description of a schema: its name or its type.
-fn kind(schema: &Value) -> String {
+fn type_name(schema: &Value) -> String {
     if let Some(name) = schema["$ref"].as_str() {
         return name.rsplit('/').next().unwrap_or_default().to_owned();
     }
     if schema["items"].is_object() {
-        return format!("list of {}", kind(&schema["items"]));
+        return format!("list of {}", type_name(&schema["items"]));
     }
 
     match &schema["type"] {
@@ -34,30 +35,56 @@ fn kind(schema: &Value) -> String {
     }
 }
 
-fn body_of(content: &Value) -> Option<String> {
+/// Describes the first media type of a `content` object: by its schema if it is JSON, and by its
+/// name otherwise.
+fn body_type(content: &Value) -> Option<String> {
     let (media_type, media) = content.as_object()?.iter().next()?;
-    Some(if media_type.ends_with("json") { kind(&media["schema"]) } else { media_type.clone() })
+    Some(if media_type.ends_with("json") {
+        type_name(&media["schema"])
+    } else {
+        media_type.clone()
+    })
 }
 
+/// Renders one route, with its parameters, its request body and its 200 response.
 fn operation(method: &str, path: &str, operation: &Value) -> Markup {
     let parameters = operation["parameters"].as_array().map_or(&[][..], Vec::as_slice);
     html! {
         details {
             summary { code { (method.to_uppercase()) " " (path) } }
-            p { (inline_code(text(operation, "summary"))) " " (inline_code(text(operation, "description"))) }
+            p {
+                (inline_code(text(operation, "summary"))) " "
+                (inline_code(text(operation, "description")))
+            }
             @if !parameters.is_empty() {
                 dl {
                     @for parameter in parameters {
-                        dt { code { (text(parameter, "name")) } " " span.quiet { (kind(&parameter["schema"])) } }
+                        dt { code { (text(parameter, "name")) } " " span.quiet { (type_name(&parameter["schema"])) } }
                         dd { (inline_code(text(parameter, "description"))) }
                     }
                 }
             }
-            @if let Some(body) = body_of(&operation["requestBody"]["content"]) {
+            @if let Some(body) = body_type(&operation["requestBody"]["content"]) {
                 p { "Request body: " code { (body) } "." }
             }
-            @if let Some(response) = body_of(&operation["responses"]["200"]["content"]) {
+            @if let Some(response) = body_type(&operation["responses"]["200"]["content"]) {
                 p { "Response: " code { (response) } "." }
+            }
+        }
+    }
+}
+
+/// Renders a named schema with its fields.
+fn named_type(name: &str, schema: &Value) -> Markup {
+    html! {
+        details {
+            summary { code { (name) } }
+            p { (inline_code(text(schema, "description"))) }
+            dl {
+                @for (field, property) in schema["properties"].as_object().into_iter().flatten() {
+                    dt { code { (field) } " " span.quiet { (type_name(property)) } }
+                    dd { (inline_code(text(property, "description"))) }
+                }
             }
         }
     }
@@ -89,18 +116,7 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
         h2 { "Types" }
         details.reference {
             summary { "Request and response bodies" }
-            @for (name, schema) in schemas.into_iter().flatten() {
-                details {
-                    summary { code { (name) } }
-                    p { (inline_code(text(schema, "description"))) }
-                    dl {
-                        @for (field, property) in schema["properties"].as_object().into_iter().flatten() {
-                            dt { code { (field) } " " span.quiet { (kind(property)) } }
-                            dd { (inline_code(text(property, "description"))) }
-                        }
-                    }
-                }
-            }
+            @for (name, schema) in schemas.into_iter().flatten() { (named_type(name, schema)) }
         }
     };
     Layout::new("API", Visitor::Known(&caller)).render(&body)

@@ -34,6 +34,7 @@ const DESTINATION: Input =
     Input::new("to", "Restore to", "A path that does not exist yet. Nothing is overwritten.")
         .required();
 
+/// Returns the path in the field `name`, without leading and trailing slashes.
 fn path(fields: &Fields, name: &str) -> Vec<u8> {
     fields.value(name).trim_matches('/').into()
 }
@@ -88,9 +89,10 @@ async fn list_page(view: &View, fields: &Fields) -> Page {
 fn table(view: &View, snapshots: &[Snapshot]) -> Markup {
     let can_change = view.may(Role::Admin);
     let columns = ["Name", "Created", "Folder", "#Files", "#Size", "#Actions"];
+    let column_count = if can_change { columns.len() } else { columns.len() - 1 };
     html! {
         table.files {
-            (head(&columns[..if can_change { 6 } else { 5 }]))
+            (head(&columns[..column_count]))
             tbody {
                 @for snapshot in snapshots.iter().rev() {
                     tr {
@@ -137,6 +139,7 @@ fn actions(snapshot: &Snapshot) -> Markup {
     }
 }
 
+/// Renders the top of a confirmation page, whose heading asks whether to `verb` the snapshot.
 fn introduction(verb: &str, snapshot: &Snapshot) -> Markup {
     html! {
         nav.way aria-label="Snapshots" { a href="/snapshots" { "All snapshots" } }
@@ -208,7 +211,7 @@ async fn create(view: &View, mut fields: Fields) -> FormResult {
         return Ok(View::redirect("/snapshots", &[job]));
     };
 
-    // The released `Job::problem` is a text. An error about the folder starts with its path.
+    // A job keeps only the text of its error. An error about the folder starts with its path.
     let field = match fields.non_empty("folder") {
         Some(folder) if problem.starts_with(folder.trim_matches('/')) => "folder",
         _ => "name",

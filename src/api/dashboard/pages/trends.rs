@@ -19,7 +19,7 @@ use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::limits::HISTORY_POINTS;
 use crate::protocol::operations::pins::MapPins;
-use crate::protocol::operations::status::history::{GetHistory, History};
+use crate::protocol::operations::status::history::{GetHistory, History, Series};
 use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::types::{Timestamp, grouped};
@@ -32,11 +32,12 @@ struct Span {
     seconds: i64,
 }
 
+const DAY_S: i64 = 86_400;
 const SPANS: &[Span] = &[
-    Span { key: "day", label: "24 hours", seconds: 86_400 },
-    Span { key: "week", label: "7 days", seconds: 7 * 86_400 },
-    Span { key: "month", label: "30 days", seconds: 30 * 86_400 },
-    Span { key: "year", label: "a year", seconds: 365 * 86_400 },
+    Span { key: "day", label: "24 hours", seconds: DAY_S },
+    Span { key: "week", label: "7 days", seconds: 7 * DAY_S },
+    Span { key: "month", label: "30 days", seconds: 30 * DAY_S },
+    Span { key: "year", label: "a year", seconds: 365 * DAY_S },
 ];
 /// Minimum total file size for the storage ratio. Below it, preallocated space dominates.
 const MIN_BYTES_FOR_RATIO: f64 = 100_000_000.0;
@@ -215,7 +216,7 @@ fn backend_colour(history: &History, status: &VolumeStatus, id: &str) -> usize {
             ids.push(recorded);
         }
     }
-    ids.iter().position(|known| *known == id).unwrap_or_default()
+    ids.iter().position(|other| *other == id).unwrap_or_default()
 }
 
 /// Returns the time axis. It starts at the first sample, so a short history fills the chart.
@@ -293,6 +294,24 @@ struct Forecast {
     event: String,
 }
 
+/// Returns the limit that `series` will reach if it keeps changing by `growth` per second. Only a
+/// backend's free space and the total file size have a limit.
+fn forecast(series: &Series, growth: f64, status: &VolumeStatus) -> Option<Forecast> {
+    match (series.metric.as_str(), &series.backend) {
+        ("backend_free_bytes", Some(backend)) => {
+            let seconds_left = seconds_until_full(series.newest, -growth)?;
+            Some(Forecast { seconds_left, event: format!("{backend} will be full") })
+        }
+        ("file_bytes", _) => {
+            let alarm = status.capacity.alarm_bytes;
+            let seconds_left = seconds_until_full(size_left(alarm, series.newest), growth)?;
+            let event = format!("total file size will reach the {} alarm threshold", bytes(alarm));
+            Some(Forecast { seconds_left, event })
+        }
+        _ => None,
+    }
+}
+
 /// Renders when each capacity limit will be reached, soonest first.
 fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
     let mut limits = Vec::new();
@@ -300,23 +319,7 @@ fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
     for series in &history.series {
         let Some(growth) = slope(&series.points) else { continue };
         has_trend = true;
-        match (series.metric.as_str(), &series.backend) {
-            ("backend_free_bytes", Some(backend)) => {
-                let Some(seconds_left) = seconds_until_full(series.newest, -growth) else {
-                    continue;
-                };
-                limits.push(Forecast { seconds_left, event: format!("{backend} will be full") });
-            }
-            ("file_bytes", _) => {
-                let alarm = status.capacity.alarm_bytes;
-                let headroom = size_left(alarm, series.newest);
-                let Some(seconds_left) = seconds_until_full(headroom, growth) else { continue };
-                let event =
-                    format!("total file size will reach the {} alarm threshold", bytes(alarm));
-                limits.push(Forecast { seconds_left, event });
-            }
-            _ => {}
-        }
+        limits.extend(forecast(series, growth, status));
     }
 
     limits.sort_by(|a, b| a.seconds_left.total_cmp(&b.seconds_left));

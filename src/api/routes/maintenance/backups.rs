@@ -280,8 +280,8 @@ pub(crate) async fn operate(
 ) -> Result<Response, Problem> {
     let kind = operation.operation;
     let request = operation.into_request()?;
-    let check = |result: serde_json::Value| Ok(Checked { success: is_sound(&result), result });
-    change.submit_with(&provider, kind.role(), kind.description(), request, check).await
+    let respond = |result: serde_json::Value| Ok(Checked { success: is_sound(&result), result });
+    change.submit_with(&provider, kind.role(), kind.description(), request, respond).await
 }
 
 /// The backup of a backend.
@@ -312,8 +312,8 @@ pub(crate) async fn export(
         backend: Some(backend),
         options: incremental_options(body.compress, body.include_metadata),
     };
-    let check = |result: Created| Ok(Checked { success: result.unreadable.count == 0, result });
-    change.submit_with(&provider, Role::Admin, "back up a backend", request, check).await
+    let respond = |result: Created| Ok(Checked { success: result.unreadable.count == 0, result });
+    change.submit_with(&provider, Role::Admin, "back up a backend", request, respond).await
 }
 
 /// The backup to restore, and its destination.
@@ -347,8 +347,9 @@ pub(crate) async fn import(
         to: body.to.map(String::into_bytes),
         backend: Some(backend),
     };
-    let check = |result: ImportedBackup| Ok(Checked { success: result.damaged.count == 0, result });
-    change.submit_with(&provider, Role::Admin, "restore a backup", request, check).await
+    let respond =
+        |result: ImportedBackup| Ok(Checked { success: result.damaged.count == 0, result });
+    change.submit_with(&provider, Role::Admin, "restore a backup", request, respond).await
 }
 
 /// The target to list.
@@ -403,6 +404,6 @@ pub(crate) async fn verify(
 ) -> Result<Response, Problem> {
     let target = parse_target(body.backup_path, body.schedule, None)?;
     let request = VerifyBackups { target, fraction: sample_fraction(body.sample.as_deref())? };
-    let check = |result: Verified| Ok(Checked { success: result.is_sound(), result });
-    change.submit_with(&provider, Role::Operator, "verify backups", request, check).await
+    let respond = |result: Verified| Ok(Checked { success: result.is_sound(), result });
+    change.submit_with(&provider, Role::Operator, "verify backups", request, respond).await
 }

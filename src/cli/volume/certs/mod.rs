@@ -1,7 +1,9 @@
 //! `cairn cluster certs`: writes one private folder for each machine of a cluster.
 //!
-//! The protection is etcd's own mutual TLS. The nodes already authenticate each other through what
-//! they publish in etcd.
+//! The nodes of a cluster elect their writer through etcd, and authenticate each other by what they
+//! publish there. Access to etcd therefore decides who can join, and these certificates restrict it
+//! with mutual TLS. The folder of the authority also stores the list of machines, so that a later
+//! run can add, remove or renew them.
 
 mod authority;
 mod layout;
@@ -174,13 +176,13 @@ fn write_folders(
         write(&authority_dir, "ca.key", &identity.key).map_err(&cannot)?;
         write(&authority_dir, "ca.pem", &identity.certificate).map_err(&cannot)?;
     }
-    let trusted = read("ca.pem")?;
+    let ca_certificate = read("ca.pem")?;
 
     let mut issued = Vec::new();
     for machine in &layout.machines {
         let folder = top.private(machine.name.as_ref()).map_err(&cannot)?;
         let mut files = vec![
-            ("ca.pem", trusted.clone()),
+            ("ca.pem", ca_certificate.clone()),
             ("etcd.env", layout.etcd_settings(machine)),
             ("etcdctl.sh", layout.etcdctl_script(machine)),
             ("mount.sh", layout.mount_script(machine)),
@@ -198,7 +200,7 @@ fn write_folders(
         }
     }
 
-    // Last, so that the same command completes an interrupted run.
+    // The layout is written last, so that the same command completes an interrupted run.
     let json = serde_json::to_string_pretty(layout).map_err(failed)?;
     write(&authority_dir, LAYOUT_FILE, &json).map_err(&cannot)?;
     Ok(issued)

@@ -35,7 +35,8 @@ use crate::types::{grouped, path_in_url, printable_path};
 const PAGE_SIZE: usize = 200;
 
 /// Returns the query parameter `name` for `href`, a path that is percent-encoded already. It is
-/// encoded again because the query is decoded once, and [`Fields::path`] decodes the value once more.
+/// encoded again because the query is decoded once, and [`Fields::path`] decodes the value once
+/// more.
 fn parameter(name: &str, href: &str) -> String {
     format!("&{name}={}", path_in_url(href.as_bytes()))
 }

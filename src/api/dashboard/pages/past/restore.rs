@@ -28,7 +28,8 @@ pub(crate) const DESTINATION: Input = Input::new(
 )
 .required();
 
-/// Redirects to the folder of a restored path. Until the job is done, that may not exist.
+/// Redirects to the folder of a restored path. Until the job is done that folder may not exist, so
+/// an unfinished or failed job leads to the root instead.
 pub(crate) fn show_result(path: &[u8], job: Job) -> Response {
     let folder = if job.state == JobState::Done { split_path(path).directory } else { Vec::new() };
     View::redirect(&listing_url(&folder), &[job])
@@ -39,6 +40,7 @@ pub(crate) async fn preview_page(view: View, VolumePath(path): VolumePath, query
     page(&view, &path.unwrap_or_default(), query.non_empty("at"), None).await
 }
 
+/// Renders a notice that counts the `paths` with one effect, and names the first of them.
 fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
     let (class, title) = match effect {
         Effect::Lost => ("bad", "Not restored, because the content is no longer stored"),
@@ -52,7 +54,7 @@ fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
         Effect::Newer => ("plain", "Newer, and kept"),
     };
 
-    let unnamed = (paths.files + paths.directories).saturating_sub(paths.first.len() as u64);
+    let unlisted = (paths.files + paths.directories).saturating_sub(paths.first.len() as u64);
     html! {
         div class={ "notice " (class) } {
             p {
@@ -65,7 +67,7 @@ fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
             }
             ul.whole {
                 @for path in &paths.first { li { (path) } }
-                @if unnamed > 0 { li.quiet { "and " (grouped(unnamed)) " more" } }
+                @if unlisted > 0 { li.quiet { "and " (grouped(unlisted)) " more" } }
             }
         }
     }
@@ -87,11 +89,11 @@ pub(super) async fn page(
         "/deleted".into()
     };
     let suggested = Fields::of([("to", destination.unused)]);
-    let has = |effect: Effect| preview.effects.contains_key(&effect);
+    let has_effect = |effect: Effect| preview.effects.contains_key(&effect);
     let has_changes =
         preview.is_partial || preview.effects.keys().any(|effect| *effect != Effect::Lost);
-    let shown = printable_path(path);
-    let shown = shown.trim_matches('/');
+    let printed_path = printable_path(path);
+    let shown = printed_path.trim_matches('/');
     let source = html! {
         input type="hidden" name="path" value=(path_in_url(path));
         input type="hidden" name="at" value=(preview.from.name);
@@ -114,7 +116,7 @@ pub(super) async fn page(
         }
         form method="post" action="/versions" {
             (source)
-            @if has(Effect::Newer) || has(Effect::Blocked) {
+            @if has_effect(Effect::Newer) || has_effect(Effect::Blocked) {
                 label.choice {
                     input type="checkbox" name="delete" value="1";
                     " Delete the newer files and folders instead of keeping them"
@@ -145,6 +147,7 @@ pub(super) async fn page(
 
 /// Handles `POST /versions`.
 pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
+    // Without a destination, the path is restored in place.
     let to = match fields.value("do") {
         "restore" => fields.non_empty("to"),
         "copy" => Some(fields.value("to").to_owned()),
