@@ -43,7 +43,9 @@ fn relay(mut client: TcpStream, etcd_port: u16, cuts: &AtomicBool) -> io::Result
     loop {
         let len = client.read(&mut buffer)?;
         let is_cut = cuts.load(Ordering::Acquire) && buffer.starts_with(b"POST /v3/kv/txn");
-        if len == 0 || is_cut {
+        // From the list of members, the node would learn etcd's own address and bypass the relay.
+        let lists_members = buffer.starts_with(b"POST /v3/cluster/member/list");
+        if len == 0 || is_cut || lists_members {
             etcd.shutdown(Shutdown::Both)?;
             return client.shutdown(Shutdown::Both);
         }
