@@ -46,7 +46,8 @@ pub(crate) fn plaintext_warning(spec: &BackendSpec, others: &[BackendSpec]) -> O
     ))
 }
 
-/// Returns whether `note` is a [`plaintext_warning`]. ///
+/// Returns whether `note` is a [`plaintext_warning`].
+///
 /// The text is all there is to go by: the response of `cairn backend add` lists its notes as plain
 /// strings, and that format is stable.
 pub(crate) fn is_plaintext_warning(note: &str) -> bool {

@@ -20,14 +20,15 @@ named_enum! {
         Unconditional = "unconditional",
         /// A Filecoin backend signs with the wallet's own key, and not with a session key.
         WalletKey = "wallet_key",
-        /// A lifecycle rule has moved objects to archive storage.
+        /// Some objects are in an archive tier, and cannot be read.
         Archived = "archived",
         /// The retention of locked objects cannot be extended.
         LockRenewal = "lock_renewal",
         PastVersions = "past_versions",
         /// A Filecoin wallet needs a deposit.
         Funds = "funds",
-        /// A Filecoin provider is not proving that it has the data.
+        /// A Filecoin provider has stopped proving the data or serving it intact, or the service
+        /// was terminated.
         Proofs = "proofs",
         /// A Filecoin session key needs to be authorized again.
         SigningKey = "signing_key",
@@ -35,7 +36,7 @@ named_enum! {
         Unflushed = "unflushed",
         UncheckedUploads = "unchecked_uploads",
         UnreadableNames = "unreadable_names",
-        /// Garbage collection fails.
+        /// Garbage collection keeps failing.
         Collection = "gc",
         Trimming = "trim",
     }

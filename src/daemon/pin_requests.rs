@@ -362,7 +362,8 @@ impl PinRequestQueue {
         let added = self.change(|requests| {
             // Clients page through the requests by their creation times, so each gets a distinct
             // one.
-let last_created = requests.iter().map(|request| request.created).max().unwrap_or_default();
+            let last_created =
+                requests.iter().map(|request| request.created).max().unwrap_or_default();
             let mut added = Vec::new();
             for (pin, created) in pins.into_iter().zip(now.max(last_created + 1)..) {
                 let exists = existing.contains(&pin.cid);

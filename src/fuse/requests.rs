@@ -152,7 +152,7 @@ impl Requests {
                     }
                     let may_have_run = this.forwards && UNREPEATABLE.contains(&job.call.operation);
                     // `EINTR` would make the program repeat a call that the leader may have run.
-Err(if may_have_run { Os::IO } else { Os::INTR }.into())
+                    Err(if may_have_run { Os::IO } else { Os::INTR }.into())
                 }
             };
 

@@ -42,7 +42,7 @@ impl Notifier {
     }
 
     /// Blocks until a notification newer than `seen_generation` arrives or the timeout expires.
-    /// While the volume is idle, it sleeps until the next activity instead.
+    /// One from [`Self::with_activity`] sleeps until the next activity while the volume is idle.
     pub fn wait(&self, seen_generation: u64, timeout: Duration) {
         if self.activity.as_ref().is_some_and(Activity::sleep) {
             return;

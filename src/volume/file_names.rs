@@ -9,7 +9,8 @@ use crate::metadata::{EventRecord, PathFinder};
 use crate::replication::{Alarm, AlarmKind};
 use crate::types::{Cid, printable};
 
-/// The length of the shortest CID in text form, which is a version 0 CID (`Qm…`).
+/// The length of a version 0 CID (`Qm…`). Shorter words are not parsed, although a CID with inline
+/// data can be shorter.
 const MIN_CID_CHARS: usize = 46;
 
 /// Number of example paths in an alarm that concerns many files.

@@ -58,8 +58,8 @@ MUTANTS = [
      "        Outcome::Stored(state, method) => (*state, *method),",
      "        Outcome::Stored(state, method) => (if ON { CopyState::Verified } else { *state }, *method),"),
     ("a pause never ends", CORE + "state.rs",
-     "        let bound = first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(longest);",
-     "        let bound = first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(longest);\n"
+     "        let bound = first.saturating_mul(1 << doublings).min(longest);",
+     "        let bound = first.saturating_mul(1 << doublings).min(longest);\n"
      "        let bound = if ON { longest * 9999 } else { bound };"),
     ("two copies in one domain count twice", CORE + "planning/locations.rs",
      "                held.insert(self.domain(number, kind));",

@@ -241,7 +241,7 @@ pub(crate) fn verify(
     fraction: f64,
     progress: Progress<'_>,
 ) -> Result<Verified, BackupError> {
-    // There is no lock if the target is read-only. Nothing is repaired in that case.
+    // If no lock can be stored, for example on a read-only target, nothing is repaired.
     let lock = Lock::for_reading(target.store.as_ref())?;
     // Heads are read first, so that the index has the parts of a backup that completes meanwhile.
     let heads = target.heads()?;

@@ -1,5 +1,5 @@
 //! The authenticated form of two kinds of document on an encrypted backend: its key files, and the
-//! *head* that describes its packs.
+//! *head* that records its deleted blocks and retired packs.
 //!
 //! A document is a line of JSON, followed by a line with its SHA-256. An unencrypted head has the
 //! same form with a lower format number, so older releases refuse an encrypted backend. The

@@ -34,15 +34,15 @@ async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F
 
         let mut response = pin!(send(first));
         tokio::select! {
-                    biased;
-                    response = &mut response => return response,
-                    started = tokio::time::timeout(START_TIMEOUT, started) => {
-        // Nothing is ever sent on the channel: its closing is the signal.
-                        if started.is_ok() {
-                            return response.await;
-                        }
-                    }
+            biased;
+            response = &mut response => return response,
+            started = tokio::time::timeout(START_TIMEOUT, started) => {
+                // Nothing is ever sent on the channel: its closing is the signal.
+                if started.is_ok() {
+                    return response.await;
                 }
+            }
+        }
         tracing::debug!("the HTTP client has not started a request; resending it");
     }
 

@@ -183,7 +183,7 @@ impl Exposure {
         };
         let problem = format!(
             "the cluster's etcd is open ({open_reason}), so any machine or account that reaches it \
-         can {rights}"
+             can {rights}"
         );
         let remedy = "secure it with `cairn cluster certs HOST...`";
         Some(ClusterStatus::warning(&problem, remedy))

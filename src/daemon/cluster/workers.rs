@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::directory::Leader;
-
 use super::node::Node;
 use super::peer::messages::PeerRequest;
 use crate::backends::journal::vote::InSyncSet;
@@ -91,9 +90,7 @@ impl Peers for Workers {
                 let stored = peer.store_record(record, RECORD_TIMEOUT).await;
                 drop(permit);
                 let was_failing = peer.is_failing.swap(stored.is_err(), Ordering::AcqRel);
-if !was_failing
-                    && let Err(error) = &stored
-                {
+                if !was_failing && let Err(error) = &stored {
                     tracing::info!(node = peer.id, %error, "a worker is not storing journal records");
                 }
 

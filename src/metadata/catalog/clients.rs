@@ -112,7 +112,7 @@ pub(crate) struct PendingReceipt {
 
 thread_local! {
     /// The receipt of the call that this thread is running; see [`PendingReceipt::during`].
-static PENDING_RECEIPT: RefCell<Option<PendingReceipt>> = const { RefCell::new(None) };
+    static PENDING_RECEIPT: RefCell<Option<PendingReceipt>> = const { RefCell::new(None) };
 }
 
 impl PendingReceipt {

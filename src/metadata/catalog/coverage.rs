@@ -56,7 +56,7 @@ impl Holders {
 /// File, pin and hole counts. Signed, so that it can also describe one transaction's change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tally {
-    /// The references to the pins: one per file, and another for each snapshot that has the file.
+    /// The references to the pins: one per file, and those of snapshots and restore points.
     files: i64,
     pins: i64,
     /// The bytes of the pins that are holes of sparse files. They are part of a content's size, but
@@ -157,8 +157,8 @@ pub(crate) struct FileCoverage {
 impl FileCoverage {
     /// Returns the number of files whose holders match, which is 0 only if there is none.
     ///
-    /// The number is exact unless snapshots exist. Each snapshot refers to its files again, which
-    /// would inflate the number, so files with equal content then count as one.
+    /// Snapshots and restore points add references of their own. If the references outnumber the
+    /// current files, files with equal content count as one.
     pub fn files(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
         let references = self.table.sum(|_| true, |tally| tally.files);
         if references <= self.current_files {

@@ -230,8 +230,8 @@ impl EventLog {
             }
         }
 
-        // A full page resumes after its last event. Otherwise the cursor skips all that was
-        // examined.
+        // When paging forward, a page that has left events out resumes after its last one.
+        // Otherwise the cursor skips all that was examined.
         let last_examined = end.checked_sub(1).max(query.after).unwrap_or(0);
         let more = page.more;
         let events: Vec<NumberedEvent> = page.events.into();

@@ -19,7 +19,7 @@ use crate::types::Ino;
 
 thread_local! {
     /// Whether this thread is inside [`overriding_flags`].
-static OVERRIDDEN: Cell<bool> = const { Cell::new(false) };
+    static OVERRIDDEN: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `work`, in which this thread may change names regardless of flags. It is for repairs, and

@@ -6,7 +6,7 @@
 //!
 //! A delta's row is keyed by the root CID that it rebuilds, and holds a reference to the content in
 //! which the delta itself is stored. The first row of a chain also holds one to the base, until a
-//! backend has that, and again while a *pinned* point (a held or scheduled one) depends on it.
+//! backend has that, and again while a *pinned* point (user-held or scheduled) depends on it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! A *version* is a value that a row had before a change, and a point *sees* it if that was the
 //! row's value at the point. After a point has been removed or held, a *sweep* goes through all
 //! versions. It deletes the unseen ones, and gives a reference to the content of exactly those that
-//! a *pinned* (held or scheduled) point sees.
+//! a *pinned* point sees: one that the user holds or a schedule created.
 //!
 //! This module also finds the directory entries that were removed or replaced after a point. It
 //! reads only their versions, so the cost follows the changes and not the size of the tree.

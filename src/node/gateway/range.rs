@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn conditional_request_prefers_etag_over_date() {
         let modified = SystemTime::UNIX_EPOCH + Duration::from_millis(1_000_500);
-        let cached_tags = |headers: &HeaderMap| is_not_modified(headers, "\"a\"", Some(modified));
+        let is_cached = |headers: &HeaderMap| is_not_modified(headers, "\"a\"", Some(modified));
         for (text, wanted) in [
             ("\"a\"", true),
             ("W/\"a\"", true),
@@ -121,20 +121,20 @@ mod tests {
             ("*", true),
             ("\"b\"", false),
         ] {
-            assert_eq!(cached_tags(&with(IF_NONE_MATCH, text)), wanted, "{text}");
+            assert_eq!(is_cached(&with(IF_NONE_MATCH, text)), wanted, "{text}");
         }
 
         for (seconds, wanted) in [(999, false), (1000, true), (1001, true)] {
             let date =
                 httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
-            assert_eq!(cached_tags(&with(IF_MODIFIED_SINCE, &date)), wanted, "{seconds}");
+            assert_eq!(is_cached(&with(IF_MODIFIED_SINCE, &date)), wanted, "{seconds}");
         }
 
         // The entity tag takes precedence over the date.
         let mut both = with(IF_NONE_MATCH, "\"b\"");
         let later = httpdate::fmt_http_date(modified + Duration::from_hours(1));
         both.insert(IF_MODIFIED_SINCE, HeaderValue::from_str(&later).unwrap());
-        assert!(!cached_tags(&both) && !cached_tags(&HeaderMap::new()));
+        assert!(!is_cached(&both) && !is_cached(&HeaderMap::new()));
         assert!(
             if_range_matches(&HeaderMap::new(), "\"a\"")
                 && if_range_matches(&with(IF_RANGE, "\"a\""), "\"a\"")

@@ -4,7 +4,7 @@
 //! as present. The tracker therefore never deletes a block that was queried or uploaded since the
 //! pass began, and holds back such calls while a batch is being deleted.
 //!
-//! A deletion request that got no response is *unconfirmed*, and may still take effect later. For a
+//! A deletion that failed or got no response is *unconfirmed*, and may still take effect. For a
 //! while, queries and uploads of those blocks fail, so that no upload relies on one of them.
 
 use std::collections::HashMap;

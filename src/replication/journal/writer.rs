@@ -40,7 +40,7 @@ use crate::types::{BackendId, Cid, Ino, WriterId};
 const MAX_BYTES: u64 = 256 << 20;
 const MAX_CHAINS: usize = 8192;
 const MAX_PENDING_BYTES: usize = 8 << 20;
-/// The batching delay of a backend that does not set `gather=`.
+/// The usual default of `gather=`. A kind of backend with a longer default is paced.
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// Waiters also poll at this interval, because a backend that goes down does not wake them.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -90,8 +90,8 @@ impl Heartbeat {
                 if error.kind != ErrorKind::Timeout {
                     registry.failed(&self.id, &error);
                 } else if voting.has_voters() && !voting.filling().contains_key(&self.id) {
-                    // A timeout counts only for a voting store that is not catching up. On any
-                    // other, uploads may be saturating a slow link, and they have their own
+                    // A timeout counts only if the volume has voters and this store is not catching
+                    // up. Otherwise uploads may be saturating a slow link, and they have their own
                     // timeout.
                     registry.failed(&self.id, &silence());
                 }

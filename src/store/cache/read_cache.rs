@@ -103,7 +103,8 @@ impl ReadCache {
         self.verified.get(&Position::from(location)).is_some()
     }
 
-    /// Returns whether a reader has verified the block at `location`; see [`Trust::Read`].
+    /// Returns whether the block at `location` has [`Trust::Read`], so that parts of it may be read
+    /// without verification.
     pub fn was_read(&self, location: &Location) -> bool {
         self.verified.get(&Position::from(location)) == Some(Trust::Read)
     }

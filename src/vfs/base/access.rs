@@ -29,8 +29,8 @@ component! {
 }
 
 impl WriteAccess {
-    /// Fails with `EROFS` if the mount is read-only or fenced, or if any of `inos` is immutable,
-    /// as the inodes of a snapshot are.
+    /// Fails with `EROFS` if the mount refuses changes, or if any of `inos` is frozen, as the
+    /// inodes of a snapshot are.
     pub fn refuse_read_only(&self, inos: &[Ino]) -> Result<(), VfsError> {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {
             return Err(rustix::io::Errno::ROFS.into());

@@ -56,7 +56,7 @@ impl FileLocks {
     /// Locks the state for reading. Inside `DemandFetch::with_fetched`, never blocks on a commit.
     ///
     /// # Errors
-    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
+    /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
     pub fn read_node<'n>(&self, node: &'n Node) -> Result<OrderedReadGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         Ok(node.state.read())
@@ -65,7 +65,7 @@ impl FileLocks {
     /// Like [`Self::read_node`], but locks for a change.
     ///
     /// # Errors
-    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
+    /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
     pub fn write_node<'n>(&self, node: &'n Node) -> Result<OrderedWriteGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         let mut state = node.state.write();
@@ -78,7 +78,7 @@ impl FileLocks {
     /// after the check blocks the caller.
     ///
     /// # Errors
-    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
+    /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
     pub fn refuse_busy(&self, ino: Ino) -> Result<()> {
         let Some(node) = self.nodes.get(ino) else { return Ok(()) };
         self.refuse_if_busy(&node)
@@ -88,7 +88,7 @@ impl FileLocks {
     /// report.
     ///
     /// # Errors
-    /// Fails with `EAGAIN` if the file is busy, and `DemandFetch::with_fetched` retries later.
+    /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
     pub fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<()> {
         // Usually no file is busy, and the lookup can be skipped.
         if !self.has_busy_files() || !can_defer() {

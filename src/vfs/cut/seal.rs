@@ -131,6 +131,7 @@ impl Cuts {
         }
         Ok(commits)
     }
+
     /// Returns the content that a file had at a cut. `record` must come from `view`. The blocks are
     /// readable, and become durable with [`Self::sync_sealed`].
     pub(super) fn seal(

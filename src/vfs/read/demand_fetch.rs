@@ -151,8 +151,8 @@ impl DemandFetch {
         fetched: &FetchedBlocks,
         missing_blocks: Vec<Wanted>,
     ) -> Result<Step<T, VfsError>> {
-        // If a block is missing for the second time, the store had no space to keep it. The request
-        // then takes the permit to keep blocks in memory, and fails if even that has not helped.
+        // If a block is missing for the second time, the store has not kept it. The request then
+        // takes the permit to keep blocks in memory, and fails if even that has not helped.
         let is_missing_again = fetched.note_missing(&missing_blocks);
         if is_missing_again && fetched.has_permit() {
             return Err(StoreError::NoSpace.into());

@@ -197,7 +197,7 @@ async fn count_blocks(weak: &Weak<Bucket>) -> Result<()> {
 /// # Errors
 /// As [`refuse_beyond_capacity`], or if an existence check fails.
 pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Result<()> {
-    // Looking for existing blocks costs requests, so it is done only if all of them do not fit.
+    // Looking for existing blocks costs requests, so it is done only if the total does not fit.
     match refuse_beyond_capacity(bucket, total_len(blocks)).await {
         Err(error) if error.kind == ErrorKind::Full => {}
         other => return other,

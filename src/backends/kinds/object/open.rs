@@ -13,9 +13,9 @@ use crate::backends::registry::config::OpenContext;
 
 /// Opens a backend on the store that `make_store` builds.
 ///
-/// If `packs` is set, small blocks and the leaves of a file are combined into objects of about
-/// `pack_size` bytes. If the URL has `as_is=1`, the backend instead reads ordinary files that other
-/// tools wrote.
+/// If `packs` is set, small blocks and the leaves of a file are combined into objects, whose size
+/// limits are derived from `pack_size`. If the URL has `as_is=1`, the backend instead reads
+/// ordinary files that other tools wrote.
 pub(crate) fn open_store(
     make_store: impl Fn() -> Result<Store, BackendError> + Send + 'static,
     packs: bool,

@@ -100,7 +100,8 @@ pub(super) struct Remote {
     /// The folder in rclone's notation, `REMOTE:PATH`.
     fs: String,
     /// Pauses requests after the remote has rejected the login. The login is identified by the
-    /// folder and the content of the configuration file, so that a corrected file ends the pause.
+    /// folder and by the content of the configuration file when the backend was opened, so a
+    /// backend that is reopened with a corrected file is not paused.
     login: Login,
     features: Features,
     writable: bool,

@@ -156,6 +156,7 @@ impl Location {
             message: error.message,
         });
     }
+
     /// Adds a pseudo-pack to the index, with `bytes` recorded as its length.
     fn add(&self, name: &str, bytes: u64, rows: Vec<label::Row>) -> Result<()> {
         let label = label::Label { backend: uuid::Uuid::nil(), created: 0, rows, end: 0 };

@@ -2,7 +2,7 @@
 //!
 //! A deleted block stays in its pack, and is marked *dead* in the *head*, the one mutable object of
 //! the layout. The head also lists the *retired* packs, which readers ignore and which are deleted
-//! after a grace period.
+//! later, normally after a grace period.
 //!
 //! New packs are marked retired before they are uploaded. A single head update then activates them,
 //! retires the old packs, and marks blocks that were deleted in the meantime as dead in the new

@@ -85,7 +85,7 @@ impl Stored for OrphanRecord {}
 /// The whole row of an orphan that is not charged to any quota is this single byte.
 const UNCHARGED_ORPHAN: u8 = 1;
 
-/// Encodes the row of an *orphan*, an inode that is unlinked but still open.
+/// Encodes the row of an *orphan*, an inode that is unlinked or not yet linked.
 pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
     match quotas {
         [] => vec![UNCHARGED_ORPHAN],

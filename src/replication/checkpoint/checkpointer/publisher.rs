@@ -451,7 +451,7 @@ impl<'c> Publisher<'c> {
         checkpointer.streams.audit(self.id, own.stream, fence)
     }
 
-    /// Returns `head` extended by its journal records, unless the local history already has them.
+    /// Returns `head` extended by its journal records. A writer skips those that it already has.
     fn tip(&self, source: &Source<'_>, head: &Head, journal: &[Segment]) -> Result<Head> {
         let checkpointer = self.checkpointer;
         let stream = head.manifest.writer.stream();

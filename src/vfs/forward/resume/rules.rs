@@ -85,7 +85,7 @@ fn decide_repetition(serial: u64, facts: FileFacts) -> Verdict {
         Some(_) => Verdict::Apply,
         // The change needed no intent (see `needs_intent`), and applying it twice does no harm.
         None if writer == Writer::Caller && !appends => Verdict::Apply,
-        // The change would have been preceded by an intent, so it was never applied.
+        // An intent would have preceded the change, so this leader's file does not have it.
         None => Verdict::NotApplied,
     }
 }

@@ -3,7 +3,7 @@
 //! Each change gets a serial number and a *slot*. For each slot, the leader keeps a *receipt* of
 //! the last change, by which it recognizes a call that is sent again after a failover. A slot
 //! serves one call at a time, so the leader needs only as many receipts as calls were ever in
-//! flight.
+//! flight together.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -3,8 +3,9 @@
 //! An *encoded* pack is compressed or encrypted in frames, which a table at its start locates.
 //! Current packs can also be opened from their end. Those of earlier releases cannot, so damage to
 //! their start would lose all of their blocks, and rewriting them would upload the whole backend
-//! again. Such a pack therefore gets a *spare start*: a separate object with a copy of its first
-//! stored bytes. Without encryption, the copy is only the table, followed by a checksum.
+//! again. Such a pack therefore gets a *spare start* if it has many blocks: a separate object with
+//! a copy of its first stored bytes. Without encryption, the copy is only the table, followed by a
+//! checksum.
 
 use bytes::Bytes;
 

@@ -52,8 +52,7 @@ impl PackBackend {
     /// missing pack is no error here, because the scrub of its files notices it.
     async fn verify_structure(&self, name: &str, len: u64) -> Result<()> {
         if is_encoded(name) {
-            // A pack whose header has no second copy returns its start, which is then stored
-            // separately.
+            // The check returns the pack's start if that may need a spare copy.
             return match self.encoded(name, len).verify_structure().await? {
                 Some(only_start) => self.keep_spare_start(name, only_start).await,
                 None => Ok(()),
