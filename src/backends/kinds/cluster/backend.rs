@@ -25,7 +25,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
-use crate::backends::http::rpc::{Rpc, RpcResponse};
+use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
 use crate::backends::ipfs::holder::{Holders, NamePin, cluster_key};
 use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
@@ -143,19 +143,9 @@ struct KuboInfo {
     flushes_writes: bool,
 }
 
-/// Sends a request without a body to the cluster's REST API.
-pub(super) async fn request(
-    rpc: &Rpc,
-    method: Method,
-    path: &str,
-    query: &[(&str, &str)],
-) -> Result<RpcResponse> {
-    rpc.request(method, path, query).await
-}
-
 /// Identifies the cluster and the Kubo nodes to read from. Fails if the cluster is too old.
 async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Discovery> {
-    let reported: Identity = request(rpc, Method::GET, "id", &[]).await?.json().await?;
+    let reported: Identity = rpc.request(Method::GET, "id", &[]).await?.json().await?;
     if !reported.error.is_empty() {
         return Err(super::error::of_message(rpc.location(), &reported.error));
     }
@@ -195,7 +185,7 @@ fn discover(
 
 async fn list_members(rpc: &Rpc) -> Result<Vec<Member>> {
     let mut members = Vec::new();
-    let mut response = request(rpc, Method::GET, "peers", &[]).await?;
+    let mut response = rpc.request(Method::GET, "peers", &[]).await?;
     while let Some(peer) = response.line::<Identity>().await? {
         members.push(Member { id: peer.id, kubo_id: peer.ipfs.unwrap_or_default().id });
     }
@@ -408,7 +398,7 @@ impl Pinned for ClusterBackend {
 
     async fn pins(&self) -> Result<Pins> {
         let query = [("filter", "pin")];
-        Ok(Pins(request(&self.rpc, Method::GET, "allocations", &query).await?))
+        Ok(Pins(self.rpc.request(Method::GET, "allocations", &query).await?))
     }
 }
 
@@ -432,7 +422,7 @@ impl NameStore for ClusterBackend {
         if !is_listed {
             let options = self.options_with(pin_name, &[]);
             let path = format!("pins/{holder}");
-            let response = request(&self.rpc, Method::POST, &path, &options).await?;
+            let response = self.rpc.request(Method::POST, &path, &options).await?;
             response.whole(ACKNOWLEDGEMENT_MAX).await?;
         }
         self.wait_until_pinned(std::slice::from_ref(holder)).await

@@ -14,7 +14,7 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend, request};
+use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend};
 use super::error::of_message;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::ipfs::listing::LENGTH;
@@ -203,7 +203,7 @@ impl ClusterBackend {
         texts.sort_unstable();
 
         let cids = texts.join(",");
-        let mut response = request(&self.rpc, Method::GET, "pins", &[("cids", &cids)]).await?;
+        let mut response = self.rpc.request(Method::GET, "pins", &[("cids", &cids)]).await?;
         let mut statuses = HashMap::with_capacity(pending.len());
         while let Some(line) = response.line::<StatusLine>().await? {
             if let Ok(id) = line.cid.parse::<Cid>()
@@ -320,7 +320,7 @@ impl ClusterBackend {
     async fn recover(&self, holder: &Cid) -> Result<()> {
         tracing::warn!(backend = self.rpc.location(), %holder, "retrying a failed pin");
         let path = format!("pins/{holder}/recover");
-        let response = request(&self.rpc, Method::POST, &path, &[]).await?;
+        let response = self.rpc.request(Method::POST, &path, &[]).await?;
         response.whole(ACKNOWLEDGEMENT_MAX).await?;
         Ok(())
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend, KuboNode, request};
+use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend, KuboNode};
 use super::error::is_not_pinned;
 use super::status::{PinStatus, State};
 use crate::backends::backend::Presence;
@@ -291,7 +291,7 @@ impl ClusterBackend {
     /// Returns the block length recorded in the metadata of a pin in the cluster's pin set.
     async fn length_of(&self, holder: &Cid) -> Result<Option<u64>> {
         let path = format!("allocations/{holder}");
-        match request(&self.rpc, Method::GET, &path, &[]).await {
+        match self.rpc.request(Method::GET, &path, &[]).await {
             Ok(response) => Ok(response.json::<Pin>().await?.length()),
             Err(error) if is_not_pinned(&error) => Ok(None),
             Err(error) => Err(error),
@@ -317,7 +317,7 @@ impl ClusterBackend {
     /// Removes a pin. Returns `false` if it did not exist.
     pub(super) async fn remove_pin(&self, holder: &Cid) -> Result<bool> {
         let path = format!("pins/{holder}");
-        match request(&self.rpc, Method::DELETE, &path, &[]).await {
+        match self.rpc.request(Method::DELETE, &path, &[]).await {
             Ok(response) => response.whole(ACKNOWLEDGEMENT_MAX).await.map(|_| true),
             Err(error) if is_not_pinned(&error) => Ok(false),
             Err(error) => Err(error),

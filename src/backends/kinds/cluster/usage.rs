@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::backend::{ClusterBackend, request};
+use super::backend::ClusterBackend;
 use crate::backends::backend::Usage;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::operation::may_use_reserve;
@@ -51,7 +51,7 @@ impl ClusterBackend {
     where
         T: DeserializeOwned + Default,
     {
-        let reported: Option<T> = request(&self.rpc, Method::GET, path, &[]).await?.json().await?;
+        let reported: Option<T> = self.rpc.request(Method::GET, path, &[]).await?.json().await?;
         Ok(reported.unwrap_or_default())
     }
 

@@ -24,7 +24,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
-use crate::backends::http::rpc::{Rpc, RpcResponse};
+use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
 use crate::backends::ipfs::holder::{Holders, NamePin, index_key};
 use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
@@ -122,18 +122,9 @@ pub(crate) fn is_too_old(version: &str, oldest: Release) -> bool {
     Release::parse(version).is_some_and(|release| release < oldest)
 }
 
-/// Sends a command without a body, and returns its response as a stream.
-pub(super) async fn query(
-    rpc: &Rpc,
-    command: &str,
-    arguments: &[(&str, &str)],
-) -> Result<RpcResponse> {
-    rpc.command(command, arguments).await
-}
-
 /// Runs a command whose response is only an acknowledgement.
 pub(super) async fn execute(rpc: &Rpc, command: &str, arguments: &[(&str, &str)]) -> Result<()> {
-    query(rpc, command, arguments).await?.whole(ACKNOWLEDGEMENT_MAX).await?;
+    rpc.command(command, arguments).await?.whole(ACKNOWLEDGEMENT_MAX).await?;
     Ok(())
 }
 
@@ -143,7 +134,7 @@ pub(super) async fn execute_on_pin(
     command: &str,
     arguments: &[(&str, &str)],
 ) -> Result<bool> {
-    match query(rpc, command, arguments).await {
+    match rpc.command(command, arguments).await {
         Ok(response) => response.whole(ACKNOWLEDGEMENT_MAX).await.map(|_| true),
         Err(error) if is_not_pinned(&error) => Ok(false),
         Err(error) => Err(error),
@@ -317,7 +308,7 @@ impl Pinned for KuboBackend {
 
     async fn pins(&self) -> Result<Pins> {
         let arguments = [("type", "recursive"), ("stream", "true")];
-        let listing = query(&self.rpc, "pin/ls", &arguments).await?;
+        let listing = self.rpc.command("pin/ls", &arguments).await?;
         if self.locks_while_listing {
             return listing.buffered(BUFFERED_LISTING_MAX).await.map(Pins);
         }
@@ -337,7 +328,7 @@ impl NameStore for KuboBackend {
         // prefixes.
         let arguments =
             [("type", "direct"), ("stream", "true"), ("names", "true"), ("name", filter.as_str())];
-        let mut response = query(&self.rpc, "pin/ls", &arguments).await?;
+        let mut response = self.rpc.command("pin/ls", &arguments).await?;
         let mut name_pins = Vec::new();
         while let Some(pin) = response.line::<Pin>().await? {
             name_pins.extend(pin.as_name(&self.holders, &filter));

@@ -20,7 +20,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use super::backend::{execute, execute_on_pin, query};
+use super::backend::{execute, execute_on_pin};
 use super::store::all_pinned;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
@@ -206,7 +206,7 @@ impl Publisher {
     /// Returns the trees that are pinned for this publication.
     async fn pinned_trees(&self) -> Result<Vec<PinnedTree>> {
         let arguments = [("type", "recursive"), ("stream", "true")];
-        let mut pins = Pins(query(&self.rpc, "pin/ls", &arguments).await?);
+        let mut pins = Pins(self.rpc.command("pin/ls", &arguments).await?);
         let mut trees = Vec::new();
         while let Some(holder) = pins.next_pin().await? {
             if let Some(root) = self.holders.tree_of(&holder) {
