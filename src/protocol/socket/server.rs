@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tokio::sync::Semaphore;
 
 use super::wire::{Envelope, Response, ShortPath, VERSION, short_path};
 use crate::protocol::handler::Handler;
@@ -42,25 +42,21 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o600))?;
 
-    let connections = Arc::new(AtomicUsize::new(0));
+    let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     Worker::new("cairn-control").run(move || {
         for stream in listener.incoming() {
             let Ok(stream) = stream else { continue };
-            if connections.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
-                connections.fetch_sub(1, Ordering::AcqRel);
-                continue;
-            }
+            let Ok(permit) = Arc::clone(&connections).try_acquire_owned() else { continue };
 
             let handler = Arc::clone(&handler);
-            let counter = Arc::clone(&connections);
             let started = Worker::new("cairn-command").run(move || {
                 if let Err(error) = serve_connection(&stream, handler.as_ref()) {
                     tracing::debug!(%error, "a control client disconnected");
                 }
-                counter.fetch_sub(1, Ordering::AcqRel);
+                drop(permit);
             });
-            if started.is_err() {
-                connections.fetch_sub(1, Ordering::AcqRel);
+            if let Err(error) = started {
+                tracing::warn!(%error, "cannot start a thread for a command");
             }
         }
     })
@@ -127,4 +123,44 @@ fn has_reader(stream: &UnixStream) -> bool {
     let mut byte = [0u8; 1];
     let peeked = rustix::net::recv(stream, &mut byte, RecvFlags::PEEK | RecvFlags::DONTWAIT);
     !matches!(peeked, Ok((_, 0)) | Err(rustix::io::Errno::CONNRESET | rustix::io::Errno::PIPE))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::protocol::handler::ProgressReport;
+    use crate::protocol::released::command::Command;
+    use crate::protocol::socket::client::connect;
+    use crate::types::error::Failure;
+
+    #[derive(Default)]
+    struct PanickingHandler {
+        calls: AtomicUsize,
+    }
+
+    impl Handler for PanickingHandler {
+        fn handle(
+            &self,
+            _: Command,
+            _: i32,
+            _: &mut dyn FnMut(ProgressReport),
+        ) -> Result<Value, Failure> {
+            self.calls.fetch_add(1, Ordering::SeqCst);
+            panic!("a planted fault");
+        }
+    }
+
+    #[test]
+    fn command_that_panics_frees_its_connection() {
+        let dir = tempfile::tempdir().unwrap();
+        let handler = Arc::new(PanickingHandler::default());
+        serve(dir.path(), Arc::clone(&handler) as Arc<dyn Handler>).unwrap();
+
+        for _ in 0..=MAX_CONNECTIONS {
+            assert!(connect(dir.path(), &Command::Status, &mut |_| {}).unwrap().is_err());
+        }
+        assert!(handler.calls.load(Ordering::SeqCst) > MAX_CONNECTIONS);
+    }
 }
