@@ -1,5 +1,5 @@
-//! Checks the requests that do not come from the volume's owner: those of HTTP clients, and those that
-//! other nodes forward.
+//! Checks the requests that do not come from the volume's owner: those of HTTP clients, and those
+//! that other nodes forward.
 //!
 //! A *source* is a backend setting that refers to something on this machine: a command, a program's
 //! options or a secret. A remote request may use a source only if `cairn.toml` already uses it for

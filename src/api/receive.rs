@@ -1,8 +1,8 @@
 //! Receives uploads, either as a raw request body or as a multipart form (RFC 7578).
 //!
-//! The body arrives asynchronously, but the volume is written with blocking calls. A bounded channel
-//! connects the two, so a slow disk slows the client down. The end of the body is sent explicitly,
-//! which lets the writer discard an upload whose connection has broken.
+//! The body arrives asynchronously, but the volume is written with blocking calls. A bounded
+//! channel connects the two, so a slow disk slows the client down. The end of the body is sent
+//! explicitly, which lets the writer discard an upload whose connection has broken.
 
 use std::time::Duration;
 

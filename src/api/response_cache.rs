@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::error::Problem;
 use crate::protocol::handler::Seen;
 
-/// Time for which a response is reused while no client changes anything. Background changes, such as a
-/// backend outage, are not detected faster than this anyway.
+/// Time for which a response is reused while no client changes anything. Background changes, such
+/// as a backend outage, are not detected faster than this anyway.
 const TTL: Duration = Duration::from_millis(100);
 
 struct CachedResponse {
@@ -39,8 +39,8 @@ impl ResponseCache {
     /// started after this call, or if it is younger than [`TTL`] and `activity` has not changed.
     ///
     /// # Errors
-    /// Returns the error of `compute` to all waiting callers. Otherwise they would each run into the
-    /// timeout in turn.
+    /// Returns the error of `compute` to all waiting callers. Otherwise they would each run into
+    /// the timeout in turn.
     pub async fn get(
         &self,
         activity: &(dyn Fn() -> Option<Seen> + Sync),

@@ -3,8 +3,9 @@
 //!
 //! They are removed before the handler runs, and named in the response header [`IGNORED`]. They are
 //! refused where ignoring them could destroy data: on the [`DESTRUCTIVE`] routes, in an upload that
-//! replaces a file, and if they ask for a dry run of a change or are one of its options in the wrong
-//! place. The fields of a declared JSON body are checked by its type, which denies unknown fields.
+//! replaces a file, and if they ask for a dry run of a change or are one of its options in the
+//! wrong place. The fields of a declared JSON body are checked by its type, which denies unknown
+//! fields.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

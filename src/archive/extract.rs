@@ -499,8 +499,8 @@ fn create_file(path: &Path, node: &ImportNode) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(initial_mode(node)).open(path)
 }
 
-/// Extracts the tree. Files that are damaged or cannot be created are reported in the result, and do
-/// not stop the rest.
+/// Extracts the tree. Files that are damaged or cannot be created are reported in the result, and
+/// do not stop the rest.
 pub(crate) fn extract(
     tree: &Tree<'_>,
     options: &Options,

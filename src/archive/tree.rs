@@ -46,8 +46,8 @@ const PERMISSION_BITS: u32 = 0o7777;
 
 /// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
 pub(crate) enum Step {
-    /// Creates a node, with its parent directory and name unless it is the root. `dag` is the root of
-    /// a DAG without files, if the node is the CAR file of one.
+    /// Creates a node, with its parent directory and name unless it is the root. `dag` is the root
+    /// of a DAG without files, if the node is the CAR file of one.
     Make { place: Option<(u64, Name)>, path: TreePath, node: ImportNode, dag: Option<Cid> },
     /// Adds a hard link to the existing `node`, which was created from `original`.
     Link {

@@ -59,7 +59,8 @@ tokio::task_local! {
     static RESERVE: ();
 }
 
-/// Lets the writes of `call` exceed `capacity=`, and use the disk space that a backend has reserved.
+/// Lets the writes of `call` exceed `capacity=`, and use the disk space that a backend has
+/// reserved.
 pub(super) fn with_reserve<F: Future>(call: F) -> impl Future<Output = F::Output> {
     RESERVE.scope((), call)
 }

@@ -247,68 +247,83 @@ impl Backend for Recording {
     fn kind(&self) -> &'static str {
         "recording"
     }
+
     fn location(&self) -> String {
         "here".to_owned()
     }
+
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = MemoryBackend::new("m").capabilities();
         capabilities.failure_domain = "recorded".to_owned();
         capabilities
     }
+
     async fn put(&self, _: &Block) -> Result<(), BackendError> {
         self.record(Operation::Put);
         Ok(())
     }
+
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         assert_eq!(blocks.len(), 2);
         self.record(Operation::PutMany);
         Ok(())
     }
+
     async fn get(&self, _: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         assert_eq!(range, Some(1..2));
         self.record(Operation::Get);
         Ok(Bytes::from_static(b"g"))
     }
+
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         self.record(Operation::Presence);
         Ok(vec![Presence::Unknown; cids.len()])
     }
+
     async fn delete(&self, _: &Cid) -> Result<(), BackendError> {
         self.record(Operation::Delete);
         Ok(())
     }
+
     async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
         assert_eq!(cids.len(), 1);
         self.record(Operation::DeleteMany);
         Ok(())
     }
+
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         assert_eq!((from, limit), (Some("f"), 3));
         self.record(Operation::List);
         Ok(ListPage { blocks: Vec::new(), next: Some("n".to_owned()) })
     }
+
     async fn put_name(&self, name: &str, _: &Cid) -> Result<(), BackendError> {
         assert_eq!(name, "put");
         self.record(Operation::PutName);
         Ok(())
     }
+
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         self.record(Operation::Names);
         Ok(vec![(prefix.to_owned(), block(0).cid)])
     }
+
     async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         assert_eq!(name, "delete");
         self.record(Operation::DeleteName);
         Ok(())
     }
+
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.record(Operation::Usage);
         Ok(Usage { used_bytes: Some(1), capacity_bytes: Some(2), available_bytes: Some(3) })
     }
+
     async fn probe(&self) -> Result<(), BackendError> {
         self.record(Operation::Probe);
         Ok(())
     }
+
     async fn compact(&self) -> Result<bool, BackendError> {
         self.record(Operation::Compact);
         Ok(true)

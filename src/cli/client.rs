@@ -226,7 +226,8 @@ impl Target {
     }
 
     /// Returns the volume that contains `path`, and the path relative to the volume root. A volume
-    /// directory stands for the root. Commands use [`Target::of_path_in`], which honours `--volume`.
+    /// directory stands for the root. Commands use [`Target::of_path_in`], which honours
+    /// `--volume`.
     pub fn of_path(path: &Path) -> Result<TargetPath> {
         let path = expand_home(path.to_owned()).map_err(usage)?;
         if let Some(found) = Self::try_of_path(&path)? {

@@ -1,8 +1,8 @@
 //! `cairn publish`: makes a path in a mount publicly available through a Kubo node.
 //!
-//! The volume exports the tree as a CAR archive, which is streamed to the node and pinned there. The
-//! optional names in MFS (Kubo's own file tree) and IPNS (mutable IPFS names) are then moved to the
-//! new root, and only after that is the previous publication unpinned.
+//! The volume exports the tree as a CAR archive, which is streamed to the node and pinned there.
+//! The optional names in MFS (Kubo's own file tree) and IPNS (mutable IPFS names) are then moved to
+//! the new root, and only after that is the previous publication unpinned.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;

@@ -2,8 +2,8 @@
 //! volume's API and dashboard. The second serves a volume's files over HTTP.
 //!
 //! A block store is served by this process. The API and the gateway need the volume, so they run in
-//! its daemon for as long as this command stays connected. If there is no daemon, this process opens
-//! the volume itself.
+//! its daemon for as long as this command stays connected. If there is no daemon, this process
+//! opens the volume itself.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -14,8 +14,8 @@ use crate::types::error::Result;
 
 /// `[[hooks]]`: a command, a webhook or the e-mail recipients that receive alerts.
 ///
-/// An e-mail hook has its `smtp://` or `smtps://` URL in `webhook`, and its other keys in `headers`,
-/// with one recipient per line of `to`.
+/// An e-mail hook has its `smtp://` or `smtps://` URL in `webhook`, and its other keys in
+/// `headers`, with one recipient per line of `to`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "HookTable", into = "HookTable")]
 pub struct HookConfig {

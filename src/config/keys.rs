@@ -60,8 +60,8 @@ impl Key {
     }
 }
 
-/// Returns whether a `section.key`, in any spelling, names a file of this machine or decides who has
-/// access to it. No HTTP client, backend or other node may set it.
+/// Returns whether a `section.key`, in any spelling, names a file of this machine or decides who
+/// has access to it. No HTTP client, backend or other node may set it.
 pub(crate) fn is_owner_only(name: &str) -> bool {
     let name = keyword(name);
     KEYS.iter().any(|key| key.is_owner_only && key.full_name() == name)

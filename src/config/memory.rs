@@ -119,7 +119,8 @@ impl MemoryPlan {
         Self::within(config, cgroup_limit(&membership, Path::new("/sys/fs/cgroup")))
     }
 
-    /// Lowers the default budget to three quarters of `limit`. A budget that the user has set stays.
+    /// Lowers the default budget to three quarters of `limit`. A budget that the user has set
+    /// stays.
     fn within(config: &Config, limit: Option<u64>) -> Result<Self, String> {
         let configured = Self::of(config)?;
         let is_default = config.mount.memory_bytes == Config::default().mount.memory_bytes;

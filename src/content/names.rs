@@ -15,7 +15,8 @@ fn push_escaped(out: &mut String, bytes: &[u8]) {
     }
 }
 
-/// Returns the `UnixFS` form of a file name. See `src/docs/reference/formats.md`, "Names in `UnixFS`".
+/// Returns the `UnixFS` form of a file name. See `src/docs/reference/formats.md`, "Names in
+/// `UnixFS`".
 #[must_use]
 pub fn escape_name(name: &[u8]) -> String {
     let mut out = String::with_capacity(name.len());

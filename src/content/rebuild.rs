@@ -208,8 +208,8 @@ struct Rebuild<'r, 'l, 's> {
 }
 
 impl Rebuild<'_, '_, '_> {
-    /// Returns the link to node `index` of `level` in the new tree. It is reused where possible, and
-    /// otherwise encoded from its children.
+    /// Returns the link to node `index` of `level` in the new tree. It is reused where possible,
+    /// and otherwise encoded from its children.
     fn node(&mut self, level: u32, index: u64) -> Result<Link, ContentError> {
         let leaves = self.shape.covered(level, index);
         // A full subtree of zeros has a precomputed link.

@@ -89,8 +89,8 @@ impl Sessions {
         self.active.lock().take();
     }
 
-    /// Replaces `old` with a new session. It writes if `options` has an epoch. After a failure, `old`
-    /// is quiesced and still serves reads.
+    /// Replaces `old` with a new session. It writes if `options` has an epoch. After a failure,
+    /// `old` is quiesced and still serves reads.
     pub fn switch(
         &self,
         old: &Volume,

@@ -112,8 +112,8 @@ fn ino_in(key: &[u8]) -> Option<u64> {
     if key.first() == Some(&keys::INODE) { keys::number_in(key) } else { None }
 }
 
-/// Adds the rows that follow from a transaction's own: their previous values for the restore points,
-/// and the receipt of a forwarded call.
+/// Adds the rows that follow from a transaction's own: their previous values for the restore
+/// points, and the receipt of a forwarded call.
 type AddDerivedRows = fn(&mut Tx<'_>, &Points) -> Result<()>;
 
 /// The engine, and the state that must change together with each commit.

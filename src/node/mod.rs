@@ -3,7 +3,8 @@
 //!
 //! Reads follow the trustless gateway specification (`gateway`). Writes, listings and names use the
 //! node's own API (`routes`). A node verifies every block against its CID before storing it, and
-//! does no replication of its own. See `src/docs/reference/node.md` and `src/docs/reference/gateway.md`.
+//! does no replication of its own. See `src/docs/reference/node.md` and
+//! `src/docs/reference/gateway.md`.
 
 pub(crate) mod auth;
 mod error;

@@ -282,7 +282,8 @@ struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// Loads a TLS configuration that offers only HTTP/1.1, the one protocol that the servers speak.
+    /// Loads a TLS configuration that offers only HTTP/1.1, the one protocol that the servers
+    /// speak.
     async fn load(&self) -> io::Result<Arc<ServerConfig>> {
         let loaded = RustlsConfig::from_pem_file(&self.chain, &self.key).await?;
         let mut config = ServerConfig::clone(&loaded.get_inner());

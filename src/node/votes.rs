@@ -240,7 +240,8 @@ pub(super) async fn read(
     Ok(Json(node.votes.get(node.journal()?, volume).await?).into_response())
 }
 
-/// `POST /v1/votes`: durably stores the request's term, and the in-sync set unless the body is `null`.
+/// `POST /v1/votes`: durably stores the request's term, and the in-sync set unless the body is
+/// `null`.
 pub(super) async fn advance(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,

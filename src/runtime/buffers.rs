@@ -4,7 +4,8 @@
 //! first touch (measured: 1.0 GB/s into new buffers, 7.7 GB/s into reused ones).
 //!
 //! Callers bound the buffers that they use. Before the pool allocates another, it frees idle ones
-//! until all buffers together are within its limit. An idle buffer is also freed after a few seconds.
+//! until all buffers together are within its limit. An idle buffer is also freed after a few
+//! seconds.
 
 use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};

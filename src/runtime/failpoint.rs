@@ -5,8 +5,8 @@
 //! nor the variable.
 
 /// All crash points, grouped by layer in the order in which a file passes them.
-/// `tests/program/durability/failpoints.rs` crashes at each one and checks the resulting state. It also fails
-/// if this list and the code disagree.
+/// `tests/program/durability/failpoints.rs` crashes at each one and checks the resulting state. It
+/// also fails if this list and the code disagree.
 #[cfg(debug_assertions)]
 pub const NAMES: &[&str] = &[
     // Writing file data to a segment or a pack.

@@ -11,8 +11,8 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Calls `produce` until it returns `None`, and passes each item in order to `consume` on another thread.
-/// At most two items are in memory at a time.
+/// Calls `produce` until it returns `None`, and passes each item in order to `consume` on another
+/// thread. At most two items are in memory at a time.
 ///
 /// # Errors
 /// An error from either closure stops both and is returned. Also fails if the thread cannot be

@@ -27,7 +27,8 @@ tokio::task_local! {
     static CURRENT: Option<Arc<Watch>>;
 }
 
-/// The time of the latest progress among calls that wait for each other, such as those of a backend.
+/// The time of the latest progress among calls that wait for each other, such as those of a
+/// backend.
 #[derive(Default)]
 pub(crate) struct SharedProgress {
     latest: Mutex<Option<Instant>>,

@@ -86,10 +86,12 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
         self.seek(offset, Region::Data)
     }
+
     /// Returns the offset of the first hole at or after `offset`, if any.
     fn next_hole(&self, offset: u64) -> io::Result<Option<u64>> {
         self.seek(offset, Region::Hole)
     }
+
     fn sync_data(&self) -> io::Result<()>;
     /// Starts writing the dirty pages. Makes nothing durable, and leaves errors to the next sync.
     fn start_writeback(&self) {}
@@ -100,14 +102,17 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     fn is_lost(&self) -> bool {
         false
     }
+
     /// Attaches a number to the file, without a sync.
     fn set_tag(&self, _tag: u64) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
+
     /// Returns the number that [`DiskFile::set_tag`] has attached, or `None` if it is unknown.
     fn tag(&self) -> Option<u64> {
         None
     }
+
     /// Records the file's new path, for implementations that reopen it.
     fn renamed(&self, _to: &Path) {}
     /// Returns a handle that stays usable after the file is removed, or `None` if this handle

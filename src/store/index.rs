@@ -79,8 +79,8 @@ pub trait BlockIndex: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Like [`BlockIndex::apply_with_checksums`], with a checksum for each range of a block. An index
-    /// need not keep those: a partial read then checks the whole block.
+    /// Like [`BlockIndex::apply_with_checksums`], with a checksum for each range of a block. An
+    /// index need not keep those: a partial read then checks the whole block.
     ///
     /// # Errors
     /// [`StoreError::Index`].

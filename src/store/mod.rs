@@ -6,8 +6,8 @@
 //! framing. Blocks are located through a [`BlockIndex`] that the volume supplies.
 //!
 //! A block enters the index only after its data is on stable storage, so the index never points to
-//! missing data after a crash. The unindexed tail of a pack is truncated on open. A read from the disk
-//! is verified by the block's checksums, or else by its hash.
+//! missing data after a crash. The unindexed tail of a pack is truncated on open. A read from the
+//! disk is verified by the block's checksums, or else by its hash.
 //!
 //! Higher layers map files to content, replicate it, and decide which blocks are garbage.
 

@@ -16,8 +16,8 @@ static CRC_64_NVME: LazyLock<CrcParams> = LazyLock::new(|| {
     CrcParams::new("CRC-64/NVME", width, polynomial, initial, is_reflected, final_xor, check)
 });
 
-/// The CRC-64/NVME of a block, taken from the bytes that were hashed for its CID. It detects damage,
-/// but not forgery, so it is never used for bytes from a backend.
+/// The CRC-64/NVME of a block, taken from the bytes that were hashed for its CID. It detects
+/// damage, but not forgery, so it is never used for bytes from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checksum(pub u64);
 
@@ -50,9 +50,9 @@ impl Checksum {
 
 /// Checksums with which a part of a block can be verified without the rest.
 ///
-/// They are the [`Checksum`]s of the block's first 64 KiB, of its first 128 KiB, and so on up to the
-/// whole block. A CRC can be resumed from its value, so two neighbours verify the range between them,
-/// and all of them cost one pass.
+/// They are the [`Checksum`]s of the block's first 64 KiB, of its first 128 KiB, and so on up to
+/// the whole block. A CRC can be resumed from its value, so two neighbours verify the range between
+/// them, and all of them cost one pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeChecksums {
     /// Never empty.

@@ -81,7 +81,8 @@ impl Volume {
         &self.vfs
     }
 
-    /// Returns the policy that files inherit: the volume's, changed by a rule on the root directory.
+    /// Returns the policy that files inherit: the volume's, changed by a rule on the root
+    /// directory.
     pub(crate) fn policy_in_effect(&self) -> Policy {
         let policy = self.policy.read().clone();
         match self.namespace.inode(crate::types::Ino::ROOT) {

@@ -41,8 +41,8 @@ const WRITER_CHECKS: u32 = 5;
 const WRITER_PAUSE: Duration = Duration::from_secs(1);
 /// The states of items that have both an original and a copy.
 const DUPLICATED: [State; 2] = [State::Removing, State::Copied];
-/// Uploading counts for this many parts of the progress, and copying, verifying and removing for one
-/// each.
+/// Uploading counts for this many parts of the progress, and copying, verifying and removing for
+/// one each.
 const UPLOAD_PARTS: u64 = 7;
 const ALL_PARTS: u64 = UPLOAD_PARTS + 3;
 

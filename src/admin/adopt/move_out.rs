@@ -3,8 +3,8 @@
 //! Nothing is unlinked in the volume. Its local store becomes a cache, so the backends and the
 //! metadata stay as they are.
 //!
-//! [`prepare`] lists the files in the [`Ledger`], and [`leave`] writes them in batches. Each file is
-//! written to the work directory, synced and verified before it gets its name. Its blocks are
+//! [`prepare`] lists the files in the [`Ledger`], and [`leave`] writes them in batches. Each file
+//! is written to the work directory, synced and verified before it gets its name. Its blocks are
 //! dropped only after that, which frees the space for later batches.
 
 use std::collections::HashSet;

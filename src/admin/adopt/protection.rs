@@ -148,7 +148,8 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
     }
 }
 
-/// Waits until a backend has a checkpoint of the present names and attributes. Returns that backend.
+/// Waits until a backend has a checkpoint of the present names and attributes. Returns that
+/// backend.
 pub(super) fn await_names(volume: &Volume) -> Result<BackendId> {
     let checkpointer = &volume.checkpointer;
     let sequence = checkpointer.write_local().map_err(failed)?;

@@ -1,7 +1,8 @@
 //! Adopts a folder into a volume that has files already.
 //!
-//! If the volume has left this folder and has not changed since, its files are only an older state of
-//! the folder. The folder then replaces them, and a snapshot keeps them. Otherwise the two are merged.
+//! If the volume has left this folder and has not changed since, its files are only an older state
+//! of the folder. The folder then replaces them, and a snapshot keeps them. Otherwise the two are
+//! merged.
 
 use std::ffi::OsStr;
 use std::fs;

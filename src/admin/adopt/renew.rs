@@ -10,8 +10,8 @@ use rustix::io::Errno;
 use super::attributes::Attributes;
 use crate::runtime::{Directory, has_fscrypt};
 
-/// Replaces the emptied folder with a new directory. A process that is still inside the old one then
-/// gets an error, instead of writing files that the mount hides.
+/// Replaces the emptied folder with a new directory. A process that is still inside the old one
+/// then gets an error, instead of writing files that the mount hides.
 pub(crate) fn renew(folder: &Path) -> io::Result<()> {
     let parent = folder.parent().ok_or(Errno::BUSY)?;
     let name = folder.file_name().ok_or(Errno::BUSY)?;

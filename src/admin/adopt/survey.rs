@@ -105,8 +105,8 @@ pub(super) fn stays(folder: &Path, name: &OsStr) -> bool {
     name == WORK_DIRECTORY || (name == "lost+found" && is_top_of_filesystem())
 }
 
-/// Returns a number that the hard links of a file share. A union of several disks can give different
-/// files one inode number, so that alone does not identify a file.
+/// Returns a number that the hard links of a file share. A union of several disks can give
+/// different files one inode number, so that alone does not identify a file.
 fn link_group(file: &Metadata) -> u64 {
     let seconds = file.mtime().cast_unsigned();
     let nanoseconds = file.mtime_nsec().cast_unsigned();

@@ -38,7 +38,8 @@ pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
         .collect()
 }
 
-/// Forecasts the monthly cost of a backend, or its monthly use if it has a scrub budget but no price.
+/// Forecasts the monthly cost of a backend, or its monthly use if it has a scrub budget but no
+/// price.
 fn describe_cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {
     let price = spec.settings().price;
     let budget = spec.scrub_budget();

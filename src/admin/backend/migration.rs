@@ -177,7 +177,8 @@ impl Operation for ReplaceBackend {
     }
 }
 
-/// Adds the backend at `url` as the successor of `old`, unless the volume has it, and returns its id.
+/// Adds the backend at `url` as the successor of `old`, unless the volume has it, and returns its
+/// id.
 fn add_replacement(
     volume: &Volume,
     old: &BackendId,

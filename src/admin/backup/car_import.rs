@@ -96,8 +96,8 @@ impl Operation for Import {
     }
 }
 
-/// Imports the archive of an HTTP client, which is in a regular file, at a new path. The caller waits
-/// for the copies.
+/// Imports the archive of an HTTP client, which is in a regular file, at a new path. The caller
+/// waits for the copies.
 pub(crate) fn import(
     volume: &Volume,
     path: &[u8],

@@ -174,8 +174,8 @@ impl Builder<'_, '_> {
         Ok(ino)
     }
 
-    /// Restores the origin of an imported entry, which lets it keep its CID. For a directory, damage
-    /// to the origin's blocks is only a warning.
+    /// Restores the origin of an imported entry, which lets it keep its CID. For a directory,
+    /// damage to the origin's blocks is only a warning.
     fn restore_origin(
         &mut self,
         ino: Ino,
@@ -217,8 +217,8 @@ impl Builder<'_, '_> {
         self.volume.vfs.set_times(ino, &attributes_of(entry))
     }
 
-    /// Creates the entries of `walk`, the first of them as `top_name` in `top_parent`. A damaged file
-    /// is reported and skipped, but a damaged directory or top entry fails the restore.
+    /// Creates the entries of `walk`, the first of them as `top_name` in `top_parent`. A damaged
+    /// file is reported and skipped, but a damaged directory or top entry fails the restore.
     fn build(
         &mut self,
         mut walk: Walk,

@@ -96,8 +96,8 @@ impl<'i> Intake<'i> {
         }
     }
 
-    /// Copies the file at `root` from `source`, and gives it to an inode by the next [`Self::flush`].
-    /// The inner error is that of the source, and affects only this file.
+    /// Copies the file at `root` from `source`, and gives it to an inode by the next
+    /// [`Self::flush`]. The inner error is that of the source, and affects only this file.
     pub fn copy(
         &mut self,
         ino: Ino,

@@ -1,9 +1,9 @@
 //! The backup commands for HTTP clients, which name a configured *target*: a location that stores
 //! backups.
 //!
-//! Each operation resolves the name to a location and its keys, opens the repository there, and runs
-//! the same code of `archive::backup` as the command line. A [`Job`] reports the progress, and stops
-//! the work when it is interrupted.
+//! Each operation resolves the name to a location and its keys, opens the repository there, and
+//! runs the same code of `archive::backup` as the command line. A [`Job`] reports the progress, and
+//! stops the work when it is interrupted.
 
 use super::create::{create_backup, known_location};
 use super::log::BackupLog;

@@ -128,7 +128,8 @@ impl<'j> Job<'j> {
         Self { volume, mountpoint, client, progress }
     }
 
-    /// Refuses a directory that would be lost together with the volume, or that is inside its mount.
+    /// Refuses a directory that would be lost together with the volume, or that is inside its
+    /// mount.
     pub fn refuse_own_directory(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
         let volume = Some(self.volume.dir.as_path());

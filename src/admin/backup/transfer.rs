@@ -41,8 +41,8 @@ const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum number of pins per directory in a backend export.
 const PINS_PER_DIRECTORY: usize = 10_000;
 
-/// Returns the path in `/proc` of a client's file descriptor, which disappears when the client exits.
-/// It may be opened because the control socket admits only the daemon's own user.
+/// Returns the path in `/proc` of a client's file descriptor, which disappears when the client
+/// exits. It may be opened because the control socket admits only the daemon's own user.
 pub(super) fn client_path(pid: i32, fd: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/fd/{fd}"))
 }
@@ -410,8 +410,8 @@ pub(crate) struct Created<T> {
 
 /// Atomically creates a tree at a path that does not exist.
 ///
-/// `build` receives the parent directory and a hidden name, under which it builds the tree. The tree
-/// is renamed on success, through `mountpoint` if watchers must see that, and removed after a
+/// `build` receives the parent directory and a hidden name, under which it builds the tree. The
+/// tree is renamed on success, through `mountpoint` if watchers must see that, and removed after a
 /// failure or crash.
 pub(crate) fn create_atomically<T>(
     volume: &Volume,

@@ -46,8 +46,8 @@ pub(crate) fn denied(display_path: &str) -> Error {
     Error::new(ErrorCode::Denied, format!("{display_path}: permission denied for the token's user"))
 }
 
-/// Follows `names` from `top` through directories that grant `permissions`. Each directory is checked
-/// before the lookup in it, so the error does not reveal which names exist there.
+/// Follows `names` from `top` through directories that grant `permissions`. Each directory is
+/// checked before the lookup in it, so the error does not reveal which names exist there.
 ///
 /// # Errors
 /// `Denied`, `NotFound`.

@@ -1,8 +1,8 @@
 //! Lists directories and searches by name, with the attributes and replication state of each entry.
 //!
-//! A page is produced in two steps. The first selects the entries: in storage order, in sorted order,
-//! or by a search of the subtree. Each of these has its own kind of cursor. The second step reads the
-//! attributes and pins of the selected entries.
+//! A page is produced in two steps. The first selects the entries: in storage order, in sorted
+//! order, or by a search of the subtree. Each of these has its own kind of cursor. The second step
+//! reads the attributes and pins of the selected entries.
 
 use super::sorted::sorted_page;
 use super::tree_walk::TreeWalk;
@@ -148,7 +148,8 @@ fn search(
     Ok(Page { rows, next: Some(cursor_of_position(&walk.position())) })
 }
 
-/// Reads the attributes and pins of `rows`. Hidden entries and those that have vanished are left out.
+/// Reads the attributes and pins of `rows`. Hidden entries and those that have vanished are left
+/// out.
 fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>> {
     let mut entries = Vec::new();
     let mut contents = Vec::new();

@@ -153,7 +153,8 @@ impl NameEditor {
         Some(MountedEntry { mountpoint, directory, directory_inode: entry.parent.0, name })
     }
 
-    /// Renames `old` in the directory of `from` to `to`. Returns `None` if the volume is not mounted.
+    /// Renames `old` in the directory of `from` to `to`. Returns `None` if the volume is not
+    /// mounted.
     fn rename_in_mount(
         &self,
         volume: &Volume,

@@ -135,7 +135,8 @@ impl Lister<'_> {
         Ok(self.rows)
     }
 
-    /// Writes the row of an inode. For a directory, appends a slash to `path` and returns its frame.
+    /// Writes the row of an inode. For a directory, appends a slash to `path` and returns its
+    /// frame.
     fn visit(&mut self, ino: Ino, path: &mut String) -> Result<Option<Frame>> {
         let inode = self.tree.inode(ino).map_err(failed)?;
         if !path.is_empty() {

@@ -135,8 +135,8 @@ impl Meter {
     }
 }
 
-/// Returns whether an operation waits for its work. Without a daemon it always does, because nothing
-/// would continue the work.
+/// Returns whether an operation waits for its work. Without a daemon it always does, because
+/// nothing would continue the work.
 pub(super) fn must_wait(volume: &Volume, requested: bool) -> bool {
     requested || !volume.is_served()
 }

@@ -3,8 +3,9 @@
 //! A *pin* is one distinct file content, with the copies that it must have. Listing a pin means
 //! *planning* it: the replicator works out its replication state and the work that remains.
 //!
-//! A page that is not the last one ends with a cursor. In index order it encodes the key of the last
-//! pin. In tree order it is `t` followed by the position of the walk, as numbers joined by dots.
+//! A page that is not the last one ends with a cursor. In index order it encodes the key of the
+//! last pin. In tree order it is `t` followed by the position of the walk, as numbers joined by
+//! dots.
 
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::admin::operation::{Context, Operation, Registered, register};

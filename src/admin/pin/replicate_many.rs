@@ -15,7 +15,8 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicateToBackends>()
 /// The name by which a request means the local store.
 const LOCAL: &str = "local";
 
-/// Returns the number of selected pins. With `must_be_local`, fails unless the local store has each.
+/// Returns the number of selected pins. With `must_be_local`, fails unless the local store has
+/// each.
 fn count_pins(volume: &Volume, of: &[What], must_be_local: bool) -> Result<u64> {
     let mut count = 0;
     each_content(volume, of, &mut |label, _, record| {

@@ -1,7 +1,7 @@
 //! `cairn pin replicate --to`: creates a replica on a backend that the user chooses.
 //!
-//! Such a replica is uploaded and managed like any other. It is kept as long as the policy's maximum
-//! allows.
+//! Such a replica is uploaded and managed like any other. It is kept as long as the policy's
+//! maximum allows.
 
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, sleep_unless_closing};
 use super::select::each_pin;

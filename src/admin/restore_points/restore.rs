@@ -233,7 +233,8 @@ fn version_required_error(volume: &Volume, names: &[Name]) -> Error {
     usage(problem).with_hint(format!("{} lists them", list_versions(volume, names)))
 }
 
-/// Returns the rule that a copy of `top` needs in the directory `parent` to keep its earlier policy.
+/// Returns the rule that a copy of `top` needs in the directory `parent` to keep its earlier
+/// policy.
 fn rule_to_keep(
     volume: &Volume,
     view: &TreeView<'_>,

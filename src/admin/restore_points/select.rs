@@ -1,7 +1,7 @@
 //! Resolves a time or a name to a restore point, a snapshot or the current tree.
 //!
-//! [`State`] gives the three one interface. A snapshot may have been taken of a single directory, so
-//! a path is first mapped into the state's scope, and then looked up in its tree.
+//! [`State`] gives the three one interface. A snapshot may have been taken of a single directory,
+//! so a path is first mapped into the state's scope, and then looked up in its tree.
 
 use crate::metadata::{
     MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,

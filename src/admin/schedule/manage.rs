@@ -1,8 +1,8 @@
 //! `cairn schedule`: lists, adds, removes and runs schedules.
 //!
-//! Schedules are stored in `cairn.toml`, which each operation reads again. A new schedule is checked
-//! against its target and its source before it is saved, so that a mistake shows at once and not at
-//! its first run.
+//! Schedules are stored in `cairn.toml`, which each operation reads again. A new schedule is
+//! checked against its target and its source before it is saved, so that a mistake shows at once
+//! and not at its first run.
 
 use super::run::{Permit, status};
 use crate::admin::backup::locks::test_lock;
@@ -176,7 +176,8 @@ impl Operation for RemoveSchedule {
     }
 }
 
-/// Returns whether the schedule `name` is bound to one machine, so that the leader has no part in it.
+/// Returns whether the schedule `name` is bound to one machine, so that the leader has no part in
+/// it.
 pub(crate) fn is_bound_to_machine(volume: &Volume, name: &str) -> Result<bool> {
     Ok(match find_schedule(&settings(volume)?, name) {
         Ok(spec) => !is_shared(spec),

@@ -170,7 +170,8 @@ fn describe_delay(task: ScheduleTask, name: &str, due: Timestamp) -> String {
     format!("the {} schedule \"{name}\" is overdue since {due}", task.as_str())
 }
 
-/// Raises or clears the alarms of the schedules that only another node can run. That node may be down.
+/// Raises or clears the alarms of the schedules that only another node can run. That node may be
+/// down.
 pub(super) fn update_remote_alarms(volume: &Volume) {
     let now = volume.clock.now();
     let wait = Duration::from_secs(volume.config.events.alarm_after_s);

@@ -1,7 +1,7 @@
 //! The work of each kind of schedule: snapshots, backups, verifications and restore drills.
 //!
-//! A task writes its results to a [`TaskOutcome`] as it goes, so the history shows what a failed run
-//! has achieved. Snapshot and backup tasks also apply their schedule's retention rules.
+//! A task writes its results to a [`TaskOutcome`] as it goes, so the history shows what a failed
+//! run has achieved. Snapshot and backup tasks also apply their schedule's retention rules.
 
 use std::path::PathBuf;
 

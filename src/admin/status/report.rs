@@ -341,7 +341,8 @@ fn capacity(volume: &Volume, ByteSize(alarm_bytes): ByteSize) -> Capacity {
     }
 }
 
-/// Counts the distinct failure domains of the backends, and of the local store unless it is a cache.
+/// Counts the distinct failure domains of the backends, and of the local store unless it is a
+/// cache.
 fn count_failure_domains(volume: &Volume, statuses: &[BackendStatus]) -> u64 {
     let mut domains: Vec<_> = statuses.iter().map(|status| Some(status.domain.clone())).collect();
     if !volume.registry.is_local_cache() {

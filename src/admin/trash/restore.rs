@@ -184,8 +184,8 @@ fn age_key(inode: &InodeRecord) -> impl Ord {
     (inode.ctime.as_nanos(), inode.version)
 }
 
-/// Returns whether `candidate` should be restored instead of `current`, the best inode found for its
-/// path so far.
+/// Returns whether `candidate` should be restored instead of `current`, the best inode found for
+/// its path so far.
 fn supersedes(
     volume: &Volume,
     candidate: &InodeRecord,

@@ -1,5 +1,5 @@
-//! The keys of the backup targets that were unlocked in the dashboard. They are kept only in memory,
-//! and serve only the session or token that supplied them.
+//! The keys of the backup targets that were unlocked in the dashboard. They are kept only in
+//! memory, and serve only the session or token that supplied them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -124,7 +124,8 @@ fn cross_origin() -> Problem {
     Problem::new(ProblemCode::CrossOrigin, "cross-origin write request rejected")
 }
 
-/// Returns whether a read must show every write that was acknowledged before it, even on a follower.
+/// Returns whether a read must show every write that was acknowledged before it, even on a
+/// follower.
 fn wants_latest(headers: &HeaderMap) -> Result<bool, Problem> {
     let consistency =
         headers.get("cairn-consistency").map(|value| value.as_bytes().to_ascii_lowercase());

@@ -334,8 +334,8 @@ impl Sweep<'_> {
         Ok(!usage.is_live() || self.rewrite_if_possible(number, usage, lock)?)
     }
 
-    /// Collects the obsolete parts, and counts them in `pruned`. `lacks_blocks` tells whether a kept
-    /// backup is damaged. Without the `exclusive` lock, nothing is rewritten.
+    /// Collects the obsolete parts, and counts them in `pruned`. `lacks_blocks` tells whether a
+    /// kept backup is damaged. Without the `exclusive` lock, nothing is rewritten.
     fn collect_obsolete(
         &mut self,
         usages: Vec<PartUsage>,

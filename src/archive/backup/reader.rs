@@ -121,7 +121,8 @@ impl<'t> Reader<'t> {
     }
 
     /// Passes the intact blocks of a part to `visit`. Returns whether the part is whole. If not,
-    /// its damage is recorded, also in the target, and the blocks that were not read leave the index.
+    /// its damage is recorded, also in the target, and the blocks that were not read leave the
+    /// index.
     pub fn read_part(
         &mut self,
         number: usize,

@@ -357,7 +357,8 @@ impl Repository {
         })
     }
 
-    /// Checks the user's keys against the target's encryption, and opens its key file if it has one.
+    /// Checks the user's keys against the target's encryption, and opens its key file if it has
+    /// one.
     fn unlock_keys(&mut self, passphrase: Option<&Passphrase>, access: Access) -> Result<()> {
         let location = &self.location;
         match (&self.encryption, passphrase) {

@@ -122,8 +122,8 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// Returns, for each of `times` (oldest first), the rules that keep it. A calendar rule that has
-    /// fewer periods than its count also keeps the oldest backup. Without rules, all are kept.
+    /// Returns, for each of `times` (oldest first), the rules that keep it. A calendar rule that
+    /// has fewer periods than its count also keeps the oldest backup. Without rules, all are kept.
     ///
     /// A backup that is dated after `now` indicates a wrong clock. It is kept, and the rules ignore
     /// it.

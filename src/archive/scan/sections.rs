@@ -274,8 +274,8 @@ impl Scanner {
         }
     }
 
-    /// Reads what follows the sections of a `CARv2`: its index, or bytes that belong to nothing. The
-    /// archive begins at offset `base`, and its blocks at `first_row` of the block table.
+    /// Reads what follows the sections of a `CARv2`: its index, or bytes that belong to nothing.
+    /// The archive begins at offset `base`, and its blocks at `first_row` of the block table.
     fn read_trailer(
         &mut self,
         reader: &mut CarReader<impl Read>,

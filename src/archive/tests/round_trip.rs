@@ -257,6 +257,7 @@ fn a_full_disk_is_an_io_error() {
             self.0 -= taken;
             if taken == 0 { Err(std::io::ErrorKind::StorageFull.into()) } else { Ok(taken) }
         }
+
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
         }

@@ -123,8 +123,8 @@ pub(super) fn attainable_policy(
     Ok(Policy { min: default.min.min(target), target, ..default })
 }
 
-/// Adds the settings that suit a new backend, unless its URL has them: `complete=1`, `removable=1` on
-/// a USB disk, and a capacity alarm of at least `alarm_bytes`.
+/// Adds the settings that suit a new backend, unless its URL has them: `complete=1`, `removable=1`
+/// on a USB disk, and a capacity alarm of at least `alarm_bytes`.
 pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<BackendSpec> {
     let mut settings = BTreeMap::new();
     if let Some(path) = spec.path()

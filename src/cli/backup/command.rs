@@ -4,8 +4,8 @@
 //! addresses a volume. A *drill* is a trial restore into a scratch directory.
 //!
 //! `create` asks the volume to write the backup. The commands that read or prune a target open it
-//! in this process, so they work after the volume is lost. Those that find damage print their report
-//! first, and then fail.
+//! in this process, so they work after the volume is lost. Those that find damage print their
+//! report first, and then fail.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;

@@ -1,8 +1,9 @@
 //! Checks of the backends, which are probed from this process with the user's own environment.
 //!
-//! Each backend is opened and probed as a mount would do it, all in parallel. The result is compared
-//! with the mount's view, because a backend that only this process reaches points to credentials
-//! that the mount lacks. Every problem comes with a fix, which depends on the kind of error.
+//! Each backend is opened and probed as a mount would do it, all in parallel. The result is
+//! compared with the mount's view, because a backend that only this process reaches points to
+//! credentials that the mount lacks. Every problem comes with a fix, which depends on the kind of
+//! error.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Runs the checks and prints their findings.
 //!
 //! `cairn doctor` checks the machine, the volume directory, the settings, the backends and the
-//! files, in that order. A failed check becomes a [`Finding`] with a fix. It ends the run early only
-//! if the later checks depend on it.
+//! files, in that order. A failed check becomes a [`Finding`] with a fix. It ends the run early
+//! only if the later checks depend on it.
 
 use std::path::{Path, PathBuf};
 

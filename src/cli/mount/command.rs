@@ -425,7 +425,8 @@ fn remount_in_kernel(mountpoint: &Path, options: &MountOptions) -> Result<()> {
     }
 }
 
-/// Creates the volume folder if it does not exist; otherwise applies backends and local store options.
+/// Creates the volume folder if it does not exist; otherwise applies backends and local store
+/// options.
 fn prepare(
     dir: &Path,
     request: &Mount,
@@ -596,8 +597,8 @@ fn forward_options(command: &mut Process, request: &Mount, store: Option<&Path>)
     }
 }
 
-/// Starts a thread that prints the daemon's notices. The first other line of the `ready` pipe is the
-/// daemon's status, which the returned channel receives.
+/// Starts a thread that prints the daemon's notices. The first other line of the `ready` pipe is
+/// the daemon's status, which the returned channel receives.
 fn read_status(reader: File) -> std::io::Result<Receiver<String>> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let read_lines = move || {

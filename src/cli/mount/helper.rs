@@ -1,9 +1,9 @@
 //! The mount(8) helper interface. When run as `mount.cairn` or `mount.fuse.cairn`, the program
 //! translates its arguments to a `cairn mount` command line.
 //!
-//! This makes `mount -t cairn` and entries in `/etc/fstab` work. It may run at boot, so it tolerates
-//! unknown flags. It never creates a volume unless `-o create` asks for that, because a missing
-//! volume usually means that its disk is not mounted.
+//! This makes `mount -t cairn` and entries in `/etc/fstab` work. It may run at boot, so it
+//! tolerates unknown flags. It never creates a volume unless `-o create` asks for that, because a
+//! missing volume usually means that its disk is not mounted.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::AsFd;

@@ -1,8 +1,8 @@
 //! The `-o` options of a mount. As in mount(8), the last of two conflicting options wins.
 //!
-//! One list mixes options for Cairn, flags for the kernel, and options that only mount(8) or systemd
-//! reads. The last kind is ignored, so that a line of `/etc/fstab` works unchanged. Any unknown
-//! option is an error.
+//! One list mixes options for Cairn, flags for the kernel, and options that only mount(8) or
+//! systemd reads. The last kind is ignored, so that a line of `/etc/fstab` works unchanged. Any
+//! unknown option is an error.
 
 use std::path::PathBuf;
 
@@ -141,8 +141,8 @@ impl Options {
         Ok(())
     }
 
-    /// Applies `word` if it sets or clears one of the [`KERNEL_FLAGS`], and returns whether it does.
-    /// `key` is its part before any `=`.
+    /// Applies `word` if it sets or clears one of the [`KERNEL_FLAGS`], and returns whether it
+    /// does. `key` is its part before any `=`.
     fn set_kernel_flag(&mut self, word: &str, key: &str) -> bool {
         let Some((flag, opposite)) =
             KERNEL_FLAGS.iter().find(|(on, off)| word == *on || key == *off)

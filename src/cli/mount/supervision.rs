@@ -94,8 +94,8 @@ fn check_mount(volume: &Path, output: &Output) -> Result<()> {
     Ok(())
 }
 
-/// Mounts the volume through the mountpoint's unit, if that is enabled, so that a daemon that dies is
-/// restarted. Returns `false` if the caller must start the daemon.
+/// Mounts the volume through the mountpoint's unit, if that is enabled, so that a daemon that dies
+/// is restarted. Returns `false` if the caller must start the daemon.
 pub(super) fn mount_through_unit(request: &Mount, volume: &Path, output: &Output) -> bool {
     let Ok(mountpoint) = request.mountpoint.canonicalize() else { return false };
     let Some(unit) = Unit::of(&mountpoint).ok().filter(Unit::is_enabled) else { return false };

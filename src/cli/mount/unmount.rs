@@ -1,8 +1,8 @@
 //! `cairn umount`: ends a mount, and waits until its daemon has exited.
 //!
 //! The daemon is asked to unmount itself, so that it can finish replicating first. If it has died,
-//! its mount is only detached. The command returns once the volume's lock is free, and so the volume
-//! can be mounted again at once.
+//! its mount is only detached. The command returns once the volume's lock is free, and so the
+//! volume can be mounted again at once.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -107,8 +107,8 @@ struct OpenEntry {
 }
 
 impl Entry {
-    /// Opens the last component of `path` in its `directory`. Fails if it cannot name a file. Errors
-    /// name the path as the user `typed` it.
+    /// Opens the last component of `path` in its `directory`. Fails if it cannot name a file.
+    /// Errors name the path as the user `typed` it.
     fn open(typed: &Path, path: &Path, directory: &Directory) -> Result<Self> {
         let fail = |error| failure(typed, error);
         let is_directory =

@@ -35,7 +35,8 @@ pub(super) fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
-/// Asks a question, and returns the answer without surrounding space. `None` is the end of the input.
+/// Asks a question, and returns the answer without surrounding space. `None` is the end of the
+/// input.
 pub(super) fn ask_for_text(question: &str) -> std::io::Result<Option<String>> {
     print_stderr(question);
     let mut answer = String::new();

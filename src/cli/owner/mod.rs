@@ -42,8 +42,8 @@ pub(super) fn was_set(name: &str) -> bool {
     std::env::var_os(name).is_some() || withheld.split(' ').any(|listed| listed == name)
 }
 
-/// Returns the path by which to use the volume in `dir`. If root names another user's, this runs the
-/// command as that user and exits, so it must precede every change.
+/// Returns the path by which to use the volume in `dir`. If root names another user's, this runs
+/// the command as that user and exits, so it must precede every change.
 pub(super) fn enter_volume(dir: &Path) -> Result<PathBuf> {
     let owner = match ownership(dir)? {
         Ownership::Own(path) => return Ok(path),

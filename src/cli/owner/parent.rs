@@ -96,8 +96,8 @@ fn names_input(argument: &OsStr) -> bool {
     argument == "-" || argument.as_bytes().ends_with(b"/dev/stdin")
 }
 
-/// Resolves a path such as `../file` in `argument`, since the user may be unable to enter the working
-/// directory. The path can be the value of `--option=`.
+/// Resolves a path such as `../file` in `argument`, since the user may be unable to enter the
+/// working directory. The path can be the value of `--option=`.
 fn without_parents(argument: &OsStr, working_directory: &Path) -> OsString {
     let bytes = argument.as_bytes();
     let value_start = match bytes.iter().position(|byte| *byte == b'=') {
@@ -194,8 +194,8 @@ fn relay(child: &mut Child, terminated: &AtomicBool) -> io::Result<ExitStatus> {
     Ok(status)
 }
 
-/// Waits briefly for output, copies it, and drops the streams that have ended. Returns whether there
-/// was any.
+/// Waits briefly for output, copies it, and drops the streams that have ended. Returns whether
+/// there was any.
 fn copy_ready(streams: &mut Vec<Stream>, buffer: &mut [u8]) -> io::Result<bool> {
     let mut waits: Vec<_> =
         streams.iter().map(|stream| PollFd::new(&stream.pipe, PollFlags::IN)).collect();

@@ -122,7 +122,8 @@ fn volume_for(request: &Recover, held: &HeldFolder) -> Result<PathBuf> {
     }
 }
 
-/// Returns the lines that list `folders`. Without a terminal, each has the command that recovers it.
+/// Returns the lines that list `folders`. Without a terminal, each has the command that recovers
+/// it.
 fn list_folders(request: &Recover, folders: &[HeldFolder], output: &Output) -> Result<Vec<String>> {
     let source = printable(&readable_url(&request.from));
     let mut listing = vec![format!("{source} is not a backend itself, but holds these folders:")];
@@ -143,8 +144,8 @@ fn list_folders(request: &Recover, folders: &[HeldFolder], output: &Output) -> R
     Ok(listing)
 }
 
-/// Lists the folders of a disk or a bucket. At a terminal, calls `recover` with each one that the user
-/// wants, and the directory for its volume.
+/// Lists the folders of a disk or a bucket. At a terminal, calls `recover` with each one that the
+/// user wants, and the directory for its volume.
 pub(super) fn choose_folders(
     request: &Recover,
     folders: &[HeldFolder],

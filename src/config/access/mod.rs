@@ -1,4 +1,5 @@
-//! `[access]`: what the files of a volume, its API tokens and the other nodes may do on this machine.
+//! `[access]`: what the files of a volume, its API tokens and the other nodes may do on this
+//! machine.
 
 mod owner_map;
 

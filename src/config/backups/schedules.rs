@@ -1,4 +1,5 @@
-//! Writes `[[schedules]]` entries, the backup folders and the setting of a new volume into `cairn.toml`.
+//! Writes `[[schedules]]` entries, the backup folders and the setting of a new volume into
+//! `cairn.toml`.
 
 use std::path::Path;
 

@@ -190,8 +190,8 @@ impl Catalog {
         Ok(removed)
     }
 
-    /// Records read times, in seconds, on records that are at least `min_lag_s` out of date. The rows
-    /// are not marked dirty, because a read does not justify a checkpoint.
+    /// Records read times, in seconds, on records that are at least `min_lag_s` out of date. The
+    /// rows are not marked dirty, because a read does not justify a checkpoint.
     pub fn set_contents_read(&self, times: &[(Cid, i64)], min_lag_s: i64) -> Result<()> {
         self.db.run(|tx| {
             for (root, read_s) in times {

@@ -386,8 +386,8 @@ fn index_contents(tx: &mut Tx<'_>, content_keys: &[Vec<u8>]) -> Vec<ContentRecor
     records
 }
 
-/// Returns the pin to which a row in the key ranges of `order` refers. Returns `None` if its content
-/// record is missing or unreferenced.
+/// Returns the pin to which a row in the key ranges of `order` refers. Returns `None` if its
+/// content record is missing or unreferenced.
 fn read_pin(
     reader: &dyn Reader,
     order: &PinOrder,

@@ -1,9 +1,9 @@
 //! Applies the writer's rows to the tree of a *follower*: a read-only mount on another machine that
 //! keeps up with the writer's checkpoints and journal records.
 //!
-//! An update is one transaction, so readers and a crash see all of it or none. It maintains the rows
-//! that reads need. The rest (quota usage, the parents of hard links) is rebuilt only when the tree
-//! becomes a writer's.
+//! An update is one transaction, so readers and a crash see all of it or none. It maintains the
+//! rows that reads need. The rest (quota usage, the parents of hard links) is rebuilt only when the
+//! tree becomes a writer's.
 
 use std::collections::{BTreeMap, HashSet};
 use std::iter::Peekable;
@@ -319,8 +319,8 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    /// Writes the base's rows up to and including the key of one local row, unless they are up to date.
-    /// Deletes the local row if the base lacks it. Rows in `newer` are left alone.
+    /// Writes the base's rows up to and including the key of one local row, unless they are up to
+    /// date. Deletes the local row if the base lacks it. Rows in `newer` are left alone.
     fn merge_until(
         &mut self,
         local_key: &[u8],
@@ -428,8 +428,8 @@ impl TreeUpdater {
         })
     }
 
-    /// Rebuilds what updates do not maintain, so that this machine can write. New inode numbers start
-    /// `ino_gap` above the highest known one, because the previous writer may have used more.
+    /// Rebuilds what updates do not maintain, so that this machine can write. New inode numbers
+    /// start `ino_gap` above the highest known one, because the previous writer may have used more.
     pub fn make_writable(&self, ino_gap: u64) -> Result<()> {
         if self.notes.read::<bool>(&Note::StaleLinks)?.is_some() {
             self.delete_parent_rows()?;

@@ -315,8 +315,9 @@ impl DirtyMarks {
         })
     }
 
-    /// If no row has changed since the last checkpoint, lets the engine's log show that. A repair can
-    /// then apply the log to that checkpoint (`redo_log`). Call it before the session's first change.
+    /// If no row has changed since the last checkpoint, lets the engine's log show that. A repair
+    /// can then apply the log to that checkpoint (`redo_log`). Call it before the session's first
+    /// change.
     pub fn anchor_log(&self) -> Result<()> {
         let checkpointed = self.checkpointed.lock().epoch;
         if next_epoch(self.db.snapshot()?.as_ref(), checkpointed)?.is_some() {
@@ -394,8 +395,8 @@ impl DirtyMarks {
     }
 
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
-    /// and before the snapshot of `until` if one is given. Events, replica states and restore points
-    /// do not count.
+    /// and before the snapshot of `until` if one is given. Events, replica states and restore
+    /// points do not count.
     pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool> {
         let checkpointed = self.checkpointed.lock().epoch;
         let snapshot = self.db.snapshot()?;

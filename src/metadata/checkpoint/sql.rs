@@ -49,8 +49,9 @@ const STEPS_PER_CANCEL_CHECK: i32 = 10_000;
 const TABLES: [Table; 5] =
     [Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents, Table::Copies];
 
-/// A convenience table for common queries. It is a view until the rows are copied. The planner cannot
-/// estimate the size of a recursive view, and would scan it once for each row of another table.
+/// A convenience table for common queries. It is a view until the rows are copied. The planner
+/// cannot estimate the size of a recursive view, and would scan it once for each row of another
+/// table.
 struct Derived {
     name: &'static str,
     select: &'static str,

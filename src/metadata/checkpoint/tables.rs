@@ -1,7 +1,8 @@
 //! Column schemas of the checkpoint tables, and conversion between rows and records.
 //!
-//! Each [`Table`] has a fixed list of columns. [`each_row`] encodes a record as cells in that order,
-//! and [`change_of`] and [`copy_of`] decode them in the same order, so the three must change together.
+//! Each [`Table`] has a fixed list of columns. [`each_row`] encodes a record as cells in that
+//! order, and [`change_of`] and [`copy_of`] decode them in the same order, so the three must change
+//! together.
 //!
 //! A timestamp is stored in two columns, `_s` (Unix seconds, may be negative) and `_ns` (0 to
 //! 999,999,999), because Parquet's nanosecond timestamp overflows in the year 2262.
@@ -574,5 +575,6 @@ fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord> {
     })
 }
 
-/// The Parquet key of a delta that leads from an earlier checkpoint to the base that it accompanies.
+/// The Parquet key of a delta that leads from an earlier checkpoint to the base that it
+/// accompanies.
 pub(super) const CONTINUES_KEY: &str = "cairn.continues";

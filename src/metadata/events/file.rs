@@ -3,8 +3,8 @@
 //! Each is an immutable Parquet file named `events-<first>-<last>.parquet`, with 20-digit event
 //! numbers. The columns are described in `src/docs/reference/formats.md`, "Event files".
 //!
-//! The footer of a file holds a [`Summary`] of its events, so that a query can skip the file without
-//! decoding any row.
+//! The footer of a file holds a [`Summary`] of its events, so that a query can skip the file
+//! without decoding any row.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -70,8 +70,8 @@ pub(crate) struct Tracker {
     last_snapshot: u64,
     /// The oldest checkpoint to which the next record can be applied.
     anchor: u64,
-    /// The rows changed since the last record, each with `checkpoint` as of its change. `None` before
-    /// the first record and after an overflow.
+    /// The rows changed since the last record, each with `checkpoint` as of its change. `None`
+    /// before the first record and after an overflow.
     keys: Option<HashMap<Vec<u8>, u64>>,
     /// The first file change after each reading of the tree, oldest first.
     first_changes: VecDeque<FirstChange>,

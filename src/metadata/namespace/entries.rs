@@ -336,8 +336,8 @@ impl Entries {
         })
     }
 
-    /// Removes a directory entry that does not refer to a directory. Immutable and append-only flags
-    /// do not prevent this, so that a recovery can drop a lost file.
+    /// Removes a directory entry that does not refer to a directory. Immutable and append-only
+    /// flags do not prevent this, so that a recovery can drop a lost file.
     pub fn unlink(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed> {
         let (removed, _) =
             overriding_flags(|| self.unlink_unused(parent, name, now, &mut |_| false))?;
@@ -345,8 +345,8 @@ impl Entries {
     }
 
     /// Like [`Self::unlink`], but also reaps the inode if this was its last link and `unused`
-    /// returns true. The returned flag indicates whether it was reaped. It respects the immutable and
-    /// append-only flags.
+    /// returns true. The returned flag indicates whether it was reaped. It respects the immutable
+    /// and append-only flags.
     ///
     /// The result of `unused` must stay valid until this returns. It may be called again after a
     /// conflict.

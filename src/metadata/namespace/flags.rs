@@ -31,6 +31,7 @@ pub(crate) fn overriding_flags<T>(work: impl FnOnce() -> T) -> T {
             OVERRIDDEN.set(self.0);
         }
     }
+
     let _reset = Reset(OVERRIDDEN.replace(true));
     work()
 }

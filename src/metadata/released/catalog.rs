@@ -1,8 +1,8 @@
 //! The public methods of [`Namespace`] for the catalog, events and checkpoints.
 //!
-//! The components of a namespace are private to the crate. Each `forward!` block exposes the methods
-//! of one component under the same names, and documents their contracts. A method whose public
-//! signature differs from its component's is written out at the end.
+//! The components of a namespace are private to the crate. Each `forward!` block exposes the
+//! methods of one component under the same names, and documents their contracts. A method whose
+//! public signature differs from its component's is written out at the end.
 //!
 //! A *content* is one version of a file's bytes, and a *pin* is a content that a file refers to.
 //! *Staged* bytes are written but not yet stored in blocks. A *mark* notes that a row has changed

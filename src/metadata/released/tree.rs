@@ -1,8 +1,8 @@
 //! The public methods of [`Namespace`] for the POSIX tree.
 //!
-//! The components of a namespace are private to the crate. Each `forward!` block exposes the methods
-//! of one component under the same names, and documents their contracts. A method whose public
-//! signature differs from its component's is written out in an `impl` block.
+//! The components of a namespace are private to the crate. Each `forward!` block exposes the
+//! methods of one component under the same names, and documents their contracts. A method whose
+//! public signature differs from its component's is written out in an `impl` block.
 //!
 //! An entry's *cookie* is its position in a directory listing. An *orphan* is an inode without a
 //! name, which is *reaped* (deleted) once nobody has it open.
@@ -103,16 +103,16 @@ forward! {
     /// `CrossesQuota`. Linking an orphan can also fail with `QuotaExceeded`.
     fn link(&self, ino: Ino, parent: Ino, name: &Name, now: Timestamp)
         -> Result<InodeRecord, MetadataError>;
-    /// Removes a directory entry that does not refer to a directory. Immutable and append-only flags
-    /// do not prevent this, so that a recovery can drop a lost file.
+    /// Removes a directory entry that does not refer to a directory. Immutable and append-only
+    /// flags do not prevent this, so that a recovery can drop a lost file.
     ///
     /// # Errors
     /// Fails with `NotFound` or `IsADirectory`.
     fn unlink(&self, parent: Ino, name: &Name, now: Timestamp)
         -> Result<Removed, MetadataError>;
     /// Like [`Namespace::unlink`], but also reaps the inode if this was its last link and `unused`
-    /// returns true. The returned flag indicates whether it was reaped. It respects the immutable and
-    /// append-only flags.
+    /// returns true. The returned flag indicates whether it was reaped. It respects the immutable
+    /// and append-only flags.
     ///
     /// The result of `unused` must stay valid until this returns. It may be called again after a
     /// conflict.

@@ -47,7 +47,8 @@ fn with_ino(key: &[u8], ino: Ino) -> Vec<u8> {
     keys::under(key[0], ino, keys::rest_of(key).unwrap_or_default())
 }
 
-/// Returns the name of a point in `folder`. A time has the form that Samba's `shadow_copy2` expects.
+/// Returns the name of a point in `folder`. A time has the form that Samba's `shadow_copy2`
+/// expects.
 fn name_in(folder: Ino, point: &RestorePoint) -> String {
     match jiff::Timestamp::from_second(point.created.seconds) {
         Ok(time) if folder == Ino::POINTS_BY_TIME => {

@@ -173,8 +173,8 @@ impl DeltaRows {
         Ok(Some(chain.iter().map(|delta| delta.data).chain(base).collect()))
     }
 
-    /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no rebuilding,
-    /// or if one of them or their base is no longer stored.
+    /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no
+    /// rebuilding, or if one of them or their base is no longer stored.
     pub fn deltas_to_rebuild(&self, root: &Cid) -> Result<Option<Vec<VersionDelta>>> {
         if self.version_delta(root)?.is_none() || self.catalog.is_stored_in_blocks(root)? {
             return Ok(None);
@@ -190,8 +190,8 @@ impl DeltaRows {
         Ok(Some(chain))
     }
 
-    /// Records a delta for the unfinished point. The blocks of `data` must be durable. Returns false
-    /// and records nothing if the base is no longer stored.
+    /// Records a delta for the unfinished point. The blocks of `data` must be durable. Returns
+    /// false and records nothing if the base is no longer stored.
     pub fn add_version_delta(
         &self,
         root: &Cid,

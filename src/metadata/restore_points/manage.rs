@@ -48,8 +48,8 @@ pub(super) fn remove_unused(tx: &mut Tx<'_>, points: &mut Points) {
     }
 }
 
-/// Disposes of a point that was taken out of the listed ones. It becomes unlisted if a backend still
-/// needs it.
+/// Disposes of a point that was taken out of the listed ones. It becomes unlisted if a backend
+/// still needs it.
 fn unlist_or_delete(tx: &mut Tx<'_>, points: &mut Points, point: RestorePoint) -> Result<()> {
     if !point.serves_backend() {
         tx.remove(point_key(point.number));
@@ -217,8 +217,8 @@ impl RestorePoints {
         Ok(())
     }
 
-    /// Fixes the moment of a new point, and calls `at_cut` while no transaction commits. It replaces
-    /// any other unfinished point.
+    /// Fixes the moment of a new point, and calls `at_cut` while no transaction commits. It
+    /// replaces any other unfinished point.
     pub fn begin(
         &self,
         kind: PointKind<'_>,

@@ -157,8 +157,8 @@ impl WholeRows {
     }
 
     /// Visits the contents that a backend needs for the files that have changed since the point
-    /// `number`. For a version that is stored as deltas, those are the deltas and their base, unless
-    /// `has_blocks` says that the backend has the version's own blocks.
+    /// `number`. For a version that is stored as deltas, those are the deltas and their base,
+    /// unless `has_blocks` says that the backend has the version's own blocks.
     pub fn each_changed_content(
         &self,
         number: u64,

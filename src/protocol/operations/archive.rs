@@ -143,7 +143,8 @@ pub(crate) struct ImportedTree {
     /// Defects that were tolerated, and disagreements between the metadata and the tree.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// Under `on_degraded=queue` or after damage, why the files lack the copies that their level requires.
+    /// Under `on_degraded=queue` or after damage, why the files lack the copies that their level
+    /// requires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<String>,
 }

@@ -1,7 +1,8 @@
 //! Requests and responses of `cairn gc` and `cairn trash`.
 //!
-//! Both commands deal with content that no file refers to any more. Until garbage collection deletes
-//! its blocks, that content is in the trash, and can be restored by its CID or its last known path.
+//! Both commands deal with content that no file refers to any more. Until garbage collection
+//! deletes its blocks, that content is in the trash, and can be restored by its CID or its last
+//! known path.
 //!
 //! A *pin* is one such content. A backend's *last whole state* is the newest restore point for
 //! which it has all the data. It is kept while the backend lacks some current files.

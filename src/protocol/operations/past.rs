@@ -39,7 +39,8 @@ request!(BrowsePast, "browse_past", PastDirectory, read_only);
 pub(crate) struct ListDeleted {
     /// List only the entries of this directory.
     pub directory: Option<Vec<u8>>,
-    /// List the names that contain this text. Without it, a deleted directory stands for its entries.
+    /// List the names that contain this text. Without it, a deleted directory stands for its
+    /// entries.
     pub name: Option<String>,
     pub limit: u16,
 }

@@ -37,6 +37,7 @@ const AFTER_ALARM_KIND: &str = ": ";
 pub(crate) fn without_alarm_kind(event_detail: &str) -> &str {
     event_detail.split_once(AFTER_ALARM_KIND).map_or(event_detail, |(_, detail)| detail)
 }
+
 /// Maximum individual events in the buffer.
 const MAX_PENDING_EVENTS: usize = 4096;
 /// Maximum replica events per second, kind and backend that are recorded individually. More are

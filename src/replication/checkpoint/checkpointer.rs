@@ -352,7 +352,8 @@ impl Checkpointer {
         self.registry.activity().nudge();
     }
 
-    /// Waits at most `timeout`, unless `notify` was called since the event counter was `last_event`.
+    /// Waits at most `timeout`, unless `notify` was called since the event counter was
+    /// `last_event`.
     fn wait_for_change(&self, last_event: u64, timeout: Duration) {
         let mut state = self.state.lock();
         if *self.events.borrow() == last_event {
@@ -699,8 +700,8 @@ impl Checkpointer {
         }
     }
 
-    /// Performs the next write on behalf of all waiting callers, and returns the newest sequence. No
-    /// write may be running. The lock is released while the files are written.
+    /// Performs the next write on behalf of all waiting callers, and returns the newest sequence.
+    /// No write may be running. The lock is released while the files are written.
     fn lead_write(&self, mut state: MutexGuard<'_, State>, kind: CheckpointKind) -> Result<u64> {
         state.is_writing = true;
         state.writes_begun += 1;

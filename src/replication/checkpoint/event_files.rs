@@ -102,7 +102,8 @@ impl EventFiles {
         }
     }
 
-    /// Returns whether a backend may lack some of `files` or hold others, and is not waiting for a retry.
+    /// Returns whether a backend may lack some of `files` or hold others, and is not waiting for a
+    /// retry.
     fn is_due(&self, id: &BackendId, files: &[EventFile]) -> bool {
         match self.state.lock().get(id) {
             None => !files.is_empty(),

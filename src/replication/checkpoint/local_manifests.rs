@@ -71,7 +71,8 @@ fn list_manifests(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(names)
 }
 
-/// Returns the bytes of the newest local manifest that can be loaded, and the paths of those after it.
+/// Returns the bytes of the newest local manifest that can be loaded, and the paths of those after
+/// it.
 pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf>)>> {
     let is_intact = |file: &FileEntry| {
         file.cid.parse().is_ok_and(|root| has_content(&dir.join(Manifest::local_name(file)), &root))

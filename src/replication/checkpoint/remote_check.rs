@@ -61,8 +61,8 @@ impl RemoteChecks {
         self.schedules.lock().entry(id.clone()).or_insert(initial).last_check = None;
     }
 
-    /// Returns the check that is due, if any. For a backend seen for the first time, the upload counts
-    /// as its last check.
+    /// Returns the check that is due, if any. For a backend seen for the first time, the upload
+    /// counts as its last check.
     fn due(&self, id: &BackendId, now: Timestamp) -> Option<Check> {
         let initial =
             || CheckTimes { last_check: Some(now), next_read_back: plus(now, CHECK_INTERVAL) };

@@ -38,7 +38,8 @@ pub(crate) fn upload(bridge: &Bridge, backend: &Arc<dyn Backend>, path: &Path) -
     upload_with(bridge, path, async |batch| backend.put_many(batch).await)
 }
 
-/// Like [`upload`], but skips the leaves of a large file that the backend has, without comparing them.
+/// Like [`upload`], but skips the leaves of a large file that the backend has, without comparing
+/// them.
 pub(crate) fn upload_missing(
     bridge: &Bridge,
     backend: &Arc<dyn Backend>,
@@ -113,7 +114,8 @@ pub(crate) fn repair_marker(source: &Source<'_>) -> Result<bool> {
     }
 }
 
-/// Splits the file at `path` into blocks, passes them to `put` in batches, and returns the root CID.
+/// Splits the file at `path` into blocks, passes them to `put` in batches, and returns the root
+/// CID.
 fn upload_with(
     bridge: &Bridge,
     path: &Path,

@@ -66,6 +66,7 @@ impl Voter {
         let free = if is_full { 0 } else { reported.saturating_sub(unreported) };
         Self { id: location.id.clone(), free, reserve: reserve_of(capacity) }
     }
+
     fn space_for_writes(&self) -> u64 {
         self.free.saturating_sub(self.reserve)
     }

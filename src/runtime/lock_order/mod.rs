@@ -1,8 +1,8 @@
 //! Locks that assert the order in which a thread takes them.
 //!
-//! Two threads that take the same locks in opposite orders can deadlock, but rarely do so in a test.
-//! So each of these locks has a [`Rank`], and a debug build panics as soon as one thread waits for a
-//! lock while it holds a later one of the same order. A release build checks nothing.
+//! Two threads that take the same locks in opposite orders can deadlock, but rarely do so in a
+//! test. So each of these locks has a [`Rank`], and a debug build panics as soon as one thread
+//! waits for a lock while it holds a later one of the same order. A release build checks nothing.
 
 use std::cell::RefCell;
 use std::marker::PhantomData;

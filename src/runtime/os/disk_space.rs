@@ -42,8 +42,8 @@ impl DiskSpace {
     }
 }
 
-/// Returns how many more files fit on the filesystem of `path`. `None` means that it has no such limit,
-/// or cannot say.
+/// Returns how many more files fit on the filesystem of `path`. `None` means that it has no such
+/// limit, or cannot say.
 pub(crate) fn free_inodes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
     (disk.f_files > 0).then_some(disk.f_ffree)

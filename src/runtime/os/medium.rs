@@ -1,8 +1,8 @@
 //! Finds the physical disks below a filesystem.
 //!
 //! sysfs leads through partitions, LVM, dm-crypt, software RAID, btrfs and loop images. An overlay
-//! names its upper directory, and mergerfs its branches. A ZFS dataset is known only by its pool, and
-//! a network share by its server.
+//! names its upper directory, and mergerfs its branches. A ZFS dataset is known only by its pool,
+//! and a network share by its server.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

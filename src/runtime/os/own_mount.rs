@@ -1,8 +1,8 @@
 //! System calls on a path that may lead into a mount which this process serves.
 //!
 //! A thread that waits for a FUSE reply cannot be killed once its request has been read. If the
-//! process is killed then, that thread keeps the descriptor table alive, and with it `/dev/fuse`. The
-//! kernel never ends the connection, and the mount hangs for good.
+//! process is killed then, that thread keeps the descriptor table alive, and with it `/dev/fuse`.
+//! The kernel never ends the connection, and the mount hangs for good.
 //!
 //! So these calls run on threads with a descriptor table of their own. When the other threads exit,
 //! the device is closed, and the call fails with `ENOTCONN`. No descriptor may pass between the two

@@ -154,7 +154,8 @@ impl LocalStore {
         Ok(!self.take_credit(&budget.write_credit, bytes, owed)?)
     }
 
-    /// Requests an eviction pass on behalf of a waiting writer. Returns the number of passes so far.
+    /// Requests an eviction pass on behalf of a waiting writer. Returns the number of passes so
+    /// far.
     pub(crate) fn request_eviction(&self) -> u64 {
         self.budget.as_ref().map_or(0, Budget::request_for_writer)
     }
@@ -182,8 +183,8 @@ impl LocalStore {
     /// Same as [`LocalStore::sync`].
     pub fn sync_kept(&self) -> Result<()> {
         let Some(budget) = &self.budget else { return Ok(()) };
-        // The count may be zero although blocks are pending: the thread that resets it syncs only up
-        // to its own block.
+        // The count may be zero although blocks are pending: the thread that resets it syncs only
+        // up to its own block.
         budget.reset_unsynced();
         self.sync_appended()
     }

@@ -163,8 +163,8 @@ impl Budget {
         true
     }
 
-    /// Returns the bytes to evict when `used` bytes are in use. One pass frees space for all waiting
-    /// downloads, up to half of the cache.
+    /// Returns the bytes to evict when `used` bytes are in use. One pass frees space for all
+    /// waiting downloads, up to half of the cache.
     pub fn excess(&self, used: u64) -> u64 {
         let eviction = self.eviction.lock();
         if used <= self.high_watermark() && !eviction.requested {

@@ -346,7 +346,8 @@ impl PackWriter {
         let uncopied_offset = pack.len + buf.len() as u64;
         let end = uncopied_offset + uncopied.len() as u64;
         if end > pack.reserved {
-            // Space beyond the pack's limit would stay allocated until its sync, and overfill a cache.
+            // Space beyond the pack's limit would stay allocated until its sync, and overfill a
+            // cache.
             let remaining = self.pack_bytes.saturating_sub(pack.len);
             let step = PREALLOCATION_BYTES.min(remaining).max(end - pack.len);
             // Preallocation is only an optimization. If the disk is full, the write reports it.
@@ -478,8 +479,8 @@ impl PackWriter {
         group.full.iter().for_each(release_reservation);
     }
 
-    /// Ends a group commit after the index update has failed or the store was poisoned, and leaves its
-    /// changes to the next group.
+    /// Ends a group commit after the index update has failed or the store was poisoned, and leaves
+    /// its changes to the next group.
     fn requeue_group(&self, group: Group) {
         let mut state = self.state.lock();
         state.end_commit();

@@ -184,7 +184,8 @@ impl FrozenFile {
         Ok(())
     }
 
-    /// Like [`FrozenFile::save`], but skips holes, which a truncation or a punch leaves as they are.
+    /// Like [`FrozenFile::save`], but skips holes, which a truncation or a punch leaves as they
+    /// are.
     fn save_data(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
         let mut position = range.start;
         let end = range.end.min(self.len);

@@ -30,8 +30,8 @@ use crate::types::{Cid, Ino, SegmentId};
 /// Estimated disk overhead of a block in a pack, including its index entry.
 const FRAME_BYTES: u64 = 512;
 
-/// Returns the disk space for a write of `len` bytes, and for each base leaf that it is the first to
-/// change. `is_changed` returns whether a leaf has been changed before.
+/// Returns the disk space for a write of `len` bytes, and for each base leaf that it is the first
+/// to change. `is_changed` returns whether a leaf has been changed before.
 fn write_cost(
     base_size: u64,
     options: &StagingOptions,

@@ -110,7 +110,8 @@ impl Staging {
         self.is_row() || (self.appended().is_some() && self.check_poison().is_ok())
     }
 
-    /// Returns the unsynced appends, if they are the only change and the record has a leaf for them.
+    /// Returns the unsynced appends, if they are the only change and the record has a leaf for
+    /// them.
     fn appended(&self) -> Option<&Tail> {
         if self.synced {
             return None;
@@ -138,7 +139,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Calls `put` with the pages that differ from the record's. That also deletes its logged appends.
+    /// Calls `put` with the pages that differ from the record's. That also deletes its logged
+    /// appends.
     fn record_changed_pages<E>(
         &mut self,
         put: impl FnOnce(StagedPages) -> Result<(), E>,

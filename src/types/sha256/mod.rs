@@ -35,8 +35,8 @@ struct Batcher {
 }
 
 impl Batcher {
-    /// Hashes the first of `messages`, which are sorted from the longest. Returns `None` if too many
-    /// lanes would be idle.
+    /// Hashes the first of `messages`, which are sorted from the longest. Returns `None` if too
+    /// many lanes would be idle.
     fn digests(self, messages: &[&[u8]]) -> Option<Vec<[u8; 32]>> {
         let batch = &messages[..messages.len().min(self.kernel.lanes())];
         let bytes: usize = batch.iter().map(|message| message.len()).sum();

@@ -95,8 +95,8 @@ pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<()
 }
 
 /// Imports the keyring in `files`, unless `keys` can read that backend already. `fingerprint` is
-/// one that the user trusts. Returns the slots that a merge has dropped, or `None` if the user has no
-/// credential.
+/// one that the user trusts. Returns the slots that a merge has dropped, or `None` if the user has
+/// no credential.
 pub(crate) fn unlock(
     files: &KeyFiles,
     keys: &KeyStore,

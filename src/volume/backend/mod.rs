@@ -1,5 +1,5 @@
-//! The backends of a volume: opening and unlocking them, merging aliases, removing them, and their monthly
-//! spending.
+//! The backends of a volume: opening and unlocking them, merging aliases, removing them, and their
+//! monthly spending.
 
 pub(crate) mod aliases;
 pub(crate) mod connect;

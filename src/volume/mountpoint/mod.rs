@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use crate::runtime::Mount;
 use crate::types::named_path;
 
-/// Returns where a volume that was mounted at `mountpoint` is now. A directory above a mountpoint can
-/// be renamed, but the mountpoint itself cannot.
+/// Returns where a volume that was mounted at `mountpoint` is now. A directory above a mountpoint
+/// can be renamed, but the mountpoint itself cannot.
 pub(crate) fn present_path(volume: &Path, mountpoint: &Path) -> PathBuf {
     let source = named_path(volume);
     let mut mounts = Mount::all().unwrap_or_default();

@@ -102,8 +102,8 @@ impl Transition {
         Self::Left.marker(volume).exists() && !volume.join(LEDGER_FILE).exists()
     }
 
-    /// Turns a finished leave of `folder` into an unfinished adoption. The volume cannot be mounted for
-    /// writing at any moment in between.
+    /// Turns a finished leave of `folder` into an unfinished adoption. The volume cannot be mounted
+    /// for writing at any moment in between.
     pub fn begin_return(volume: &Path, folder: &Path) -> Result<()> {
         debug_assert!(Self::has_left(volume), "the ledger would be taken for an adoption's");
         Self::Adopting.begin(volume, folder)?;

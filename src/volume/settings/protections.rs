@@ -139,6 +139,7 @@ impl Protections {
             let text = serde_json::to_string(item).unwrap_or_else(|error| error.to_string());
             format!("{kind} {}", printable(&text))
         }
+
         let schedules = self.schedules.iter().map(|spec| line("schedule", spec));
         let hooks = self.hooks.iter().map(|hook| line("hook", hook));
         schedules.chain(hooks).chain(self.tokens.iter().map(|token| line("token", token))).collect()

@@ -101,8 +101,9 @@ impl KindForm {
 
     /// Returns the key of the setting that makes the URL fail to parse with `reason`.
     ///
-    /// The parser does not name it, so each setting is toggled in turn (see [`Self::with_settings`]).
-    /// One that removes the error is preferred to one that only changes it.
+    /// The parser does not name it, so each setting is toggled in turn (see
+    /// [`Self::with_settings`]). One that removes the error is preferred to one that only changes
+    /// it.
     fn invalid_setting(
         &self,
         address: &str,

@@ -269,8 +269,8 @@ struct Description {
 }
 
 /// Puts the file or the number of pins that an event concerns in its subject. The log records a CID
-/// as the subject, and the detail begins with that file's path or with a list of pins. Only the text
-/// tells which, because a stored event has no field for either.
+/// as the subject, and the detail begins with that file's path or with a list of pins. Only the
+/// text tells which, because a stored event has no field for either.
 fn describe(event: &Event) -> Description {
     // An alarm's detail begins with its type, which the rest says in words.
     let is_alarm = event.kind.starts_with("alarm_");

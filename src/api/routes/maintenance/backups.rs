@@ -1,7 +1,7 @@
 //! Routes that create, list, verify, restore and prune backups.
 //!
-//! A request names its target by a `backup_path` in `backup.folders`, or by a `schedule`. Keys never
-//! travel over HTTP: they come from the schedules that use the target.
+//! A request names its target by a `backup_path` in `backup.folders`, or by a `schedule`. Keys
+//! never travel over HTTP: they come from the schedules that use the target.
 
 use axum::Json;
 use axum::extract::State;

@@ -251,8 +251,8 @@ impl Writer<'_, '_> {
         Ok(())
     }
 
-    /// Writes the leaf `id` to one range and removes the range from `wants`. If that fails, the whole
-    /// file is abandoned.
+    /// Writes the leaf `id` to one range and removes the range from `wants`. If that fails, the
+    /// whole file is abandoned.
     fn write_range(
         &mut self,
         db: &Connection,

@@ -1,8 +1,8 @@
 //! A backup target on a storage backend.
 //!
 //! A backend stores blocks and names, while a target consists of named objects. Each object is
-//! therefore imported as a `UnixFS` file, and a name under [`PREFIX`] points to its root. The name is
-//! stored after the blocks and deleted before them, so an object that is listed is complete.
+//! therefore imported as a `UnixFS` file, and a name under [`PREFIX`] points to its root. The name
+//! is stored after the blocks and deleted before them, so an object that is listed is complete.
 //!
 //! The objects in `parts/` are the archives that hold the backups' data. An *archived* block is one
 //! that the provider has moved to a cold tier, where it cannot be read.

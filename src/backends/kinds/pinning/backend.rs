@@ -55,6 +55,7 @@ impl Staging {
         let index_dir = None;
         KuboBackend::open(address, PlaceOptions::default(), create, index_dir)
     }
+
     /// Wraps an error from the staging node with its role for the service at `service_location`.
     pub(super) fn explain(error: BackendError, service_location: &str) -> BackendError {
         // A block missing from the staging node may still exist on the service.

@@ -60,8 +60,8 @@ impl Authority {
         Ok(Identity { certificate, key: self.key.serialize_pem() })
     }
 
-    /// Issues the identity of an etcd member. The member is also a client, of its peers and of its own
-    /// gateway, which it reaches on loopback.
+    /// Issues the identity of an etcd member. The member is also a client, of its peers and of its
+    /// own gateway, which it reaches on loopback.
     pub fn for_etcd(&self, name: &str, address: &str, lifetime: Duration) -> Result<Identity> {
         let mut names = ["localhost", "127.0.0.1", "::1"].map(String::from).to_vec();
         names.retain(|other| other != address);

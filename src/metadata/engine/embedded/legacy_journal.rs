@@ -194,7 +194,8 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     Ok(false)
 }
 
-/// Returns the offset after the last non-zero byte at or after `start`, or `start` if there is none.
+/// Returns the offset after the last non-zero byte at or after `start`, or `start` if there is
+/// none.
 fn end_of_data(mut file: &File, start: u64) -> io::Result<u64> {
     file.seek(SeekFrom::Start(start))?;
     let mut buffer = vec![0; READ_BUFFER_BYTES];
@@ -291,8 +292,8 @@ fn read_batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     Ok(is_intact.then_some(batch))
 }
 
-/// Hashes an item whose tag was just read, and records it in `batch` if it is a persist mark. Returns
-/// false if the item is truncated.
+/// Hashes an item whose tag was just read, and records it in `batch` if it is a persist mark.
+/// Returns false if the item is truncated.
 fn read_item<R: Read>(
     input: &mut Input<R>,
     hasher: &mut Xxh3,

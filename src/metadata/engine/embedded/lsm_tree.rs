@@ -306,8 +306,8 @@ impl LsmTree {
 
     /// Syncs the log and then writes a sealed memtable to tables.
     fn flush(&self, memtable: &Memtable) -> Result<()> {
-        // Fjall has many assertions. Catch a panic, so that waiting threads learn that the flusher has
-        // stopped.
+        // Fjall has many assertions. Catch a panic, so that waiting threads learn that the flusher
+        // has stopped.
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             self.log.sync()?;
             self.ingest(memtable).map_err(|error| storage_error(&error))

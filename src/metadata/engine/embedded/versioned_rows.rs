@@ -257,8 +257,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
         self.page.row_at(self.offset)
     }
 
-    /// Replaces the page with the visible rows of the next keys. The page stays empty if all those keys
-    /// were added after the watermark.
+    /// Replaces the page with the visible rows of the next keys. The page stays empty if all those
+    /// keys were added after the watermark.
     fn read_page(&mut self, from: Bound<SortedKey>) {
         let rows = (self.rows)();
         let mut order = rows.order.lock();
@@ -284,8 +284,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
         self.page_keys = (self.page_keys * PAGE_GROWTH_FACTOR).min(MAX_PAGE_KEYS);
     }
 
-    /// Visits this layer's rows up to the lower layer's row `lower_row`, then `lower_row` itself unless
-    /// this layer shadows it.
+    /// Visits this layer's rows up to the lower layer's row `lower_row`, then `lower_row` itself
+    /// unless this layer shadows it.
     fn visit_to(
         &mut self,
         lower_row: Option<(&[u8], &[u8])>,

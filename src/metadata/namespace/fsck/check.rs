@@ -570,8 +570,8 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Checks the per-parent link counts and the recorded parent, and corrects the latter in `inode`.
-    /// The link count in `inode` must already be corrected.
+    /// Checks the per-parent link counts and the recorded parent, and corrects the latter in
+    /// `inode`. The link count in `inode` must already be corrected.
     fn check_parents(
         &mut self,
         ino: Ino,

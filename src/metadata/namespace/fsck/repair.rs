@@ -204,8 +204,8 @@ impl Repairer {
         })
     }
 
-    /// Returns the entry `name` of the root directory. If there is none, creates a directory that only
-    /// the root's owner can access.
+    /// Returns the entry `name` of the root directory. If there is none, creates a directory that
+    /// only the root's owner can access.
     fn ensure_private_folder(&self, name: &Name) -> Result<Ino> {
         let root = self.tree.inode(Ino::ROOT)?;
         match self.tree.lookup(Ino::ROOT, name) {

@@ -1,8 +1,9 @@
 //! The part of `cairn status` that says whether the volume could be recovered without this machine.
 //!
-//! [`Safety`] lists each [`Condition`] that prevents a full recovery, and the part of the volume that
-//! each backend could restore by itself. [`ConditionKind::state`] says how a condition limits the
-//! volume's state. The `Display` implementations give the phrases in which these facts are shown.
+//! [`Safety`] lists each [`Condition`] that prevents a full recovery, and the part of the volume
+//! that each backend could restore by itself. [`ConditionKind::state`] says how a condition limits
+//! the volume's state. The `Display` implementations give the phrases in which these facts are
+//! shown.
 
 use std::time::Duration;
 

@@ -163,8 +163,8 @@ impl Checkpointer {
         policy.copies_to_wait_for(configured, !self.registry.is_local_cache()).min(configured)
     }
 
-    /// Returns what a checkpoint must meet: the level of file data, in the policy's failure domains,
-    /// and the metadata quorum, in devices.
+    /// Returns what a checkpoint must meet: the level of file data, in the policy's failure
+    /// domains, and the metadata quorum, in devices.
     fn requirements(&self, sequence: u64, policy: &Policy) -> [Requirement; 2] {
         let mut holders = self.state.lock().complete.clone();
         holders.retain(|_, held| *held >= sequence);

@@ -164,8 +164,8 @@ impl<'c> Publisher<'c> {
         events.observe(AlarmKind::Capacity, &subject, cause, Duration::ZERO);
     }
 
-    /// Does the first of these that is due: reconcile, check the claim, copy a conflict, publish the
-    /// newest checkpoint, or check that the backend still has it. Returns false if none was.
+    /// Does the first of these that is due: reconcile, check the claim, copy a conflict, publish
+    /// the newest checkpoint, or check that the backend still has it. Returns false if none was.
     fn perform_due_task(
         &mut self,
         source: &Source<'_>,
@@ -178,7 +178,8 @@ impl<'c> Publisher<'c> {
         let idle = checkpointer.registry.activity().is_idle();
         let overdue = self.reconciled_at.is_none_or(|time| time.elapsed() >= session.recheck);
         if overdue && idle && checkpointer.is_reconciled(id) {
-            // One listing shows a rollback or a newer head; a full comparison costs four times that.
+            // One listing shows a rollback or a newer head; a full comparison costs four times
+            // that.
             let volume = &checkpointer.options.volume;
             let names = source.call(source.backend.names(&manifest_prefix(volume)))?;
             if manifest_names(volume, &names).last() == self.heads.names.last() {
@@ -222,8 +223,8 @@ impl<'c> Publisher<'c> {
         self.update_checkpoint(source)
     }
 
-    /// Publishes the newest checkpoint if the backend lacks it, or else checks from time to time that it
-    /// is still there. Returns false if there was nothing to do.
+    /// Publishes the newest checkpoint if the backend lacks it, or else checks from time to time
+    /// that it is still there. Returns false if there was nothing to do.
     fn update_checkpoint(&mut self, source: &Source<'_>) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let id = self.id;
@@ -315,8 +316,8 @@ impl<'c> Publisher<'c> {
         held
     }
 
-    /// Claims the backend if it is `writable`, and compares it with what this folder last saw there. Its
-    /// replicas are distrusted if it may have lost some.
+    /// Claims the backend if it is `writable`, and compares it with what this folder last saw
+    /// there. Its replicas are distrusted if it may have lost some.
     fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<()> {
         let checkpointer = self.checkpointer;
         let id = self.id;
@@ -370,8 +371,8 @@ impl<'c> Publisher<'c> {
         self.save_note(note, tip.as_ref())
     }
 
-    /// Makes sure that this session holds the claim, and records that in `note`. Returns whether the
-    /// backend's replicas were distrusted on the way.
+    /// Makes sure that this session holds the claim, and records that in `note`. Returns whether
+    /// the backend's replicas were distrusted on the way.
     fn ensure_claim(
         &self,
         source: &Source<'_>,
@@ -400,8 +401,9 @@ impl<'c> Publisher<'c> {
         url != spec.url && !spec.is_same_place(&BackendSpec { id: self.id.clone(), url })
     }
 
-    /// Claims a backend that has no claim of this session, unless its owner is running. Returns whether
-    /// its replicas were distrusted, because this folder's earlier claim is no longer the highest.
+    /// Claims a backend that has no claim of this session, unless its owner is running. Returns
+    /// whether its replicas were distrusted, because this folder's earlier claim is no longer the
+    /// highest.
     fn acquire(&self, source: &Source<'_>, note: &BackendNote, claims: &Claims) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let session = &checkpointer.session;
@@ -476,7 +478,8 @@ impl<'c> Publisher<'c> {
         let sources = std::slice::from_ref(source);
         let conflicts = &checkpointer.conflicts;
 
-        // A recovery seals and rolls back files, which does not diverge from a writer that continues.
+        // A recovery seals and rolls back files, which does not diverge from a writer that
+        // continues.
         let recovered = checkpointer.session.recovered.as_ref();
         let continues_recovered =
             |head: &Head| recovered.is_some_and(|version| version.is_in(&head.manifest.versions));
@@ -513,7 +516,8 @@ impl<'c> Publisher<'c> {
             return Ok(false);
         }
 
-        // An election loads from the in-sync set alone, so it would never fast-forward to this head.
+        // An election loads from the in-sync set alone, so it would never fast-forward to this
+        // head.
         let ahead = is_own
             || (!voting.has_voters()
                 && checkpointer.history().relation_to(&head.manifest, &checkpointer.namespace)?
@@ -675,8 +679,9 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
-    /// Uploads the files of `manifest` that are newer than checkpoint `held_sequence`. Returns false
-    /// if one is missing or damaged locally, in which case a newer checkpoint replaces this one.
+    /// Uploads the files of `manifest` that are newer than checkpoint `held_sequence`. Returns
+    /// false if one is missing or damaged locally, in which case a newer checkpoint replaces this
+    /// one.
     fn upload_files(
         &self,
         source: &Source<'_>,
@@ -713,8 +718,8 @@ impl<'c> Publisher<'c> {
         self.listed.iter().any(|(listed, id)| listed == name && id == manifest)
     }
 
-    /// Stores the files after checkpoint `held_sequence` and the manifest again, if there is space. A whole
-    /// checkpoint includes the marker.
+    /// Stores the files after checkpoint `held_sequence` and the manifest again, if there is space.
+    /// A whole checkpoint includes the marker.
     fn add_second_copies(
         &self,
         source: &Source<'_>,
@@ -742,8 +747,8 @@ impl<'c> Publisher<'c> {
         }
     }
 
-    /// Removes old manifest names, and conflicts that `published` has resolved or superseded. Of the
-    /// second names, only `second` stays.
+    /// Removes old manifest names, and conflicts that `published` has resolved or superseded. Of
+    /// the second names, only `second` stays.
     fn trim(&mut self, source: &Source<'_>, published: &Manifest, second: &str) -> Result<()> {
         for (name, _) in &self.listed {
             if name != second && is_second_name(&published.volume, name) {

@@ -1,10 +1,10 @@
 //! Writes one checkpoint to the local disk: a base or a delta, and then its manifest.
 //!
-//! A *base* holds every row, and a *delta* the rows that have changed since the previous checkpoint.
-//! The manifest lists the base and the deltas that together make up the tree.
+//! A *base* holds every row, and a *delta* the rows that have changed since the previous
+//! checkpoint. The manifest lists the base and the deltas that together make up the tree.
 //!
-//! The files become durable before the manifest, and the manifest before the dirty marks are cleared.
-//! After a crash, a changed row is therefore either in a checkpoint or still marked.
+//! The files become durable before the manifest, and the manifest before the dirty marks are
+//! cleared. After a crash, a changed row is therefore either in a checkpoint or still marked.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -91,7 +91,8 @@ fn record_metrics(manifest: &Manifest, manifest_bytes: u64, start: Instant) {
 }
 
 impl Checkpointer {
-    /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
+    /// Returns whether rows have changed, or journal records were written, since the last
+    /// checkpoint.
     pub(super) fn has_changes(&self) -> Result<bool> {
         let newest = self.newest_sequence();
         Ok(self.namespace.journal.journal_position() > newest || self.namespace.has_marks()?)
@@ -143,8 +144,8 @@ impl Checkpointer {
 
     /// Writes a base, and a delta with the changes that were made meanwhile.
     ///
-    /// A cluster's leader adds the changes since `previous` to the delta, so that its followers need
-    /// not compare their trees with the base.
+    /// A cluster's leader adds the changes since `previous` to the delta, so that its followers
+    /// need not compare their trees with the base.
     fn write_base(&self, sequence: u64, previous: Option<&Manifest>) -> Result<CheckpointFiles> {
         let folder = self.options.dir.join(format!("base-{sequence:012}"));
         fs::create_dir_all(&folder)?;

@@ -1,7 +1,7 @@
 //! Hashes two messages in turns with the processor's SHA instructions.
 //!
-//! Each round waits for the result of the one before, which leaves the processor's SHA unit idle half
-//! of the time. The rounds of a second message fill those gaps.
+//! Each round waits for the result of the one before, which leaves the processor's SHA unit idle
+//! half of the time. The rounds of a second message fill those gaps.
 
 use std::arch::x86_64::{
     __m128i, _mm_add_epi32, _mm_alignr_epi8, _mm_sha256msg1_epu32, _mm_sha256msg2_epu32,
