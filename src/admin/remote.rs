@@ -4,7 +4,9 @@
 //! A *source* is a backend setting that refers to something on this machine: a command, a program's
 //! options or a secret. A remote request may use a source only if `cairn.toml` already uses it for
 //! the same servers. Otherwise the request could have the owner's password sent to a server of its
-//! own. Some volume settings are likewise owner-only, and can never be set remotely.
+//! own. The owner can allow more: with `access.http_sources` for HTTP clients, and by trusting a
+//! node or confirming its request. Some volume settings are owner-only, and can never be set
+//! remotely.
 
 use super::backend::other_keys::with_keys_of;
 use super::backup::target::settings;

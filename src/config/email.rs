@@ -1,7 +1,8 @@
 //! The settings of a `[[hooks]]` table that sends e-mail.
 //!
 //! Unless `tls` says otherwise, the connection is encrypted. The one exception is a server on this
-//! machine that needs no login. The password is never in the file, which names its source instead.
+//! machine with no login, no `ca`, and a URL that does not imply TLS. The password is never in the
+//! file, which names its source instead.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

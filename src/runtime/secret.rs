@@ -1,6 +1,6 @@
 //! Reads secrets from their configured sources.
 //!
-//! The configuration never contains a secret. It names a [`SecretSource`] instead: an environment
+//! In place of a key or password, the configuration names a [`SecretSource`]: an environment
 //! variable, a private file or a command. Errors name the source, and never its content.
 
 use std::collections::BTreeMap;

@@ -182,7 +182,9 @@ impl Operation for Trim {
 }
 
 /// Updates what is known about each backend, so that the heal plans with current facts: its free
-/// space, whether it is reachable again, and whether its checkpoints allow a recovery.
+/// space, whether it is reachable again, and whether its checkpoints allow a recovery. With
+/// automatic maintenance off, also presumes backends lost that are unreachable beyond the grace
+/// period.
 fn refresh_backends(volume: &Volume) {
     crate::backends::forget_rejected_passwords();
     volume.replicator.look_at_space();

@@ -87,7 +87,8 @@ impl Placement<'_> {
                 return Ok(());
             }
 
-            // Queue the upload, which succeeds unless the pin or the backend's queue is busy.
+            // Queue the upload. This fails while the pin is busy, or the backend is paused or its
+            // queue is full.
             let ids = std::slice::from_ref(id);
             let watches_outcome = false;
             let machine = volume.replicator.machine();

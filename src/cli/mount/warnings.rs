@@ -19,8 +19,8 @@ use crate::volume::mountpoint::transition::Transition;
 
 /// Warns that the mount will hide the files in `mountpoint`, if it has any.
 pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
-    // After `cairn leave`, the folder holds the volume's files and the volume is read-only, so the
-    // mount hides nothing that it does not show itself.
+    // After `cairn leave`, the folder is expected to hold the volume's files, and the volume is
+    // read-only. The mount does not show changes that were made to the folder since.
     if matches!(Transition::Left.folder(volume), Ok(Some(left)) if is_same_directory(&left, mountpoint))
     {
         return;

@@ -13,7 +13,7 @@ use crate::types::error::{Result, failed, usage};
 use crate::volume::identity::Identity;
 
 /// Resolves `path` through only those links that root can trust. A link in the last component is
-/// followed only if it lies outside all mounts.
+/// followed only if it lies outside all Cairn mounts.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
     let Some((parent, name)) = absolute.parent().zip(absolute.file_name()) else {

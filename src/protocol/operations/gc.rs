@@ -4,8 +4,8 @@
 //! deletes its blocks, that content is in the trash, and can be restored by its CID or its last
 //! known path.
 //!
-//! A *pin* is one such content. A backend's *last whole state* is the newest restore point for
-//! which it has all the data. It is kept while the backend lacks some current files.
+//! A *pin* is one distinct file content. A backend's *last whole state* is the newest restore point
+//! for which it has all the data. It is kept while the backend lacks some current files.
 
 use std::collections::BTreeMap;
 

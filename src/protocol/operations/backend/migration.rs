@@ -1,7 +1,8 @@
 //! Requests that move replicas between backends: drain, replace, rebalance and migrate.
 //!
-//! Each starts a job that continues in the background. The same request with `stop` ends the job,
-//! and with `wait` it returns only when the job has finished or can make no more progress.
+//! Each starts work that continues in the background, unless it is a preview or a dry run. The same
+//! request with `stop` ends the work, and with `wait` it returns only when the work has finished or
+//! can make no more progress.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
