@@ -10,7 +10,7 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use super::interruption::Interruption;
-use super::unreadable::{Unreadable, path_of_block, read_all};
+use super::unreadable::{Unreadable, find_unreadable, locate_block};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::pieces::write::{check_piece_size, write_pieces};
@@ -72,7 +72,7 @@ impl Operation for Export {
         let mut unreadable = Unreadable::default();
         if salvage {
             let interruption = Interruption::of_client(volume, client);
-            unreadable = read_all(volume, &cut.view, ino, &interruption, progress)?;
+            unreadable = find_unreadable(volume, &cut.view, ino, &interruption, progress)?;
         }
 
         let is_file = cut.view.inode(ino).map_err(failed)?.kind != FileKind::Directory;
@@ -116,7 +116,7 @@ impl Operation for Export {
 
 /// Adds to the `error` for the block `id` the file below `top` that it belongs to.
 fn name_unreadable_file(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Error {
-    let error = match path_of_block(volume, top, id) {
+    let error = match locate_and_recheck(volume, top, id) {
         Ok(Some(path)) if path.is_empty() => return error,
         Ok(Some(path)) => error.after(&format!("cannot read {}", printable_path(&path))),
         Ok(None) => error,
@@ -126,6 +126,14 @@ fn name_unreadable_file(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Er
         }
     };
     error.with_hint("--salvage exports the files that can be read, and names the others")
+}
+
+/// Returns a path below `top` that has the unreadable block `id`, after a recheck of its replicas.
+fn locate_and_recheck(volume: &Volume, top: Ino, id: &Cid) -> Result<Option<Vec<u8>>> {
+    let view = volume.namespace.views.now().map_err(failed)?;
+    let Some(location) = locate_block(volume, &view, top, id)? else { return Ok(None) };
+    location.recheck_replicas(volume);
+    Ok(Some(location.path))
 }
 
 /// The root directory of a backend's export, in which each pin is a file named by its CID. It is

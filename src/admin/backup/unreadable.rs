@@ -1,5 +1,8 @@
 //! Finds the files of a tree whose blocks cannot be read, so that an export can name them or leave
 //! them out.
+//!
+//! An export with `--salvage` reads every block in advance, with [`find_unreadable`]. An export
+//! that fails on a block looks for the affected file afterwards, with [`locate_block`].
 
 use std::collections::HashSet;
 
@@ -76,7 +79,7 @@ fn each_block<E: From<std::io::Error>>(
     Ok(())
 }
 
-/// The result of [`read_all`].
+/// The result of [`find_unreadable`].
 #[derive(Default)]
 pub(super) struct Unreadable {
     /// Files, and imported directories whose original nodes are lost.
@@ -86,7 +89,7 @@ pub(super) struct Unreadable {
 }
 
 /// Reads every block below `top`, and returns the inodes for which that fails.
-pub(super) fn read_all(
+pub(super) fn find_unreadable(
     volume: &Volume,
     view: &TreeView<'_>,
     top: Ino,
@@ -94,29 +97,10 @@ pub(super) fn read_all(
     progress: Progress<'_>,
 ) -> Result<Unreadable> {
     let mut unreadable = Unreadable::default();
-    let mut bytes_checked = 0;
+    let mut checker = FileChecker { volume, interruption, progress, bytes_checked: 0 };
     each_content(view, top, &mut |path, ino, root| {
-        let read = each_block(root, &mut |id| {
-            if !matches!(interruption.cause(), Ok(None)) {
-                return Err(ReplicationError::ShuttingDown);
-            }
-            let block =
-                blocks::fetch(volume, id).or_else(|_| volume.replicator.fetch_of(root, id))?;
-            bytes_checked += block.len() as u64;
-            progress(ProgressReport {
-                what: "bytes checked".into(),
-                done: bytes_checked,
-                total: None,
-            });
-            Ok(Some(block))
-        });
-        interruption.check("the export")?;
+        let Some(error) = checker.first_read_error(root)? else { return Ok(()) };
 
-        let error = match read {
-            Ok(()) => return Ok(()),
-            Err(error @ ReplicationError::ShuttingDown) => return Err(failed(error)),
-            Err(error) => error,
-        };
         unreadable.inodes.insert(ino);
         if view.inode(ino).map_err(failed)?.kind == FileKind::Directory {
             unreadable.paths.add(path, format_args!("it is exported with a new CID: {error}"));
@@ -128,17 +112,82 @@ pub(super) fn read_all(
     Ok(unreadable)
 }
 
-/// Returns a path below `top` whose content has the block `wanted`. Only local nodes are read.
-///
-/// The block is then fetched once more. If that fails, the replicator marks the replicas of that
-/// content as suspect.
-pub(super) fn path_of_block(volume: &Volume, top: Ino, wanted: &Cid) -> Result<Option<Vec<u8>>> {
-    let view = volume.namespace.views.now().map_err(failed)?;
+/// Reads the blocks of one file after another, and reports the progress.
+struct FileChecker<'a> {
+    volume: &'a Volume,
+    interruption: &'a Interruption,
+    progress: Progress<'a>,
+    /// The running total over all files.
+    bytes_checked: u64,
+}
+
+impl FileChecker<'_> {
+    /// Reads the content at `root`, and returns the error of its first unreadable block, if any.
+    /// Fails if the export is interrupted or the replicator shuts down.
+    fn first_read_error(&mut self, root: &Cid) -> Result<Option<ReplicationError>> {
+        let walked = each_block(root, &mut |id| self.read_block(root, id).map(Some));
+        self.interruption.check("the export")?;
+
+        match walked {
+            Ok(()) => Ok(None),
+            Err(error @ ReplicationError::ShuttingDown) => Err(failed(error)),
+            Err(error) => Ok(Some(error)),
+        }
+    }
+
+    /// Reads the block `id` of the content at `root`, and counts its bytes.
+    fn read_block(&mut self, root: &Cid, id: &Cid) -> Result<Bytes, ReplicationError> {
+        // An interruption borrows `ShuttingDown`, the only error that is not blamed on the file.
+        // `first_read_error` then checks the interruption again, to report the real cause.
+        if !matches!(self.interruption.cause(), Ok(None)) {
+            return Err(ReplicationError::ShuttingDown);
+        }
+
+        let volume = self.volume;
+        let block = blocks::fetch(volume, id).or_else(|_| volume.replicator.fetch_of(root, id))?;
+
+        self.bytes_checked += block.len() as u64;
+        (self.progress)(ProgressReport {
+            what: "bytes checked".into(),
+            done: self.bytes_checked,
+            total: None,
+        });
+        Ok(block)
+    }
+}
+
+/// The position of a block in a tree.
+pub(super) struct BlockLocation {
+    /// A path that has the block, relative to the top of the tree.
+    pub path: Vec<u8>,
+    /// The root of the content at that path.
+    root: Cid,
+    /// The CID by which that content refers to the block.
+    block: Cid,
+}
+
+impl BlockLocation {
+    /// Fetches the block once more. If that fails, the replicator marks the replicas of its content
+    /// as suspect.
+    pub fn recheck_replicas(&self, volume: &Volume) {
+        if let Err(error) = volume.replicator.fetch_of(&self.root, &self.block) {
+            tracing::debug!(%error, "a block is still unreadable");
+        }
+    }
+}
+
+/// Finds a path below `top` whose content has the block `wanted`. Only local nodes are read.
+pub(super) fn locate_block(
+    volume: &Volume,
+    view: &TreeView<'_>,
+    top: Ino,
+    wanted: &Cid,
+) -> Result<Option<BlockLocation>> {
     let mut found = None;
-    each_content(&view, top, &mut |path, _, root| {
+    each_content(view, top, &mut |path, _, root| {
         let walked = each_block::<std::io::Error>(root, &mut |id| {
-            if id.hash() == wanted.hash() {
-                found.get_or_insert_with(|| (path.to_vec(), *root, *id));
+            if found.is_none() && id.hash() == wanted.hash() {
+                found = Some(BlockLocation { path: path.to_vec(), root: *root, block: *id });
             }
             if found.is_some() || id.codec() != cid::DAG_PB {
                 return Ok(None);
@@ -148,10 +197,5 @@ pub(super) fn path_of_block(volume: &Volume, top: Ino, wanted: &Cid) -> Result<O
         });
         walked.map_err(failed)
     })?;
-
-    let Some((path, root, id)) = found else { return Ok(None) };
-    if let Err(error) = volume.replicator.fetch_of(&root, &id) {
-        tracing::debug!(%error, "a block is still unreadable");
-    }
-    Ok(Some(path))
+    Ok(found)
 }

@@ -42,24 +42,7 @@ impl Operation for Unpin {
 /// validated before anything changes.
 fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned> {
     let &Unpin { ref of, files, dry_run } = request;
-    let mut roots = Vec::<Cid>::new();
-    let mut selected_inodes = HashSet::new();
-    for selector in of {
-        match selector {
-            What::Cid(text) => {
-                let (root, _) = find_pin(volume, text)?;
-                roots.push(root);
-            }
-            What::Path(path) => {
-                let (ino, text) = resolve(volume, path)?;
-                volume.vfs.check_rule(ino, UNPINNED_POLICY).map_err(|e| vfs_failure(e, &text))?;
-                selected_inodes.insert(ino);
-            }
-        }
-    }
-
-    roots.sort_unstable();
-    roots.dedup();
+    let Selection { roots, inodes: mut selected_inodes } = resolve_selectors(volume, of)?;
     // Without `--files`, a CID is refused, and its files are found only to name them in the error.
     let limit = if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS };
     let mut files_by_root = files_of(volume, &roots, limit, progress)?;
@@ -109,6 +92,37 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         files_kept: effect.files_kept,
         released: effect.into_released(),
     })
+}
+
+/// The pins and paths that a request names.
+struct Selection {
+    /// The pins that are named by CID, sorted and without duplicates.
+    roots: Vec<Cid>,
+    /// The files and directories that are named by path.
+    inodes: HashSet<Ino>,
+}
+
+/// Resolves the arguments of a request, and checks that each path accepts the unpinned policy.
+fn resolve_selectors(volume: &Volume, selectors: &[What]) -> Result<Selection> {
+    let mut roots = Vec::<Cid>::new();
+    let mut inodes = HashSet::new();
+    for selector in selectors {
+        match selector {
+            What::Cid(text) => {
+                let (root, _) = find_pin(volume, text)?;
+                roots.push(root);
+            }
+            What::Path(path) => {
+                let (ino, text) = resolve(volume, path)?;
+                volume.vfs.check_rule(ino, UNPINNED_POLICY).map_err(|e| vfs_failure(e, &text))?;
+                inodes.insert(ino);
+            }
+        }
+    }
+
+    roots.sort_unstable();
+    roots.dedup();
+    Ok(Selection { roots, inodes })
 }
 
 /// A file that was selected by its CID.

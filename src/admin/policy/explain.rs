@@ -35,14 +35,7 @@ impl Operation for ExplainPolicy {
         let texts: Vec<String> = path_rules.iter().map(|(_, rule)| rule.clone()).collect();
         let resolved = policies.resolve(&base, &texts);
 
-        let volume_rule =
-            |from: &str, text| AppliedRule { from: from.to_owned(), text, on_path: None };
-        let rule = volume_rule("cairn.toml", default.to_string());
-        let mut steps = vec![RuleStep { rule, policy: default }];
-        if !volume.policy_override.is_empty() {
-            let rule = volume_rule("options of this mount", volume.policy_override.clone());
-            steps.push(RuleStep { rule, policy: base });
-        }
+        let mut steps = volume_steps(volume, default, base);
 
         let definitions = policies.definitions();
         for ((ancestor, text), (policy, problem)) in path_rules.iter().zip(&resolved.steps) {
@@ -92,6 +85,19 @@ impl Operation for ExplainPolicy {
             },
         })
     }
+}
+
+/// Returns the steps that precede the rules on paths: the `default` policy of the volume, then any
+/// options of this mount, which result in `base`.
+fn volume_steps(volume: &Volume, default: Policy, base: Policy) -> Vec<RuleStep> {
+    let volume_rule = |from: &str, text| AppliedRule { from: from.to_owned(), text, on_path: None };
+    let rule = volume_rule("cairn.toml", default.to_string());
+    let mut steps = vec![RuleStep { rule, policy: default }];
+    if !volume.policy_override.is_empty() {
+        let rule = volume_rule("options of this mount", volume.policy_override.clone());
+        steps.push(RuleStep { rule, policy: base });
+    }
+    steps
 }
 
 /// Describes the policies of all files that have the content `root`.
