@@ -1,4 +1,7 @@
-//! The tables and details of backends.
+//! The text output of `cairn backend`: a table of all locations, and the details of one.
+//!
+//! A location is a backend or the local store. Only a backend has modes such as draining or
+//! paused, so the predicates for them are false for the local store.
 
 use crate::backends::Removable;
 use crate::backends::encryption::state::EncryptionState;
@@ -9,18 +12,43 @@ use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::types::{ByteSize, grouped, printable, readable_url};
 
+pub(crate) fn is_draining(location: &Location) -> bool {
+    location.backend().is_some_and(|details| details.draining)
+}
+
+/// Returns whether the read-only mode is set, regardless of the location's health.
+pub(crate) fn is_set_read_only(location: &Location) -> bool {
+    location.backend().is_some_and(|details| details.read_only)
+}
+
+pub(crate) fn is_paused(location: &Location) -> bool {
+    location.backend().is_some_and(|details| details.paused)
+}
+
+/// Returns whether the location has reached its `stop=` threshold.
+pub(crate) fn is_at_stop_limit(location: &Location) -> bool {
+    location.backend().is_some_and(|details| details.stopped)
+}
+
 /// Returns the text of the `state` column, in which a mode takes precedence over the health.
-fn state_label(backend: &Location) -> &'static str {
-    match backend.state {
-        _ if backend.is(|details| details.draining) => "draining",
-        state if backend.is(|details| details.read_only) && state != BackendState::Down => {
-            "read_only"
-        }
-        _ if backend.is(|details| details.paused) => "paused",
-        _ if backend.is_cache() => "cache",
+fn state_label(location: &Location) -> &'static str {
+    if is_draining(location) {
+        return "draining";
+    }
+    if is_set_read_only(location) && location.state != BackendState::Down {
+        return "read_only";
+    }
+    if is_paused(location) {
+        return "paused";
+    }
+    if location.is_cache() {
+        return "cache";
+    }
+
+    match location.state {
         BackendState::Up => "up",
         BackendState::Degraded => "degraded",
-        BackendState::Down if Removable::of(&backend.url).is_some() => "offline",
+        BackendState::Down if Removable::of(&location.url).is_some() => "offline",
         BackendState::Down => "down",
         BackendState::ReadOnly => "read_only",
         BackendState::Full => "full",
@@ -33,17 +61,17 @@ pub(super) fn shown_url(url: &str) -> String {
 }
 
 /// Describes a location's problems and cache usage.
-fn remarks(backend: &Location) -> Vec<String> {
+fn remarks(location: &Location) -> Vec<String> {
     let mut remarks = Vec::new();
-    if !backend.last_error.is_empty() {
-        remarks.push(printable(&backend.last_error));
+    if !location.last_error.is_empty() {
+        remarks.push(printable(&location.last_error));
     }
 
-    if backend.is(|details| details.stopped) {
+    if is_at_stop_limit(location) {
         remarks.push("reached its stop= threshold and accepts no new copies".into());
     }
 
-    if let Some(cache) = backend.cache() {
+    if let Some(cache) = location.cache() {
         remarks.push(format!(
             "limit {}: {} evictable, {} awaiting copies, {} awaiting verification",
             ByteSize(cache.budget_bytes),
@@ -51,11 +79,12 @@ fn remarks(backend: &Location) -> Vec<String> {
             ByteSize(cache.waits_for_copies_bytes),
             ByteSize(cache.waits_for_proof_bytes),
         ));
-        remarks
-            .extend(cache.above_budget.iter().map(|reason| format!("{reason}; writes continue")));
+        if let Some(reason) = &cache.above_budget {
+            remarks.push(format!("{reason}; writes continue"));
+        }
     }
 
-    if !backend.is_counted() {
+    if !location.is_counted() {
         remarks.push("copies on this backend do not count toward the policy".into());
     }
     remarks
@@ -85,60 +114,72 @@ fn encryption_remark(location: &Location) -> Option<String> {
 pub(crate) fn print_table(locations: &[Location]) {
     let is_any_encrypted = locations.iter().any(|location| encryption_state(location).is_some());
     let mut headers = vec!["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
-    headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
+    if is_any_encrypted {
+        headers.push("ENCRYPTION");
+    }
 
     let mut table = Table::new(&headers).right_align(&[3, 4, 5]);
     let mut notes = Vec::new();
-    for backend in locations {
-        let id = printable(&backend.id);
-        let remarks = remarks(backend).into_iter().chain(encryption_remark(backend));
-        notes.extend(remarks.map(|remark| format!("{id}: {remark}")));
+    for location in locations {
+        let id = printable(&location.id);
+        for remark in remarks(location).into_iter().chain(encryption_remark(location)) {
+            notes.push(format!("{id}: {remark}"));
+        }
 
         let mut row = vec![
             id,
-            printable(&backend.kind),
-            state_label(backend).into(),
-            grouped(backend.copies),
-            ByteSize(backend.used_bytes).to_string(),
-            or_dash(backend.capacity_bytes.map(ByteSize)),
-            shown_url(&backend.url),
+            printable(&location.kind),
+            state_label(location).into(),
+            grouped(location.copies),
+            ByteSize(location.used_bytes).to_string(),
+            or_dash(location.capacity_bytes.map(ByteSize)),
+            shown_url(&location.url),
         ];
-        row.extend(is_any_encrypted.then(|| encryption_label(backend)));
+        if is_any_encrypted {
+            row.push(encryption_label(location));
+        }
         table.row(row);
     }
 
-    let gap = (!notes.is_empty()).then(String::new);
-    for text in table.lines().into_iter().chain(gap).chain(notes) {
-        line(&text);
+    for row in table.lines() {
+        line(&row);
+    }
+    if !notes.is_empty() {
+        line("");
+    }
+    for note in notes {
+        line(&note);
     }
 }
 
 /// Formats the text output of `cairn backend show`.
-pub(super) fn detail_lines(backend: &Location) -> Vec<String> {
-    let details = backend.backend();
-    let of_capacity = backend.capacity_bytes.map(|bytes| format!(" of {}", ByteSize(bytes)));
+pub(super) fn detail_lines(location: &Location) -> Vec<String> {
+    let details = location.backend();
+    let used = ByteSize(location.used_bytes);
+    let usage = match location.capacity_bytes {
+        Some(capacity) => format!("{used} of {}", ByteSize(capacity)),
+        None => used.to_string(),
+    };
     let storage_cost = details.map(|details| &details.cost_per_month).filter(|cost| *cost != "0");
     let request_cost = details.map(|details| &details.spent_this_month).filter(|cost| *cost != "0");
     let latency = details.map(|details| details.latency_ms).filter(|ms| *ms > 0);
+
     let rows = [
-        ("Backend", Some(format!("{} ({})", backend.id, backend.kind))),
-        ("URL", Some(shown_url(&backend.url))),
-        ("State", Some(state_label(backend).to_owned())),
-        ("Encryption", encryption_state(backend).map(|state| state.as_str().to_owned())),
-        ("Failure domain", backend.domain.as_deref().map(printable)),
+        ("Backend", Some(format!("{} ({})", location.id, location.kind))),
+        ("URL", Some(shown_url(&location.url))),
+        ("State", Some(state_label(location).to_owned())),
+        ("Encryption", encryption_state(location).map(|state| state.as_str().to_owned())),
+        ("Failure domain", location.domain.as_deref().map(printable)),
         ("Tier", details.and_then(|details| details.tier.as_deref()).map(printable)),
-        ("Copies", Some(grouped(backend.copies))),
-        (
-            "Used",
-            Some(format!("{}{}", ByteSize(backend.used_bytes), of_capacity.unwrap_or_default())),
-        ),
+        ("Copies", Some(grouped(location.copies))),
+        ("Used", Some(usage)),
         ("Latency", latency.map(|ms| format!("{ms} ms"))),
         ("Storage cost", storage_cost.map(|cost| format!("{cost} a month"))),
         ("Request cost", request_cost.map(|cost| format!("{cost} this month"))),
     ];
 
     let rows = rows.into_iter().filter_map(|(label, value)| Some((label, value?)));
-    let notes = remarks(backend).into_iter().map(|remark| ("Note", remark));
+    let notes = remarks(location).into_iter().map(|remark| ("Note", remark));
     rows.chain(notes).map(|(label, value)| format!("{:16}{value}", format!("{label}:"))).collect()
 }
 

@@ -11,14 +11,19 @@ use std::time::Duration;
 use super::folders::{has_folders, status_of_all};
 use super::query::{check_code, query, state_label};
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::backend::table::{encryption_label, encryption_state, print_table};
+use crate::cli::backend::table::{
+    encryption_label, encryption_state, is_at_stop_limit, is_draining, is_paused, is_set_read_only,
+    print_table,
+};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::operations::backup::BackupRecord;
 use crate::protocol::operations::status::report::{Alarm, VolumeState, suggests_new_backend};
-use crate::protocol::operations::status::safety::{BackendCoverage, Safety, lag_text};
+use crate::protocol::operations::status::safety::{
+    BackendCoverage, Condition, ConflictSummary, Hold, LockExpiry, Safety, UnpluggedDisk, lag_text,
+};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::replication::BackendState;
 use crate::types::error::{Error, ErrorCode, Result};
@@ -90,12 +95,41 @@ impl Report<'_> {
         }
     }
 
+    /// Returns `None` if an older daemon omitted the report. The lists below are then empty.
     fn safety(&self) -> Option<&Safety> {
         self.status.safety.as_ref()
     }
 
-    fn unplugged(&self) -> impl Iterator<Item = &str> {
-        self.safety().into_iter().flat_map(|safety| &safety.unplugged).map(|disk| disk.id.as_str())
+    fn conditions(&self) -> &[Condition] {
+        self.safety().map_or(&[], |safety| &safety.conditions)
+    }
+
+    fn conflicts(&self) -> &[ConflictSummary] {
+        self.safety().map_or(&[], |safety| &safety.conflicts)
+    }
+
+    fn warnings(&self) -> &[String] {
+        self.safety().map_or(&[], |safety| &safety.warnings)
+    }
+
+    fn notes(&self) -> &[String] {
+        self.safety().map_or(&[], |safety| &safety.notes)
+    }
+
+    fn coverage(&self) -> &[BackendCoverage] {
+        self.safety().map_or(&[], |safety| &safety.backends)
+    }
+
+    fn holds(&self) -> &[Hold] {
+        self.safety().map_or(&[], |safety| &safety.holds)
+    }
+
+    fn locks(&self) -> &[LockExpiry] {
+        self.safety().map_or(&[], |safety| &safety.locks)
+    }
+
+    fn unplugged_disks(&self) -> &[UnpluggedDisk] {
+        self.safety().map_or(&[], |safety| &safety.unplugged)
     }
 
     /// Prints `text` beside its label.
@@ -126,9 +160,10 @@ impl Report<'_> {
     /// Prints the state, its summary, the conditions that the summary omits, and the next step.
     fn print_verdict(&self) {
         let status = self.status;
-        let conditions = || self.safety().into_iter().flat_map(|safety| &safety.conditions);
-        let serious =
-            conditions().filter(|condition| condition.kind.state() == VolumeState::AtRisk);
+        let serious = self
+            .conditions()
+            .iter()
+            .filter(|condition| condition.kind.state() == VolumeState::AtRisk);
         let names: Vec<String> =
             serious.map(|condition| condition.kind.as_str().to_uppercase()).collect();
         let names = if names.is_empty() || !self.verbose {
@@ -140,7 +175,12 @@ impl Report<'_> {
         let state = if self.verbose { status.state.as_str() } else { state_label(status) };
         self.print_field("state", &format!("{state}{names}"));
         self.print_field("", &status.summary);
-        let others = conditions().filter(|condition| !status.summary.contains(&condition.detail));
+        // The status does not say which conditions its summary describes, so only the text can
+        // show that one would be repeated.
+        let others = self
+            .conditions()
+            .iter()
+            .filter(|condition| !status.summary.contains(&condition.detail));
         self.print_list("", others.map(|condition| condition.detail.clone()));
         if let Some(next_step) = &status.next_step {
             self.print_field("next step", next_step);
@@ -151,8 +191,7 @@ impl Report<'_> {
     fn print_problems(&self) {
         let status = self.status;
         self.print_list("ALARM", status.alarms.iter().map(|alarm| self.describe_alarm(alarm)));
-        let conflicts = self.safety().into_iter().flat_map(|safety| &safety.conflicts);
-        self.print_list("CONFLICT", conflicts.map(conflict::describe));
+        self.print_list("CONFLICT", self.conflicts().iter().map(conflict::describe));
 
         let undefined = status.undefined_policies.iter().map(|name| {
             format!(
@@ -162,20 +201,24 @@ impl Report<'_> {
             )
         });
 
-        let is_advised = status.next_step.as_deref().is_some_and(suggests_new_backend);
-        let domains = (status.places < status.wanted_places && !is_advised).then(|| {
-            format!(
-                "the volume's policy needs {} failure domains and it has {}; add a backend on \
-                 another disk (`cairn backend add URL`)",
-                status.wanted_places, status.places
-            )
-        });
-        let warnings = self.safety().into_iter().flat_map(|safety| &safety.warnings).cloned();
-        self.print_list("warning", undefined.chain(warnings).chain(domains));
-        self.print_list(
-            "note",
-            self.safety().into_iter().flat_map(|safety| &safety.notes).cloned(),
-        );
+        let warnings = undefined.chain(self.warnings().iter().cloned());
+        self.print_list("warning", warnings.chain(self.failure_domain_warning()));
+        self.print_list("note", self.notes().iter().cloned());
+    }
+
+    /// Returns a warning if the volume has too few failure domains, unless the next step already
+    /// suggests a new backend.
+    fn failure_domain_warning(&self) -> Option<String> {
+        let VolumeStatus { places: domains, wanted_places: wanted_domains, next_step, .. } =
+            self.status;
+        if domains >= wanted_domains || next_step.as_deref().is_some_and(suggests_new_backend) {
+            return None;
+        }
+
+        Some(format!(
+            "the volume's policy needs {wanted_domains} failure domains and it has {domains}; add \
+             a backend on another disk (`cairn backend add URL`)"
+        ))
     }
 
     /// Without `--verbose`, leaves out the advice and whatever the verdict has said already.
@@ -187,7 +230,8 @@ impl Report<'_> {
         }
 
         let heading = format!("{} (since {since})", alarm_title(kind, subject));
-        // Both are plain text, so the alarm counts as repeated if the summary has its first clause.
+        // The alarm's kind does not show whether the summary describes this particular alarm. It
+        // counts as repeated if the summary contains its first clause.
         let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
         if !self.status.summary.contains(first_clause) {
             return format!("{heading}: {detail}");
@@ -197,36 +241,24 @@ impl Report<'_> {
         format!("{heading} {files}").trim_end().to_owned()
     }
 
+    /// Prints the last backup, and the last test of restoring one.
     fn print_backups(&self) {
-        let describe = |record: &BackupRecord, relation: &str| {
-            let BackupRecord { time, path, target, problems, .. } = record;
-            let failed = (*problems > 0).then(|| {
-                format!("; FAILED for {}", crate::types::counted(*problems, "path", "paths"))
-            });
-            format!(
-                "{}: {path} {relation} {target}{}",
-                local_time(time),
-                failed.unwrap_or_default()
-            )
-        };
-
-        let VolumeStatus { last_backup, last_drill, .. } = self.status;
-        if last_backup.is_none() && last_drill.is_none() && !self.verbose {
+        let VolumeStatus { last_backup, last_drill: last_restore_test, .. } = self.status;
+        if last_backup.is_none() && last_restore_test.is_none() && !self.verbose {
             return;
         }
 
-        let backup = last_backup.as_ref().map(|record| describe(record, "to"));
-        let drill = last_drill.as_ref().map(|record| describe(record, "from"));
-        self.print_field("last backup", backup.as_deref().unwrap_or("none"));
-        self.print_field("last drill", drill.as_deref().unwrap_or("none"));
+        self.print_field("last backup", &describe_backup(last_backup.as_ref(), "to"));
+        self.print_field("last drill", &describe_backup(last_restore_test.as_ref(), "from"));
     }
 
     /// Prints when a recovery from the backends was last checked: the oldest of their latest
     /// passes.
     fn print_recovery_check(&self) {
-        let backends = || self.safety().into_iter().flat_map(|safety| &safety.backends);
-        let oldest = backends().filter_map(|backend| backend.recovery_checked.as_ref()).min();
-        let unchecked: Vec<&str> = backends()
+        let coverage = self.coverage();
+        let oldest = coverage.iter().filter_map(|backend| backend.recovery_checked.as_ref()).min();
+        let unchecked: Vec<&str> = coverage
+            .iter()
             .filter(|backend| backend.recovery_checked.is_none())
             .map(|backend| &*backend.id)
             .collect();
@@ -239,25 +271,31 @@ impl Report<'_> {
         self.print_field("recovery", &text);
     }
 
-    /// Prints each backend's last whole state: the newest one for which it has all the data.
-    /// Without `--verbose`, leaves out the backends that have the present state.
-    fn print_whole_states(&self) {
-        let backends = self.safety().into_iter().flat_map(|safety| &safety.backends);
-        let shown = backends.filter(|backend| self.verbose || !backend.complete);
-        let describe = |backend: &BackendCoverage| {
-            let is_down = |location: &Location| {
-                location.id == backend.id && location.state == BackendState::Down
-            };
-            let remark =
-                if self.status.backends.iter().any(is_down) { ", when it is back," } else { "" };
-            Some(format!("{}{remark} {}", backend.id, backend.whole.as_ref()?))
-        };
-        self.print_list("whole", shown.filter_map(describe));
+    /// Prints the newest state for which each backend has all the data. Without `--verbose`,
+    /// leaves out the backends that have the present state.
+    fn print_restorable_states(&self) {
+        let shown = self.coverage().iter().filter(|backend| self.verbose || !backend.complete);
+        self.print_list(
+            "whole",
+            shown.filter_map(|backend| self.describe_restorable_state(backend)),
+        );
+    }
+
+    /// Returns `None` if no state is known for which the backend has all the data.
+    fn describe_restorable_state(&self, coverage: &BackendCoverage) -> Option<String> {
+        let state = coverage.whole.as_ref()?;
+        let is_down = self
+            .status
+            .backends
+            .iter()
+            .any(|location| location.id == coverage.id && location.state == BackendState::Down);
+        let remark = if is_down { ", when it is back," } else { "" };
+        Some(format!("{}{remark} {state}", coverage.id))
     }
 
     /// Prints how many files lack copies. With `--verbose`, prints the counts of the pins instead.
     fn print_copies(&self) {
-        let VolumeStatus { pins, backends, wanted_places, .. } = self.status;
+        let VolumeStatus { pins, backends, wanted_places: wanted_copies, .. } = self.status;
         let is_counted_while_down = |backend: &Location| {
             backend.state == BackendState::Down && backend.is_counted() && backend.copies > 0
         };
@@ -274,17 +312,17 @@ impl Report<'_> {
             ];
             let counts = counts.map(|(count, name)| format!("{} {name}", grouped(count)));
             let total = counted(pins.total, "distinct file", "distinct files");
-            return self.print_field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
+            self.print_field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
+        } else {
+            let wanted = format!("{wanted_copies} wanted of each file");
+            let lacking = match pins.below_min + pins.below_target {
+                0 => "no file has fewer".to_owned(),
+                count => {
+                    format!("{} fewer", counted(count, "distinct file has", "distinct files have"))
+                }
+            };
+            self.print_field("copies", &format!("{wanted}; {lacking}{remark}"));
         }
-
-        let wanted = format!("{wanted_places} wanted of each file");
-        let lacking = match pins.below_min + pins.below_target {
-            0 => "no file has fewer".to_owned(),
-            count => {
-                format!("{} fewer", counted(count, "distinct file has", "distinct files have"))
-            }
-        };
-        self.print_field("copies", &format!("{wanted}; {lacking}{remark}"));
     }
 
     fn print_counters(&self) {
@@ -296,35 +334,36 @@ impl Report<'_> {
 
         self.print_backups();
         self.print_recovery_check();
-        self.print_whole_states();
-        let holds = self.safety().into_iter().flat_map(|safety| &safety.holds);
-        self.print_list("held", holds.map(ToString::to_string));
+        self.print_restorable_states();
+        self.print_list("held", self.holds().iter().map(ToString::to_string));
 
-        let locks = self.safety().into_iter().flat_map(|safety| &safety.locks);
-        self.print_list(
-            "locked",
-            locks.map(|lock| format!("until {}: {}", local_time(&lock.until), lock.name)),
-        );
+        let locks = self
+            .locks()
+            .iter()
+            .map(|lock| format!("until {}: {}", local_time(&lock.until), lock.name));
+        self.print_list("locked", locks);
+
         if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
-            return self.print_field("following", &following.to_string());
+            self.print_field("following", &following.to_string());
+        } else {
+            self.print_copies();
+            self.print_pending_work();
         }
-        self.print_copies();
-        self.print_pending_work();
     }
 
-    /// Prints the queue, the changes that no backend has yet, and the running moves.
-    fn print_pending_work(&self) {
-        let VolumeStatus { queue, moves, .. } = self.status;
-        let mut parts = vec![match (queue.pending, queue.failed) {
-            (0, 0) => "empty".to_owned(),
-            (pending, _) if self.unplugged().next().is_some() => {
-                format!("{} pending", grouped(pending))
-            }
-            (pending, failed) => {
-                format!("{} pending, {} failed", grouped(pending), grouped(failed))
-            }
-        }];
+    /// Describes the queue's length, its backlog, and the settings that hold it back. Failures
+    /// are left out while a removable disk is unplugged.
+    fn queue_summary(&self) -> String {
+        let queue = &self.status.queue;
+        let length = if queue.pending == 0 && queue.failed == 0 {
+            "empty".to_owned()
+        } else if self.unplugged_disks().is_empty() {
+            format!("{} pending, {} failed", grouped(queue.pending), grouped(queue.failed))
+        } else {
+            format!("{} pending", grouped(queue.pending))
+        };
 
+        let mut parts = vec![length];
         if let Some(backlog) = self.safety().and_then(|safety| safety.backlog) {
             parts.push(backlog.to_string());
         }
@@ -334,7 +373,12 @@ impl Report<'_> {
         if !queue.automatic {
             parts.push("manual healing (`cairn heal`)".to_owned());
         }
-        self.print_field("queue", &parts.join("; "));
+        parts.join("; ")
+    }
+
+    /// Prints the queue, the changes that no backend has yet, and the running moves.
+    fn print_pending_work(&self) {
+        self.print_field("queue", &self.queue_summary());
 
         if let Some(safety) = self.safety() {
             if safety.unreplicated.files > 0 {
@@ -352,7 +396,7 @@ impl Report<'_> {
             }
         }
 
-        let moves = moves.iter().map(|job| {
+        let moves = self.status.moves.iter().map(|job| {
             let moved = counted(job.moved, "file", "files");
             let bytes = ByteSize(job.moved_bytes);
             let left = grouped(job.left);
@@ -380,18 +424,13 @@ impl Report<'_> {
         let is_any_encrypted =
             self.status.backends.iter().any(|backend| encryption_state(backend).is_some());
         let mut headers = vec!["BACKEND", "STATE", "COPIES", "USED", "RESTORES ALONE"];
-        headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
+        if is_any_encrypted {
+            headers.push("ENCRYPTION");
+        }
 
         let mut table = Table::new(&headers).right_align(&[2, 3]);
         for backend in &backends {
-            let mut coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
-            let mut row = vec![
-                printable(&backend.id),
-                describe_state(backend, self.unplugged().any(|id| id == backend.id)),
-                grouped(backend.copies),
-                ByteSize(backend.used_bytes).to_string(),
-                or_dash(coverage.find(|entry| entry.id == backend.id)),
-            ];
+            let mut row = self.backend_row(backend);
             if is_any_encrypted {
                 row.push(encryption_label(backend));
             }
@@ -406,6 +445,19 @@ impl Report<'_> {
             line(&format!("(+{omitted} more: --verbose)"));
         }
         self.explain_local_usage();
+    }
+
+    /// Returns a backend's cells in the short table, without the optional encryption column.
+    fn backend_row(&self, backend: &Location) -> Vec<String> {
+        let is_unplugged = self.unplugged_disks().iter().any(|disk| disk.id == backend.id);
+        let coverage = self.coverage().iter().find(|coverage| coverage.id == backend.id);
+        vec![
+            printable(&backend.id),
+            describe_state(backend, is_unplugged),
+            grouped(backend.copies),
+            ByteSize(backend.used_bytes).to_string(),
+            or_dash(coverage),
+        ]
     }
 
     /// Explains a local store that uses far more space than the files need.
@@ -443,14 +495,26 @@ impl Report<'_> {
             "cost",
             &format!("{} per month, ceiling {ceiling}", capacity.cost_per_month),
         );
-        let coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
-        self.print_list(
-            "restores",
-            coverage.map(|backend| format!("{} alone: {backend}", backend.id)),
-        );
+        let restores =
+            self.coverage().iter().map(|backend| format!("{} alone: {backend}", backend.id));
+        self.print_list("restores", restores);
         line("");
         print_table(backends);
         self.explain_local_usage();
+    }
+}
+
+/// Describes a backup or a restore test. `preposition` joins the path to the target.
+fn describe_backup(record: Option<&BackupRecord>, preposition: &str) -> String {
+    let Some(BackupRecord { time, path, target, problems, .. }) = record else {
+        return "none".to_owned();
+    };
+
+    let text = format!("{}: {path} {preposition} {target}", local_time(time));
+    if *problems > 0 {
+        format!("{text}; FAILED for {}", counted(*problems, "path", "paths"))
+    } else {
+        text
     }
 }
 
@@ -467,13 +531,10 @@ fn describe_state(backend: &Location, is_unplugged: bool) -> String {
 
     let modes = [
         (backend.cache().is_some(), "cache"),
-        (backend.is(|details| details.draining), "draining"),
-        (
-            backend.is(|details| details.read_only) && backend.state != BackendState::ReadOnly,
-            "read_only",
-        ),
-        (backend.is(|details| details.paused), "paused"),
-        (backend.is(|details| details.stopped), "at stop= limit"),
+        (is_draining(backend), "draining"),
+        (is_set_read_only(backend) && backend.state != BackendState::ReadOnly, "read_only"),
+        (is_paused(backend), "paused"),
+        (is_at_stop_limit(backend), "at stop= limit"),
         (!backend.is_counted(), "not counted"),
     ];
     let modes = modes.into_iter().filter_map(|(applies, name)| applies.then_some(name));

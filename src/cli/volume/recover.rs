@@ -189,13 +189,19 @@ fn recover_into(
     }
 
     if !output.is_json() {
-        line(match fetched {
-            Some(_) => "All file data was downloaded. Next, mount the volume:",
-            None => "File data stays on the backends until it is needed. Next, mount the volume:",
-        });
-        line(&format!("  {}", mount.line()));
+        print_next_step(fetched.as_ref(), &mount);
     }
     outcome
+}
+
+/// Says where the file data is, and prints the `mount` command. `fetched` is the result of
+/// `--full`, if that was given.
+fn print_next_step(fetched: Option<&Fetched>, mount: &Suggestion) {
+    line(match fetched {
+        Some(_) => "All file data was downloaded. Next, mount the volume:",
+        None => "File data stays on the backends until it is needed. Next, mount the volume:",
+    });
+    line(&format!("  {}", mount.line()));
 }
 
 /// Returns the number of files of the newest state that the reachable backends can supply.

@@ -133,16 +133,24 @@ pub(super) async fn page(
                 a.button href=(back) { "Cancel" }
             }
         }
+        (copy_form(&source, submitted, &suggested))
+    };
+    Ok(view.page("Files", &body))
+}
+
+/// Renders the form that restores a copy; `source` holds its hidden inputs. The form is collapsed
+/// unless it shows a `submitted` destination that was rejected.
+fn copy_form(source: &Markup, submitted: Option<&Fields>, suggested: &Fields) -> Markup {
+    html! {
         details open[submitted.is_some()] {
             summary { "Restore a copy elsewhere" }
             form.stack method="post" action="/versions" {
                 (source)
-                (DESTINATION.text(submitted.unwrap_or(&suggested)))
+                (DESTINATION.text(submitted.unwrap_or(suggested)))
                 p.actions { (button("copy", "Restore a copy")) }
             }
         }
-    };
-    Ok(view.page("Files", &body))
+    }
 }
 
 /// Handles `POST /versions`.
