@@ -22,8 +22,9 @@ pub(crate) struct ReadSource {
     /// Delay before the block is also requested from the next source. Such *hedged* requests are
     /// limited by a budget.
     pub hedge_after: Duration,
-    /// Delay after which the next source is tried regardless of the budget.
-    pub patience: Duration,
+    /// Delay after which a request counts as hung, and the next source is tried regardless of the
+    /// budget. The hung request is not cancelled.
+    pub timeout: Duration,
     /// Whether the metadata records a good replica on this backend.
     pub should_have: bool,
     /// Limits concurrent prefetches from this backend.
@@ -83,7 +84,7 @@ impl ReadCandidate {
             id: id.clone(),
             backend: entry.backend.clone()?,
             hedge_after: health.speed.hedge_after(bytes),
-            patience: health.speed.patience(bytes),
+            timeout: health.speed.patience(bytes),
             should_have: holds.is_some_and(|holds| holds != Holds::No),
             prefetch_permits: Arc::clone(&entry.prefetch_permits),
             downloads: Arc::clone(&entry.downloads),

@@ -156,7 +156,7 @@ impl<'r> HedgedRead<'r> {
 
             let Some(newest_request) = self.pending.last() else { break };
             let late_at = newest_request.since + newest_request.source.hedge_after;
-            let hangs_at = newest_request.since + newest_request.source.patience;
+            let hangs_at = newest_request.since + newest_request.source.timeout;
             let has_more_sources = untried.len() > 0;
             let is_urgent = *urgent.borrow();
             let response = tokio::select! {

@@ -3,6 +3,10 @@
 //! Compaction rewrites the backend's packs of blocks, and encrypts them with the current key as it
 //! does so. It runs in short steps, before each of which the session checks that it still owns the
 //! backend.
+//!
+//! Compaction never rewrites the journal, whose segments keep the key that they were written with.
+//! The journal is retired instead: the session ends its stream on the backend, takes a checkpoint,
+//! and deletes the segments that the backend's checkpoint has made obsolete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +21,7 @@ use crate::types::BackendId;
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(30);
 
 impl BackendCollector {
-    fn reachable(&self, id: &BackendId) -> Result<Arc<dyn Backend>> {
+    fn reachable_backend(&self, id: &BackendId) -> Result<Arc<dyn Backend>> {
         let unreachable = || BackendError::new(ErrorKind::Unavailable, "it is unreachable");
         Ok(self.shared.registry.get(id).ok_or_else(unreachable)?)
     }
@@ -28,15 +32,22 @@ impl BackendCollector {
         if self.shared.is_stopped() {
             return Err(ReplicationError::ShuttingDown);
         }
-        let backend = self.reachable(id)?;
-        let calls = &self.shared.calls;
+        let backend = self.reachable_backend(id)?;
+
+        // The publisher thread claims the backend for this session while reconciling it. Start that
+        // thread and await the reconciliation, so that the ownership check follows the claim.
         self.checkpointer.serve_backends();
         self.checkpointer.await_backend(id);
-        self.checkpointer.verify_claim(id, &Source { backend: &backend, bridge: &calls.bridge })?;
+
+        let calls = &self.shared.calls;
+        let source = Source { backend: &backend, bridge: &calls.bridge };
+        self.checkpointer.verify_claim(id, &source)?;
+
         calls.wait(backend.compact())
     }
 
-    /// Re-encrypts all that can be. `on_step` is called after each step.
+    /// Re-encrypts a backend's packs step by step, until another step would make no progress. Calls
+    /// `on_step` between the steps.
     pub(crate) fn reencrypt(&self, id: &BackendId, on_step: &mut dyn FnMut()) -> Result<()> {
         while self.reencrypt_step(id)? {
             on_step();
@@ -46,11 +57,12 @@ impl BackendCollector {
 
     /// Deletes a backend's journal, which is never rewritten, once a checkpoint covers it.
     pub(crate) fn retire_journal(&self, id: &BackendId) -> Result<()> {
-        let backend = self.reachable(id)?;
+        let backend = self.reachable_backend(id)?;
         self.checkpointer.streams().end(id);
         let base = false;
         self.checkpointer.checkpoint_within(base, CHECKPOINT_DEADLINE)?;
-        self.checkpointer
-            .trim_journal(id, &Source { backend: &backend, bridge: &self.shared.calls.bridge })
+
+        let source = Source { backend: &backend, bridge: &self.shared.calls.bridge };
+        self.checkpointer.trim_journal(id, &source)
     }
 }

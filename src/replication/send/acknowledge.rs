@@ -84,12 +84,7 @@ pub(crate) async fn wait(
             return Ok(WriteResult::TargetAchieved);
         };
 
-        // A replica that has not been verified for a long time counts only after an audit.
-        let age = shared.machine.options().dedup_proof;
-        let now = shared.clock.now();
-        let recorded_copies = record.copies.len();
-        record.copies.retain(|copy| !is_aged(copy, age, now));
-        let has_aged_copy = record.copies.len() < recorded_copies;
+        let has_aged_copy = discard_aged_copies(&shared, &mut record);
 
         let is_late = lateness.is_late(&shared, &root, &record)?;
         let needs_delayed_backends = {
@@ -121,6 +116,17 @@ pub(crate) async fn wait(
         polls += 1;
         changes.changed(POLL_INTERVAL).await;
     }
+}
+
+/// Removes from `record` the replicas that have not been verified for a long time, because they
+/// count only after an audit. Returns whether there were any.
+fn discard_aged_copies(shared: &Shared, record: &mut ContentRecord) -> bool {
+    let max_age = shared.machine.options().dedup_proof;
+    let now = shared.clock.now();
+    let recorded_copies = record.copies.len();
+
+    record.copies.retain(|copy| !is_aged(copy, max_age, now));
+    record.copies.len() < recorded_copies
 }
 
 /// Returns the result of a wait that has made this `progress`, or `None` if it should continue.

@@ -104,11 +104,12 @@ fn reads_prefer_fastest_measured_backend() {
     let (world, root, cids) = remote_only_file(&[&a, &b], &[]);
 
     a.set_delay(Some(Duration::from_millis(40)));
-    let before = (gets(&a), gets(&b));
+    let slow_before = gets(&a);
+    let fast_before = gets(&b);
     read_all(&world, &root, &cids);
 
-    let slow = gets(&a) - before.0;
-    let fast = gets(&b) - before.1;
+    let slow = gets(&a) - slow_before;
+    let fast = gets(&b) - fast_before;
     assert!(slow <= 3 && fast + slow >= cids.len() as u64, "{slow} slow reads, {fast} fast reads");
 }
 
