@@ -262,8 +262,8 @@ impl Vfs {
         let released = self.write.sealer.release_chains(chains, ReleaseCause::Cleanup);
 
         // No batch limit, so that every pending access time is written.
-        let wrote_atimes = self.base.read_times.write_access_times(usize::MAX);
-        let wrote_reads = self.base.read_times.write_reads();
+        let wrote_atimes = self.base.read_times.atimes.write_batches(usize::MAX);
+        let wrote_reads = self.base.read_times.last_reads.write_all();
 
         committed.and(recorded).and(released).and(wrote_atimes).and(wrote_reads)?;
         self.write.flusher.persist()

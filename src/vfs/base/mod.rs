@@ -1,9 +1,11 @@
 //! The components that both the read path and the write path use.
 
 pub(super) mod access;
+pub(super) mod atimes;
 pub(super) mod budget;
 pub(super) mod following;
 pub(super) mod inodes;
+pub(super) mod last_reads;
 pub(super) mod locks;
 pub(super) mod policies;
 pub(super) mod policy_walker;

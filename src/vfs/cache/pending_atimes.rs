@@ -18,11 +18,13 @@ pub(crate) const ATIME_BATCH_ROWS: usize = 512;
 /// Delay before pending times are written, in seconds.
 const WRITE_DELAY_S: i64 = 300;
 
-/// An access time `now` that applies as long as the record's atime is still `stored`.
+/// An access time that is not written to its inode record yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PendingAtime {
+    /// The record's atime at the access. The pending time applies only while the record has it.
     pub stored: Timestamp,
-    pub now: Timestamp,
+    /// The time of the access, which becomes the new atime.
+    pub accessed_at: Timestamp,
 }
 
 /// Access times that are not written yet, by inode.
@@ -75,7 +77,7 @@ impl PendingAtimes {
         let mut pending = self.pending.lock();
         pending.insert(ino, access);
         self.count.store(pending.len(), Ordering::Release);
-        self.oldest_added.lock().get_or_insert(access.now);
+        self.oldest_added.lock().get_or_insert(access.accessed_at);
         pending.len()
     }
 
@@ -123,6 +125,6 @@ impl PendingAtimes {
 /// meantime takes precedence.
 pub(crate) fn overlay_atime(pending: Option<PendingAtime>, record: &mut InodeRecord) {
     if let Some(access) = pending.filter(|access| access.stored == record.atime) {
-        record.atime = access.now;
+        record.atime = access.accessed_at;
     }
 }

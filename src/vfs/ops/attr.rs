@@ -201,7 +201,7 @@ impl Attributes {
     /// that a follower has received.
     fn own_attributes(&self, ino: Ino) -> Result<InodeRecord> {
         // Fetch the pending atime first: if it is written in between, the record has it.
-        let pending_atime = self.read_times.pending_atime(ino);
+        let pending_atime = self.read_times.atimes.pending(ino);
         let mut record = match self.nodes.get(ino) {
             Some(node) => Self::node_attributes(&node)?,
             None => self.inodes.record(ino)?,
@@ -280,7 +280,7 @@ impl Attributes {
         let node = self.nodes.get(ino);
         let mut state = node.as_ref().map(|node| self.locks.write_node(node)).transpose()?;
         if set.atime.is_some() {
-            self.read_times.forget_atime(ino);
+            self.read_times.atimes.forget(ino);
         }
 
         let record = self.inode_editor.update_inode(ino, &mut |inode| {

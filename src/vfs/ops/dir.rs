@@ -165,7 +165,7 @@ impl Directories {
         let record = self.inodes.record(ino)?;
         match record.kind {
             FileKind::Symlink => {
-                self.read_times.note_access(ino, &record);
+                self.read_times.atimes.note_read(ino, &record);
                 Ok(record.target)
             }
             _ => Err(rustix::io::Errno::INVAL.into()),
@@ -326,7 +326,7 @@ impl Directories {
                 return Err(rustix::io::Errno::NOTDIR.into());
             }
 
-            self.read_times.note_access(ino, &record);
+            self.read_times.atimes.note_read(ino, &record);
             let kind = FileKind::Directory;
             if cookie < DOT_COOKIE {
                 entries.push(DirEntry { name: b".".to_vec(), ino, kind, cookie: DOT_COOKIE });

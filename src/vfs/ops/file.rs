@@ -154,14 +154,14 @@ impl OpenFiles {
     fn count_open_as_read(&self, handle: &Handle) {
         let node = &handle.node;
         if !handle.options.no_access_time {
-            let has_new_atime = self.read_times.note_access(node.ino, &node.row());
+            let has_new_atime = self.read_times.atimes.note_read(node.ino, &node.row());
             if has_new_atime {
                 self.kernel.invalidate_attributes(node.ino);
             }
         }
 
         if let Ok(state) = node.read_or_snapshot() {
-            self.read_times.note_content_read(&handle.read_throttle, &state);
+            self.read_times.last_reads.note_read(&handle.read_throttle, &state);
         }
     }
 
@@ -177,10 +177,10 @@ impl OpenFiles {
 
         let state = self.locks.read_node(&handle.node)?;
         if !handle.options.no_access_time {
-            self.read_times.note_access(handle.node.ino, state.record());
+            self.read_times.atimes.note_read(handle.node.ino, state.record());
         }
 
-        self.read_times.note_content_read(&handle.read_throttle, &state);
+        self.read_times.last_reads.note_read(&handle.read_throttle, &state);
         if state.may_list() {
             let record = state.record().clone();
             drop(state);

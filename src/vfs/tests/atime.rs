@@ -98,7 +98,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     let stored_time = stored_inode(&volume, one).atime;
     assert!(stored_time < read_at, "a read commits no transaction");
 
-    volume.vfs().base.read_times.write_access_times(1).unwrap();
+    volume.vfs().base.read_times.atimes.write_batches(1).unwrap();
     assert_close_to(reported_atime(&volume, one), read_at);
     assert_eq!(stored_inode(&volume, one).atime, reported_atime(&volume, one));
     assert_eq!(volume.namespace().mark_count().unwrap(), marks_before, "no row is marked dirty");
@@ -109,7 +109,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     volume.vfs().write(handle, 0, b"bytes").unwrap();
     let read_at = advance_clock(&volume, 1);
     read(&volume, two);
-    volume.vfs().base.read_times.write_access_times(1).unwrap();
+    volume.vfs().base.read_times.atimes.write_batches(1).unwrap();
     assert_close_to(reported_atime(&volume, two), read_at);
 
     volume.vfs().flush(handle).unwrap();
@@ -136,13 +136,13 @@ fn pending_atimes_are_bounded_and_skip_deleted_files() {
     }
 
     volume.vfs().unlink(Ino::ROOT, &Name::new("f7").unwrap()).unwrap();
-    volume.vfs().base.read_times.write_access_times(2).unwrap();
+    volume.vfs().base.read_times.atimes.write_batches(2).unwrap();
     let stored_count =
         || inos.iter().filter(|ino| stored_atime(&volume, **ino) >= Some(read_at)).count();
     // Two batches of 512, of which one time may be that of the deleted file.
     assert!((1023..=1024).contains(&stored_count()), "{} atimes are stored", stored_count());
 
-    volume.vfs().base.read_times.write_access_times(usize::MAX).unwrap();
+    volume.vfs().base.read_times.atimes.write_batches(usize::MAX).unwrap();
     assert_eq!(stored_count(), 1499);
 }
 

@@ -43,14 +43,14 @@ fn read_updates_last_read_time() {
 
     advance_clock(&volume, 180);
     read(&volume, ino);
-    volume.vfs().base.read_times.write_reads().unwrap();
+    volume.vfs().base.read_times.last_reads.write_all().unwrap();
     let first = last_read_time(&volume, ino);
     assert!((180 * 60..180 * 60 + 60).contains(&(first - written)), "{first} after {written}");
 
     // The time is updated at most once an hour, across all readers.
     advance_clock(&volume, 50);
     read(&volume, ino);
-    volume.vfs().base.read_times.write_reads().unwrap();
+    volume.vfs().base.read_times.last_reads.write_all().unwrap();
     assert_eq!(last_read_time(&volume, ino), first);
 
     // A handle that stays open reports again, and shutdown writes the pending time.

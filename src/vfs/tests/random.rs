@@ -439,9 +439,9 @@ impl Run {
     }
 
     fn copy(&mut self) {
-        let (Some(from), Some(to)) = (self.pick_handle(false), self.pick_handle(false)) else {
-            return;
-        };
+        let must_be_writable = false;
+        let Some(from) = self.pick_handle(must_be_writable) else { return };
+        let Some(to) = self.pick_handle(must_be_writable) else { return };
         let source = self.handles[from].ino;
         let target = self.handles[to].ino;
         let from_id = self.handles[from].id;

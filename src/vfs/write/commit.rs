@@ -60,8 +60,8 @@ struct LockedFile<'n> {
 fn run_committer(weak: &Weak<Committer>) {
     loop {
         let Some(committer) = weak.upgrade() else { return };
-        committer.read_times.write_due_access_times();
-        committer.read_times.write_due_reads();
+        committer.read_times.atimes.write_due();
+        committer.read_times.last_reads.write_due();
         committer.retry_due();
         committer.sweep_due();
 

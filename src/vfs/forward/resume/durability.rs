@@ -59,7 +59,7 @@ pub(in crate::vfs::forward) async fn make_durable(term: &Term, ino: Ino) -> Resu
 
     if is_nameless {
         file.seal().await?;
-        let rows = term.rows()?;
+        let rows = term.client_rows()?;
         if !rows.is_kept(ino)? {
             rows.keep(ino)?;
             term.publish(ino).await?;
@@ -83,7 +83,7 @@ pub(in crate::vfs::forward) async fn keep_without_name(
     let file = TemporaryHandle::open(term.writable_vfs()?, permit.ino, OpenOptions::default())?;
     file.seal().await?;
 
-    term.rows()?.keep(permit.ino)?;
+    term.client_rows()?.keep(permit.ino)?;
     mark_log_obsolete(term, permit)
 }
 
@@ -105,7 +105,7 @@ pub(in crate::vfs::forward) fn mark_log_obsolete(
     permit: &FilePermit<'_>,
 ) -> Result<()> {
     let Some(tenure) = permit.tenure() else { return Ok(()) };
-    let rows = term.rows()?;
+    let rows = term.client_rows()?;
 
     let durable_through = rows.mark(tenure.client, permit.ino)?.durable_through;
     let mark = WriteMark { durable_through: durable_through.max(tenure.serial), intent: None };

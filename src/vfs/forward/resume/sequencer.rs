@@ -8,6 +8,18 @@
 //! *mark* records how much of its log is durable, and may hold an *intent*, which announces the
 //! change that is about to be applied. A call holds the file's *permit* while it changes any of
 //! these.
+//!
+//! # Example of a failover
+//!
+//! A client appends to a file of 100 bytes, in a change with the serial number 7. The leader
+//! records the intent "change 7, at size 100", appends, and fails before it answers. The client
+//! replays its log on the successor and repeats change 7. The successor then finds one of these:
+//!
+//! - The intent, and a longer file. Some or all of the append is there, so the data is written at
+//!   offset 100 instead of being appended twice.
+//! - The intent, and a file of 100 bytes. The append is applied as it was sent.
+//! - The intent, and a shorter file. An earlier change is lost, so the call fails.
+//! - No intent. The append has left no trace, and the client sends it again after the grace period.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -23,7 +35,8 @@ use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
 use super::shared_files::FilePermit;
 use super::term::Term;
 use crate::metadata::{
-    ClientId, Intent, PendingReceipt, Receipt, RenameMode, WriteMark, replaying,
+    ClientId, ClientRows, InodeRecord, Intent, PendingReceipt, Receipt, RenameMode, WriteMark,
+    replaying,
 };
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::Result;
@@ -40,7 +53,7 @@ use crate::vfs::ops::attr::SetAttr;
 
 /// Identifies a change of a client that can resume.
 #[derive(Clone, Copy)]
-struct Numbered {
+struct ChangeId {
     client: ClientId,
     number: CallNumber,
 }
@@ -54,8 +67,56 @@ struct NamedFiles {
     removed: Option<Ino>,
 }
 
-/// The result in the receipt of a change that yields neither an inode nor a count.
-const NO_RESULT: u64 = 0;
+/// The result in a receipt: an inode, a byte count, or nothing. A receipt stores only the number,
+/// so the kind of the repeated call determines which of them it is.
+#[derive(Clone, Copy)]
+struct ReceiptResult(u64);
+
+impl ReceiptResult {
+    /// The result of a change that yields neither an inode nor a count.
+    const EMPTY: Self = Self(0);
+
+    fn from_inode(Ino(number): Ino) -> Self {
+        Self(number)
+    }
+
+    /// Returns the inode to which the call gave a name.
+    fn inode(self) -> Ino {
+        Ino(self.0)
+    }
+
+    /// Returns the number of bytes that the call copied.
+    fn bytes_copied(self) -> u64 {
+        self.0
+    }
+}
+
+/// The way in which the sequencer handles a logged change.
+enum Decision {
+    Apply(ChangePlan),
+    /// The change is durable already, and only needs an answer.
+    Skip,
+    /// The client must send the change again after the grace period.
+    NotApplied,
+}
+
+/// The steps for a logged change that is to be applied.
+struct ChangePlan {
+    /// The mark to store first, if the change needs an intent.
+    mark_with_intent: Option<WriteMark>,
+    /// Whether the file must first be recorded as kept, so that a successor does not remove it.
+    keeps_file: bool,
+    /// The offset of an append that may be in the file already.
+    rewrite_at: Option<u64>,
+    /// The file's size before the change first took effect.
+    size_before: u64,
+    /// Whether the change is a write at the end of the file. This is false for a replay.
+    appends: bool,
+}
+
+/// The serial number with which a tenure begins, before its first change is applied. Noting it
+/// never lowers the serial number of an existing tenure.
+const SERIAL_BEFORE_ANY_CHANGE: u64 = 0;
 
 /// Wraps a session's [`Executor`], and adds the permits, marks and receipts that a failover needs.
 pub(in crate::vfs::forward) struct Sequencer {
@@ -65,7 +126,15 @@ pub(in crate::vfs::forward) struct Sequencer {
     session: u64,
 }
 
-/// Runs `work` exempt from flags and quotas, on whichever threads poll it.
+/// Returns whether the file is linked and empty, and has no present or earlier content that a
+/// successor could recover.
+fn awaits_first_data(record: &InodeRecord) -> bool {
+    let fallback_content = record.former.as_ref();
+    record.content.is_none() && fallback_content.is_none() && record.size == 0 && record.nlink > 0
+}
+
+/// Runs `work` exempt from quotas and from inode flags (immutable and append-only, as set by
+/// `chattr`), on whichever threads poll it. They may have been set after the change was accepted.
 async fn as_replay<T>(work: impl Future<Output = T>) -> T {
     let mut work = Box::pin(work);
     poll_fn(|context| replaying(|| work.as_mut().poll(context))).await
@@ -80,8 +149,8 @@ impl Sequencer {
     pub async fn run(&self, request: Request) -> Result<Answer> {
         let Request { call, number } = request;
         let client = self.executor.client();
-        let numbered = match (client, number) {
-            (Some(client), Some(number)) => Some(Numbered { client, number }),
+        let change_id = match (client, number) {
+            (Some(client), Some(number)) => Some(ChangeId { client, number }),
             _ => None,
         };
         if let Some(client) = client
@@ -96,16 +165,16 @@ impl Sequencer {
                 Box::pin(self.open(id, ino, options)).await
             }
             Call::Open { id, target, options } => {
-                Box::pin(self.create(id, target, options, numbered)).await
+                Box::pin(self.create(id, target, options, change_id)).await
             }
             Call::Flush(id) | Call::Fsync(id) if client.is_some() => {
                 Box::pin(self.sync(id, call)).await
             }
             _ => match call.changed() {
                 Some(ino) if call.is_logged() => {
-                    Box::pin(self.change_logged(ino, call, numbered)).await
+                    Box::pin(self.change_logged(ino, call, change_id)).await
                 }
-                Some(ino) => Box::pin(self.change_durably(ino, call, numbered)).await,
+                Some(ino) => Box::pin(self.change_durably(ino, call, change_id)).await,
                 None => self.executor.run(call).await,
             },
         }
@@ -131,62 +200,97 @@ impl Sequencer {
         &self,
         ino: Ino,
         call: Call,
-        numbered: Option<Numbered>,
+        change_id: Option<ChangeId>,
     ) -> Result<Answer> {
         let permit = self.term.files.acquire(ino).await;
-        let Some(Numbered { client, number }) = numbered else {
+        let Some(change) = change_id else {
             take_over(&self.term, &permit, None).await?;
             return self.executor.run(call).await;
         };
+        let ChangeId { client, number } = change;
         if number.attempt == Attempt::First {
             take_over(&self.term, &permit, Some(client)).await?;
         }
 
-        let rows = self.term.rows()?;
-        let record = self.executor.vfs().attributes(ino)?;
-        let tenure = permit.tenure();
-        let is_replay = matches!(number.attempt, Attempt::Replay { .. });
-        let appends = !is_replay && self.executor.appends(&call)?;
-        let has_unsynced_changes = tenure.is_some_and(|tenure| !tenure.is_synced);
-        let records_intent = !is_replay && needs_intent(appends, has_unsynced_changes);
-        let needs_mark = records_intent || number.attempt != Attempt::First;
-        let mark = if needs_mark { rows.mark(client, ino)? } else { WriteMark::default() };
-        let writer = Writer::of_tenure(tenure, client);
-
-        let facts = FileFacts { mark, writer, size: record.size, appends };
-        let rewrite_at = match decide_change(number, facts) {
-            Verdict::Apply if writer != Writer::Other => None,
-            Verdict::Rewrite { offset } if writer != Writer::Other => Some(offset),
-            Verdict::Skip => return self.answer_again(ino, &call, NO_RESULT).await,
-            Verdict::NotApplied => return Ok(Answer::NotApplied),
-            // A gap, or another client has become the file's writer in the meantime.
-            _ => return Err(io_error("the file has lost earlier changes in a failover")),
+        let rows = self.term.client_rows()?;
+        let plan = match self.decide_logged(&rows, &permit, &call, change)? {
+            Decision::Apply(plan) => plan,
+            Decision::Skip => return self.rebuild_answer(ino, &call, ReceiptResult::EMPTY).await,
+            Decision::NotApplied => return Ok(Answer::NotApplied),
         };
-        let size_before = rewrite_at.unwrap_or(record.size);
-
-        // Begin the tenure before the file changes. The serial number is raised once it has.
-        let no_serial = 0;
-        permit.note_change(client, no_serial);
-        if records_intent {
-            let intent = Some(Intent { serial: number.serial, size: size_before });
-            rows.set_mark(client, ino, WriteMark { intent, ..mark })?;
-        }
-        // A new leader removes a file whose only content is on no backend. That would happen to a
-        // file that is getting its first data now, so record that it must be kept.
-        let has_no_fallback = record.content.is_none() && record.former.is_none();
-        if !has_unsynced_changes && has_no_fallback && record.size == 0 && record.nlink > 0 {
-            rows.keep(ino)?;
-        }
+        Self::record_plan(&rows, &permit, client, &plan)?;
 
         let is_edit = matches!(call, Call::Edit { .. });
-        let answer = self.apply_logged(ino, call, number.attempt, rewrite_at).await?;
+        let answer = self.apply_logged(ino, call, number.attempt, plan.rewrite_at).await?;
         permit.note_change(client, number.serial);
 
         if is_edit {
             return Ok(answer);
         }
         let mtime = self.executor.vfs().attributes(ino)?.mtime;
-        Ok(Answer::Written { size_before, appends, mtime })
+        Ok(Answer::Written { size_before: plan.size_before, appends: plan.appends, mtime })
+    }
+
+    /// Decides whether and how a logged change is applied. Fails if the file has lost a change
+    /// that preceded it.
+    fn decide_logged(
+        &self,
+        rows: &ClientRows,
+        permit: &FilePermit<'_>,
+        call: &Call,
+        change: ChangeId,
+    ) -> Result<Decision> {
+        let ChangeId { client, number } = change;
+        let record = self.executor.vfs().attributes(permit.ino)?;
+        let tenure = permit.tenure();
+        let writer = Writer::of_tenure(tenure, client);
+        let has_unsynced_changes = tenure.is_some_and(|tenure| !tenure.is_synced);
+
+        let is_replay = matches!(number.attempt, Attempt::Replay { .. });
+        let appends = !is_replay && self.executor.appends(call)?;
+        let records_intent = !is_replay && needs_intent(appends, has_unsynced_changes);
+        let needs_mark = records_intent || number.attempt != Attempt::First;
+        let mark = if needs_mark { rows.mark(client, permit.ino)? } else { WriteMark::default() };
+
+        let facts = FileFacts { mark, writer, size: record.size, appends };
+        let rewrite_at = match decide_change(number, facts) {
+            Verdict::Apply if writer != Writer::Other => None,
+            Verdict::Rewrite { offset } if writer != Writer::Other => Some(offset),
+            Verdict::Skip => return Ok(Decision::Skip),
+            Verdict::NotApplied => return Ok(Decision::NotApplied),
+            // A gap, or another client has become the file's writer in the meantime.
+            _ => return Err(io_error("the file has lost earlier changes in a failover")),
+        };
+
+        let size_before = rewrite_at.unwrap_or(record.size);
+        let intent = Some(Intent { serial: number.serial, size: size_before });
+        Ok(Decision::Apply(ChangePlan {
+            mark_with_intent: records_intent.then_some(WriteMark { intent, ..mark }),
+            // A new leader removes a file whose only content is on no backend. That would happen
+            // to a file that is getting its first data now.
+            keeps_file: !has_unsynced_changes && awaits_first_data(&record),
+            rewrite_at,
+            size_before,
+            appends,
+        }))
+    }
+
+    /// Begins the client's tenure and writes the rows that a successor needs. Both must precede
+    /// the change itself.
+    fn record_plan(
+        rows: &ClientRows,
+        permit: &FilePermit<'_>,
+        client: ClientId,
+        plan: &ChangePlan,
+    ) -> Result<()> {
+        permit.note_change(client, SERIAL_BEFORE_ANY_CHANGE);
+        if let Some(mark) = plan.mark_with_intent {
+            rows.set_mark(client, permit.ino, mark)?;
+        }
+        if plan.keeps_file {
+            rows.keep(permit.ino)?;
+        }
+        Ok(())
     }
 
     /// Applies a logged change. `rewrite_at` is the offset of an append that may be in the file
@@ -233,28 +337,32 @@ impl Sequencer {
     }
 
     /// Builds the answer to a call that has taken effect already.
-    async fn answer_again(&self, ino: Ino, call: &Call, result: u64) -> Result<Answer> {
+    async fn rebuild_answer(&self, ino: Ino, call: &Call, result: ReceiptResult) -> Result<Answer> {
         let described = match call {
             Call::Write { .. } | Call::Allocate { .. } => {
                 let mtime = self.executor.vfs().attributes(ino)?.mtime;
                 return Ok(Answer::Written { size_before: 0, appends: false, mtime });
             }
-            Call::Copy { .. } => return Ok(Answer::Number(result)),
+            Call::Copy { .. } => return Ok(Answer::Number(result.bytes_copied())),
             Call::Edit { edit: Edit::SetAttributes(_), .. } => ino,
-            Call::Edit { edit: Edit::Make { .. } | Edit::Link { .. }, .. } => Ino(result),
+            Call::Edit { edit: Edit::Make { .. } | Edit::Link { .. }, .. } => result.inode(),
             _ => return Ok(Answer::Done),
         };
         self.executor.run(Call::Query(Query::Attributes(described))).await
     }
 
     /// Returns the result of an earlier attempt, once that is durable.
-    async fn earlier_result(&self, ino: Ino, numbered: Option<Numbered>) -> Result<Option<u64>> {
-        let Some(Numbered { client, number }) = numbered else { return Ok(None) };
+    async fn earlier_result(
+        &self,
+        ino: Ino,
+        change_id: Option<ChangeId>,
+    ) -> Result<Option<ReceiptResult>> {
+        let Some(ChangeId { client, number }) = change_id else { return Ok(None) };
         if number.attempt != Attempt::Repeat {
             return Ok(None);
         }
 
-        let receipt = self.term.rows()?.receipt(client, number.slot)?;
+        let receipt = self.term.client_rows()?.receipt(client, number.slot)?;
         let Some(receipt) = receipt.filter(|receipt| receipt.serial == number.serial) else {
             return Ok(None);
         };
@@ -262,7 +370,7 @@ impl Sequencer {
         // The receipt may be only in the tree of this node, which has led before.
         let is_present = self.executor.vfs().attributes(ino).is_ok();
         self.term.publish(if is_present { ino } else { Ino::ROOT }).await?;
-        Ok(Some(receipt.result))
+        Ok(Some(ReceiptResult(receipt.result)))
     }
 
     /// Runs a call whose transaction on the entry `name` of `ino`, or on that inode, gets a
@@ -272,20 +380,21 @@ impl Sequencer {
         call: Call,
         ino: Ino,
         name: Option<&Name>,
-        numbered: Option<Numbered>,
+        change_id: Option<ChangeId>,
     ) -> Result<Answer> {
         let mut work = Box::pin(self.executor.run(call));
-        let Some(Numbered { client, number }) = numbered else { return work.await };
+        let Some(ChangeId { client, number }) = change_id else { return work.await };
 
         let receipt = PendingReceipt::new(client, number.slot, number.serial, ino, name);
         poll_fn(|context| receipt.during(|| work.as_mut().poll(context))).await
     }
 
     /// Adds the receipt of a change to a file's data, which has no transaction of its own.
-    fn add_receipt(&self, numbered: Option<Numbered>, result: u64) -> Result<()> {
-        let Some(Numbered { client, number }) = numbered else { return Ok(()) };
+    fn add_receipt(&self, change_id: Option<ChangeId>, result: ReceiptResult) -> Result<()> {
+        let Some(ChangeId { client, number }) = change_id else { return Ok(()) };
+        let ReceiptResult(result) = result;
         let receipt = Receipt { serial: number.serial, result };
-        Ok(self.term.rows()?.set_receipt(client, number.slot, receipt)?)
+        Ok(self.term.client_rows()?.set_receipt(client, number.slot, receipt)?)
     }
 
     /// Runs a change that is not logged, unless its receipt shows that an earlier attempt has done
@@ -294,20 +403,20 @@ impl Sequencer {
         &self,
         ino: Ino,
         call: Call,
-        numbered: Option<Numbered>,
+        change_id: Option<ChangeId>,
     ) -> Result<Answer> {
-        if let Some(result) = self.earlier_result(ino, numbered).await? {
-            return self.answer_again(ino, &call, result).await;
+        if let Some(result) = self.earlier_result(ino, change_id).await? {
+            return self.rebuild_answer(ino, &call, result).await;
         }
-        let Call::Edit { edit, .. } = &call else { return self.copy(ino, call, numbered).await };
+        let Call::Edit { edit, .. } = &call else { return self.copy(ino, call, change_id).await };
         if let Some(name) = edit.name().cloned() {
-            return self.change_name(ino, &name, call, numbered).await;
+            return self.change_name(ino, &name, call, change_id).await;
         }
 
         let permit = self.term.files.acquire(ino).await;
         end_tenure(&self.term, &permit).await?;
         if !matches!(edit, Edit::SetAttributes(SetAttr { size: Some(_), .. })) {
-            return self.run_with_receipt(call, ino, None, numbered).await;
+            return self.run_with_receipt(call, ino, None, change_id).await;
         }
         let answer = self.executor.run(call).await?;
 
@@ -315,23 +424,23 @@ impl Sequencer {
         if self.executor.client().is_some() && !self.executor.vfs().syncs.journals_on_close(ino)? {
             make_durable(&self.term, ino).await?;
         }
-        self.add_receipt(numbered, NO_RESULT)?;
+        self.add_receipt(change_id, ReceiptResult::EMPTY)?;
         Ok(answer)
     }
 
     /// Runs a copy between files, and syncs it at once. A copy cannot be replayed, because its
     /// source may change.
-    async fn copy(&self, ino: Ino, call: Call, numbered: Option<Numbered>) -> Result<Answer> {
+    async fn copy(&self, ino: Ino, call: Call, change_id: Option<ChangeId>) -> Result<Answer> {
         let permit = self.term.files.acquire(ino).await;
-        take_over(&self.term, &permit, numbered.map(|numbered| numbered.client)).await?;
+        take_over(&self.term, &permit, change_id.map(|change| change.client)).await?;
         let answer = self.executor.run(call).await?;
 
-        if numbered.is_some()
+        if change_id.is_some()
             && let Answer::Number(copied) = &answer
         {
             make_durable(&self.term, ino).await?;
             mark_log_obsolete(&self.term, &permit)?;
-            self.add_receipt(numbered, *copied)?;
+            self.add_receipt(change_id, ReceiptResult(*copied))?;
         }
         Ok(answer)
     }
@@ -344,7 +453,7 @@ impl Sequencer {
         parent: Ino,
         name: &Name,
         call: Call,
-        numbered: Option<Numbered>,
+        change_id: Option<ChangeId>,
     ) -> Result<Answer> {
         let vfs = self.executor.vfs();
         let NamedFiles { moved, removed } = Self::files_named_by(&vfs, &call, parent, name);
@@ -373,9 +482,9 @@ impl Sequencer {
             }
         }
 
-        let answer = self.run_with_receipt(call, parent, Some(name), numbered).await?;
+        let answer = self.run_with_receipt(call, parent, Some(name), change_id).await?;
         if let Some(permit) = not_made_durable {
-            self.term.rows()?.stop_keeping(permit.ino)?;
+            self.term.client_rows()?.stop_keeping(permit.ino)?;
             mark_log_obsolete(&self.term, permit)?;
         }
         Ok(answer)
@@ -438,24 +547,24 @@ impl Sequencer {
         id: HandleId,
         target: OpenTarget,
         options: OpenOptions,
-        numbered: Option<Numbered>,
+        change_id: Option<ChangeId>,
     ) -> Result<Answer> {
         let OpenTarget::New { parent, name, .. } = target.clone() else {
             return Err(Errno::INVAL.into());
         };
         let truncates = options.truncate;
         let options = OpenOptions { truncate: false, ..options };
-        if let Some(ino) = self.earlier_result(parent, numbered).await? {
-            return self.open(id, Ino(ino), options).await;
+        if let Some(result) = self.earlier_result(parent, change_id).await? {
+            return self.open(id, result.inode(), options).await;
         }
 
         // A file without a name may be created twice, because nobody can find the first.
-        let with_receipt = if name.is_some() { numbered } else { None };
+        let with_receipt = if name.is_some() { change_id } else { None };
         let call = Call::Open { id, target, options };
         let answer = self.run_with_receipt(call, parent, name.as_ref(), with_receipt).await?;
 
-        match (answer, numbered) {
-            (Answer::Created(entry), Some(Numbered { client, number })) => {
+        match (answer, change_id) {
+            (Answer::Created(entry), Some(ChangeId { client, number })) => {
                 let permit = self.term.files.acquire(entry.ino).await;
                 take_over(&self.term, &permit, Some(client)).await?;
                 permit.note_change(client, number.serial);
@@ -470,8 +579,7 @@ impl Sequencer {
                 let Answer::Entry(entry) = self.change_durably(ino, truncation, None).await? else {
                     return Err(Errno::IO.into());
                 };
-                let Ino(result) = ino;
-                self.add_receipt(numbered, result)?;
+                self.add_receipt(change_id, ReceiptResult::from_inode(ino))?;
                 Ok(Answer::Opened { entry, is_append_only })
             }
             (answer, _) => Ok(answer),
@@ -548,7 +656,7 @@ impl Sequencer {
     /// Removes the client's marks of the files that it has not reopened, and notes that the grace
     /// period need not wait for it any longer.
     fn end_reclaim(&self, client: ClientId) -> Result<()> {
-        let rows = self.term.rows()?;
+        let rows = self.term.client_rows()?;
         for ino in rows.marked_files(client)? {
             if !self.term.files.users(ino).contains(&client) {
                 rows.remove_mark(client, ino)?;
@@ -567,7 +675,7 @@ impl Sequencer {
     ) -> Result<Option<u64>> {
         let Some(creation) = creation else { return Ok(None) };
         let Creation { serial, parent, name, node } = *creation;
-        if serial <= self.term.rows()?.mark(client, permit.ino)?.durable_through {
+        if serial <= self.term.client_rows()?.mark(client, permit.ino)?.durable_through {
             return Ok(None);
         }
         if permit.tenure().is_some_and(|tenure| tenure.client != client) {

@@ -116,7 +116,7 @@ impl Term {
 
     /// Returns the metadata rows that are kept for a successor. Fails with `EROFS` unless the
     /// filesystem accepts changes.
-    pub fn rows(&self) -> Result<Arc<ClientRows>> {
+    pub fn client_rows(&self) -> Result<Arc<ClientRows>> {
         Ok(Arc::clone(&self.writable_vfs()?.shared.namespace.clients))
     }
 
@@ -143,7 +143,7 @@ impl Term {
         node: &str,
         session: u64,
     ) -> Result<Connected> {
-        let rows = self.rows()?;
+        let rows = self.client_rows()?;
         let new_id = ClientId(fastrand::u64(MIN_CLIENT_ID..));
         let record = ClientRecord { node: node.to_owned(), epoch: self.leadership.epoch };
 
@@ -161,7 +161,7 @@ impl Term {
     pub fn note_release(&self, ino: Ino, client: ClientId) -> Result<()> {
         let closed = self.files.note_release(ino, client);
         // After its term, the rows belong to the successor.
-        let Ok(rows) = self.rows() else { return Ok(()) };
+        let Ok(rows) = self.client_rows() else { return Ok(()) };
         if !self.is_valid() {
             return Ok(());
         }
