@@ -588,7 +588,7 @@ impl Startup<'_> {
                 .filter(|attached| !attached.record.read_only)
                 .map(|attached| attached.spec.clone())
                 .collect();
-            let election = election::seize(
+            let quorum = election::fence_previous_leader(
                 survey,
                 self.registry,
                 &session.ownership,
@@ -598,7 +598,7 @@ impl Startup<'_> {
             )?;
 
             session.floor = floor_after(survey);
-            return Ok(election);
+            return Ok(quorum.into_election());
         }
 
         let mut own_sessions: Vec<String> = session.previous.iter().cloned().collect();

@@ -11,10 +11,31 @@
 use std::time::Duration;
 
 use crate::backends::BackendSpec;
+use crate::backends::journal::vote::Term;
 use crate::metadata::Namespace;
 use crate::replication::voting::{Ballot, Election};
 use crate::replication::{BackendNote, Ownership, Registry, Survey, Tombstone};
+use crate::types::BackendId;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
+
+/// The basis on which a new leader may take over.
+pub(crate) enum Quorum {
+    /// A majority of the voters has responded. The other backends are not needed.
+    Voters(Election),
+    /// The volume has no voters, or the user forces a takeover without their majority. The surveyed
+    /// backends satisfy [`require_backends`].
+    Backends,
+}
+
+impl Quorum {
+    /// Returns the election, if the takeover rests on one.
+    pub(crate) fn into_election(self) -> Option<Election> {
+        match self {
+            Self::Voters(election) => Some(election),
+            Self::Backends => None,
+        }
+    }
+}
 
 /// Fails unless all writable backends were surveyed, or with `force` at least one backend. The
 /// previous leader may have acknowledged writes on any of them.
@@ -41,60 +62,82 @@ pub(crate) fn require_backends<'s>(
     Ok(())
 }
 
-/// Fails unless the surveyed backends suffice for a leader to take over. Returns the election if a
-/// majority of voters allows the takeover, and `None` if [`require_backends`] does.
+/// Returns the basis on which a leader may take over, or fails if the surveyed backends do not
+/// suffice.
 pub(super) fn require_quorum(
     ballot: &Ballot,
     survey: &Survey,
     specs: &[BackendSpec],
     force: bool,
-) -> Result<Option<Election>> {
+) -> Result<Quorum> {
     if let Some(election) = ballot.election() {
         match election.obstacle() {
-            None => return Ok(Some(election)),
+            None => return Ok(Quorum::Voters(election)),
             Some(cause) if !force => return Err(Error::new(ErrorCode::Degraded, cause)),
             // The user forces the takeover without a majority, so the rule for backends applies.
             Some(_) => {}
         }
     }
-    require_backends(survey, specs, force).map(|()| None)
+    require_backends(survey, specs, force)?;
+    Ok(Quorum::Backends)
 }
 
-/// Fences the previous leader. Afterwards `survey` has the final state of the fenced backends.
-/// The result is that of [`require_quorum`].
-pub(crate) fn seize(
+/// Fences the previous leader, first on the voters and then on the backends of the quorum.
+/// Afterwards `survey` has the final state of the fenced backends.
+///
+/// Returns the quorum that remains after fencing.
+pub(crate) fn fence_previous_leader(
     survey: &mut Survey,
     registry: &Registry,
     ownership: &Ownership,
     specs: &[BackendSpec],
     force: bool,
     deadline: Duration,
-) -> Result<Option<Election>> {
+) -> Result<Quorum> {
     let term = *registry.term().get().ok_or_else(|| failed("this node has not been elected"))?;
+    let ballot = fence_voters(survey, registry, term)?;
+    let quorum = require_quorum(&ballot, survey, specs, force)?;
+
+    match &quorum {
+        Quorum::Voters(election) => survey.backends.retain(|found| took_part(election, &found.id)),
+        Quorum::Backends if force => {}
+        Quorum::Backends => require_write_access(survey, specs)?,
+    }
+    survey.seize(ownership, deadline).map_err(busy)?;
+
+    // Beginning the term on the voters collects a new ballot, which lacks those that have failed
+    // meanwhile. A takeover that began with a majority must end with one, even if it is forced.
+    let final_ballot = ballot.begin(survey, &registry.voting, term);
+    let tolerates_unreachable = force && matches!(quorum, Quorum::Backends);
+    require_quorum(&final_ballot, survey, specs, tolerates_unreachable)
+}
+
+/// Makes the surveyed voters refuse the leaders before `term`. Fails if they know of a later one.
+fn fence_voters(survey: &Survey, registry: &Registry, term: Term) -> Result<Ballot> {
     let ballot = Ballot::fence(survey, &registry.voting, term);
     if ballot.highest_epoch > term.epoch {
         return Err(busy("another node has been elected since"));
     }
+    Ok(ballot)
+}
 
-    let rejects_writes = |spec: &&BackendSpec| {
-        let found = survey.backends.iter().find(|surveyed| surveyed.id == spec.id);
-        !spec.is_read_only()
-            && found.is_some_and(|surveyed| surveyed.backend.capabilities().read_only)
-    };
-    let election = require_quorum(&ballot, survey, specs, force)?;
-    if let Some(election) = &election {
-        survey.backends.retain(|surveyed| election.present.values().any(|id| *id == surveyed.id));
-    } else if let Some(spec) = specs.iter().find(rejects_writes)
-        && !force
-    {
-        return Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id)));
+/// Fails if a backend rejects this node's writes, since the previous leader cannot be fenced there.
+fn require_write_access(survey: &Survey, specs: &[BackendSpec]) -> Result<()> {
+    match specs.iter().find(|spec| rejects_writes(survey, spec)) {
+        Some(spec) => Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id))),
+        None => Ok(()),
     }
+}
 
-    survey.seize(ownership, deadline).map_err(busy)?;
-    // Backends may have failed meanwhile, so check again. A takeover that began with a majority
-    // must end with one, even if it is forced.
-    let ballot = ballot.begin(survey, &registry.voting, term);
-    require_quorum(&ballot, survey, specs, force && election.is_none())
+/// Returns whether a backend is configured as writable, but the survey found it read-only.
+fn rejects_writes(survey: &Survey, spec: &BackendSpec) -> bool {
+    let found = survey.backends.iter().find(|surveyed| surveyed.id == spec.id);
+    !spec.is_read_only() && found.is_some_and(|surveyed| surveyed.backend.capabilities().read_only)
+}
+
+/// Returns whether backend `id` is a voter that responded in `election`.
+fn took_part(election: &Election, id: &BackendId) -> bool {
+    election.present.values().any(|present| present == id)
 }
 
 /// Notes that the backends outside an election are merely behind. Their replicas stay trusted
@@ -104,7 +147,9 @@ pub(crate) fn note_unsurveyed(
     specs: &[BackendSpec],
     election: &Election,
 ) -> Result<()> {
-    for spec in specs.iter().filter(|spec| election.present.values().all(|id| *id != spec.id)) {
+    for spec in specs.iter().filter(|spec| !took_part(election, &spec.id)) {
+        // A voter is listed under the id in its store's marker. If the backend returns with another
+        // id, it was wiped or replaced. A backend that does not vote has no known marker.
         let marker =
             election.set.voters.iter().find(|(_, id)| **id == spec.id).map(|(store, _)| *store);
         BackendNote { marker, ..BackendNote::default() }

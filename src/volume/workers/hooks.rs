@@ -214,12 +214,16 @@ async fn run_command(
 
     let Ok(Ok((stdout, stderr))) = captured else { return result };
     let mut response = result.response;
-    for (name, text) in [("stdout", stdout), ("stderr", stderr)] {
-        if !text.is_empty() {
-            response = format!("{response}; {name}: {text}");
-        }
-    }
+    append_output(&mut response, "stdout", &stdout);
+    append_output(&mut response, "stderr", &stderr);
     HookResult { response, ..result }
+}
+
+/// Appends the `text` that a command wrote to `stream`, if it wrote any.
+fn append_output(response: &mut String, stream: &str, text: &str) {
+    if !text.is_empty() {
+        *response = format!("{response}; {stream}: {text}");
+    }
 }
 
 /// The result of delivering one alarm change to one hook.
