@@ -35,7 +35,8 @@ impl BackendCollector {
         let backend = self.reachable_backend(id)?;
 
         // The publisher thread claims the backend for this session while reconciling it. Start that
-        // thread and await the reconciliation, so that the ownership check follows the claim.
+        // thread and await the reconciliation, so that the ownership check follows the claim. The
+        // check also runs if the wait fails or times out.
         self.checkpointer.serve_backends();
         self.checkpointer.await_backend(id);
 

@@ -19,7 +19,9 @@
 //!   offset 100 instead of being appended twice.
 //! - The intent, and a file of 100 bytes. The append is applied as it was sent.
 //! - The intent, and a shorter file. An earlier change is lost, so the call fails.
-//! - No intent. The append has left no trace, and the client sends it again after the grace period.
+//! - A mark that covers change 7. The append is durable already, so it is only answered.
+//! - Neither the intent nor such a mark. The append has left no trace, and the client sends it
+//!   again after the grace period.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -80,7 +82,7 @@ impl ReceiptResult {
         Self(number)
     }
 
-    /// Returns the inode to which the call gave a name.
+    /// Returns the inode that the call created, linked, or truncated on opening.
     fn inode(self) -> Ino {
         Ino(self.0)
     }

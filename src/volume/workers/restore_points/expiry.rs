@@ -10,7 +10,8 @@
 //! - A point that is at most an hour old stays.
 //! - A point that is older than the configured retention time expires.
 //! - Of the points before bursts, the [`KEPT_PER_HOUR`] of each hour that lasted longest stay.
-//! - Of the periodic points, the last one of each hour stays.
+//!   A periodic point counts as one of them if its state lasted [`LONG_LIVED_STATE_S`] or longer.
+//! - Of the other periodic points, the last one of each hour stays.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
