@@ -1,8 +1,8 @@
 //! A cache of read-only descriptors for segments, the files in which the local store keeps blocks.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use quick_cache::sync::Cache;
 
@@ -19,6 +19,18 @@ struct OpenSegment {
     file: Arc<dyn DiskFile>,
     /// Last observed file length. A pack may have grown since.
     len: AtomicU64,
+}
+
+/// A segment whose staging file may be sealed again as long as that file is open.
+pub(crate) struct SealingFile {
+    pub id: SegmentId,
+    pub file: Weak<dyn DiskFile>,
+}
+
+impl SealingFile {
+    pub fn is_open(&self) -> bool {
+        self.file.strong_count() > 0
+    }
 }
 
 /// A bounded set of open segment files.

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -20,6 +20,7 @@ use crate::store::disk::DiskFile;
 use crate::store::error::{Result, StoreError};
 use crate::store::index::{IndexChange, Location};
 use crate::store::local::LocalStore;
+use crate::store::segments::open_files::SealingFile;
 use crate::store::segments::pack::IfPending;
 use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
 use crate::telemetry;
@@ -36,18 +37,6 @@ type Checksums = HashMap<Cid, RangeChecksums>;
 struct FlatFile<'a> {
     staging: &'a mut Staging,
     leaves: &'a [SealedLeaf],
-}
-
-/// A segment whose staging file may be sealed again as long as that file is open.
-pub(crate) struct SealingFile {
-    id: SegmentId,
-    file: Weak<dyn DiskFile>,
-}
-
-impl SealingFile {
-    fn is_open(&self) -> bool {
-        self.file.strong_count() > 0
-    }
 }
 
 /// A staging file that has to be synced before it is renamed.
