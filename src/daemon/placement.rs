@@ -78,6 +78,15 @@ pub(super) fn placement(message: &Message) -> Placement {
     if READ_WRITER_STATE.contains(&name) { Placement::LeaderIfAny } else { Placement::Here }
 }
 
+/// Returns whether the leader accepts a request from another node. Beside those that must run on
+/// the leader, a node may ask about files, and for the backends, of which etcd's list can be
+/// behind.
+pub(super) fn may_be_forwarded(message: &Message) -> bool {
+    matches!(placement(message), Placement::Leader | Placement::LeaderIfAny)
+        || describes_file(message)
+        || message.name() == "backend_list"
+}
+
 /// Returns whether a request runs a schedule whose target is a directory of one machine. Such a
 /// request is never forwarded, whatever [`placement`] returns.
 pub(super) fn runs_local_schedule(volume: &Volume, message: &Message) -> Result<bool> {

@@ -32,7 +32,7 @@ use crate::backends::ErrorKind;
 use crate::backends::peer::members::STORE_PATH;
 use crate::backends::peer::wire::ErrorBody;
 use crate::daemon::cluster::elector::Elector;
-use crate::daemon::placement::{Placement, describes_file, placement};
+use crate::daemon::placement::may_be_forwarded;
 use crate::metadata::EventKind;
 use crate::node::auth::credentials::bearer_token;
 use crate::protocol::handler::Written;
@@ -202,9 +202,7 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
     match request {
         PeerRequest::Call(request) => {
             let message = Message::from_wire(request)?;
-            if !matches!(placement(&message), Placement::Leader | Placement::LeaderIfAny)
-                && !describes_file(&message)
-            {
+            if !may_be_forwarded(&message) {
                 return Err(Error::new(ErrorCode::Denied, "this operation cannot be forwarded"));
             }
             let node = &elector.node;
