@@ -103,6 +103,7 @@ pub(crate) fn name_volume(message: &str, volume: &Path) -> String {
     completed + rest
 }
 
+/// Returns whether a command needs a volume and names none. `words` is the text after `cairn `.
 fn lacks_volume(words: &str) -> bool {
     // A bare `cairn serve` starts a storage node, which has no volume. The placeholders PATH and
     // MOUNT stand for a path in a mount, which identifies its volume.
@@ -131,9 +132,11 @@ fn quote(word: &[u8]) -> String {
         return format!("'{}'", text.replace('\'', r#"'"'"'"#));
     }
 
-    // A command substitution drops final newlines, which need the `$'...'` of POSIX.1-2024.
+    // A command substitution drops trailing newlines, so those are appended separately, in the
+    // `$'...'` syntax of POSIX.1-2024.
     let newlines = word.iter().rev().take_while(|byte| **byte == b'\n').count();
     let escape = |(index, byte): (usize, &u8)| {
+        // `printf` would take a leading `-` for an option.
         let is_option = index == 0 && *byte == b'-';
         if is_plain(byte) && !is_option {
             char::from(*byte).to_string()

@@ -1,4 +1,7 @@
 //! CIDs as other tools write them, which may inline more bytes than a [`Cid`] holds.
+//!
+//! A CID (content identifier) normally has the hash of a block. An *identity* CID has the block
+//! itself in place of the hash, which is called *inlining* it.
 
 use std::fmt;
 
@@ -32,6 +35,7 @@ impl WideCid {
         Self::checked(CidGeneric::try_from(text).ok()?).ok()
     }
 
+    /// Rejects a digest that is too long for a [`Cid`]. Only an inline block may be longer.
     fn checked(id: CidGeneric<MAX_INLINE_BYTES>) -> Result<Self> {
         let hash = id.hash();
         if usize::from(hash.size()) > MAX_NARROW_BYTES && hash.code() != cid::IDENTITY {
@@ -61,6 +65,8 @@ impl WideCid {
         let version = self.0.version();
         let codec = self.0.codec();
         let hash = self.0.hash();
+
+        // The conversion fails only for a long inline block, which is then hashed.
         let unchanged = hash.resize().ok().and_then(|hash| Cid::new(version, codec, hash).ok());
         unchanged.unwrap_or_else(|| cid::v1(codec, &cid::sha256(hash.digest())))
     }

@@ -5,7 +5,12 @@
 //!
 //! If no other machine writes the tree, the kernel caches replies for long and keeps a file's pages
 //! across opens. On a shared mount, replies expire quickly, and each open checks whether the file
-//! has changed since the previous one.
+//! has changed since the previous one. Of the machines that share a volume, one at a time is the
+//! *writer*. The others are *followers*, which show its changes.
+//!
+//! An import or a restore changes the tree without a request from the kernel, and can race with a
+//! reply. A request therefore takes a `version` before it reads an inode, and lets the kernel cache
+//! the reply only if the [`Vfs`] confirms that no such change has interfered since that version.
 
 use std::fs::File;
 use std::io;
@@ -40,8 +45,8 @@ use crate::types::{Acl, Ino, Name, Timestamp, acl};
 /// The cache time of a reply on a mount that no other machine changes. It can be long, because this
 /// daemon notifies the kernel of the changes that bypass it.
 const EXCLUSIVE_TTL: Duration = Duration::from_hours(1);
-/// The cache time of a reply on a mount that other machines share. They may change the tree only
-/// this long after this machine has stopped writing.
+/// The cache time of a reply on a mount that other machines share. After this machine has stopped
+/// writing, another one must wait this long before it changes the tree.
 pub(crate) const SHARED_TTL: Duration = Duration::from_secs(1);
 /// Number of files whose pages the kernel may keep from one open to the next.
 pub(super) const CACHED_FILES: usize = 65_536;
@@ -61,7 +66,8 @@ impl From<&InodeRecord> for ChangeStamp {
 
 /// Implements [`Operations`] on the current [`Vfs`], and decides what the kernel may cache.
 pub(crate) struct ActiveVfs {
-    /// The filesystem. Requests that wait share this, so that they continue on a replacement.
+    /// The filesystem. A request that waits in [`Self::retrying`] has a clone of the outer `Arc`,
+    /// so that its next attempt runs on the replacement, if there is one by then.
     current: Arc<RwLock<Arc<Vfs>>>,
     /// On a mount whose tree other machines change: each file's stamp at its last open.
     open_stamps: Option<Cache<Ino, ChangeStamp>>,
@@ -103,6 +109,7 @@ impl ActiveVfs {
     }
 
     /// Returns whether the pages that the kernel has of a file are valid for this new handle.
+    /// Also records the file's stamp, for the comparison at its next open.
     fn keeps_pages(&self, id: HandleId) -> bool {
         let Some(open_stamps) = &self.open_stamps else { return true };
         let vfs = self.get();
@@ -114,6 +121,9 @@ impl ActiveVfs {
         let stamp = ChangeStamp::from(&record);
         let previous_stamp = open_stamps.get(&ino);
         open_stamps.insert(ino, stamp);
+
+        // If this machine has been the writer since an earlier open, every change to the data has
+        // passed through the kernel. The pages are then valid even though the stamp has changed.
         if !vfs.base.following.is_following()
             && let Some(appends) = &self.appends
             && appends.note_open(ino, &record)
@@ -124,8 +134,9 @@ impl ActiveVfs {
     }
 
     /// Returns whether another machine may have changed an open file and set its mtime back, so
-    /// that the kernel would keep its pages.
-    fn hides_change(&self, ino: Ino, record: &InodeRecord) -> bool {
+    /// that the kernel would keep its pages. A write sets mtime and ctime to the same value, so
+    /// they differ if the mtime was set afterwards.
+    fn mtime_may_hide_change(&self, ino: Ino, record: &InodeRecord) -> bool {
         let Some(open_stamps) = &self.open_stamps else { return false };
         let vfs = self.get();
         record.mtime != record.ctime
@@ -134,15 +145,15 @@ impl ActiveVfs {
             && open_stamps.get(&ino) != Some(ChangeStamp::from(record))
     }
 
-    /// Builds the reply for an inode. Unless `may_keep` is set, the kernel must not cache it.
-    fn entry(&self, ino: Ino, record: InodeRecord, may_keep: bool) -> Entry {
+    /// Builds the reply for an inode. Unless `may_cache` is set, the kernel must not cache it.
+    fn entry(&self, ino: Ino, record: InodeRecord, may_cache: bool) -> Entry {
         if self.appends.as_ref().is_some_and(|appends| appends.is_growing(ino, &record)) {
             // An invalidation that arrives before the reply makes the kernel pass the attributes on
             // to `stat` without caching them. So it keeps the file's pages (see `appends`).
             self.get().base.kernel.invalidate_attributes(ino);
         }
 
-        let is_cacheable = may_keep && !self.hides_change(ino, &record);
+        let is_cacheable = may_cache && !self.mtime_may_hide_change(ino, &record);
         let times = if is_cacheable { self.cache_times() } else { CacheTimes::default() };
         let prefers_large_io = self.is_shared() && self.get().base.following.is_following();
         Entry { ino, record, times, prefers_large_io }
@@ -150,8 +161,8 @@ impl ActiveVfs {
 
     /// Builds the reply for an inode that this request has created.
     fn created_entry(&self, ino: Ino, record: InodeRecord) -> Entry {
-        let may_keep = true;
-        self.entry(ino, record, may_keep)
+        let may_cache = true;
+        self.entry(ino, record, may_cache)
     }
 
     /// Returns whether the reads and writes of a new handle must bypass the page cache.
@@ -170,7 +181,8 @@ impl ActiveVfs {
             return vfs.base.inodes.flags(ino).map_or(true, |flags| flags.append_only);
         }
 
-        // Another machine is the writer. Its appends are safe to read only around the cache.
+        // Another machine is the writer. A read through the page cache that races with one of its
+        // appends could return zeros (see `appends`).
         vfs.attributes
             .get(ino)
             .map_or(true, |record| may_grow(ino, &record, vfs.shared.clock.now()))
@@ -188,7 +200,7 @@ impl ActiveVfs {
     }
 
     /// Creates an inode, and takes the kernel reference that its entry carries.
-    fn make_referenced(&self, parent: Ino, name: &Name, node: NewNode) -> Result<Entry> {
+    fn create_referenced(&self, parent: Ino, name: &Name, node: NewNode) -> Result<Entry> {
         let vfs = self.get();
         let created = vfs.create(parent, name, &NewNode { now: vfs.shared.clock.now(), ..node })?;
         vfs.orphans.add_reference(created.ino);
@@ -202,15 +214,16 @@ impl ActiveVfs {
         node: NewNode,
         options: OpenOptions,
     ) -> Result<OpenedEntry> {
-        let entry = self.make_referenced(parent, name, node)?;
-        // The kernel learns of the reference only if the open succeeds.
+        let entry = self.create_referenced(parent, name, node)?;
+        // If the open fails, the kernel never learns of the reference, so it is dropped here.
         let id =
             self.get().open_file(entry.ino, options).inspect_err(|_| self.forget(entry.ino, 1))?;
         Ok(OpenedEntry { entry, opened: self.opened(id) })
     }
 
     /// Serves a request that locks a file's state. While the file is being committed or a block is
-    /// missing, the request waits without holding a thread or a lock.
+    /// missing, the request waits without holding a thread or a lock. Then `work` runs again from
+    /// the start.
     pub(super) fn retrying<T>(
         &self,
         work: impl Fn(&Vfs) -> Result<T> + Send + 'static,
@@ -261,8 +274,8 @@ impl ActiveVfs {
             vfs.orphans.reference(ino).ok()??
         };
 
-        let may_keep = is_cacheable(directory, &listed.name) && vfs.may_keep(ino, version);
-        Some(self.entry(ino, record, may_keep))
+        let may_cache = is_name_cacheable(directory, &listed.name) && vfs.may_keep(ino, version);
+        Some(self.entry(ino, record, may_cache))
     }
 
     /// Moves the kernel's references and the open files to `successor`, which then serves all
@@ -282,7 +295,7 @@ impl ActiveVfs {
 
 /// Returns whether the kernel may cache a name. Imports, snapshots and restore points are removed
 /// without its knowledge.
-fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
+fn is_name_cacheable(directory: Ino, name: &[u8]) -> bool {
     !matches!(directory, Ino::SNAPSHOTS | Ino::RESTORE_POINTS | Ino::POINTS_BY_TIME)
         && !name.starts_with(HIDDEN.as_bytes())
 }
@@ -330,15 +343,17 @@ impl Operations for ActiveVfs {
         let version = vfs.seen();
         let found = lookup_referenced(&vfs, parent, name);
 
-        let is_cacheable = is_cacheable(parent, name);
+        let is_cacheable = is_name_cacheable(parent, name);
         let result = match found {
             Ok(ReferencedInode { ino, record }) => {
-                let may_keep = is_cacheable && vfs.may_keep(ino, version);
-                Ok(Lookup::Found(self.entry(ino, record, may_keep)))
+                let may_cache = is_cacheable && vfs.may_keep(ino, version);
+                Ok(Lookup::Found(self.entry(ino, record, may_cache)))
             }
             Err(error)
                 if error.has_errno(Errno::NOENT) && is_cacheable && self.may_cache_names() =>
             {
+                // If a lease is granted, the kernel may cache for that long that the name does not
+                // exist. Otherwise it gets the plain error.
                 vfs.lease_absence(parent, name, version).map(Lookup::Absent).ok_or(error)
             }
             Err(error) => Err(error),
@@ -364,7 +379,7 @@ impl Operations for ActiveVfs {
 
     fn revalidate(&self, ino: Ino) -> Response<Entry> {
         match self.attributes(ino) {
-            Response::Ready(Ok(entry)) if self.hides_change(ino, &entry.record) => {
+            Response::Ready(Ok(entry)) if self.mtime_may_hide_change(ino, &entry.record) => {
                 // A different mtime makes the kernel drop the pages, and `stat` sends a new
                 // request.
                 let record = InodeRecord { mtime: entry.record.ctime, ..entry.record };
@@ -375,6 +390,7 @@ impl Operations for ActiveVfs {
     }
 
     fn set_attributes(&self, ino: Ino, mut set: SetAttr) -> Response<Entry> {
+        // A truncation needs to clear setuid and setgid only if the file has them.
         if set.no_privileges && set.size.is_some() {
             // If the record cannot be read, the change itself fails.
             set.no_privileges = self.get().has_privileges(ino).unwrap_or(false);
@@ -401,7 +417,7 @@ impl Operations for ActiveVfs {
     }
 
     fn make(&self, parent: Ino, name: &Name, node: NewNode) -> Response<Entry> {
-        Response::Ready(self.make_referenced(parent, name, node))
+        Response::Ready(self.create_referenced(parent, name, node))
     }
 
     fn create(
@@ -410,7 +426,7 @@ impl Operations for ActiveVfs {
         name: &Name,
         node: NewNode,
         options: OpenOptions,
-        _: bool,
+        _is_exclusive: bool,
     ) -> Response<OpenedEntry> {
         let options = OpenOptions { truncate: false, ..options };
         Response::Ready(self.create_and_open(parent, name, node, options))
@@ -463,6 +479,8 @@ impl Operations for ActiveVfs {
             return Response::Ready(vfs.open_file(ino, options).map(|id| self.opened(id)));
         }
 
+        // The file is in a restore point that stores it as deltas. Its blocks must be rebuilt from
+        // those first, which may have to wait for a download.
         let mut open = vfs.files.open_rebuilt_steps(ino, options);
         Response::start(move || {
             Ok(match open()? {
@@ -494,6 +512,7 @@ impl Operations for ActiveVfs {
 
     fn write(&self, position: Position, data: &[u8], mode: WriteMode) -> Response<()> {
         if let Some(appends) = &self.appends {
+            // A memory mapping must not overwrite an append-only file.
             if mode.is_mapped && self.get().files.may_only_append(position.handle) {
                 return Response::Ready(Err(Errno::PERM.into()));
             }
@@ -525,9 +544,9 @@ impl Operations for ActiveVfs {
 
     fn fallocate(&self, position: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
         let Position { ino, handle, offset } = position;
-        let revokes = self.revokes_privileges(ino, &caller);
+        let must_revoke = self.revokes_privileges(ino, &caller);
         self.retrying(move |vfs| {
-            if revokes {
+            if must_revoke {
                 vfs.revoke_privileges(ino)?;
             }
             vfs.fallocate(handle, offset..offset.saturating_add(len), mode)
@@ -539,18 +558,19 @@ impl Operations for ActiveVfs {
     }
 
     fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64> {
-        let mut revokes = self.revokes_privileges(to.ino, &caller);
+        let mut must_revoke = self.revokes_privileges(to.ino, &caller);
         let vfs = Arc::clone(&self.get());
         let mut copy = vfs.files.copy_steps(from.handle, from.offset, to.handle, to.offset, len);
         Response::Blocking(Box::new(move || {
-            if std::mem::take(&mut revokes) {
+            // This closure runs again after each wait, but the bits are cleared only once.
+            if std::mem::take(&mut must_revoke) {
                 vfs.revoke_privileges(to.ino)?;
             }
             copy()
         }))
     }
 
-    fn flush(&self, id: HandleId, _: u64) -> Response<()> {
+    fn flush(&self, id: HandleId, _lock_owner: u64) -> Response<()> {
         let vfs = Arc::clone(&self.get());
         let steps = vfs.flush_steps(id);
         // A flush that does not wait only queues the commit.
@@ -585,7 +605,7 @@ impl Operations for ActiveVfs {
         if !name.starts_with(VIRTUAL_PREFIX) {
             return Response::Ready(self.get().get_xattr(ino, name));
         }
-        // The requested CID may have to be computed first.
+        // A virtual attribute is computed on request. For a CID, that may take long.
         Response::Blocking(Box::new(self.get().xattrs.get_xattr_steps_as(ino, name, caller)))
     }
 
@@ -610,7 +630,8 @@ impl Operations for ActiveVfs {
             let group = vfs.attributes(ino)?.gid;
             let is_member =
                 caller.is_root() || caller.gid == Some(group) || caller.groups().contains(&group);
-            vfs.set_acl(ino, &name, &list, !is_member)
+            let clears_setgid = !is_member;
+            vfs.set_acl(ino, &name, &list, clears_setgid)
         })
     }
 

@@ -21,7 +21,7 @@ const MIN_PAGE_BYTES: u64 = 4096;
 /// The time within which another append is expected. The kernel caches no attributes meanwhile.
 const APPEND_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A file that is unchanged for this long is worth caching.
+/// A file that is unchanged for this many seconds is not expected to grow, and may be cached.
 const MIN_CACHED_AGE_S: i64 = 24 * 3600;
 
 /// Returns whether another machine is likely to append to a file: it has changed recently, and is
@@ -76,8 +76,8 @@ impl Appends {
         Self { files: Cache::new(TRACKED_FILES) }
     }
 
-    /// Notes an open on the writer. Returns whether there was an earlier one, since which every
-    /// change to the data has passed through the kernel.
+    /// Notes an open on the machine that writes the volume. Returns whether the file was tracked
+    /// already. If so, every change to its data since then has passed through this kernel.
     pub fn note_open(&self, ino: Ino, record: &InodeRecord) -> bool {
         let tracked = self.files.get(&ino);
         if tracked.is_none_or(|file| file.recent_end().is_none()) {

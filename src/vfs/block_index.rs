@@ -71,11 +71,11 @@ impl EngineIndex {
         changes: &[IndexChange],
         append_checksums: impl Fn(&Cid, &mut Vec<u8>),
     ) -> Result<(), StoreError> {
-        // A crash between two pages leaves a prefix applied, so some blocks have no row that refers
-        // to them.
-        for page in changes.chunks(MAX_CHANGES_PER_TRANSACTION) {
+        // Only each batch is atomic. After a crash between two batches, the earlier changes are
+        // applied and the later ones are not, so some stored blocks may have no row.
+        for batch in changes.chunks(MAX_CHANGES_PER_TRANSACTION) {
             transact(self.engine.as_ref(), |tx| {
-                for change in page {
+                for change in batch {
                     match change {
                         IndexChange::Put(cid, location) => {
                             let mut row = encode(location);
@@ -83,6 +83,7 @@ impl EngineIndex {
                             tx.put(&keys::of_cid(keys::BLOCK, cid), &row);
                         }
                         IndexChange::Remove(cid) => tx.delete(&keys::of_cid(keys::BLOCK, cid)),
+                        // A segment with nothing indexed has no row.
                         IndexChange::Mark(SegmentId(segment), 0) => {
                             tx.delete(&keys::number(keys::PACK, *segment));
                         }

@@ -13,7 +13,8 @@ use crate::types::Ino;
 const MAX_ANCESTORS: usize = 64;
 
 thread_local! {
-    /// The ID of the thread whose request this one has just read from the kernel.
+    /// The ID of the program's thread that made the request which this daemon thread has just read
+    /// from the kernel.
     pub(crate) static CALLING_THREAD: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -37,6 +38,7 @@ pub(super) fn ancestry(thread: u32) -> Vec<u32> {
 
 /// Returns the inodes that a thread has open on any Cairn mount, without a request to that mount.
 pub(super) fn open_inodes(thread: u32) -> Vec<Ino> {
+    // A line of `mountinfo` starts with the mount's ID, and has its type after a dash.
     let table = std::fs::read(format!("/proc/{thread}/mountinfo")).unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
     let mounts: Vec<_> = table
@@ -44,6 +46,8 @@ pub(super) fn open_inodes(thread: u32) -> Vec<Ino> {
         .filter(|line| line.contains(" - fuse.cairn "))
         .filter_map(|line| line.split(' ').next())
         .collect();
+
+    // `fdinfo` has a file for each descriptor, which names its mount and its inode.
     let inode = |entry: std::fs::DirEntry| {
         let text = read_to_string(entry.path()).ok()?;
         if !mounts.contains(&field(&text, "mnt_id:")) {
@@ -63,8 +67,8 @@ struct Credentials {
     keeps_privileges: bool,
 }
 
-/// The process that made a request. Its IDs would be absent only on an idmapped mount, which is not
-/// negotiated.
+/// The process that made a request. The kernel omits `uid` and `gid` only on an idmapped mount,
+/// which Cairn does not enable.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Caller {
     pub uid: Option<u32>,
@@ -72,6 +76,7 @@ pub(crate) struct Caller {
     /// The ID of the calling thread, or 0 for a process on another machine.
     #[serde(skip)]
     pid: u32,
+    /// Set by [`Self::resolved`]. Without it, the credentials are read from `/proc` on each use.
     credentials: Option<Credentials>,
 }
 
@@ -80,7 +85,8 @@ impl Caller {
         Self { uid, gid, pid, credentials: None }
     }
 
-    /// Adds the credentials that another machine cannot look up.
+    /// Reads the credentials from `/proc` and stores them, so that the call can be forwarded to
+    /// another machine, which cannot look them up.
     pub fn resolved(self) -> Self {
         let credentials =
             Credentials { groups: self.groups(), keeps_privileges: self.keeps_privileges() };

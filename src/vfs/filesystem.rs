@@ -4,6 +4,12 @@
 //! state, the base that every operation uses, the write path, and then the operations themselves.
 //! Most methods of [`Vfs`] only call one component, and are in `released` and `services`. This file
 //! has those that involve several, and the blocking forms of the operations that run in steps.
+//! Such an operation is a closure that returns a [`Step`]: either its result, or a future to await
+//! before the closure is called again.
+//!
+//! Written data is *staged* in the local store until a *commit* hashes it into blocks. An *orphan*
+//! is an inode that has lost its last name. A *follower* is a mount that only shows the changes of
+//! another machine. A *pin* is a file's content together with the copies that it must have.
 
 use std::sync::Arc;
 
@@ -57,10 +63,13 @@ pub struct Vfs {
     pub(super) shared: Shared,
     pub(super) base: Base,
     pub(super) write: WritePath,
+    /// Stores the open files of restore points as their changed bytes, and rebuilds them.
     pub(super) deltas: Arc<Deltas>,
+    /// Takes views of the tree at one moment that include uncommitted data.
     pub(super) cuts: Arc<Cuts>,
     pub(super) restore_points: Arc<PointMaker>,
     pub(super) snapshots: Arc<Snapshots>,
+    /// Computes the CIDs of files and directories.
     pub(super) cids: Arc<CidCalculator>,
     pub(super) writer: Arc<FileWriter>,
     pub(super) attributes: Arc<Attributes>,
@@ -69,6 +78,7 @@ pub struct Vfs {
     pub(super) directories: Arc<Directories>,
     pub(super) files: Arc<OpenFiles>,
     pub(super) syncs: Arc<Syncs>,
+    /// Adds files to the tree without a request from the kernel, as an import does.
     pub(super) grafts: Arc<Grafts>,
 }
 
@@ -154,6 +164,7 @@ impl Vfs {
 
         if !self.is_read_only() {
             for ino in namespace.orphans()? {
+                // An orphan may be kept for another machine that still uses it.
                 if !namespace.clients.is_kept(ino)? {
                     namespace.reap(ino)?;
                 }
@@ -255,9 +266,13 @@ impl Vfs {
         let committed = self.write.committer.commit_all();
         self.shared.commit_queue.stop();
         self.base.policies.stop_walks();
+        // Data that could not be committed is recorded as staged, for the next mount to adopt.
         let recorded =
             if committed.is_err() { self.write.committer.record_uncommitted() } else { Ok(()) };
         self.shared.journal.stop();
+
+        // A chain is a file's series of patches in the journal. Release those that a recovery no
+        // longer needs.
         let chains = self.shared.namespace.chains.all();
         let released = self.write.sealer.release_chains(chains, ReleaseCause::Cleanup);
 
@@ -278,7 +293,8 @@ impl Vfs {
         self.base.policies.stop_walks();
     }
 
-    /// Continues to serve the kernel that `old` has served.
+    /// Takes over the kernel's inode references and open files from `old`, which this filesystem
+    /// replaces.
     pub(super) fn take_over_from(&self, old: &Self) {
         self.orphans.take_references(&old.orphans);
         if let Some(kernel) = old.base.kernel.kernel_cache() {
@@ -296,12 +312,14 @@ impl Vfs {
     fn invalidate_changed_files(&self, old: &Self) {
         for old_node in old.shared.nodes.all() {
             let ino = old_node.ino;
-            let is_same = |node: Arc<Node>| {
-                node.row().content == old_node.row().content
-                    && old_node.pending.get().is_none()
-                    && [old, self].iter().all(|vfs| vfs.base.following.patched(ino).is_none())
+            // Equal CIDs prove equal data only if neither side has changes on top of its content,
+            // whether uncommitted writes or journal patches.
+            let may_differ = |node: Arc<Node>| {
+                node.row().content != old_node.row().content
+                    || old_node.pending.get().is_some()
+                    || [old, self].iter().any(|vfs| vfs.base.following.patched(ino).is_some())
             };
-            if !self.shared.nodes.get(ino).is_none_or(is_same) {
+            if self.shared.nodes.get(ino).is_some_and(may_differ) {
                 self.base.kernel.invalidate_data(ino);
             }
         }
@@ -347,7 +365,7 @@ impl Vfs {
     }
 
     /// Implements `copy_file_range`. Copying a whole clean file into an empty one shares the
-    /// content and copies no data.
+    /// content and copies no data. `from` and `to` are each a handle and an offset in bytes.
     ///
     /// # Errors
     /// `EBADF` if the target is not open for writing or is in append mode, or any read or write

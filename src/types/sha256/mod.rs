@@ -35,8 +35,8 @@ struct Batcher {
 }
 
 impl Batcher {
-    /// Hashes the first of `messages`, which are sorted from the longest. Returns `None` if too
-    /// many lanes would be idle.
+    /// Hashes as many of `messages` as the kernel has lanes, starting at the front. They must be
+    /// sorted from the longest to the shortest. Returns `None` if too many lanes would be idle.
     fn digests(self, messages: &[&[u8]]) -> Option<Vec<[u8; 32]>> {
         let batch = &messages[..messages.len().min(self.kernel.lanes())];
         let bytes: usize = batch.iter().map(|message| message.len()).sum();
@@ -50,8 +50,9 @@ impl Batcher {
 struct Strategy {
     /// The kernels that beat hashing one message at a time, the wider one first.
     batchers: [Option<Batcher>; 2],
-    /// Whether single messages use the scalar kernel instead of `ring`.
-    is_forced: bool,
+    /// Whether single messages use the scalar kernel instead of `ring`, which may use the SHA
+    /// instructions. It is set when [`KERNEL_VARIABLE`] selects a kernel.
+    avoids_ring: bool,
 }
 
 static STRATEGY: LazyLock<Result<Strategy, String>> = LazyLock::new(|| {
@@ -66,6 +67,7 @@ impl Strategy {
         STRATEGY.as_ref().map_or_else(|_| Self::detect(), |strategy| *strategy)
     }
 
+    /// Chooses the fastest kernels that this processor has.
     fn detect() -> Self {
         let pairs = Kernel::with_sha_instructions();
         let avx2 = if pairs.is_none() { Kernel::named("avx2") } else { None };
@@ -73,15 +75,17 @@ impl Strategy {
         let vector_load = if pairs.is_some() { MIN_VECTOR_LOAD_WITH_SHA } else { MIN_VECTOR_LOAD };
 
         // Without optimisation, as in the unit tests, the kernels are 200 times slower.
+        // They then get a minimum load that no batch reaches.
         let is_slow = cfg!(test) || option_env!("CAIRN_OPT_LEVEL") == Some("0");
         let batcher = |kernel: Option<Kernel>, min_load_percent: usize| {
             let min_load_percent = if is_slow { usize::MAX } else { min_load_percent };
             kernel.map(|kernel| Batcher { kernel, min_load_percent })
         };
         let batchers = [batcher(vectors, vector_load), batcher(pairs, MIN_PAIR_LOAD)];
-        Self { batchers, is_forced: false }
+        Self { batchers, avoids_ring: false }
     }
 
+    /// Returns the strategy that a value of [`KERNEL_VARIABLE`] selects.
     fn named(name: &str) -> Result<Self> {
         if matches!(name, "" | "auto") {
             return Ok(Self::detect());
@@ -95,11 +99,11 @@ impl Strategy {
             )));
         };
         let batcher = Batcher { kernel, min_load_percent: MIN_VECTOR_LOAD };
-        Ok(Self { batchers: [Some(batcher), None], is_forced: true })
+        Ok(Self { batchers: [Some(batcher), None], avoids_ring: true })
     }
 
     fn digest(self, message: &[u8]) -> [u8; 32] {
-        if self.is_forced {
+        if self.avoids_ring {
             return Kernel::SCALAR.digests(&[message])[0];
         }
         let mut digest = [0; 32];
@@ -115,7 +119,8 @@ impl Strategy {
         order.sort_by_key(|index| Reverse(messages[*index].len()));
         let sorted: Vec<&[u8]> = order.iter().map(|index| messages[*index]).collect();
 
-        // The longest message that is left leads a batch, unless the others are too short for that.
+        // Each pass hashes the longest remaining message: in a batch with the next longest ones if
+        // a kernel finds that worthwhile, and otherwise alone.
         let mut digests = vec![[0; 32]; messages.len()];
         let mut hashed_count = 0;
         while hashed_count < sorted.len() {

@@ -2,7 +2,8 @@
 //!
 //! Besides being mounted read-only, a mount refuses changes in three states. A *follower* only
 //! shows the changes of another machine. A *fenced* mount has been replaced as the volume's writer.
-//! A *frozen* mount has been stopped with [`WriteAccess::set_frozen`].
+//! A *frozen* mount has been paused with [`WriteAccess::set_frozen`], as when it hands the writer's
+//! role to another machine.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,7 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
 component! {
-    /// Refuses changes on a mount that is read-only, follows, is frozen or is fenced.
+    /// Refuses changes on a mount that is read-only, a follower, frozen or fenced.
     pub(crate) struct WriteAccess(shared: &Shared, following: &Arc<FollowedTree>) {
         /// Changes are refused, as in a fenced session, but pending ones are still replicated.
         frozen: AtomicBool = AtomicBool::default(),
@@ -29,12 +30,13 @@ component! {
 }
 
 impl WriteAccess {
-    /// Fails with `EROFS` if the mount refuses changes, or if any of `inos` is frozen, as the
+    /// Fails with `EROFS` if the mount refuses changes, or if any of `inos` is immutable, as the
     /// inodes of a snapshot are.
     pub fn refuse_read_only(&self, inos: &[Ino]) -> Result<(), VfsError> {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {
             return Err(rustix::io::Errno::ROFS.into());
         }
+        // Restore points depend on when the volume is quiet, so count this attempt to change it.
         self.bursts.note_request();
         self.refuse_fenced()
     }

@@ -64,6 +64,7 @@ impl AtimeTracker {
         }
 
         let now = self.clock.now();
+        // A pending time applies only if the record's atime has not been set since.
         let atime = match self.pending.get(ino) {
             Some(access) if access.stored == record.atime => access.accessed_at,
             _ => record.atime,

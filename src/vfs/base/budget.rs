@@ -19,20 +19,24 @@ use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
-/// Returns the bytes that quotas count as staged for a file of `len` bytes.
+/// Returns by how much a file of `len` bytes exceeds its stored size, which is what quotas are
+/// charged before the commit. It is negative if the file shrinks.
 fn growth_to(state: &NodeState, len: u64) -> i64 {
     // The staging itself rejects a length above its maximum.
     state.growth_at(len.min(Staging::MAX_LEN))
 }
 
 component! {
-    /// The totals of all dirty files. Each is the sum of their shares in `NodeState`.
+    /// The memory and disk space that all dirty files use. Each file keeps its own share of these
+    /// totals in its `NodeState`.
     pub(crate) struct DirtyBudget(shared: &Shared) {
+        /// Staged data that is in memory.
         memory_bytes: AtomicU64 = AtomicU64::default(),
         /// Disk space that commits will need.
         owed_bytes: AtomicU64 = AtomicU64::default(),
         /// Number of changes to staged data so far.
         changes: AtomicU64 = AtomicU64::default(),
+        /// Buffers the data of the writes that have to wait.
         spool: Arc<Spool> = Spool::new(shared.store.root(), shared.options.held_bytes),
         quota_meter: Arc<QuotaMeter> = Arc::clone(&shared.namespace.quota_meter),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
@@ -86,7 +90,8 @@ impl DirtyBudget {
         }
     }
 
-    /// Fails if the local disk, or a cluster's voting stores, lack the space for a write.
+    /// Fails if the local disk, or a cluster's voting stores, lack the space for a write. The
+    /// *voting stores* are the nodes' own disks, of which a majority must store each write.
     pub fn admit(&self, cost: u64) -> Result<()> {
         // A write into a leaf that is already dirty needs no more local space, but its sync still
         // needs some on the voting stores. So they are asked for at least one byte.

@@ -36,12 +36,13 @@ use crate::vfs::shared::Shared;
 const DELETED_RETENTION: Duration = Duration::from_secs(10);
 /// The maximum number of deleted inodes that are remembered.
 const MAX_DELETED: usize = 4096;
-/// The scope of an update, during which the kernel may cache no reply.
+/// A scope that covers all inodes. An update is announced as a creation with this scope, which
+/// keeps the kernel from caching any reply until it ends.
 const EVERY_INODE: CreateScope = CreateScope { parent: Ino::ROOT, first_ino: Ino(0) };
 
 /// The state that only a follower has.
 #[derive(Default)]
-struct Following {
+struct FollowerState {
     /// Locked for writing while an update becomes visible.
     barrier: RwLock<()>,
     /// The files whose data must be read from their patches.
@@ -58,7 +59,9 @@ struct Following {
 /// An inode as it was before an update changed or deleted it.
 struct LastState {
     record: InodeRecord,
+    /// The file's patches, if it had any.
     patched: Option<Arc<PatchedFile>>,
+    /// When the entry may be dropped from `deleted`. It has no meaning in `changing`.
     expiry: Instant,
 }
 
@@ -70,8 +73,8 @@ component! {
         locks: &Arc<FileLocks>,
     ) {
         /// `None` on a writer.
-        following: Option<Following> =
-            shared.replicator.registry().is_following().then(Following::default),
+        following: Option<FollowerState> =
+            shared.replicator.registry().is_following().then(FollowerState::default),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         handles: Arc<HandleTable> = Arc::clone(&shared.handles),
@@ -123,7 +126,7 @@ impl FollowedTree {
     }
 
     /// Remembers the inodes that the last update has deleted.
-    fn remember_deletions(&self, following: &Following) -> Result<(), MetadataError> {
+    fn remember_deletions(&self, following: &FollowerState) -> Result<(), MetadataError> {
         debug_assert!(following.barrier.is_locked_exclusive(), "an update is published unlocked");
 
         let now = Instant::now();
@@ -147,6 +150,7 @@ impl FollowedTree {
 
     /// Adds the changes that are only in the journal to a record.
     pub fn apply_patches(&self, ino: Ino, record: &mut InodeRecord) {
+        // A sealed file has been committed by the writer, so its record includes the patches.
         if let Some(file) = self.patched(ino).filter(|file| !file.is_sealed) {
             record.ctime = record.ctime_with(file.chain.mtime);
             record.mtime = file.chain.mtime;
@@ -191,6 +195,7 @@ impl FollowedTree {
 impl TreeReader for FollowedTree {
     fn set_updating(&self, updating: bool) {
         if updating {
+            // No particular name is being created, so none is given.
             self.kernel.begin_create(EVERY_INODE, b"");
         } else {
             self.kernel.end_create(EVERY_INODE);
@@ -199,6 +204,7 @@ impl TreeReader for FollowedTree {
 
     fn invalidate(&self, ino: Ino) {
         self.kernel.invalidate_attributes(ino);
+        // The update may delete this inode, so keep its present state for `remember_deletions`.
         let Some(following) = &self.following else { return };
         let mut changing = following.changing.lock();
         if changing.len() < MAX_DELETED
@@ -215,6 +221,8 @@ impl TreeReader for FollowedTree {
     ) -> Result<(), ReplicationError> {
         let Some(following) = &self.following else { return commit().map(drop) };
         let _barrier = following.barrier.write();
+
+        // The caches are invalidated even if the commit fails.
         let committed = commit();
         self.inode_cache.invalidate_all();
         self.directory_cids.invalidate_all();

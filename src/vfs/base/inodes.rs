@@ -93,7 +93,8 @@ impl Inodes {
         loop {
             let version = self.inode_cache.version(ino);
             let record = self.record(ino)?;
-            // Insert under the version lock, so that a stale record is never published.
+            // Each change of the record raises the version. Insert under the version's lock, so
+            // that a stale record is never published, and load again if it has changed.
             let guard = self.inode_cache.lock(ino);
             if guard.version() == version {
                 return self.nodes.get_or_load(ino, || Ok(record));
@@ -172,6 +173,7 @@ impl Inodes {
         Ok((ino, record))
     }
 
+    /// Returns the flags of chattr(1), which are stored as an extended attribute.
     pub fn flags(&self, ino: Ino) -> Result<InodeFlags> {
         if !self.record(ino)?.has_xattrs {
             return Ok(InodeFlags::default());
@@ -179,7 +181,8 @@ impl Inodes {
         Ok(self.tree.flags(ino)?)
     }
 
-    /// [`Self::flags`] for the write path, which reads the attribute only once.
+    /// Like [`Self::flags`], for a file that the caller has locked. The flags are cached in
+    /// `state`, so that not every write reads them from the metadata.
     pub fn flags_of_locked(&self, node: &Node, state: &mut NodeState) -> Result<InodeFlags> {
         debug_assert!(node.state.is_locked_exclusive(), "the file is not locked");
         Ok(state.flags_or(|| self.tree.flags(node.ino))?)

@@ -34,7 +34,8 @@ component! {
 }
 
 impl LastReadTracker {
-    /// Records a read of the file's content.
+    /// Records a read of the file's content, unless the handle that owns `throttle` has reported
+    /// one recently.
     pub fn note_read(&self, throttle: &ReadThrottle, state: &NodeState) {
         let Some(root) = state.record().content else { return };
         let now_s = self.clock.now().seconds;

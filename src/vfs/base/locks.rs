@@ -2,6 +2,9 @@
 //!
 //! A commit or a sync holds a file's lock during disk I/O, and marks the file as *busy* meanwhile.
 //! A request that finds its file busy is aborted, and runs again when a commit has ended.
+//!
+//! That is possible only inside `DemandFetch::with_fetched`, which reruns aborted work, and where
+//! `can_defer` returns true. Any other caller blocks on the lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,6 +33,7 @@ component! {
     pub(crate) struct FileLocks(shared: &Shared) {
         /// Number of files that are being committed or synced.
         busy_nodes: AtomicUsize = AtomicUsize::default(),
+        /// Counts the calls of `wake_readers`. Receivers wait for it to change.
         commits_ended: watch::Sender<u64> = watch::Sender::new(0),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
@@ -44,7 +48,8 @@ impl FileLocks {
         self.commits_ended.subscribe()
     }
 
-    /// Wakes the requests that wait for a commit or for patches, so that they check again.
+    /// Wakes the requests that wait for a commit, or on a follower for the writer's changes, so
+    /// that they check again.
     pub fn wake_readers(&self) {
         self.commits_ended.send_modify(|count| *count += 1);
     }
@@ -125,8 +130,8 @@ impl FileLocks {
         self.await_commit(ended)
     }
 
-    /// Waits briefly for the next commit or update. Inside `DemandFetch::with_fetched`, aborts the
-    /// work until then.
+    /// Blocks until `ended` fires, for at most `COMMIT_POLL`. Inside `DemandFetch::with_fetched`,
+    /// it fails at once instead, and the work runs again when `ended` fires.
     pub fn await_commit(&self, mut ended: watch::Receiver<u64>) -> Result<()> {
         if !can_defer() {
             // The caller checks again in any case.

@@ -27,15 +27,25 @@ use super::shared::Shared;
 
 /// The shared components. Each may use those that are listed before it.
 pub(crate) struct Base {
+    /// Invalidates the kernel's caches.
     pub kernel: Arc<KernelCaches>,
+    /// Accounts for the memory and disk space of uncommitted data.
     pub budget: Arc<DirtyBudget>,
+    /// Locks the state of files.
     pub locks: Arc<FileLocks>,
+    /// The state of a mount that shows the changes of another machine.
     pub following: Arc<FollowedTree>,
+    /// Decides whether changes are accepted.
     pub access: Arc<WriteAccess>,
+    /// Reads inodes through the caches.
     pub inodes: Arc<Inodes>,
+    /// Records when files were read.
     pub read_times: Arc<ReadTimes>,
+    /// Resolves the replication policy of each file.
     pub policies: Arc<Policies>,
+    /// Downloads the blocks that a request lacks.
     pub fetch: Arc<DemandFetch>,
+    /// Reads the content of files.
     pub reader: Arc<ContentReader>,
 }
 

@@ -35,13 +35,15 @@ use crate::vfs::shared::Shared;
 
 /// Maximum pins per transaction.
 const BATCH_PINS: usize = 512;
-/// Maximum number of shared pins that a walk remembers, at 8 bytes each. Beyond it, their policies
-/// are never lowered.
+/// Maximum number of shared pins (those of several files) that a walk remembers, at 8 bytes each.
+/// Once it is reached, the walk only adds policies to pins, and removes none.
 const MAX_SHARED_PINS: usize = 1 << 20;
 /// The number of directory entries that a walk reads at a time.
 const PAGE_ENTRIES: usize = 1024;
 /// The policy number that stands for the volume's own policy.
 const VOLUME_POLICY: u32 = 0;
+/// The rule of an inode or a mount that overrides nothing.
+const NO_RULE: &str = "";
 
 /// Returns the first 8 bytes of the digest, which is uniformly distributed. A collision can only
 /// keep an extra policy, never drop one.
@@ -62,7 +64,7 @@ fn parent_of(ino: Ino, record: &InodeRecord) -> Option<Ino> {
     (ino != Ino::ROOT).then_some(record.parent)
 }
 
-/// Returns the policy numbers to store for one name. The volume's policy is stored as none.
+/// Returns the policy numbers to store for one name. The volume's policy is an empty list.
 fn stored_numbers(number: u32) -> Vec<u32> {
     if number == VOLUME_POLICY { Vec::new() } else { vec![number] }
 }
@@ -186,12 +188,12 @@ impl Policies {
     /// ancestor and then by its own.
     pub fn policy_of(&self, ino: Ino) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
-        self.policy_below(parent_of(ino, &inode), &inode.policy)
+        self.policy_in_directory(parent_of(ino, &inode), &inode.policy)
     }
 
-    /// Returns the policy of an inode in `directory` whose own rule is `text`.
-    fn policy_below(&self, directory: Option<Ino>, text: &str) -> Result<Policy> {
-        let rules = self.rules(directory, text)?;
+    /// Returns the policy of an inode in `directory` that has `own_rule`, which may be empty.
+    fn policy_in_directory(&self, directory: Option<Ino>, own_rule: &str) -> Result<Policy> {
+        let rules = self.effective_rules(directory, own_rule)?;
         let base = self.policy.read().clone();
         if rules.is_empty() {
             return Ok(base);
@@ -202,7 +204,7 @@ impl Policies {
     /// Returns the policy of a file whose state the caller has locked. Its ancestors must not be
     /// locked.
     pub fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy> {
-        self.policy_below(Some(record.parent), &record.policy)
+        self.policy_in_directory(Some(record.parent), &record.policy)
     }
 
     /// Returns the rules set on an inode and its ancestors, root first, each with the inode that it
@@ -244,9 +246,9 @@ impl Policies {
         Ok(rules)
     }
 
-    /// Returns the rules that apply to an inode in `directory` whose own rule is `text`, root
-    /// first.
-    fn rules(&self, directory: Option<Ino>, text: &str) -> Result<Vec<String>> {
+    /// Returns the rules that apply to an inode in `directory` that has `own_rule`, root first.
+    /// `directory` is `None` for the root itself.
+    fn effective_rules(&self, directory: Option<Ino>, own_rule: &str) -> Result<Vec<String>> {
         let inherited = match directory {
             Some(directory) => match self.rules_at(directory) {
                 Err(VfsError::Metadata(MetadataError::NotFound)) => Vec::new(),
@@ -256,17 +258,19 @@ impl Policies {
         };
 
         let mut rules: Vec<String> = inherited.into_iter().map(|(_, rule)| rule).collect();
-        if !text.is_empty() {
-            rules.push(text.to_owned());
+        if !own_rule.is_empty() {
+            rules.push(own_rule.to_owned());
         }
         Ok(rules)
     }
 
-    fn has_rules(&self) -> bool {
+    /// Returns false if no inode has a rule, so that the search of its ancestors can be skipped.
+    fn may_have_rules(&self) -> bool {
         self.policy_walker.may_have_rules() || !self.replicator.policies().is_plain()
     }
 
     /// Returns the policy number for `rules`, or 0 (the volume's policy) if all numbers are in use.
+    /// `mount` is the rule from the mount options, which precedes all others.
     pub fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32> {
         match self.replicator.policy_number(&expression(mount, rules)) {
             Err(error @ ReplicationError::TooManyPolicies(_)) => {
@@ -279,10 +283,10 @@ impl Policies {
 
     /// Returns the policy numbers of a file, one for each directory that links to it.
     pub fn policy_numbers(&self, ino: Ino, record: &InodeRecord) -> Result<Vec<u32>> {
-        if self.options.mount_rule.is_empty() && !self.has_rules() {
+        if self.options.mount_rule.is_empty() && !self.may_have_rules() {
             return Ok(Vec::new());
         }
-        self.collect_numbers(ino, record, |parent| self.rules(Some(parent), ""))
+        self.collect_numbers(ino, record, |parent| self.effective_rules(Some(parent), NO_RULE))
     }
 
     /// Like `policy_numbers`, by the rules in `view`.
@@ -292,13 +296,14 @@ impl Policies {
         ino: Ino,
         record: &InodeRecord,
     ) -> Result<Vec<u32>> {
-        if self.options.mount_rule.is_empty() && !self.has_rules() {
+        if self.options.mount_rule.is_empty() && !self.may_have_rules() {
             return Ok(Vec::new());
         }
 
         let rules_of = |directory| Self::rules_in(view, directory);
         match self.collect_numbers(ino, record, rules_of) {
-            // Only the current tree knows all directories of a file with several names.
+            // The directories of a file with several names come from the current tree, and `view`
+            // may lack one. Then use only the parent that the file's record names.
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
                 self.collect_numbers(ino, &InodeRecord { nlink: 1, ..record.clone() }, rules_of)
             }
@@ -306,6 +311,7 @@ impl Policies {
         }
     }
 
+    /// Returns the rules that `view` has on an inode and its ancestors, root first.
     fn rules_in(view: &TreeView<'_>, ino: Ino) -> Result<Vec<String>> {
         let load = |current| Ok(view.find_inode(current)?.ok_or(MetadataError::NotFound)?);
         Ok(Self::collect_rules(ino, load)?.into_iter().map(|(_, rule)| rule).collect())
@@ -326,9 +332,10 @@ impl Policies {
         directory: Ino,
         own: &str,
     ) -> Result<Option<String>> {
+        // The parts of a policy are its settings, as pairs of key and value.
         let base = self.policy.read().parts();
         let inherited = self.policy_of(directory)?;
-        let with_own = self.policy_below(Some(directory), own)?;
+        let with_own = self.policy_in_directory(Some(directory), own)?;
         let changed: Vec<_> =
             saved.parts().into_iter().filter(|part| !base.contains(part)).collect();
         if changed.iter().all(|part| with_own.parts().contains(part)) {
@@ -349,7 +356,8 @@ impl Policies {
         let rule = needed.join(",");
 
         // Registering a number turns on rule lookups for all inodes.
-        self.replicator.policy_number(&expression("", &self.rules(Some(directory), &rule)?))?;
+        self.replicator
+            .policy_number(&expression(NO_RULE, &self.effective_rules(Some(directory), &rule)?))?;
         Ok(Some(rule))
     }
 
@@ -384,8 +392,9 @@ impl Policies {
     /// Returns whether a move between these directories changes the rules that apply.
     pub fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool> {
         Ok(from != to
-            && self.has_rules()
-            && self.rules(Some(from), "")? != self.rules(Some(to), "")?)
+            && self.may_have_rules()
+            && self.effective_rules(Some(from), NO_RULE)?
+                != self.effective_rules(Some(to), NO_RULE)?)
     }
 
     /// Applies the destination's policy after a rename or link. Unless `is_walk_requested`, it
@@ -397,7 +406,8 @@ impl Policies {
         new_parent: Ino,
         is_walk_requested: bool,
     ) -> Result<()> {
-        // The walk for a rule that was set concurrently may have missed these inodes.
+        // Even if the caller found the rules equal before the move, one may have been set since,
+        // and its walk may have missed these inodes. So the rules are compared now.
         if !is_walk_requested {
             if !self.have_different_rules(old_parent, new_parent)? {
                 return Ok(());
@@ -415,7 +425,7 @@ impl Policies {
     /// Validates `rule` for an inode, and returns the policy that would result.
     pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
-        let inherited = self.policy_below(parent_of(ino, &inode), "")?;
+        let inherited = self.policy_in_directory(parent_of(ino, &inode), NO_RULE)?;
         let base = self.policy.read().clone();
         let checked = self.replicator.policies().check_rule(&base, &inherited, rule);
         checked.map_err(|error| VfsError::InvalidPolicy(error.to_string()))
@@ -439,18 +449,21 @@ impl Policies {
         self.locks.refuse_busy(ino)?;
 
         let inode = self.inodes.record(ino)?;
-        let rules = self.rules(parent_of(ino, &inode), rule)?;
+        let rules = self.effective_rules(parent_of(ino, &inode), rule)?;
         // Registering a number turns on rule lookups for all inodes.
-        self.replicator.policy_number(&expression("", &rules))?;
+        self.replicator.policy_number(&expression(NO_RULE, &rules))?;
         self.policy_rows.set_policy(ino, rule)?;
         self.inodes.reload(&[ino])?;
         self.policy_changed();
         Ok(())
     }
 
-    /// Evaluates all pins of a tree that was just recovered; the filesystem must be closed
-    /// afterwards. The pins have the volume's policy, so the pending walk runs only if some inode
-    /// has a rule.
+    /// Applies the policies to all pins of a tree that was just recovered, and queues the
+    /// replication that they need. This stops the walker, so the filesystem must be closed
+    /// afterwards.
+    ///
+    /// Recovered pins have the volume's policy. The pending walks are therefore only marked as
+    /// done, unless `has_rules` says that some inode has a rule.
     pub fn converge_recovered(&self, has_rules: bool) -> Result<()> {
         if has_rules {
             self.run_requested_walks()?;
@@ -488,8 +501,11 @@ impl Policies {
         if !candidates.is_empty() {
             self.policy_rows.each_policy(&mut |_, text| {
                 let (name, _) = split_rule(text);
-                let name = name.filter(|name| candidates.contains(*name));
-                used.extend(name.map(str::to_owned));
+                if let Some(name) = name
+                    && candidates.contains(name)
+                {
+                    used.insert(name.to_owned());
+                }
                 if used.len() == candidates.len() {
                     ControlFlow::Break(())
                 } else {
@@ -509,6 +525,7 @@ impl Policies {
     /// replicas. A pin that is also used outside `top` keeps its existing policies; a walk from the
     /// root recomputes them all. Returns the number of pins, which `progress` also receives.
     pub fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64> {
+        // The token identifies the present request. One that is made during the walk stays pending.
         let pending_walks = self.policy_rows.walks_due()?;
         let token = pending_walks.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
 
@@ -521,10 +538,15 @@ impl Policies {
         };
         match self.tree.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
-                self.walk_file(&mut walk, top, &inode, Some(&Arc::new(self.uncached_rules(top)?)))?;
+                self.walk_inode(
+                    &mut walk,
+                    top,
+                    &inode,
+                    Some(&Arc::new(self.uncached_rules(top)?)),
+                )?;
                 self.walk_directory(&mut walk, top, progress)?;
             }
-            Ok(inode) => self.walk_file(&mut walk, top, &inode, None)?,
+            Ok(inode) => self.walk_inode(&mut walk, top, &inode, None)?,
             Err(MetadataError::NotFound) => {}
             Err(error) => return Err(error.into()),
         }
@@ -546,6 +568,7 @@ impl Policies {
         let rules = Arc::new(self.uncached_rules(top)?);
         let mut stack = vec![UnvisitedDirectory { ino: top, rules }];
         while let Some(directory) = stack.pop() {
+            // A cookie is a position in the directory. Each page continues after the previous one.
             let mut cookie = 0;
             loop {
                 let page = match self.tree.read_directory(directory.ino, cookie, PAGE_ENTRIES) {
@@ -588,13 +611,13 @@ impl Policies {
             Arc::make_mut(&mut rules).push(inode.policy.clone());
         }
 
-        self.walk_file(walk, ino, &inode, Some(&rules))?;
+        self.walk_inode(walk, ino, &inode, Some(&rules))?;
         Ok((inode.kind == FileKind::Directory).then_some(UnvisitedDirectory { ino, rules }))
     }
 
     /// Adds the pin of one inode to the walk. `rules` holds the inherited rules and the inode's
     /// own, if the walk reached it through a directory. They are used only if it has a single name.
-    fn walk_file(
+    fn walk_inode(
         &self,
         walk: &mut Walk<'_>,
         ino: Ino,
@@ -603,7 +626,7 @@ impl Policies {
     ) -> Result<()> {
         let Some(root) = inode.content else { return Ok(()) };
         let numbers = match rules {
-            Some(rules) if has_one_name(inode) => stored_numbers(self.number_of("", rules)?),
+            Some(rules) if has_one_name(inode) => stored_numbers(self.number_of(NO_RULE, rules)?),
             _ => self.collect_numbers(ino, inode, |parent| self.uncached_rules(parent))?,
         };
         walk.add_pin(root, numbers)
@@ -628,6 +651,7 @@ impl Policies {
         self.policy_walker.stop();
     }
 
+    /// Wakes the walker's thread to run the pending walks. It does not undo [`Self::stop_walks`].
     pub fn resume_walks(&self) {
         self.policy_walker.wake();
     }

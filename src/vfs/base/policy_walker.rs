@@ -17,14 +17,16 @@ use crate::vfs::error::VfsError;
 const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
-struct Wake {
+struct Signals {
+    /// A walk has been requested since the thread last woke up.
     requested: bool,
     stopped: bool,
 }
 
+/// The state through which the walker signals its thread.
 #[derive(Default)]
 struct Shared {
-    wake: Mutex<Wake>,
+    signals: Mutex<Signals>,
     changed: Condvar,
 }
 
@@ -32,21 +34,21 @@ impl Shared {
     /// Waits until a walk is requested or `timeout` has passed. Returns false once the walker is
     /// stopped.
     fn await_request(&self, timeout: Option<Duration>) -> bool {
-        let mut wake = self.wake.lock();
-        while !wake.requested && !wake.stopped {
+        let mut signals = self.signals.lock();
+        while !signals.requested && !signals.stopped {
             let Some(timeout) = timeout else {
-                self.changed.wait(&mut wake);
+                self.changed.wait(&mut signals);
                 continue;
             };
-            if self.changed.wait_for(&mut wake, timeout).timed_out() {
+            if self.changed.wait_for(&mut signals, timeout).timed_out() {
                 break;
             }
         }
 
-        if wake.stopped {
+        if signals.stopped {
             return false;
         }
-        wake.requested = false;
+        signals.requested = false;
         true
     }
 }
@@ -57,7 +59,7 @@ pub(super) struct PolicyWalker {
     shared: Arc<Shared>,
     /// Held while pending walks run.
     walking: Mutex<()>,
-    /// Set if any inode may have a policy of its own.
+    /// Set if walks were pending at startup, in which case an inode may have a policy of its own.
     may_have_rules: AtomicBool,
     /// Incremented whenever the policy of an inode may have changed.
     version: AtomicU64,
@@ -72,18 +74,20 @@ impl Drop for PolicyWalker {
 }
 
 impl PolicyWalker {
+    /// Tells the thread to end, without waiting for it.
     pub fn stop(&self) {
-        self.shared.wake.lock().stopped = true;
+        self.shared.signals.lock().stopped = true;
         self.shared.changed.notify_all();
     }
 
+    /// Has the thread run the pending walks.
     pub fn wake(&self) {
-        self.shared.wake.lock().requested = true;
+        self.shared.signals.lock().requested = true;
         self.shared.changed.notify_all();
     }
 
     pub fn is_stopped(&self) -> bool {
-        self.shared.wake.lock().stopped
+        self.shared.signals.lock().stopped
     }
 
     /// Starts the thread, which calls `walk` at once and after each [`Self::wake`]. If `walk`
@@ -95,13 +99,13 @@ impl PolicyWalker {
         walk: impl Fn() -> Option<Result<(), VfsError>> + Send + 'static,
     ) -> std::io::Result<()> {
         self.may_have_rules.store(has_pending_walks, Ordering::Release);
-        self.shared.wake.lock().requested = true;
+        self.shared.signals.lock().requested = true;
         let shared = Arc::clone(&self.shared);
         let work = move || {
             let mut retry_delay = None;
             while shared.await_request(retry_delay) {
                 let Some(walked) = walk() else { return };
-                if shared.wake.lock().stopped {
+                if shared.signals.lock().stopped {
                     return;
                 }
 

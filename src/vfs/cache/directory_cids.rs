@@ -3,6 +3,9 @@
 //! A directory's CID depends on everything below it, so a change invalidates all of its ancestors.
 //! Each change also raises the version of the tree, and a CID that was computed across a change is
 //! not kept.
+//!
+//! A *walk* is the traversal of a subtree that computes a CID. Its result is a [`Link`], which is
+//! the CID together with the size of what it names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

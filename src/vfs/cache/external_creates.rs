@@ -78,7 +78,8 @@ impl ExternalCreates {
         name: &[u8],
         read_version: u64,
     ) -> Option<Duration> {
-        // In this order, a concurrent creation either finds the lease or is found here.
+        // The lease is recorded before the check. So a concurrent creation either finds the lease
+        // and waits for it, or is found by the check, and then no lease is granted.
         let lease = self.negative_dentries.record_miss(directory, name, Instant::now())?;
         self.may_cache(directory, read_version).then_some(lease)
     }

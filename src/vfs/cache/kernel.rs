@@ -31,6 +31,7 @@ component! {
     /// Invalidates the kernel's caches once it is connected, and limits what it may cache while
     /// files are being created without its knowledge, as by an import.
     pub(crate) struct KernelCaches() {
+        /// `None` until the filesystem is connected to a kernel.
         kernel: RwLock<Option<Arc<dyn KernelCache>>> = RwLock::default(),
         external_creates: ExternalCreates = ExternalCreates::default(),
     }
@@ -95,7 +96,8 @@ impl KernelCaches {
         name: &[u8],
         read_version: u64,
     ) -> Option<Duration> {
-        // These appear with the first snapshot or restore point.
+        // These folders appear with the first snapshot or restore point, so their absence must not
+        // be cached.
         if directory == Ino::ROOT && [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name) {
             return None;
         }

@@ -49,6 +49,7 @@ impl PendingAtimes {
         }
     }
 
+    /// Returns whether the mount's mode lets a read update the atime of this kind of inode.
     pub fn is_enabled_for(&self, kind: FileKind) -> bool {
         let mode = self.mode.load(Ordering::Relaxed);
         mode == AccessTimes::All as u8
@@ -121,8 +122,8 @@ impl PendingAtimes {
     }
 }
 
-/// Applies a pending time that was fetched before `record` was read. An atime that was set in the
-/// meantime takes precedence.
+/// Shows a pending access time in `record`, unless the record's atime has changed since the access.
+/// The caller must get `pending` before it reads `record`.
 pub(crate) fn overlay_atime(pending: Option<PendingAtime>, record: &mut InodeRecord) {
     if let Some(access) = pending.filter(|access| access.stored == record.atime) {
         record.atime = access.accessed_at;

@@ -23,6 +23,7 @@ pub(crate) const READ_RESOLUTION_S: i64 = 60 * 60;
 /// Last-read times that are not written yet, by root CID.
 #[derive(Default)]
 pub(crate) struct PendingReads {
+    /// The time of each content's last read, in seconds since the Unix epoch.
     pending: Mutex<HashMap<Cid, i64>>,
     /// When the oldest pending time was added.
     oldest_added_s: Mutex<Option<i64>>,
@@ -42,6 +43,7 @@ impl PendingReads {
         }
     }
 
+    /// Returns whether the pending times should be written now.
     pub fn is_due(&self, now: Timestamp) -> bool {
         let oldest_added_s = *self.oldest_added_s.lock();
         // Also due if the clock was set back or the table is full.

@@ -1,11 +1,13 @@
 //! The kernel's lookup counts, which keep an inode alive after its last name is removed.
 //!
 //! Every reply that carries an inode (lookup, create, link, readdirplus) adds one reference, and
-//! FORGET returns them. Until then the kernel may send any request for the inode: a path walk
-//! that lost a race with `rename`, an `O_PATH` descriptor or a working directory opens no handle.
+//! FORGET returns them. Until then the kernel may send any request for the inode, even if no
+//! handle is open: for an `O_PATH` descriptor, a working directory, or a path lookup that lost a
+//! race with `rename`. An inode without a name, an *orphan*, is therefore retained until its count
+//! reaches zero.
 //!
-//! The kernel's inode cache bounds the table. Inode numbers are dense, so neighbours share an
-//! entry.
+//! The table has only the inodes that are in the kernel's inode cache, which limits its size. Inode
+//! numbers are dense, so consecutive ones form a *group* that shares one entry.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -28,6 +30,7 @@ pub(crate) struct References {
 
 #[derive(Default)]
 struct Shard {
+    /// The counts of the inodes in each group, by [`Slot::group`].
     counts: FxHashMap<u64, [u32; GROUP_SIZE as usize]>,
     /// Inodes without a name that wait for their count to reach zero.
     orphans: FxHashSet<Ino>,

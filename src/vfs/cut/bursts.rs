@@ -24,8 +24,8 @@ use crate::types::Timestamp;
 const MAX_TEMPORARY_AGE_S: i64 = 10;
 /// A removal after this many new files may start to delete them.
 const MIN_NEW_FILES: u64 = 3;
-/// Points before bursts that can be created in a row. Each may store and upload a version of every
-/// open file, so their rate is limited.
+/// The size of the token bucket: the number of restore points that bursts can cause in a row. Each
+/// may store and upload a version of every open file, so their rate is limited.
 const MAX_PERMITS: u32 = 30;
 const PERMIT_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -70,7 +70,8 @@ impl State {
     }
 }
 
-/// Suspends the detection of mass changes until it is dropped.
+/// A guard that marks the files that are removed or replaced as lost on purpose. While one exists,
+/// the worker that watches for mass changes does not count lost files.
 pub(crate) struct IntendedLosses<'b> {
     bursts: &'b Bursts,
 }
@@ -87,10 +88,12 @@ impl Drop for IntendedLosses<'_> {
 /// points that they cause.
 #[derive(Default)]
 pub(crate) struct Bursts {
-    /// The quiet time that precedes a burst. It is set once automatic restore points are
-    /// maintained, to `None` if those are created only at intervals.
+    /// The quiet time that precedes a burst. It is unset until [`Bursts::enable`] is called for
+    /// automatic restore points, and `None` if those are created only at intervals.
     quiet: OnceLock<Option<Duration>>,
+    /// The number of requests so far that may have changed the tree.
     requests: AtomicU64,
+    /// The number of changes so far to staged (written but uncommitted) data.
     writes: AtomicU64,
     /// Files created since the last removal.
     new_files: AtomicU64,
@@ -143,8 +146,10 @@ impl Bursts {
         let mut state = self.state.lock();
         let follows_new_files = self.new_files.swap(0, Ordering::Relaxed) >= MIN_NEW_FILES;
         let is_old = time.seconds.saturating_sub(record.mtime.seconds) >= MAX_TEMPORARY_AGE_S;
+
         let is_first_old = is_old && ends_quiet_time(&mut state.last_old_removal, now, quiet);
-        if ends_quiet_time(&mut state.last_removal, now, quiet) || is_first_old {
+        let is_first = ends_quiet_time(&mut state.last_removal, now, quiet);
+        if is_first || is_first_old {
             return Some(BurstSign::Strong);
         }
         follows_new_files.then_some(BurstSign::Weak)

@@ -30,7 +30,7 @@ pub(super) struct FrozenData {
     /// The file's record, with the base content and the modification time of the staged data.
     pub record: InodeRecord,
     pub staging: FrozenStaging,
-    /// The leaves that were already hashed, by index.
+    /// The leaves (blocks of file data) that were already hashed, by index.
     pub hashed_leaves: BTreeMap<u64, Link>,
 }
 
@@ -41,6 +41,8 @@ fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
     }
 
     let staging = state.staging_mut()?.freeze();
+
+    // A hash is still valid if its leaf has not been written since, so has the same generation.
     let hashes = state.hashes_mut().for_staging(staging.id()).iter();
     let current = hashes.filter(|(leaf, hash)| staging.generation(**leaf) == hash.generation);
     let hashed_leaves = current.map(|(leaf, hash)| (*leaf, hash.link)).collect();
@@ -56,7 +58,7 @@ struct Files {
     captured: HashMap<Ino, Option<CapturedFile>>,
 }
 
-/// The cuts that have not seen every dirty file yet.
+/// The captures of all cuts in progress, to which writers hand the state of their files.
 pub(crate) struct Captures {
     /// The length of `active`, so that a write takes no lock while it is empty.
     count: AtomicUsize,
@@ -106,6 +108,7 @@ pub(super) struct Capture {
 }
 
 impl Capture {
+    /// Prepares a capture, which records nothing until [`Self::begin`].
     pub fn new(captures: &Arc<Captures>) -> Self {
         let files = Files { first_new_ino: Ino(0), captured: HashMap::new() };
         let files = Arc::new(OrderedMutex::new(&CAPTURED_FILES, files));

@@ -1,8 +1,9 @@
 //! Takes cuts on a follower. A *cut* is the tree at one moment, including uncommitted data.
 //!
-//! A follower has no uncommitted data of its own. The newest data of a file is in its *chain*: the
-//! patches that the writer has journaled since the file's last commit. To *seal* such a file is to
-//! hash its patched leaves into the local cache, which gives it a root CID. No stored record
+//! A *follower* is a mount that shows the changes of another machine, the writer. It has no
+//! uncommitted data of its own. The newest data of a file is in its *chain*: the patches that the
+//! writer has journaled since the file's last commit. To *seal* such a file is to hash its patched
+//! *leaves* (blocks of file data) into the local cache, which gives it a root CID. No stored record
 //! changes, and nothing is uploaded.
 
 use std::collections::BTreeMap;
@@ -56,8 +57,12 @@ impl FollowerCuts {
     /// Takes a cut of `top` and everything below it, once the patches of its files have arrived.
     pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
         let hold = self.store.hold();
+
+        // Take new views until one has no file whose patches are still missing.
         let start = Instant::now();
         let (view, files) = loop {
+            // Subscribe first, so that no update is missed. The `stable` guard keeps updates out,
+            // so that the view and the patches belong to the same moment.
             let updated = self.locks.watch_commits();
             let stable = self.following.stable_view();
             let view = self.views.now()?;
@@ -92,7 +97,8 @@ impl FollowerCuts {
                 let text = format!("cannot read {}: {error}", self.inodes.event_subject(ino));
                 VfsError::Latched(error.errno(), text)
             })?;
-            // A file that the writer has sealed lacks only its blocks, which may never be uploaded.
+            // If the writer has committed the file, the view has the right CID already. Sealing it
+            // here only supplied the blocks, which the writer may never upload.
             if !file.chain.is_sealed(&stored) {
                 sealed.push(commit);
             }
@@ -106,7 +112,8 @@ impl FollowerCuts {
         let leaf_size = u64::from(self.options.profile.chunk_size);
         let size = file.chain.size;
 
-        // The leaves of another profile cannot be reused.
+        // A profile is the way in which content is split into blocks. The leaves of the base can be
+        // reused only if it has the volume's own profile, whose name is empty.
         let base = match file.base() {
             Some(root) => self.catalog.content(&root)?.filter(|base| base.profile.is_empty()),
             None => None,

@@ -2,9 +2,9 @@
 //! `src/docs/design/history.md`). Everything that saves a state starts from one.
 //!
 //! The moment is a point in the order of metadata commits. No writer is stopped for it. Instead,
-//! the first change of each file after that point freezes what the file had (`capture`), and the
-//! cut itself freezes the files that nobody changes. Frozen data is then hashed and stored without
-//! any lock (`seal`).
+//! the first change of each file after that point first *freezes* it, which records the data that
+//! it had (`capture`). The cut itself freezes the files that nobody changes. Frozen data is then
+//! *sealed*, that is hashed and stored, without any lock (`seal`).
 //!
 //! A change that began before the moment is part of the cut, and one that began after it is not. So
 //! whatever an included change depends on is included too, as after a power cut.
@@ -52,6 +52,7 @@ impl Cut<'_> {
             if inode.nlink > 1 {
                 return Ok(None);
             }
+            // Climb until a directory is in the set already, along with all of its ancestors.
             while directories.insert(inode.parent) {
                 inode = self.view.inode(inode.parent)?;
             }
@@ -66,7 +67,8 @@ fn roots_of(commits: &[ContentCommit]) -> Vec<Cid> {
     commits.iter().filter(|commit| commit.enqueue).filter_map(|commit| commit.root).collect()
 }
 
-/// Returns the record of a file if it may have a name at or below `top`.
+/// Returns the record of a file if it may have a name at or below `top`. A record names only one
+/// parent, so a file with several names is always included.
 fn record_below(
     view: &TreeView<'_>,
     ino: Ino,

@@ -8,6 +8,9 @@
 //!
 //! To *seal* a file is to hash and store its uncommitted data. A *burst* is a run of changes after
 //! a quiet time, such as an `rm -r`; a point is begun just before one, so that it can be undone.
+//!
+//! A *pinned* point, such as a scheduled one, holds references to its content like a snapshot. Any
+//! other point may store an open file as a *delta*, which has only the bytes that have changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +108,7 @@ impl PointMaker {
         self.committer.commit_closed_files();
 
         let mut state = self.point.lock();
-        self.finish_begun(&mut state)?;
+        self.finish_begun_point(&mut state)?;
         let begun = self.begin_point(kind)?;
         self.finish_point(&mut state, begun)
     }
@@ -113,23 +116,23 @@ impl PointMaker {
     /// Returns the [`RestorePoint::state`] of the newest point, if nothing has changed since.
     pub fn unchanged_state(&self) -> Result<Option<u64>> {
         let mut state = self.point.lock();
-        self.finish_begun(&mut state)?;
+        self.finish_begun_point(&mut state)?;
 
-        let is_written = state.writes != self.bursts.writes();
+        let has_new_writes = state.writes != self.bursts.writes();
         let unchanged_state = self.points.unchanged_state()?;
-        Ok(if is_written { None } else { unchanged_state })
+        Ok(if has_new_writes { None } else { unchanged_state })
     }
 
-    /// Creates an unlisted point, unless the newest point has the present state.
+    /// Creates a point that users do not see, unless the newest point has the present state.
     pub fn ensure_current(&self) -> Result<()> {
         let mut state = self.point.lock();
-        self.finish_begun(&mut state)?;
-        let is_written = state.writes != self.bursts.writes();
+        self.finish_begun_point(&mut state)?;
+        let has_new_writes = state.writes != self.bursts.writes();
         drop(state);
 
         let newest = self.points.list().newest_finished().map(|point| point.number);
         let is_current = match newest {
-            Some(number) if !is_written => self.points.is_current(number)?,
+            Some(number) if !has_new_writes => self.points.is_current(number)?,
             _ => false,
         };
         if !is_current {
@@ -140,7 +143,7 @@ impl PointMaker {
 
     /// Completes the point that a request has begun, if any.
     pub fn finish(&self) -> Result<()> {
-        self.finish_begun(&mut self.point.lock())
+        self.finish_begun_point(&mut self.point.lock())
     }
 
     /// Begins a restore point if the removal of `record` starts a burst. It must be called with no
@@ -175,7 +178,7 @@ impl PointMaker {
 
     /// Returns whether a request may wait while the uncommitted data is sealed: there is little of
     /// it, and sealing it needs no backend.
-    fn is_quickly_sealed(&self) -> bool {
+    fn can_seal_quickly(&self) -> bool {
         let mut records = Vec::new();
         let mut bytes = 0u64;
         for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
@@ -199,7 +202,7 @@ impl PointMaker {
             if offset >= length {
                 continue;
             }
-            // Whoever seals the file reports a block that cannot be read.
+            // This reads only the local store. Whoever seals the file reports an unreadable block.
             let Ok(Some(block)) = self.replicator.here(&id) else { return false };
             if id.codec() == cid::RAW {
                 continue;
@@ -216,8 +219,8 @@ impl PointMaker {
     }
 
     /// Finishes the begun point on another thread, so that the request's wait has a limit. Returns
-    /// false if that was reached.
-    fn finish_quickly(self: &Arc<Self>) -> Result<bool> {
+    /// false if the point is still unfinished after `QUICK_DEADLINE`.
+    fn finish_within_deadline(self: &Arc<Self>) -> Result<bool> {
         let maker = Arc::clone(self);
         match within(QUICK_DEADLINE, move || maker.finish()).map_err(ReplicationError::Io)? {
             Some(finished) => finished.map(|()| true),
@@ -235,12 +238,13 @@ impl PointMaker {
         }
 
         // The request waits for the previous point only if little data remains to be sealed.
-        let is_quick = self.is_quickly_sealed();
+        let is_quick = self.can_seal_quickly();
         let wait = if is_quick { QUICK_DEADLINE } else { Duration::ZERO };
         let Some(mut state) = self.point.try_lock_for(wait) else { return Ok(()) };
         if is_quick && state.is_quick && state.begun.is_some() {
+            // The thread that finishes the previous point needs this lock.
             drop(state);
-            if !self.finish_quickly()? {
+            if !self.finish_within_deadline()? {
                 return Ok(());
             }
             let Some(relocked) = self.point.try_lock_for(wait) else { return Ok(()) };
@@ -256,6 +260,7 @@ impl PointMaker {
         if has_changed && bursts.take_permit(sign) {
             state.begun = Some(self.begin_point(PointKind::BeforeBurst)?);
             state.is_quick = is_quick;
+            // The point still has to be finished, so the volume must not count as idle.
             self.replicator.registry().activity().note();
         }
         Ok(())
@@ -266,13 +271,15 @@ impl PointMaker {
         let hold = self.store.hold();
         let writes = self.bursts.writes();
         let capture = Capture::new(&self.captures);
+
+        // This runs at the point's moment. Inodes that are allocated later are not captured.
         let at_cut = || capture.begin(self.db.numbers_from());
         let point = self.points.begin(kind, self.clock.now(), at_cut)?;
         Ok(BegunPoint { point, capture, writes, hold })
     }
 
     /// Finishes the point that a request has begun, if any, after committing the closed files.
-    fn finish_begun(&self, state: &mut PointState) -> Result<()> {
+    fn finish_begun_point(&self, state: &mut PointState) -> Result<()> {
         let Some(begun) = state.begun.take() else { return Ok(()) };
         self.committer.commit_closed_files();
         self.finish_point(state, begun).map(drop)
@@ -323,6 +330,8 @@ impl PointMaker {
         let files = self.cuts.end_capture(capture);
         let view = self.views.at(point.number)?;
         let mut sealed = Vec::new();
+        // `tips` has the newest delta of each file. A pinned point makes no deltas, so it leaves
+        // them for the next point to continue from.
         let previous_tips = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
         let mut deltas = DeltaWriter::new(&self.deltas, previous_tips);
         for (ino, file) in files {

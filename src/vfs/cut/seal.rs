@@ -32,7 +32,7 @@ use crate::vfs::write::content_builder::{ContentBuilder, Rebuild};
 use crate::vfs::write::leaf_hashes::LeafHash;
 use crate::vfs::write::stranded::StrandedFiles;
 
-/// Minimum number of leaves that are worth a thread.
+/// Minimum number of leaves (blocks of file data) that are worth a thread.
 const LEAVES_PER_THREAD: usize = 4;
 
 /// The difference between the sealed data of a file and its committed content.
@@ -70,6 +70,7 @@ component! {
         builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
         committer: Arc<Committer> = Arc::clone(&write.committer),
         deltas: Arc<Deltas> = Arc::clone(deltas),
+        /// Takes the cuts on a mount that shows the changes of another machine. `None` on a writer.
         follower: Option<Arc<FollowerCuts>> =
             base.following.is_following().then(|| FollowerCuts::new(shared, base, write)),
     }
@@ -95,6 +96,7 @@ impl Cuts {
         let any_file = None;
         self.stranded.refuse_held(any_file)?;
 
+        // The hold keeps garbage collection from deleting the content that the view refers to.
         let hold = self.store.hold();
         let capture = Capture::new(&self.captures);
         // The callback runs at the moment of the cut, while no metadata can be committed. It
@@ -170,7 +172,7 @@ impl Cuts {
         let changes = self.store_frozen_leaves(&data)?;
 
         let FrozenData { record, staging, .. } = data;
-        let id = staging.id();
+        let staging_id = staging.id();
         let original_size = staging.original_size();
         let size = staging.len();
         let mut hashes = Vec::with_capacity(changes.leaves.len());
@@ -178,8 +180,10 @@ impl Cuts {
             let generation = staging.generation(index);
             hashes.push((index, LeafHash { generation, link, checksums: None }));
         }
+
+        // This fails if the bytes that were hashed may differ from those that were written.
         staging.confirm()?;
-        self.share_hashes(ino, id, hashes);
+        self.share_hashes(ino, staging_id, hashes);
 
         let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };
         let commit = self.builder.store_nodes(&rebuild, policy_numbers)?;
@@ -196,6 +200,7 @@ impl Cuts {
             && state.staging().is_some_and(|live| live.id() == staging)
         {
             let live_hashes = state.hashes_mut().for_staging(staging);
+            // A leaf's generation rises when it is written. Keep the hash of the newer data.
             for (index, hash) in hashes {
                 if live_hashes.get(&index).is_none_or(|newest| newest.generation < hash.generation)
                 {
@@ -207,6 +212,7 @@ impl Cuts {
 
     /// Hashes and stores the changed leaves, in parallel when there are many.
     fn store_frozen_leaves(&self, data: &FrozenData) -> Result<Changed> {
+        // An imported file may be split into blocks differently from the volume's own files.
         let has_other_profile = !data.record.profile.is_empty();
         let StagedLeaves { data: dirty, zeros } =
             data.staging.leaves_to_commit(has_other_profile)?;
@@ -244,6 +250,7 @@ impl Cuts {
         for node in self.nodes.all() {
             // The lock also waits for a change that began before the cut.
             self.captures.before_change(node.ino, &mut node.state.write());
+            // Drop the node from memory if the file is closed and clean.
             self.nodes.retire(&node);
         }
         capture.into_files()
@@ -255,8 +262,8 @@ impl Cuts {
         VfsError::Latched(error.errno(), text)
     }
 
-    /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
-    /// Returns the root CIDs that the caller must submit for replication.
+    /// Makes the content that a cut has sealed durable and adds it to the catalog, so that files
+    /// can refer to it. Returns the root CIDs that the caller must submit for replication.
     pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>> {
         self.sync_sealed(&cut.sealed)?;
         self.catalog.record_unreferenced(&cut.sealed)?;

@@ -15,6 +15,7 @@ use crate::types::{Cid, Ino};
 /// A point whose moment is fixed, and whose dirty files are still to be sealed.
 pub(super) struct BegunPoint {
     pub point: RestorePoint,
+    /// Collects the data that the dirty files had at the point's moment.
     pub capture: Capture,
     /// The value of `Bursts::writes` just before the point's moment.
     pub writes: u64,
@@ -26,7 +27,8 @@ pub(super) struct BegunPoint {
 #[derive(Default)]
 pub(super) struct PointState {
     pub begun: Option<BegunPoint>,
-    /// So little was uncommitted at the moment of `begun` that a request may finish it.
+    /// Whether so little data was uncommitted at the moment of `begun` that a filesystem request
+    /// may wait for the point to be finished.
     pub is_quick: bool,
     /// The value of `Bursts::writes` just before the newest point. A higher value shows that a file
     /// has been written since.

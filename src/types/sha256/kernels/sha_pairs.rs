@@ -17,6 +17,7 @@ pub const LANES: usize = 2;
 
 /// The round constants, four to a vector.
 const CONSTANTS: [__m128i; 16] = transmute!(ROUND_CONSTANTS);
+/// The shuffle that turns the big-endian words of a message into native ones.
 const SWAP: __m128i = transmute!(BYTE_SWAP);
 
 /// The working variables `a` to `h` of one message, as the instructions arrange them.
@@ -94,6 +95,7 @@ pub fn compress(state: &mut [[u32; LANES]; 8], lanes: [&[Chunk]; LANES]) {
         }
         in_turns!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
 
+        // SHA-256 ends each chunk by adding the state from before it.
         first.abef = _mm_add_epi32(first.abef, first_before.abef);
         first.cdgh = _mm_add_epi32(first.cdgh, first_before.cdgh);
         second.abef = _mm_add_epi32(second.abef, second_before.abef);

@@ -24,7 +24,8 @@ const SECTOR: usize = 512;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Index {
     pub file_size: u64,
-    /// All runs of leaves that are zero in the file, and may not be in the base.
+    /// The runs of leaves that are all zeros in the file, but not necessarily in the base. Unlike
+    /// `leaves`, this list is complete, and replaces that of the previous delta.
     pub zeros: Vec<Range<u64>>,
     /// The leaves that have changed since the previous delta of the chain, or since the base.
     pub leaves: Vec<LeafEdit>,
@@ -33,9 +34,13 @@ pub(super) struct Index {
 /// Turns the previous state of a leaf, truncated or zero-extended to `size`, into the new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LeafEdit {
+    /// The position of the leaf in the file, counted in leaves.
     pub index: u64,
+    /// The CID of the leaf after the edit.
     pub cid: Cid,
+    /// The length of the leaf after the edit, in bytes.
     pub size: u32,
+    /// The ranges of bytes within the leaf that the delta replaces.
     pub ranges: Vec<Range<u32>>,
 }
 
@@ -64,6 +69,7 @@ impl LeafEdit {
         Self { index, cid, size: start, ranges }
     }
 
+    /// Returns the number of changed bytes that the delta stores for this edit.
     pub fn data_len(&self) -> usize {
         self.ranges.iter().map(ExactSizeIterator::len).sum()
     }

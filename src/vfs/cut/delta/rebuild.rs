@@ -54,15 +54,17 @@ struct RebuiltVersion {
 }
 
 /// A file that is shown below `.restore-points`, and has content.
-struct BrowsedFile {
+struct RestorePointFile {
     root: Cid,
     record: InodeRecord,
 }
 
 /// The deltas of one version, oldest first.
 struct Chain<'c> {
+    /// Gives access to the store and to the content that the deltas are read from.
     deltas: &'c Deltas,
-    versions: &'c [VersionDelta],
+    /// The record of each delta, which names the content that has its bytes.
+    records: &'c [VersionDelta],
     is_cancelled: IsCancelled<'c>,
 }
 
@@ -73,7 +75,7 @@ impl Chain<'_> {
             return Err(Errno::INTR.into());
         }
 
-        let VersionDelta { data, data_size, .. } = self.versions[delta];
+        let VersionDelta { data, data_size, .. } = self.records[delta];
         if offset.saturating_add(len) > data_size {
             return Err(content_error(damaged("is too short")));
         }
@@ -85,7 +87,7 @@ impl Chain<'_> {
 
     /// Reads the index of a delta, whose length is in the delta's trailer.
     fn read_index(&self, delta: usize) -> Result<Index> {
-        let end = self.versions[delta].data_size.saturating_sub(TRAILER_LEN as u64);
+        let end = self.records[delta].data_size.saturating_sub(TRAILER_LEN as u64);
         let mut trailer = [0; TRAILER_LEN];
         trailer.copy_from_slice(&self.read(delta, end, TRAILER_LEN as u64)?);
         let len = Index::len_in(trailer).map_err(content_error)?;
@@ -97,8 +99,9 @@ impl Chain<'_> {
     fn changes(&self) -> Result<ChainChanges> {
         let mut changes = Changed::default();
         let mut edits: BTreeMap<u64, Vec<StoredEdit>> = BTreeMap::new();
-        for delta in 0..self.versions.len() {
+        for delta in 0..self.records.len() {
             let index = self.read_index(delta)?;
+            // Each index lists all runs of zeros, so only the newest list counts.
             changes.zeros = index.zeros;
             let mut next_offset = 0;
             for edit in index.leaves {
@@ -125,7 +128,7 @@ impl Chain<'_> {
     /// Stores the missing blocks of the version `record`.
     fn rebuild(&self, ino: Ino, record: &InodeRecord) -> Result<RebuiltVersion> {
         let deltas = self.deltas;
-        let Some(&VersionDelta { base, base_size, .. }) = self.versions.first() else {
+        let Some(&VersionDelta { base, base_size, .. }) = self.records.first() else {
             return Err(content_error(damaged("is missing")));
         };
 
@@ -145,9 +148,11 @@ impl Chain<'_> {
             return Err(content_error(damaged("does not match the file's CID")));
         }
 
+        // Retain the blocks before storing them, so that none is deleted in the meantime.
         let leaves = changes.leaves.values().map(|link| link.cid);
         let retained =
             deltas.store.retain(leaves.chain(nodes.iter().map(|node| node.cid)).collect());
+        // Both maps have the same keys, the indexes of the changed leaves.
         for ((index, link), edits) in changes.leaves.iter().zip(edits.values()) {
             if deltas.store.contains(&link.cid)? {
                 continue;
@@ -169,17 +174,19 @@ impl Chain<'_> {
 
 impl Deltas {
     /// Returns the file `ino` if it is in a restore point and has content.
-    fn browsed_file(&self, ino: Ino) -> Result<Option<BrowsedFile>> {
+    fn restore_point_file(&self, ino: Ino) -> Result<Option<RestorePointFile>> {
         if !ino.is_in_restore_points() {
             return Ok(None);
         }
         let record = self.inodes.record(ino)?;
-        Ok(record.content.map(|root| BrowsedFile { root, record }))
+        Ok(record.content.map(|root| RestorePointFile { root, record }))
     }
 
     /// Returns whether opening a file may download its deltas. The open itself reports any error.
     pub fn opens_by_rebuilding(&self, ino: Ino) -> bool {
-        let Ok(Some(BrowsedFile { root, .. })) = self.browsed_file(ino) else { return false };
+        let Ok(Some(RestorePointFile { root, .. })) = self.restore_point_file(ino) else {
+            return false;
+        };
         self.delta_rows.deltas_to_rebuild(&root).is_ok_and(|deltas| deltas.is_some())
     }
 
@@ -189,14 +196,17 @@ impl Deltas {
         ino: Ino,
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Option<RetainedBlocks>> {
-        let Some(BrowsedFile { root, record }) = self.browsed_file(ino)? else { return Ok(None) };
+        let Some(RestorePointFile { root, record }) = self.restore_point_file(ino)? else {
+            return Ok(None);
+        };
         let Some(deltas) = self.delta_rows.deltas_to_rebuild(&root)? else { return Ok(None) };
-        let chain = Chain { deltas: self, versions: &deltas, is_cancelled };
+        let chain = Chain { deltas: self, records: &deltas, is_cancelled };
         Ok(Some(chain.rebuild(ino, &record)?.retained))
     }
 
     /// Rebuilds the files at or below `top` that are stored as deltas. `view` is a restore point,
-    /// or `top` is shown in one. The caller must have a hold on the store.
+    /// or `top` is shown in one. The caller must have a `Hold` on the store, which keeps garbage
+    /// collection from deleting the rebuilt blocks.
     pub fn rebuild_below(
         &self,
         view: &TreeView<'_>,
@@ -217,12 +227,14 @@ impl Deltas {
     ) -> Result<Vec<ContentCommit>> {
         let mut commits = Vec::new();
         for (root, delta) in self.delta_rows.version_deltas()? {
+            // Below `.restore-points`, a file has another inode number in each point. If `top` is
+            // there, translate the file's number into that of the same point.
             let ino = top.point_slot().map_or(delta.ino, |slot| delta.ino.in_point(slot));
             if view.find_inode(ino)?.is_some_and(|record| record.content == Some(root))
                 && let Some(record) = record_below(view, ino, top)?
                 && let Some(deltas) = chain_of(&root)?
             {
-                let chain = Chain { deltas: self, versions: &deltas, is_cancelled };
+                let chain = Chain { deltas: self, records: &deltas, is_cancelled };
                 let RebuiltVersion { commit, .. } = chain.rebuild(ino, &record)?;
                 commits.push(commit);
             }
@@ -241,6 +253,7 @@ impl Deltas {
         is_cancelled: IsCancelled<'_>,
     ) -> Result<()> {
         let rows = &self.delta_rows;
+        // A version is rebuilt only if it cannot be read as blocks, but can as deltas.
         let chain_of = |root: &Cid| {
             let has_blocks = self.catalog.is_stored_in_blocks(root)?
                 && rows.block_availability(root, sources)? == Availability::Readable;

@@ -21,7 +21,8 @@ use crate::vfs::write::content_builder::Rebuild;
 /// The number of files that one restore point stores as deltas. Further files are uploaded as
 /// blocks.
 const MAX_FILES: usize = 64;
-/// A chain retains its leaves, and may take at most this part of a cache for them.
+/// A chain keeps its changed leaves in the local store. If that is a cache, they may take up at
+/// most its capacity divided by this number.
 const CACHE_DIVISOR: u64 = 4;
 
 /// Stores the deltas of one restore point.
@@ -77,6 +78,7 @@ impl<'v> DeltaWriter<'v> {
             has_base_reference: false,
         };
 
+        // The delta's blocks must be durable before a record refers to them.
         deltas.store.sync_appended()?;
         if !deltas.delta_rows.add_version_delta(&root, &delta, &data, deltas.clock.now())? {
             return Ok(false);
@@ -111,8 +113,10 @@ fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) 
     let leaf_bytes: u64 = edit.changes.leaves.values().map(|link| link.size).sum();
     let pending = deltas.nodes.get(commit.ino).and_then(|node| node.pending.get());
     let is_costly = pending.is_some_and(|changes| is_costly_to_upload(leaf_bytes, changes.written));
+    // A profile is the way in which content is split into blocks. An empty name is the volume's.
     let has_volume_profile = deltas.options.profile.raw_leaves && edit.base.profile.is_empty();
-    if !is_costly || !has_volume_profile || !commit.enqueue {
+    let needs_replicas = commit.enqueue;
+    if !is_costly || !has_volume_profile || !needs_replicas {
         return Ok(false);
     }
 
@@ -133,6 +137,7 @@ fn store_delta(
     let mut content = GrowingContent { deltas, buffer: Vec::new(), stored: Changed::default() };
     let mut leaves = Vec::new();
     for (index, link) in &edit.changes.leaves {
+        // Compare with the leaf as the previous delta left it, or else with that of the base.
         let old = match previous.and_then(|tip| tip.leaves.get(index)) {
             Some(old) if old == link => continue,
             Some(old) => deltas.fetch.load(&old.cid)?.to_vec(),
@@ -146,6 +151,8 @@ fn store_delta(
     let index = Index { file_size: commit.size, zeros: edit.changes.zeros.clone(), leaves };
     content.buffer.extend(index.encode().map_err(|error| VfsError::Content(error.into()))?);
     content.store_remainder()?;
+
+    // Build the DAG over the delta's leaves, as for a file that was empty before.
     let rebuild = Rebuild {
         ino: commit.ino,
         record: &InodeRecord { content: None, holes: 0, ..edit.base.clone() },
@@ -161,6 +168,7 @@ struct GrowingContent<'v> {
     deltas: &'v Deltas,
     /// The bytes that follow the stored leaves.
     buffer: Vec<u8>,
+    /// The leaves that have been stored so far.
     stored: Changed,
 }
 
