@@ -1,5 +1,8 @@
-//! Executes requests for a token that is bound to a local user. Responses contain only the names
-//! and CIDs that the user could find in the mount. Requests not listed here are refused.
+//! Executes API requests whose access token is bound to a local user.
+//!
+//! The daemon runs with the permissions of the volume's owner, so this module applies the user's
+//! file permissions instead. A response contains only the names and CIDs (content identifiers) that
+//! the user could find in the mount. A request that [`execute`] does not list is refused.
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -85,7 +88,8 @@ fn list_visible_files(
     encode(&page)
 }
 
-/// Requires read access to the whole subtree, because a path's CID depends on everything below it.
+/// Fails unless `caller` may read `path` and everything below it. The whole subtree is required,
+/// because the CID of a path depends on all of it.
 fn check_readable(volume: &Volume, caller: &Principal, path: &[u8]) -> Result<()> {
     let (names, display_path) = split_path(path)?;
     let ino = find_as(volume, caller, Ino::ROOT, &names, Principal::SEARCH, &display_path)?;
@@ -95,8 +99,11 @@ fn check_readable(volume: &Volume, caller: &Principal, path: &[u8]) -> Result<()
     Err(denied(&display_path))
 }
 
-/// Drops an entry that listing the directories below `top` would not reveal, and the CID of a
-/// file that cannot be read. `depth` is the number of names in the path of `top`.
+/// Returns what `caller` may see of one entry of a listing of the directory `top`, whose path has
+/// `depth` components.
+///
+/// Returns `None` if `caller` could not find the entry by listing directories. If `caller` may not
+/// read the entry, its `pin` field is removed, because that contains its CID.
 fn filter_entry(
     volume: &Volume,
     caller: &Principal,

@@ -1,8 +1,10 @@
 //! Moves an original file out of its place before `cairn adopt` deletes it.
 //!
-//! Once a file is *set aside* under a private name, no program can open it by its usual path. It
-//! can then be compared with its copy in the volume without a race, and be either removed or put
-//! back.
+//! An *original* is a file of the adopted folder that has been copied into the volume. Once it is
+//! *set aside* under a private name, no program can open it by its usual path. It can then be
+//! compared with its copy without a race, and be either removed or put back.
+//!
+//! A [`Link`] is one name of a file. Each name is set aside separately.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -33,26 +35,29 @@ pub(super) struct AsidePath {
     pub path: PathBuf,
 }
 
-/// Sets originals aside, finds them again and removes them. They go to the work directory or, if
-/// that is on another filesystem, to a hidden name in their own directory.
-pub(super) struct Aside<'a> {
+/// Sets originals aside, finds them again and removes them. They go to the work directory, which
+/// Cairn creates at the top of the folder. If that is on another filesystem, they get a hidden name
+/// in their own directory instead.
+pub(super) struct AsideArea<'a> {
     folder: &'a Folder,
-    work: Directory,
-    /// The names that `/proc` shows as open for writing, for files that cannot have a lease.
+    work_directory: Directory,
+    /// The names that `/proc` shows as open for writing. This is the fallback for files on which
+    /// [`has_writer`] cannot take a lease (`F_SETLEASE`) to detect writers.
     open_for_writing: OnceLock<HashSet<OsString>>,
 }
 
-impl<'a> Aside<'a> {
-    pub fn new(folder: &'a Folder, work: Directory) -> Self {
-        Self { folder, work, open_for_writing: OnceLock::new() }
+impl<'a> AsideArea<'a> {
+    pub fn new(folder: &'a Folder, work_directory: Directory) -> Self {
+        Self { folder, work_directory, open_for_writing: OnceLock::new() }
     }
 
     /// Sets an original aside. Returns false if it is gone.
-    pub fn take(&self, link: &Link) -> io::Result<bool> {
+    pub fn set_aside(&self, link: &Link) -> io::Result<bool> {
         let moved = self.folder.directory(&link.directory).and_then(|directory| {
             let original = directory.entry(&link.name);
+            // The immutable and append-only flags would forbid the rename.
             set_flags(&original, 0)?;
-            match rename_new(&original, &self.work.entry(link.work_name())) {
+            match rename_new(&original, &self.work_directory.entry(link.work_name())) {
                 // The directories are on different disks of a union, or have different quotas.
                 Err(error) if error.kind() == ErrorKind::CrossesDevices => {
                     rename_new(&original, &directory.entry(link.hidden_name()))
@@ -65,16 +70,19 @@ impl<'a> Aside<'a> {
 
     /// Returns where an original is, if it is set aside.
     pub fn find(&self, link: &Link) -> io::Result<Option<AsidePath>> {
-        let path = self.work.entry(link.work_name());
+        let path = self.work_directory.entry(link.work_name());
         if if_present(path.symlink_metadata())?.is_some() {
             return Ok(Some(AsidePath { _directory: None, path }));
         }
 
-        if_present(self.folder.directory(&link.directory).and_then(|directory| {
-            let path = directory.entry(link.hidden_name());
-            path.symlink_metadata()?;
-            Ok(AsidePath { _directory: Some(directory), path })
-        }))
+        let Some(directory) = if_present(self.folder.directory(&link.directory))? else {
+            return Ok(None);
+        };
+        let path = directory.entry(link.hidden_name());
+        if if_present(path.symlink_metadata())?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(AsidePath { _directory: Some(directory), path }))
     }
 
     /// Deletes an original that is set aside. Fails with `NotFound` if it is not.
@@ -82,8 +90,9 @@ impl<'a> Aside<'a> {
         fs::remove_file(&self.find(link)?.ok_or(ErrorKind::NotFound)?.path)
     }
 
-    /// Returns for each of `links` whether it equals the inode `copy`. Each is read through its own
-    /// name, because inode numbers do not prove that two names are one file.
+    /// Returns for each of `links` whether it equals `copy`, an inode of the volume. A link that is
+    /// not set aside, or that is open for writing, counts as different. Each is read through its
+    /// own name, because equal inode numbers do not prove that two names are one file.
     pub fn compare(&self, vfs: &Arc<Vfs>, links: &[&Link], copy: Ino) -> io::Result<Vec<bool>> {
         let expected = Attributes::of_inode(vfs, copy).map_err(io::Error::other)?;
         let mut first_inode = None;
@@ -96,14 +105,16 @@ impl<'a> Aside<'a> {
             };
             let original = fs::symlink_metadata(&aside.path)?;
 
-            // A name that has become a file of its own must not stay a link in the volume.
+            // If a name now refers to another inode than the first name does, it counts as
+            // different. Otherwise the volume would keep the two as hard links of one file.
             let mut is_equal = *first_inode.get_or_insert(original.ino()) == original.ino();
             if is_equal && original.is_file() && expected.kind == FileKind::File {
                 let file = open_for_reading(&aside.path)?;
-                // An open that began before the move can end during the comparison.
-                is_equal = !self.is_written(&file, links)?
+                // An `open` that looked up the path before the rename can return during the
+                // comparison, so check for writers both before and after it.
+                is_equal = !self.is_open_for_writing(&file, links)?
                     && VolumeFile::open(vfs, copy)?.equals(&file)?
-                    && !self.is_written(&file, links)?;
+                    && !self.is_open_for_writing(&file, links)?;
             }
             is_equal_by_link.push(is_equal && expected.matches(Attributes::of_plain(&aside.path)?));
         }
@@ -112,9 +123,9 @@ impl<'a> Aside<'a> {
     }
 
     /// Returns whether a program can write to `file`, through any of its `links`.
-    fn is_written(&self, file: &File, links: &[&Link]) -> io::Result<bool> {
-        if let Some(is_written) = has_writer(file)? {
-            return Ok(is_written);
+    fn is_open_for_writing(&self, file: &File, links: &[&Link]) -> io::Result<bool> {
+        if let Some(is_open_for_writing) = has_writer(file)? {
+            return Ok(is_open_for_writing);
         }
 
         // The file cannot have a lease, so look for its private names in `/proc`.

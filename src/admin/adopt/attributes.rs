@@ -22,8 +22,9 @@ use crate::runtime::SavedAttributes;
 use crate::types::{FileKind, Ino, Name, Timestamp, acl};
 use crate::vfs::{SetAttr, Vfs, VfsError};
 
-/// `chattr +i` and `+a`. `statx` reports them in the same bits.
-const FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+/// The immutable (`chattr +i`) and append-only (`chattr +a`) flags. They are the only inode flags
+/// that this module handles. `statx` reports them in the same bits as `FS_IOC_GETFLAGS`.
+const CHATTR_FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 /// The longest value of an extended attribute, and the longest list of names.
 const MAX_XATTR_BYTES: usize = 64 << 10;
 /// The bits of a mode apart from the file type.
@@ -47,6 +48,7 @@ const CREATE_OR_REPLACE: (bool, bool) = (false, false);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Attributes {
     pub kind: FileKind,
+    /// The permission bits, without the file type.
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
@@ -63,7 +65,7 @@ pub(super) struct Attributes {
 }
 
 /// Returns whether a volume can store the extended attribute `name`.
-pub(super) fn is_storable(name: &[u8]) -> bool {
+pub(super) fn is_storable_xattr(name: &[u8]) -> bool {
     let namespaces: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
     let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
     let has_known_prefix = namespaces.iter().any(|prefix| name.starts_with(prefix));
@@ -83,7 +85,7 @@ pub(super) fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
 /// Reads the values of the extended attributes that a volume can store.
 fn storable_xattrs(path: &Path) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let mut xattrs = BTreeMap::new();
-    for name in xattr_names(path)?.into_iter().filter(|name| is_storable(name)) {
+    for name in xattr_names(path)?.into_iter().filter(|name| is_storable_xattr(name)) {
         let mut value = vec![0; MAX_XATTR_BYTES];
         let len = match rustix::fs::lgetxattr(path, name.as_slice(), &mut value[..]) {
             // The attribute has been removed since the listing.
@@ -98,7 +100,7 @@ fn storable_xattrs(path: &Path) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
 /// Returns the immutable and append-only flags of `path`, without following a symbolic link.
 pub(super) fn flags_of(path: &Path) -> io::Result<u32> {
     let metadata = rustix::fs::statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
-    Ok(metadata.stx_attributes.bits() as u32 & FLAGS.bits())
+    Ok(metadata.stx_attributes.bits() as u32 & CHATTR_FLAGS.bits())
 }
 
 /// Sets the immutable and append-only flags. The file is opened only if they differ.
@@ -109,15 +111,18 @@ pub(super) fn set_flags(path: &Path, flags: u32) -> io::Result<()> {
     set_flags_of_file(&open_for_reading(path)?, flags)
 }
 
+/// Sets the immutable and append-only flags of an open file, and keeps its other flags.
 pub(super) fn set_flags_of_file(file: &File, flags: u32) -> io::Result<()> {
-    let others = rustix::fs::ioctl_getflags(file)?.difference(FLAGS);
+    let others = rustix::fs::ioctl_getflags(file)?.difference(CHATTR_FLAGS);
     Ok(rustix::fs::ioctl_setflags(file, others | IFlags::from_bits_retain(flags))?)
 }
 
+/// Returns the immutable and append-only flags of an inode of the volume.
 pub(super) fn inode_flags(vfs: &Vfs, ino: Ino) -> Result<u32, VfsError> {
     Ok(vfs.inode_flags(ino)?.bits())
 }
 
+/// Sets the immutable and append-only flags of an inode of the volume, if they differ.
 pub(super) fn set_inode_flags(vfs: &Vfs, ino: Ino, flags: u32) -> Result<(), VfsError> {
     if inode_flags(vfs, ino)? == flags {
         Ok(())
@@ -126,7 +131,8 @@ pub(super) fn set_inode_flags(vfs: &Vfs, ino: Ino, flags: u32) -> Result<(), Vfs
     }
 }
 
-/// Lets the owner add and remove the entries of a plain directory.
+/// Lets the owner add and remove the entries of a plain directory. The mode of a directory that
+/// belongs to another user is left as it is.
 pub(super) fn make_writable(directory: &Path) -> io::Result<()> {
     set_flags(directory, 0)?;
     let metadata = fs::metadata(directory)?;
@@ -194,13 +200,14 @@ impl Attributes {
         })
     }
 
-    /// Compares the attributes, except those that change when an entry is read or renamed.
+    /// Compares all attributes except the access time, which a read changes, and the flags, which
+    /// are cleared for a rename.
     pub fn matches(&self, other: Self) -> bool {
         *self == Self { atime: self.atime, flags: self.flags, ..other }
     }
 
-    /// Creates an empty inode of this kind.
-    pub fn create(&self, vfs: &Vfs, parent: Ino, name: &Name) -> Result<Ino, VfsError> {
+    /// Creates an empty inode in the volume, with this kind, mode and owner.
+    pub fn create_inode(&self, vfs: &Vfs, parent: Ino, name: &Name) -> Result<Ino, VfsError> {
         let owner = (self.uid, self.gid);
         Ok(vfs.make(parent, name, self.kind, (self.mode, self.rdev), owner, &self.target)?.ino)
     }
@@ -230,7 +237,7 @@ impl Attributes {
 
     /// Returns the attributes in the form that is applied to a plain file. The immutable and
     /// append-only flags are left out, because they would prevent a rename.
-    pub fn saved(&self) -> SavedAttributes {
+    pub fn to_saved(&self) -> SavedAttributes {
         let Self { uid, gid, mode, atime, mtime, .. } = *self;
         SavedAttributes {
             uid,

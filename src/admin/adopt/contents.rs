@@ -1,5 +1,7 @@
 //! Copies and compares the bytes of a plain file and a file of the volume. Holes are not read.
 //!
+//! A *plain* file is one in an ordinary directory, outside the volume.
+//!
 //! Files are processed in aligned chunks of [`CHUNK_BYTES`] bytes. A seek for data finds the next
 //! chunk that is not entirely a hole, so the work for a sparse file is proportional to its data.
 
@@ -18,22 +20,27 @@ use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 const CHUNK_BYTES: u64 = 1 << 20;
 const PAGE_BYTES: usize = 4096;
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+/// The result of a search for data that finds none. It lies beyond the end of every file.
+const NO_MORE_DATA: u64 = u64::MAX;
 
-/// Files that are copied or compared at once. More would make a spinning disk seek.
+/// The number of files that are copied or compared at once. More would make a spinning disk seek.
 const THREADS: usize = 2;
 
-/// Returns the results of `work` for a batch of files, in order.
-pub(super) fn map_files<T: Sync, R: Send>(files: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+/// Runs `work` for each of `files` on up to [`THREADS`] threads, and returns the results in order.
+pub(super) fn map_in_parallel<T: Sync, R: Send>(
+    files: &[T],
+    work: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
     let shares: Vec<_> = files.chunks(files.len().div_ceil(THREADS).max(1)).collect();
     let results = in_parallel(&shares, |share| share.iter().map(&work).collect::<Vec<_>>());
     results.into_iter().flatten().collect()
 }
 
-/// Returns the start of the first chunk with data, from `offset` on, or `u64::MAX` if only a hole
-/// follows.
+/// Returns the start of the first chunk with data, from `offset` on, or [`NO_MORE_DATA`] if only a
+/// hole follows.
 fn next_plain_chunk(file: &File, offset: u64) -> io::Result<u64> {
     match rustix::fs::seek(file, SeekFrom::Data(offset)) {
-        Err(Errno::NXIO) => Ok(u64::MAX),
+        Err(Errno::NXIO) => Ok(NO_MORE_DATA),
         found => Ok(found? / CHUNK_BYTES * CHUNK_BYTES),
     }
 }
@@ -52,15 +59,16 @@ fn read_plain<'b>(file: &File, offset: u64, buffer: &'b mut [u8]) -> io::Result<
 
 /// Writes `data` at `offset`, but skips each page of zeros, which leaves a hole.
 fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
-    let mut unwritten = 0;
+    // The index in `data` after the last page of zeros. Nothing from there on is written yet.
+    let mut run_start = 0;
     for (index, page) in data.chunks(PAGE_BYTES).enumerate() {
         if *page == ZEROS[..page.len()] {
             let page_start = index * PAGE_BYTES;
-            file.write_all_at(&data[unwritten..page_start], offset + unwritten as u64)?;
-            unwritten = page_start + page.len();
+            file.write_all_at(&data[run_start..page_start], offset + run_start as u64)?;
+            run_start = page_start + page.len();
         }
     }
-    file.write_all_at(&data[unwritten..], offset + unwritten as u64)
+    file.write_all_at(&data[run_start..], offset + run_start as u64)
 }
 
 /// Calls `visit` with the offset of each chunk that `next` finds below `size`. Like
@@ -101,26 +109,29 @@ pub(super) struct VolumeFile<'v> {
 }
 
 impl<'v> VolumeFile<'v> {
+    /// Opens a file for reading, without changing its access time.
     pub fn open(vfs: &'v Vfs, ino: Ino) -> io::Result<Self> {
         let size = vfs.attributes(ino).map_err(io::Error::other)?.size;
         let options = OpenOptions { no_access_time: true, ..OpenOptions::default() };
         Ok(Self { vfs, ino, handle: vfs.open_file(ino, options).map_err(io::Error::other)?, size })
     }
 
-    /// Opens an empty file that is to have `size` bytes.
+    /// Opens an empty file for writing. [`Self::copy_from`] will extend it to `size` bytes.
     pub fn open_new(vfs: &'v Vfs, ino: Ino, size: u64) -> io::Result<Self> {
         let options = OpenOptions { write: true, ..OpenOptions::default() };
         Ok(Self { vfs, ino, handle: vfs.open_file(ino, options).map_err(io::Error::other)?, size })
     }
 
+    /// Allocates a buffer for one chunk, or for the whole file if that is smaller.
     fn buffer(&self) -> Vec<u8> {
         vec![0; self.size.min(CHUNK_BYTES) as usize]
     }
 
+    /// Like [`next_plain_chunk`], but for this file of the volume.
     fn next_chunk(&self, offset: u64) -> io::Result<u64> {
         let seeks_hole = false;
         match self.vfs.seek(self.handle, offset, seeks_hole) {
-            Err(VfsError::Posix(Errno::NXIO)) => Ok(u64::MAX),
+            Err(VfsError::Posix(Errno::NXIO)) => Ok(NO_MORE_DATA),
             found => Ok(found.map_err(io::Error::other)? / CHUNK_BYTES * CHUNK_BYTES),
         }
     }
@@ -130,18 +141,19 @@ impl<'v> VolumeFile<'v> {
         Ok(&buffer[..len])
     }
 
-    /// Fills this file with the data of `plain`. `copied` receives the length of each chunk.
-    pub fn copy_from(&self, plain: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
+    /// Fills this file with the data of `plain`. `on_copied` receives the length of each chunk.
+    pub fn copy_from(&self, plain: &File, on_copied: &mut dyn FnMut(u64)) -> io::Result<()> {
         let mut buffer = self.buffer();
         let mut end = 0;
         let copy = |offset| {
             let data = read_plain(plain, offset, &mut buffer)?;
             end = self.vfs.write(self.handle, offset, data).map_err(io::Error::other)?;
-            copied(data.len() as u64);
+            on_copied(data.len() as u64);
             Ok(true)
         };
         all_chunks(self.size, |offset| next_plain_chunk(plain, offset), copy)?;
 
+        // A hole at the end of `plain` was not written, so the length has to be set.
         if end != self.size {
             let set = SetAttr { size: Some(self.size), ..SetAttr::default() };
             self.vfs.set_attributes(self.ino, &set).map_err(io::Error::other)?;
@@ -151,18 +163,19 @@ impl<'v> VolumeFile<'v> {
 
     /// Writes this file's data to `plain`. Each page of zeros is left as a hole, which restores the
     /// holes that are smaller than a chunk.
-    pub fn copy_to(&self, plain: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
+    pub fn copy_to(&self, plain: &File, on_copied: &mut dyn FnMut(u64)) -> io::Result<()> {
         let mut buffer = self.buffer();
         let mut writeback = Writeback::default();
         let copy = |offset| {
             let data = self.read(offset, &mut buffer)?;
             write_sparse(plain, offset, data)?;
             writeback.wrote(plain, offset, data.len());
-            copied(data.len() as u64);
+            on_copied(data.len() as u64);
             Ok(true)
         };
 
         all_chunks(self.size, |offset| self.next_chunk(offset), copy)?;
+        // Start writing the rest of a large file to disk, ahead of the caller's sync.
         if self.size >= CHUNK_BYTES {
             Writeback::all(plain);
         }

@@ -15,15 +15,20 @@ use rustix::io::Errno;
 use crate::runtime::{Directory, DiskSpace, rename_new};
 use crate::types::{Name, Suggestion};
 
-/// The free space that a move needs beside its largest file, for metadata and the store's reserves.
+/// The free space that moving a folder needs in addition to its largest file, for metadata and for
+/// the reserves of the volume's block store.
 pub(crate) const RESERVE_BYTES: u64 = 96 << 20;
 /// The directory at the top of the folder that holds files while they are checked. It is visible on
 /// purpose, so that a user who finds the folder incomplete sees why.
 pub(crate) const WORK_DIRECTORY: &str = "CAIRN-MOVE-IN-PROGRESS";
+/// The file in the work directory that explains it to the user.
 const NOTICE: &str = "README.txt";
 
-/// Returns how many bytes may exist twice on the filesystem of `path`. Other programs keep the
-/// other half of its free space.
+/// Returns how many bytes may be copied on the filesystem of `path` before sources must be deleted.
+///
+/// A file is copied before its source is deleted, so for a while it takes its space twice. These
+/// duplicates may fill half of the free space above [`RESERVE_BYTES`]. The other half is left to
+/// other programs.
 pub(crate) fn spare_bytes(path: &Path) -> io::Result<u64> {
     Ok(DiskSpace::at(path)?.available.saturating_sub(RESERVE_BYTES) / 2)
 }
@@ -45,7 +50,8 @@ pub(super) fn conflict_name(name: &OsStr, number: u32) -> OsString {
     OsString::from_vec([&name.as_bytes()[..kept_bytes], suffix.as_bytes()].concat())
 }
 
-/// Opens an entry read-only, without changing its access time if this user may.
+/// Opens an entry read-only, without following a symbolic link. Its access time is preserved,
+/// unless this user is not allowed to use `O_NOATIME` on it.
 pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     match openat(CWD, path, flags | OFlags::NOATIME, Mode::empty()) {
@@ -54,9 +60,9 @@ pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Moves `from` into `directory` without replacing anything, and returns its new name. The conflict
-/// names of `name` are tried in order, starting at `number`.
-pub(super) fn receive(
+/// Moves `from` into `directory` without replacing anything, and returns its new name. The names
+/// that [`conflict_name`] makes of `name` are tried in order, starting at `number`.
+pub(super) fn move_without_replacing(
     directory: &Directory,
     from: &Path,
     name: &OsStr,
@@ -74,6 +80,7 @@ pub(super) fn receive(
 /// An open plain folder.
 pub(super) struct Folder {
     pub path: PathBuf,
+    /// The folder itself. Every entry is reached through this descriptor.
     top: Directory,
     /// The same directory as `top`, opened for reading, which `syncfs` requires.
     file: File,
@@ -90,7 +97,7 @@ impl Folder {
         self.top.below(relative)
     }
 
-    /// Opens the work directory, if there is one. It must be this user's own.
+    /// Opens the work directory, if there is one. Fails unless it belongs to this user.
     pub fn existing_work_directory(&self) -> io::Result<Option<Directory>> {
         if if_present(self.directory(Path::new(WORK_DIRECTORY)))?.is_none() {
             return Ok(None);
@@ -98,6 +105,7 @@ impl Folder {
         self.top.private(WORK_DIRECTORY.as_ref()).map(Some)
     }
 
+    /// Returns whether the folder is on a FUSE filesystem.
     pub fn is_fuse(&self) -> io::Result<bool> {
         Ok(rustix::fs::fstatfs(&self.file)?.f_type == libc::FUSE_SUPER_MAGIC)
     }
@@ -107,8 +115,9 @@ impl Folder {
         Ok(rustix::fs::syncfs(&self.file)?)
     }
 
-    /// Opens the work directory. A new one gets a notice that names the command to `resume` with.
-    pub fn work_directory(&self, resume: &Suggestion) -> io::Result<Directory> {
+    /// Opens the work directory, and creates it if it is missing. A new one gets a notice that
+    /// tells the user to run `resume` after an interruption.
+    pub fn open_or_create_work_directory(&self, resume: &Suggestion) -> io::Result<Directory> {
         if let Some(work) = self.existing_work_directory()? {
             return Ok(work);
         }

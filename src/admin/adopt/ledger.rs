@@ -1,8 +1,10 @@
 //! The ledger: an `SQLite` database of the entries that still have to move, and of how far each has
 //! come.
 //!
-//! A *move* is one `cairn adopt` or `cairn leave`. The ledger has a row for each directory, and one
-//! for each other name (a [`Link`]). The names of one inode form an [`Item`], and move together.
+//! A *move* is one `cairn adopt`, which takes the files of an ordinary (*plain*) folder into a
+//! volume, or one `cairn leave`, which takes them out again. The ledger has a row for each
+//! directory, and one for each other name (a [`Link`]). The names of one inode form an [`Item`],
+//! and move together.
 //!
 //! An interrupted move resumes from the ledger, and memory use does not grow with the number of
 //! files. Changes become durable at [`Ledger::commit`], and are otherwise rolled back.
@@ -31,16 +33,16 @@ const SCHEMA: &str = "
         UNIQUE (directory, name));
     CREATE INDEX IF NOT EXISTS links_by_inode ON links (inode, state) WHERE inode NOT NULL;
     CREATE INDEX IF NOT EXISTS links_by_state ON links (state);";
-const LINKS: &str = "SELECT links.id, directory, path, ino, name, copy_name, inode, bytes
+const SELECT_LINKS: &str = "SELECT links.id, directory, path, ino, name, copy_name, inode, bytes
     FROM links JOIN directories ON directories.id = directory";
-const DIRECTORIES: &str =
+const SELECT_DIRECTORIES: &str =
     "SELECT own.id, own.path, own.ino, above.ino, own.is_merged, own.attributes
     FROM directories own LEFT JOIN directories above ON above.id = own.parent";
 /// The row of the folder itself, which is always added first.
 const TOP_DIRECTORY_ID: i64 = 1;
 /// A batch ends at the first of these limits.
-const BATCH_LINKS: usize = 2048;
-const BATCH_BYTES: u64 = 512 << 20;
+const MAX_BATCH_LINKS: usize = 2048;
+const MAX_BATCH_BYTES: u64 = 512 << 20;
 /// Each file is charged this much more than its data, for its metadata and its last block.
 const FILE_OVERHEAD: u64 = 4096;
 
@@ -61,10 +63,13 @@ pub(super) enum State {
 /// A directory that is being moved, as the ledger records it.
 pub(super) struct DirectoryRow {
     pub id: i64,
+    /// The path relative to the top of the folder. It is empty for the top itself.
     pub path: PathBuf,
+    /// The directory's inode in the volume, or `None` if an adoption has not created it yet.
     pub ino: Option<Ino>,
+    /// The inode of its parent in the volume. The top has none.
     pub parent: Option<Ino>,
-    /// The volume had this directory before, and keeps its own attributes.
+    /// Whether the volume had this directory before the move. It then keeps its own attributes.
     pub is_merged: bool,
     /// The encoded attributes of the plain directory, from before anything was removed from it.
     attributes: Option<Vec<u8>>,
@@ -79,9 +84,11 @@ impl DirectoryRow {
 /// One name of an inode that is not a directory.
 pub(super) struct Link {
     pub id: i64,
+    /// The `id` of the [`DirectoryRow`] that contains the name.
     pub directory_id: i64,
+    /// The path of that directory, relative to the top of the folder.
     pub directory: PathBuf,
-    /// The directory in the volume.
+    /// The inode of that directory in the volume.
     pub parent: Ino,
     pub name: OsString,
     /// The name in the volume, which differs from `name` after a conflict.
@@ -89,20 +96,24 @@ pub(super) struct Link {
     /// For a file that leaves the volume, its inode. For one that enters, a number that its hard
     /// links share, if it has any.
     pub inode: Option<u64>,
+    /// The size of the file's data, without its holes.
     bytes: u64,
 }
 
 impl Link {
+    /// Returns the path relative to the top of the folder.
     pub fn path(&self) -> PathBuf {
         self.directory.join(&self.name)
     }
 
-    /// Returns the name that the file has while it is in the work directory.
+    /// Returns the name that the file has while it is in the work directory, where a move keeps the
+    /// files that it is checking.
     pub fn work_name(&self) -> String {
         self.id.to_string()
     }
 
-    /// Returns the name that the file has while it is set aside in its own directory.
+    /// Returns the hidden name that the file has before its removal, if it cannot be renamed into
+    /// the work directory and so stays in its own.
     pub fn hidden_name(&self) -> String {
         format!(".cairn-moving-{}", self.id)
     }
@@ -132,7 +143,7 @@ impl Item {
     }
 
     /// Returns the disk space that a copy takes.
-    pub fn cost(&self) -> u64 {
+    pub fn disk_bytes(&self) -> u64 {
         self.bytes() + FILE_OVERHEAD
     }
 }
@@ -155,7 +166,7 @@ fn entry_name(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
     Err(rusqlite::Error::InvalidPath(name.into()))
 }
 
-fn unusable(error: rusqlite::Error) -> Error {
+fn ledger_error(error: rusqlite::Error) -> Error {
     failed(format!("cannot use the list of the files to move: {error}"))
 }
 
@@ -179,8 +190,8 @@ impl Ledger {
     }
 
     fn open_file(path: &Path) -> Result<Self> {
-        let connection = Connection::open(path).map_err(unusable)?;
-        connection.execute_batch(SCHEMA).map_err(unusable)?;
+        let connection = Connection::open(path).map_err(ledger_error)?;
+        connection.execute_batch(SCHEMA).map_err(ledger_error)?;
         Ok(Self { connection })
     }
 
@@ -191,12 +202,12 @@ impl Ledger {
 
     /// Makes the changes durable, and begins the next transaction.
     pub fn commit(&self) -> Result<()> {
-        self.connection.execute_batch("COMMIT; BEGIN").map_err(unusable)
+        self.connection.execute_batch("COMMIT; BEGIN").map_err(ledger_error)
     }
 
     fn execute(&self, sql: &str, values: impl Params) -> Result<()> {
-        let mut statement = self.connection.prepare_cached(sql).map_err(unusable)?;
-        statement.execute(values).map(drop).map_err(unusable)
+        let mut statement = self.connection.prepare_cached(sql).map_err(ledger_error)?;
+        statement.execute(values).map(drop).map_err(ledger_error)
     }
 
     fn query<T>(
@@ -205,10 +216,11 @@ impl Ledger {
         values: impl Params,
         read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>> {
-        let mut statement = self.connection.prepare_cached(sql).map_err(unusable)?;
-        statement.query_map(values, read).and_then(Iterator::collect).map_err(unusable)
+        let mut statement = self.connection.prepare_cached(sql).map_err(ledger_error)?;
+        statement.query_map(values, read).and_then(Iterator::collect).map_err(ledger_error)
     }
 
+    /// Runs a query that yields one number. `NULL` counts as 0.
     fn count(&self, sql: &str, values: impl Params) -> Result<u64> {
         Ok(self.query(sql, values, |row| optional_u64(row, 0))?.pop().flatten().unwrap_or(0))
     }
@@ -220,6 +232,7 @@ impl Ledger {
         self.execute(sql, params![parent, path.as_os_str().as_bytes(), ino])
     }
 
+    /// Returns the first directory that meets the SQL `condition`, in which `?` stands for `id`.
     fn find_directory(&self, condition: &str, id: i64) -> Result<Option<DirectoryRow>> {
         let read = |row: &Row<'_>| {
             Ok(DirectoryRow {
@@ -231,7 +244,9 @@ impl Ledger {
                 attributes: row.get(5)?,
             })
         };
-        Ok(self.query(&format!("{DIRECTORIES} WHERE {condition} LIMIT 1"), [id], read)?.pop())
+        Ok(self
+            .query(&format!("{SELECT_DIRECTORIES} WHERE {condition} LIMIT 1"), [id], read)?
+            .pop())
     }
 
     pub fn directory(&self, id: i64) -> Result<Option<DirectoryRow>> {
@@ -244,7 +259,7 @@ impl Ledger {
     }
 
     /// Visits parents before their children, including the directories that `visit` adds.
-    pub fn top_down(&self, mut visit: impl FnMut(DirectoryRow) -> Result<()>) -> Result<()> {
+    pub fn visit_top_down(&self, mut visit: impl FnMut(DirectoryRow) -> Result<()>) -> Result<()> {
         let mut last = 0;
         while let Some(row) = self.find_directory("own.id > ? ORDER BY own.id", last)? {
             last = row.id;
@@ -254,7 +269,7 @@ impl Ledger {
     }
 
     /// Visits children before their parents.
-    pub fn bottom_up(&self, mut visit: impl FnMut(DirectoryRow) -> Result<()>) -> Result<()> {
+    pub fn visit_bottom_up(&self, mut visit: impl FnMut(DirectoryRow) -> Result<()>) -> Result<()> {
         let mut last = i64::MAX;
         while let Some(row) = self.find_directory("own.id < ? ORDER BY own.id DESC", last)? {
             last = row.id;
@@ -296,6 +311,7 @@ impl Ledger {
         Ok(self.count(sql, params![directory, name.as_bytes()])? > 0)
     }
 
+    /// Returns how many names of `inode` are listed.
     pub fn link_count(&self, inode: u64) -> Result<u64> {
         self.count("SELECT count(*) FROM links WHERE inode = ?", [inode.cast_signed()])
     }
@@ -308,7 +324,7 @@ impl Ledger {
     }
 
     fn links(&self, condition: &str, values: impl Params) -> Result<Vec<Link>> {
-        self.query(&format!("{LINKS} WHERE {condition}"), values, |row| {
+        self.query(&format!("{SELECT_LINKS} WHERE {condition}"), values, |row| {
             Ok(Link {
                 id: row.get(0)?,
                 directory_id: row.get(1)?,
@@ -322,9 +338,11 @@ impl Ledger {
         })
     }
 
-    /// Returns the next items in `state`, and advances `cursor`, which starts at 0. They cost at
-    /// most `space`, unless there is only one.
-    pub fn batch(&self, state: State, cursor: &mut i64, space: u64) -> Result<Vec<Item>> {
+    /// Returns the next batch of items in `state`, which is empty at the end. `cursor` must start
+    /// at 0, and is advanced past the batch. The copies of the items take at most `space` bytes
+    /// together, unless the batch has only one item.
+    pub fn next_batch(&self, state: State, cursor: &mut i64, space: u64) -> Result<Vec<Item>> {
+        // Each item is found through its name with the lowest id, so it is returned only once.
         let next_first_name =
             "state = ?1 AND links.id > ?2 AND (inode IS NULL OR links.id = (SELECT min(id)
             FROM links twin WHERE twin.inode = links.inode AND twin.state = ?1))
@@ -332,9 +350,9 @@ impl Ledger {
         let all_names = "inode = ? AND state = ? ORDER BY links.id";
 
         let mut items = Vec::new();
-        let mut cost = 0;
-        let mut count = 0;
-        while count < BATCH_LINKS
+        let mut total_bytes = 0;
+        let mut link_count = 0;
+        while link_count < MAX_BATCH_LINKS
             && let Some(first) = self.links(next_first_name, params![state as u8, *cursor])?.pop()
         {
             let links = match first.inode {
@@ -342,12 +360,12 @@ impl Ledger {
                 None => vec![first],
             };
             let item = Item { links };
-            cost += item.cost();
-            if cost > space.min(BATCH_BYTES) && !items.is_empty() {
+            total_bytes += item.disk_bytes();
+            if total_bytes > space.min(MAX_BATCH_BYTES) && !items.is_empty() {
                 break;
             }
 
-            count += item.links.len();
+            link_count += item.links.len();
             *cursor = item.first().id;
             items.push(item);
         }
@@ -359,18 +377,18 @@ impl Ledger {
     pub fn has_items(&self, state: State) -> Result<bool> {
         let mut cursor = 0;
         let space = 0;
-        Ok(!self.batch(state, &mut cursor, space)?.is_empty())
+        Ok(!self.next_batch(state, &mut cursor, space)?.is_empty())
     }
 
     /// Calls `visit` with all items in `state`, one batch at a time.
-    pub fn each_batch(
+    pub fn for_each_batch(
         &self,
         state: State,
         mut visit: impl FnMut(&[Item]) -> Result<()>,
     ) -> Result<()> {
         let mut cursor = 0;
         loop {
-            let items = self.batch(state, &mut cursor, u64::MAX)?;
+            let items = self.next_batch(state, &mut cursor, u64::MAX)?;
             if items.is_empty() {
                 return Ok(());
             }
@@ -395,6 +413,7 @@ impl Ledger {
         Ok(())
     }
 
+    /// Removes all items in `state` from the ledger.
     pub fn forget_all(&self, state: State) -> Result<()> {
         self.execute("DELETE FROM links WHERE state = ?", [state as u8])
     }

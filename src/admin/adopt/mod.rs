@@ -1,9 +1,12 @@
-//! Moves the files of a plain folder into a volume, and back, in little free space.
+//! Moves the files of a plain folder into a volume, and back, even if the disk is nearly full.
 //!
 //! Both directions work on an unmounted volume, in batches. They copy files, make the copies
 //! durable, compare them with their sources, and only then free the sources' space. A ledger in the
 //! volume directory records each step, so the same command resumes after a crash. Where the ledger
 //! cannot tell which of two versions of a name is wanted, both are kept.
+//!
+//! [`move_in`] implements `cairn adopt`, and [`move_out`] implements `cairn leave`. The other
+//! modules are their steps and helpers.
 
 pub(crate) mod aside;
 mod attributes;

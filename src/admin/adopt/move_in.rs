@@ -1,5 +1,8 @@
 //! `cairn adopt`: moves a folder's files into the volume, in passes until the folder is empty.
 //!
+//! The files in the folder are the *originals*, and their counterparts in the volume the *copies*.
+//! An [`Item`] is one file with all its hard links.
+//!
 //! Each pass lists the folder, copies the new entries, waits until a backend has the copies, and
 //! removes the originals. The [`Ledger`] records each step, so an interrupted run can resume.
 //! Originals are removed as late as the free space allows, so with enough space the folder stays
@@ -19,10 +22,10 @@ use super::folder::{
     Folder, WORK_DIRECTORY, conflict_name, if_present, open_for_reading, spare_bytes,
 };
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
-use super::originals::{Originals, find, volume_name};
-use super::protection::{await_contents, await_names};
+use super::originals::{Originals, lookup_in_volume, volume_name};
+use super::protection::{wait_for_checkpoint, wait_for_verified_contents};
 use super::readoption::{clear_superseded_files, end_replacement, take_snapshot};
-use super::report::{Findings, Meter, Moved, cannot};
+use super::report::{Findings, Moved, ProgressMeter, cannot};
 use super::survey::Survey;
 use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
 use crate::protocol::handler::Progress;
@@ -33,22 +36,25 @@ use crate::volume::Volume;
 use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::transition::Transition;
 
-/// The passes after which a folder that other programs keep changing is reported as busy.
+/// The number of passes after which a folder that other programs keep changing is reported as busy.
 const MAX_PASSES: u32 = 8;
-/// The number of surveys after which a file that stays open for writing stops the adoption.
+/// The number of listings after which a file that stays open for writing stops the adoption.
 const WRITER_CHECKS: u32 = 5;
-/// The pause between those surveys.
+/// The pause between those listings.
 const WRITER_PAUSE: Duration = Duration::from_secs(1);
 /// The states of items that have both an original and a copy.
-const DUPLICATED: [State; 2] = [State::Removing, State::Copied];
+const DUPLICATED_STATES: [State; 2] = [State::Removing, State::Copied];
 /// Uploading counts for this many parts of the progress, and copying, verifying and removing for
 /// one each.
 const UPLOAD_PARTS: u64 = 7;
 const ALL_PARTS: u64 = UPLOAD_PARTS + 3;
 
-/// Moves everything in the canonical path `folder` into the root of the volume, or continues to.
+/// Moves everything in `folder`, a canonical path, into the root of the volume. An interrupted
+/// adoption is resumed.
 pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+    // A marker in the volume directory names the folder of an unfinished adoption. Without one,
+    // this is a new adoption, and any ledger is left over from an earlier move.
     if Transition::Adopting.folder(&volume.dir)?.is_none() {
         Ledger::delete(&volume.dir)?;
         Transition::Adopting.begin(&volume.dir, folder)?;
@@ -99,14 +105,14 @@ fn end_adoption(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<()> 
     Ledger::delete(&volume.dir)
 }
 
-/// The bytes that have passed each stage.
+/// The number of bytes that have passed each stage, for the progress report.
 #[derive(Default, Clone, Copy)]
-struct Stages {
+struct StageBytes {
     copied: u64,
     /// The bytes that were uploaded when the last wait for the backends ended.
     uploaded: u64,
-    /// The registry's count of uploaded bytes at that time.
-    registry_bytes_at_upload: u64,
+    /// The volume's total of bytes uploaded to all backends, at that time.
+    upload_total_at_wait: u64,
     verified: u64,
     removed: u64,
 }
@@ -133,8 +139,8 @@ struct Adoption<'a> {
     volume: &'a Volume,
     ledger: &'a Ledger,
     originals: Originals<'a>,
-    meter: Meter<'a>,
-    stages: Stages,
+    meter: ProgressMeter<'a>,
+    stage_bytes: StageBytes,
     /// Whether the folder replaces the volume's files. The volume's existing directories then get
     /// the attributes of the folder's.
     is_replacing: bool,
@@ -152,8 +158,8 @@ impl<'a> Adoption<'a> {
             volume,
             ledger,
             originals: Originals { volume, folder, ledger },
-            meter: Meter { progress, total: 0, done: 0 },
-            stages: Stages::default(),
+            meter: ProgressMeter { progress, total: 0, done: 0 },
+            stage_bytes: StageBytes::default(),
             is_replacing: false,
             moved: Moved::default(),
         }
@@ -162,24 +168,25 @@ impl<'a> Adoption<'a> {
     /// Repeats the passes until the folder is empty, and fails after [`MAX_PASSES`].
     fn run(&mut self) -> Result<()> {
         self.undo_incomplete_steps()?;
-        for state in DUPLICATED {
-            self.stages.copied += self.ledger.bytes(state)?;
+        for state in DUPLICATED_STATES {
+            self.stage_bytes.copied += self.ledger.bytes(state)?;
         }
-        self.survey()?;
+        self.scan_folder()?;
         end_replacement(self.volume)?;
 
         for _ in 0..MAX_PASSES {
-            self.meter.total = self.stages.copied + self.ledger.bytes(State::Found)?;
-            self.copy_all()?;
-            self.await_protection()?;
+            self.meter.total = self.stage_bytes.copied + self.ledger.bytes(State::Found)?;
+            self.copy_listed_items()?;
+            self.wait_until_backend_has_copies()?;
 
-            // A program that keeps writing must stop the run while the folder is still complete.
+            // Look for changed, new and open files before removing anything. If a program keeps
+            // writing, the run then stops while the folder is still complete.
             self.originals.discard_outdated()?;
             self.commit()?;
-            self.survey()?;
+            self.scan_folder()?;
             if !self.ledger.has_items(State::Found)? {
                 self.remove_originals()?;
-                if self.survey()?.files == 0 && self.finish()? {
+                if self.scan_folder()?.files == 0 && self.move_directories()? {
                     return Ok(());
                 }
             }
@@ -187,7 +194,7 @@ impl<'a> Adoption<'a> {
 
         let mut changing = Findings::default();
         let mut cursor = 0;
-        for item in self.ledger.batch(State::Found, &mut cursor, u64::MAX)? {
+        for item in self.ledger.next_batch(State::Found, &mut cursor, u64::MAX)? {
             changing.add_at(&self.originals.folder.path.join(item.first().path()), "changed again");
         }
         Err(busy(format!("a program keeps changing the folder:{changing}")).with_hint("close it"))
@@ -221,13 +228,14 @@ impl<'a> Adoption<'a> {
     }
 
     /// Reports the progress, as a weighted sum of the stages.
-    fn report(&mut self) {
+    fn report_progress(&mut self) {
         // The registry counts every upload, and each byte goes to several backends. Dividing by the
         // number of remote copies estimates how much of the folder has been uploaded since.
-        let Stages { copied, uploaded, registry_bytes_at_upload, verified, removed } = self.stages;
+        let StageBytes { copied, uploaded, upload_total_at_wait, verified, removed } =
+            self.stage_bytes;
         let local_copies = u64::from(!self.volume.registry.is_local_cache());
         let copies = u64::from(self.volume.policy.read().target).saturating_sub(local_copies);
-        let sent = self.volume.registry.uploaded_bytes().saturating_sub(registry_bytes_at_upload)
+        let sent = self.volume.registry.uploaded_bytes().saturating_sub(upload_total_at_wait)
             / copies.max(1);
         let uploaded = copied.min(uploaded + sent);
 
@@ -236,11 +244,11 @@ impl<'a> Adoption<'a> {
     }
 
     /// Lists the entries that are new, and creates their directories.
-    fn survey(&mut self) -> Result<Survey> {
+    fn scan_folder(&mut self) -> Result<Survey> {
         let survey = self.list_once_writers_are_gone()?;
         let is_merging = self.is_merging()?;
         let ledger = self.ledger;
-        ledger.top_down(|row| self.make_directory(&row, is_merging))?;
+        ledger.visit_top_down(|row| self.make_directory(&row, is_merging))?;
         self.commit()?;
         Ok(survey)
     }
@@ -251,7 +259,7 @@ impl<'a> Adoption<'a> {
         let mut checks = 0;
         loop {
             self.ledger.forget_all(State::Found)?;
-            let survey = Survey::into_ledger(self.originals.folder, self.ledger, &mut |_| {})?;
+            let survey = Survey::record_in_ledger(self.originals.folder, self.ledger, &mut |_| {})?;
             survey.refuse_obstacles()?;
             checks += 1;
             let Err(failure) = survey.refuse_writers() else { return Ok(survey) };
@@ -288,10 +296,12 @@ impl<'a> Adoption<'a> {
             return Ok(());
         }
 
+        // The flags are left out for now, because they would forbid adding entries.
         let attributes =
-            match self.originals.in_directory("read", &row.path, Attributes::of_plain)? {
+            match self.originals.with_directory("read", &row.path, Attributes::of_plain)? {
                 Some(original) => Attributes { flags: 0, ..original },
-                // It has just vanished. Its copy is removed at the end.
+                // The directory has just vanished. Its copy borrows the root's attributes, and is
+                // removed at the end.
                 None => Attributes::of_inode(vfs, Ino::ROOT).map_err(failed)?,
             };
 
@@ -301,8 +311,9 @@ impl<'a> Adoption<'a> {
             && let Some(name) = row.path.file_name()
         {
             let volume = self.volume;
-            let look_up =
-                |name: &OsStr| find(volume, parent, name).map_err(cannot("copy", &display_path));
+            let look_up = |name: &OsStr| {
+                lookup_in_volume(volume, parent, name).map_err(cannot("copy", &display_path))
+            };
             let name = self.choose_name(parent, name, &display_path, |name| {
                 Ok(look_up(name)?.is_none_or(|entry| entry.kind == FileKind::Directory))
             })?;
@@ -311,7 +322,9 @@ impl<'a> Adoption<'a> {
             } else {
                 is_merged = false;
                 let name = volume_name(&name).map_err(cannot("copy", &display_path))?;
-                attributes.create(vfs, parent, &name).map_err(cannot("copy", &display_path))?
+                attributes
+                    .create_inode(vfs, parent, &name)
+                    .map_err(cannot("copy", &display_path))?
             };
         }
 
@@ -321,8 +334,8 @@ impl<'a> Adoption<'a> {
         self.ledger.set_directory_copy(row.id, ino, is_merged)
     }
 
-    /// Returns `name` if `is_usable` accepts it, and otherwise the first conflict name that it
-    /// accepts.
+    /// Returns `name` if `is_usable` accepts it, and otherwise the first conflict name
+    /// (`NAME.cairn-conflict-N`) that it accepts. A renamed entry is reported to the user.
     fn choose_name(
         &mut self,
         parent: Ino,
@@ -331,6 +344,7 @@ impl<'a> Adoption<'a> {
         mut is_usable: impl FnMut(&OsStr) -> Result<bool>,
     ) -> Result<OsString> {
         let is_reserved = [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name.as_bytes());
+        // Number 0 is `name` itself. It is skipped if the volume's root reserves that name.
         let mut number = u32::from(parent == Ino::ROOT && is_reserved);
         while !is_usable(&conflict_name(name, number))? {
             number += 1;
@@ -345,29 +359,29 @@ impl<'a> Adoption<'a> {
 
     /// Copies the listed items in batches. When the disk has no space for the next batch, the
     /// originals of the earlier ones are removed first.
-    fn copy_all(&mut self) -> Result<()> {
+    fn copy_listed_items(&mut self) -> Result<()> {
         let volume = self.volume;
-        let spare = || spare_bytes(&volume.dir).map_err(cannot("examine", &volume.dir));
-        let mut space = spare()?;
+        let measure_space = || spare_bytes(&volume.dir).map_err(cannot("examine", &volume.dir));
+        let mut space = measure_space()?;
         let mut cursor = 0;
         loop {
-            let mut items = self.ledger.batch(State::Found, &mut cursor, space)?;
+            let mut items = self.ledger.next_batch(State::Found, &mut cursor, space)?;
             if items.is_empty() {
                 return Ok(());
             }
 
-            let cost: u64 = items.iter().map(Item::cost).sum();
-            if cost > space {
-                self.await_protection()?;
+            let needed: u64 = items.iter().map(Item::disk_bytes).sum();
+            if needed > space {
+                self.wait_until_backend_has_copies()?;
                 self.remove_originals()?;
-                space = spare()?;
+                space = measure_space()?;
             }
 
-            space = space.saturating_sub(cost);
+            space = space.saturating_sub(needed);
             self.reserve_names(&mut items)?;
             for item in &items {
                 let copied = self.copy(item);
-                if self.originals.with_context("copy", item.first(), copied)? {
+                if self.originals.add_error_context("copy", item.first(), copied)? {
                     self.ledger.update(item, State::Copied)?;
                 } else {
                     self.ledger.forget(item)?;
@@ -378,7 +392,8 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Records the names that the copies will have, so that only those are ever discarded.
+    /// Chooses the names of the copies, and commits them to the ledger before any copy exists. A
+    /// resumed run then discards only these names, and never a file that the volume already had.
     fn reserve_names(&mut self, items: &mut [Item]) -> Result<()> {
         let volume = self.volume;
         let ledger = self.ledger;
@@ -388,7 +403,7 @@ impl<'a> Adoption<'a> {
                 let display_path = self.originals.folder.path.join(link.path());
                 link.copy_name =
                     self.choose_name(link.parent, &link.name, &display_path, |name| {
-                        let existing = find(volume, link.parent, name)
+                        let existing = lookup_in_volume(volume, link.parent, name)
                             .map_err(cannot("copy", &display_path))?;
                         if existing.is_some() {
                             return Ok(false);
@@ -416,7 +431,7 @@ impl<'a> Adoption<'a> {
             return Ok(false);
         }
 
-        let ino = attributes.create(vfs, *parent, &volume_name(copy_name)?);
+        let ino = attributes.create_inode(vfs, *parent, &volume_name(copy_name)?);
         let ino = ino.map_err(io::Error::other)?;
         for link in &item.links[1..] {
             vfs.link(ino, link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)?;
@@ -428,8 +443,8 @@ impl<'a> Adoption<'a> {
         if let Some(plain) = file {
             let copy = copy.insert(VolumeFile::open_new(vfs, ino, attributes.size)?);
             copy.copy_from(&plain, &mut |bytes| {
-                self.stages.copied += bytes;
-                self.report();
+                self.stage_bytes.copied += bytes;
+                self.report_progress();
             })?;
         }
         attributes.apply_to_inode(vfs, ino).map_err(io::Error::other)?;
@@ -437,17 +452,18 @@ impl<'a> Adoption<'a> {
     }
 
     /// Waits until a backend has every copy whose original still exists.
-    fn await_protection(&mut self) -> Result<()> {
+    fn wait_until_backend_has_copies(&mut self) -> Result<()> {
         let volume = self.volume;
         let ledger = self.ledger;
-        // One backend suffices, so uploads that remain are no error.
+        // Wait for the queued uploads. Those that remain are no error, because one backend
+        // suffices.
         let deadline = None;
-        volume.drain(deadline, &mut |_| self.report())?;
-        self.stages.registry_bytes_at_upload = volume.registry.uploaded_bytes();
-        self.stages.uploaded = self.stages.copied;
+        volume.drain(deadline, &mut |_| self.report_progress())?;
+        self.stage_bytes.upload_total_at_wait = volume.registry.uploaded_bytes();
+        self.stage_bytes.uploaded = self.stage_bytes.copied;
 
-        for state in DUPLICATED {
-            ledger.each_batch(state, |items| {
+        for state in DUPLICATED_STATES {
+            ledger.for_each_batch(state, |items| {
                 let mut roots = Vec::new();
                 for item in items {
                     if let Some(copy) = self.originals.copy_of(item)? {
@@ -455,27 +471,27 @@ impl<'a> Adoption<'a> {
                     }
                 }
 
-                await_contents(volume, &roots)?;
-                self.stages.verified += items.iter().map(Item::bytes).sum::<u64>();
-                self.report();
+                wait_for_verified_contents(volume, &roots)?;
+                self.stage_bytes.verified += items.iter().map(Item::bytes).sum::<u64>();
+                self.report_progress();
                 Ok(())
             })?;
         }
 
-        await_names(volume)?;
+        wait_for_checkpoint(volume)?;
         failpoint::reach("adopt.protected");
         Ok(())
     }
 
-    /// Removes the originals that have been copied. Must follow [`Self::await_protection`], with no
-    /// copying in between.
+    /// Removes the originals that have been copied. Must follow
+    /// [`Self::wait_until_backend_has_copies`], with no copying in between.
     fn remove_originals(&mut self) -> Result<()> {
         let ledger = self.ledger;
-        for state in DUPLICATED {
-            ledger.each_batch(state, |items| {
+        for state in DUPLICATED_STATES {
+            ledger.for_each_batch(state, |items| {
                 self.originals.remove(items, state)?;
-                self.stages.removed += items.iter().map(Item::bytes).sum::<u64>();
-                self.report();
+                self.stage_bytes.removed += items.iter().map(Item::bytes).sum::<u64>();
+                self.report_progress();
                 Ok(())
             })?;
         }
@@ -488,7 +504,7 @@ impl<'a> Adoption<'a> {
     /// Gives the directories of the volume their final attributes.
     fn finish_directories(&self) -> Result<()> {
         let vfs = &self.volume.vfs;
-        self.ledger.bottom_up(|row| {
+        self.ledger.visit_bottom_up(|row| {
             let Some(ino) = row.ino else { return Ok(()) };
             if row.is_merged {
                 return Ok(());
@@ -509,7 +525,7 @@ impl<'a> Adoption<'a> {
     fn discard_if_empty(&self, row: &DirectoryRow, ino: Ino) -> Result<()> {
         let Some(parent) = row.parent else { return Ok(()) };
         let Some(name) = row.path.file_name() else { return Ok(()) };
-        let entry = find(self.volume, parent, name).map_err(failed)?;
+        let entry = lookup_in_volume(self.volume, parent, name).map_err(failed)?;
         if entry.is_none_or(|entry| entry.ino != ino)
             || self.volume.namespace.inode(ino).map_err(failed)?.entries > 0
         {
@@ -522,10 +538,13 @@ impl<'a> Adoption<'a> {
         self.volume.vfs.remove_directory(parent, &name).map_err(failed)
     }
 
-    /// Moves the directories, once they have no files. Returns whether the folder is empty.
-    fn finish(&mut self) -> Result<bool> {
+    /// Gives the volume's directories their final attributes, and removes the folder's directories
+    /// once a backend has a verified checkpoint of them. Call this only when the folder has no
+    /// files left. Returns whether the folder is now empty.
+    fn move_directories(&mut self) -> Result<bool> {
         self.finish_directories()?;
-        let holder = await_names(self.volume)?;
+        let holder = wait_for_checkpoint(self.volume)?;
+        // Verify every block of that backend's checkpoint.
         self.volume.checkpointer.prove(&holder).map_err(failed)?;
         self.originals.remove_directories()
     }

@@ -1,11 +1,12 @@
 //! `cairn leave`: writes the volume's files into a plain folder, and frees their local blocks.
 //!
-//! Nothing is unlinked in the volume. Its local store becomes a cache, so the backends and the
-//! metadata stay as they are.
+//! The *plain folder* is an ordinary directory. Nothing is unlinked in the volume. Its local store
+//! becomes a cache, so the backends and the metadata stay as they are.
 //!
-//! [`prepare`] lists the files in the [`Ledger`], and [`leave`] writes them in batches. Each file
-//! is written to the work directory, synced and verified before it gets its name. Its blocks are
-//! dropped only after that, which frees the space for later batches.
+//! [`prepare`] lists the files in the [`Ledger`], where an [`Item`] is one file with all its hard
+//! links. [`leave`] writes them in batches. Each file is written to a temporary *work directory* in
+//! the folder, synced and verified before it gets its name. Its blocks are dropped only after that,
+//! which frees the space for later batches.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -17,15 +18,16 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::attributes::{Attributes, flags_of, make_writable, set_flags, set_flags_of_file};
-use super::contents::map_files;
+use super::contents::map_in_parallel;
 use super::folder::{
-    Folder, RESERVE_BYTES, WORK_DIRECTORY, if_present, open_for_reading, receive, spare_bytes,
+    Folder, RESERVE_BYTES, WORK_DIRECTORY, if_present, move_without_replacing, open_for_reading,
+    spare_bytes,
 };
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::plain_files::PlainFiles;
-use super::protection::{await_contents, await_names};
-use super::readoption::note_departure;
-use super::report::{Findings, Meter, Moved, cannot};
+use super::protection::{wait_for_checkpoint, wait_for_verified_contents};
+use super::readoption::record_departure;
+use super::report::{Findings, Moved, ProgressMeter, cannot};
 use super::staging::Staging;
 use crate::admin::ticking::with_ticks;
 use crate::config::{Config, LocalChange, LocalRole, OwnerMap, Settings};
@@ -45,9 +47,10 @@ const PAGE_ENTRIES: usize = 1024;
 const BLOCK_BYTES: u64 = 4096;
 /// On a nearly full disk, a batch may still use the free space divided by this number. Smaller
 /// batches would be slow, because each costs two syncs of the whole filesystem.
-const LEAST_BATCH_SHARE: u64 = 8;
-/// Contents whose blocks are dropped together, because each collection reads the whole block index.
-const DROPPED_AT_ONCE: usize = 65_536;
+const MIN_BATCH_DIVISOR: u64 = 8;
+/// The number of file contents whose local blocks are dropped together. It is large, because each
+/// drop reads the whole block index.
+const CONTENTS_PER_DROP: usize = 65_536;
 
 /// Returns whether a volume that has left its folder still has files to write.
 pub(crate) fn is_unfinished(volume: &Path) -> bool {
@@ -62,13 +65,16 @@ pub(crate) fn prepare(
     force: bool,
     progress: Progress<'_>,
 ) -> Result<()> {
+    // The mode of an unmounted mountpoint may keep even its owner out. This guard lifts that.
     let _reopened = Reopened::at(folder).map_err(cannot("open", folder))?;
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+    // Fail early if another user's directory has the name of the work directory.
     opened.existing_work_directory().map_err(cannot("write to", folder))?;
     if Transition::Adopting.folder(&volume.dir)?.is_some() {
-        // A refusal must leave the adoption as it is, with the notice that explains the folder.
+        // An adoption is unfinished, and has to be undone first. Check beforehand that this can
+        // succeed, so that a refusal leaves the adoption and its notice to the user as they are.
         if !force {
-            await_names(volume)?;
+            wait_for_checkpoint(volume)?;
             check_space_to_undo(volume, folder)?;
         }
         super::move_in::abandon(volume, &opened)?;
@@ -80,15 +86,16 @@ pub(crate) fn prepare(
     let needs = list_tree(volume, &ledger)?;
     if !force {
         check_space(volume, folder, ledger.bytes(State::Found)?, &needs)?;
-        await_replication(volume, progress)?;
-        ledger.each_batch(State::Found, |items| {
-            await_contents(volume, &content_roots(volume, items)?)
+        wait_for_replication(volume, progress)?;
+        ledger.for_each_batch(State::Found, |items| {
+            wait_for_verified_contents(volume, &content_roots(volume, items)?)
         })?;
     }
 
-    note_departure(volume, folder)?;
+    // The record of the departure is metadata, so the checkpoint below includes it.
+    record_departure(volume, folder)?;
     if !force {
-        await_names(volume)?;
+        wait_for_checkpoint(volume)?;
     }
 
     ledger.commit()?;
@@ -99,7 +106,7 @@ pub(crate) fn prepare(
 }
 
 /// Waits for the pending uploads, without a deadline.
-fn await_replication(volume: &Volume, progress: Progress<'_>) -> Result<()> {
+fn wait_for_replication(volume: &Volume, progress: Progress<'_>) -> Result<()> {
     let total = volume.replicator.progress().pending;
     let deadline = None;
     volume.drain(deadline, &mut |replication| {
@@ -109,7 +116,8 @@ fn await_replication(volume: &Volume, progress: Progress<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Lets the next session drop local blocks without downloading them again.
+/// Turns the local store into a cache, so that the next session can drop local blocks without
+/// downloading them again. Does nothing for a volume without backends.
 pub(crate) fn become_cache(volume: &Path) -> Result<()> {
     let config = Settings::load(volume).map_err(failed)?;
     if config.backends.is_empty() || config.store.role == LocalRole::Cache {
@@ -132,7 +140,7 @@ struct DiskNeeds {
 fn list_tree(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
     let mut needs = DiskNeeds::default();
     ledger.add_directory(None, Path::new(""), Some(Ino::ROOT))?;
-    ledger.top_down(|row| {
+    ledger.visit_top_down(|row| {
         let Some(ino) = row.ino else { return Ok(()) };
         let mut after = 0;
         loop {
@@ -237,7 +245,7 @@ fn content_roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
     Ok(roots)
 }
 
-/// Writes the files that [`prepare`] has listed, or continues to.
+/// Writes the files that [`prepare`] has listed. An interrupted run is resumed.
 pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let ledger = Ledger::open(&volume.dir)?;
     let reopened = Reopened::at(folder).map_err(cannot("open", folder))?;
@@ -246,18 +254,18 @@ pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
     let top = opened.directory(Path::new("")).map_err(cannot("open", folder))?;
     make_writable(&top.itself()).map_err(cannot("change", folder))?;
     let resume = Suggestion::cairn("leave").path(folder).on(&volume.dir);
-    let work = opened.work_directory(&resume).map_err(cannot("write to", folder))?;
+    let work = opened.open_or_create_work_directory(&resume).map_err(cannot("write to", folder))?;
     let staging = Staging::open(&opened, &work).map_err(cannot("write to", folder))?;
 
     let mut departure = Departure {
         volume,
         ledger: &ledger,
-        work: &work,
+        work_directory: &work,
         staging: &staging,
         folder: &opened,
         owners: Settings::load(&volume.dir).map_err(failed)?.access.owner_map(),
-        meter: Meter { progress, total: ledger.bytes(State::Found)?, done: 0 },
-        failed: Findings::default(),
+        meter: ProgressMeter { progress, total: ledger.bytes(State::Found)?, done: 0 },
+        failures: Findings::default(),
         moved: Moved::default(),
     };
 
@@ -274,12 +282,14 @@ struct Departure<'d> {
     volume: &'d Volume,
     ledger: &'d Ledger,
     folder: &'d Folder,
-    work: &'d Directory,
+    work_directory: &'d Directory,
+    /// The tree in which finished files wait, out of sight, until the end of the run.
     staging: &'d Staging<'d>,
+    /// Maps the stored owners to those that the mount showed.
     owners: OwnerMap,
-    meter: Meter<'d>,
-    /// Files that stay in the ledger, for the next run.
-    failed: Findings,
+    meter: ProgressMeter<'d>,
+    /// The files that could not be written. They stay in the ledger, for the next run.
+    failures: Findings,
     moved: Moved,
 }
 
@@ -288,27 +298,27 @@ impl<'d> Departure<'d> {
         let ledger = self.ledger;
         let top = self.folder.path.clone();
         self.clear_work_directory().map_err(cannot("clean up", &top))?;
-        ledger.top_down(|row| {
+        ledger.visit_top_down(|row| {
             self.make_directory(&row).map_err(cannot("create", &top.join(&row.path)))
         })?;
 
         self.write_all_batches()?;
 
-        self.reveal().map_err(cannot("move the files into", &top))?;
-        if self.failed.is_empty() {
+        self.move_staged_into_folder().map_err(cannot("move the files into", &top))?;
+        if self.failures.is_empty() {
             self.folder.remove_work_directory().map_err(cannot("clean up", &top))?;
         }
 
-        ledger.bottom_up(|row| {
+        ledger.visit_bottom_up(|row| {
             let finished = if_present(self.finish_directory(&row));
             finished.map(drop).map_err(cannot("finish", &top.join(&row.path)))
         })?;
         self.sync()?;
 
-        if self.failed.is_empty() {
+        if self.failures.is_empty() {
             return Ok(());
         }
-        Err(damaged(format!("these files are still only in the volume:{}", self.failed)))
+        Err(damaged(format!("these files are still only in the volume:{}", self.failures)))
     }
 
     /// Writes the listed files. Whenever the next batch exceeds the remaining `space`, and at the
@@ -317,9 +327,9 @@ impl<'d> Departure<'d> {
         let mut space = 0;
         let mut cursor = 0;
         loop {
-            let items = self.ledger.batch(State::Found, &mut cursor, space)?;
-            let cost: u64 = items.iter().map(Item::cost).sum();
-            if cost > space || items.is_empty() {
+            let items = self.ledger.next_batch(State::Found, &mut cursor, space)?;
+            let needed: u64 = items.iter().map(Item::disk_bytes).sum();
+            if needed > space || items.is_empty() {
                 self.drop_blocks()?;
                 let top = &self.folder.path;
                 space = batch_bytes(top).map_err(cannot("examine", top))?;
@@ -328,16 +338,16 @@ impl<'d> Departure<'d> {
             if items.is_empty() {
                 return Ok(());
             }
-            space = space.saturating_sub(cost);
+            space = space.saturating_sub(needed);
             self.write_batch(&items)?;
         }
     }
 
-    /// Returns the attributes with the owner that the mount has shown.
-    fn saved(&self, attributes: &Attributes) -> SavedAttributes {
+    /// Returns the attributes to give a plain file, with the owner that the mount showed for it.
+    fn with_shown_owner(&self, attributes: &Attributes) -> SavedAttributes {
         let uid = self.owners.shown_uid(attributes.uid);
         let gid = self.owners.shown_gid(attributes.gid);
-        SavedAttributes { uid, gid, ..attributes.saved() }
+        SavedAttributes { uid, gid, ..attributes.to_saved() }
     }
 
     fn sync(&self) -> Result<()> {
@@ -345,11 +355,11 @@ impl<'d> Departure<'d> {
     }
 
     /// Moves the staged files into the folder.
-    fn reveal(&mut self) -> io::Result<()> {
+    fn move_staged_into_folder(&mut self) -> io::Result<()> {
         let staging = self.staging;
-        staging.reveal_all(self.work, |name, staged, top| {
+        staging.move_all_into_folder(self.work_directory, |name, staged, top| {
             if if_present(top.entry(&name).symlink_metadata())?.is_some() {
-                self.displace(top, Path::new(&name))?;
+                self.rename_conflicting(top, Path::new(&name))?;
             }
 
             rename_keeping_flags(staged, &top.entry(&name))?;
@@ -360,21 +370,22 @@ impl<'d> Departure<'d> {
 
     /// Removes the temporary files, whose names are numbers.
     fn clear_work_directory(&self) -> io::Result<()> {
-        for entry in fs::read_dir(self.work.itself())? {
+        for entry in fs::read_dir(self.work_directory.itself())? {
             let name = entry?.file_name();
             if name.as_bytes().iter().all(u8::is_ascii_digit) {
-                fs::remove_file(self.work.entry(name))?;
+                fs::remove_file(self.work_directory.entry(name))?;
             }
         }
         Ok(())
     }
 
-    /// Gives the existing entry at `path` a conflict name, because an entry of the volume needs its
-    /// name.
-    fn displace(&mut self, directory: &Directory, path: &Path) -> io::Result<()> {
+    /// Gives the existing entry at `path` a conflict name (`NAME.cairn-conflict-N`), because an
+    /// entry of the volume needs its name.
+    fn rename_conflicting(&mut self, directory: &Directory, path: &Path) -> io::Result<()> {
         let name = path.file_name().unwrap_or_default();
         let first_conflict = 1;
-        let renamed = receive(directory, &directory.entry(name), name, first_conflict)?;
+        let renamed =
+            move_without_replacing(directory, &directory.entry(name), name, first_conflict)?;
         let display_path = self.folder.path.join(path);
         self.moved.renamed.add_at(&display_path, format_args!("now {}", renamed.display()));
         Ok(())
@@ -392,41 +403,42 @@ impl<'d> Departure<'d> {
             if let Some(ino) = row.ino {
                 let attributes =
                     Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
-                self.saved(&attributes).restrict(&existing).unwrap_or_default();
+                self.with_shown_owner(&attributes).restrict(&existing).unwrap_or_default();
             }
             return Ok(());
         }
 
         if if_present(parent.entry(name).symlink_metadata())?.is_some() {
-            self.displace(&parent, path)?;
+            self.rename_conflicting(&parent, path)?;
         }
         DirBuilder::new().mode(0o700).create(parent.entry(name))
     }
 
+    /// Gives a plain directory its final attributes. Those that cannot be set become warnings.
     fn finish_directory(&mut self, row: &DirectoryRow) -> io::Result<()> {
         let Some(ino) = row.ino else { return Ok(()) };
         let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
         let directory = self.folder.directory(&row.path)?;
-        self.warn(&row.path, self.saved(&attributes).apply(&directory));
-        self.warn_of_flags(&row.path, set_flags(&directory.itself(), attributes.flags));
+        self.record_warnings(&row.path, self.with_shown_owner(&attributes).apply(&directory));
+        self.record_flags_failure(&row.path, set_flags(&directory.itself(), attributes.flags));
         failpoint::reach("leave.directory_finished");
         Ok(())
     }
 
-    fn warn(&mut self, path: &Path, warnings: impl IntoIterator<Item = Refusal>) {
+    fn record_warnings(&mut self, path: &Path, warnings: impl IntoIterator<Item = Refusal>) {
         for warning in warnings {
             self.moved.warnings.add_at(&self.folder.path.join(path), warning);
         }
     }
 
-    fn warn_of_flags(&mut self, path: &Path, result: io::Result<()>) {
+    fn record_flags_failure(&mut self, path: &Path, result: io::Result<()>) {
         if let Err(error) = result {
-            self.warn(path, [Refusal { attribute: "the chattr flags".into(), error }]);
+            self.record_warnings(path, [Refusal { attribute: "the chattr flags".into(), error }]);
         }
     }
 
-    /// Records the failure of one file, so that it does not keep the others in the volume. Returns
-    /// whether `result` is a success.
+    /// Returns whether `result` is a success. A failure is only recorded, so that one file does not
+    /// keep the others in the volume. A full disk is the exception, and ends the run.
     fn record_outcome(&mut self, item: &Item, result: io::Result<()>) -> Result<bool> {
         let Err(error) = result else { return Ok(true) };
         let display_path = self.folder.path.join(item.first().path());
@@ -434,12 +446,16 @@ impl<'d> Departure<'d> {
             self.clear_work_directory().map_err(cannot("clean up", &self.folder.path))?;
             return Err(cannot("write", &display_path)(error));
         }
-        self.failed.add_at(&display_path, error);
+        self.failures.add_at(&display_path, error);
         Ok(false)
     }
 
     fn plain_files(&self) -> PlainFiles<'d> {
-        PlainFiles { vfs: &self.volume.vfs, folder: self.folder, work: self.work }
+        PlainFiles {
+            vfs: &self.volume.vfs,
+            folder: self.folder,
+            work_directory: self.work_directory,
+        }
     }
 
     /// Writes, syncs, verifies and names the items, and then records them as copied.
@@ -455,7 +471,7 @@ impl<'d> Departure<'d> {
         };
 
         let mut report = || self.meter.show(done.load(Ordering::Relaxed));
-        let results = with_ticks(|| map_files(items, write), &mut report)?;
+        let results = with_ticks(|| map_in_parallel(items, write), &mut report)?;
         report();
 
         debug_assert_eq!(results.len(), items.len(), "each item has its own result");
@@ -467,9 +483,9 @@ impl<'d> Departure<'d> {
         }
 
         self.sync()?;
-        let verifications = map_files(&written, |item| plain.verify(item));
+        let verifications = map_in_parallel(&written, |item| plain.verify(item));
         for (item, verified) in written.iter().zip(verifications) {
-            let result = verified.and_then(|()| self.publish(item));
+            let result = verified.and_then(|()| self.install(item));
             if self.record_outcome(item, result)? {
                 self.ledger.update(item, State::Copied)?;
             }
@@ -481,9 +497,10 @@ impl<'d> Departure<'d> {
         self.ledger.commit()
     }
 
-    /// Makes a link's name available in the folder. An existing entry with the same content is left
-    /// from an earlier run, and is removed.
-    fn vacate(&mut self, link: &Link, ino: Ino, expected: &Attributes) -> io::Result<Directory> {
+    /// Makes a link's name available in the folder, and returns the directory that will contain it.
+    /// An existing entry with the same content is left from an earlier run, and is removed. Any
+    /// other entry gets a conflict name.
+    fn free_name(&mut self, link: &Link, ino: Ino, expected: &Attributes) -> io::Result<Directory> {
         let directory = self.staging.parent_of(&link.path())?;
         let path = directory.entry(&link.name);
         match if_present(self.plain_files().has_content(&path, ino, expected)) {
@@ -493,35 +510,38 @@ impl<'d> Departure<'d> {
                 fs::remove_file(&path)?;
             }
             // An entry that cannot be compared is kept too.
-            _ => self.displace(&directory, &link.path())?,
+            _ => self.rename_conflicting(&directory, &link.path())?,
         }
 
         Ok(directory)
     }
 
     /// Gives a verified item its attributes and names.
-    fn publish(&mut self, item: &Item) -> io::Result<()> {
+    fn install(&mut self, item: &Item) -> io::Result<()> {
         let ino = item.inode()?;
         let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
         let first = item.first();
-        let temporary = self.work.entry(first.work_name());
+        let temporary = self.work_directory.entry(first.work_name());
         // The flags are set last, through a descriptor that is opened now: once the file has its
         // name, another program could put a different file there.
-        let flagged = (attributes.flags != 0).then(|| open_for_reading(&temporary));
-        self.warn(&first.path(), self.saved(&attributes).apply(open_entry(&temporary)?));
+        let file_for_flags = (attributes.flags != 0).then(|| open_for_reading(&temporary));
+        self.record_warnings(
+            &first.path(),
+            self.with_shown_owner(&attributes).apply(open_entry(&temporary)?),
+        );
         for link in &item.links[1..] {
-            let directory = self.vacate(link, ino, &attributes)?;
+            let directory = self.free_name(link, ino, &attributes)?;
             fs::hard_link(&temporary, directory.entry(&link.name))?;
             failpoint::reach("leave.linked");
         }
 
-        let directory = self.vacate(first, ino, &attributes)?;
+        let directory = self.free_name(first, ino, &attributes)?;
         rename_new(&temporary, &directory.entry(&first.name))?;
         failpoint::reach("leave.named");
 
-        if let Some(file) = flagged {
+        if let Some(file) = file_for_flags {
             let set = file.and_then(|file| set_flags_of_file(&file, attributes.flags));
-            self.warn_of_flags(&first.path(), set);
+            self.record_flags_failure(&first.path(), set);
         }
         Ok(())
     }
@@ -530,13 +550,12 @@ impl<'d> Departure<'d> {
     fn drop_blocks(&self) -> Result<()> {
         let mut pending = HashSet::new();
         let discard = |roots: HashSet<Cid>| self.volume.evictor.discard(&roots).map_err(failed);
-        self.ledger.each_batch(State::Copied, |items| {
+        self.ledger.for_each_batch(State::Copied, |items| {
             pending.extend(content_roots(self.volume, items)?);
-            if pending.len() < DROPPED_AT_ONCE {
-                Ok(())
-            } else {
-                discard(std::mem::take(&mut pending))
+            if pending.len() >= CONTENTS_PER_DROP {
+                discard(std::mem::take(&mut pending))?;
             }
+            Ok(())
         })?;
 
         discard(pending)?;
@@ -567,5 +586,5 @@ fn is_open_for_writing(path: &Path, attributes: &Attributes) -> io::Result<bool>
 
 /// Returns how many bytes the next batch may write.
 fn batch_bytes(folder: &Path) -> io::Result<u64> {
-    Ok(spare_bytes(folder)?.max(DiskSpace::at(folder)?.available / LEAST_BATCH_SHARE))
+    Ok(spare_bytes(folder)?.max(DiskSpace::at(folder)?.available / MIN_BATCH_DIVISOR))
 }

@@ -4,6 +4,8 @@
 //! An original is first *set aside*, which renames it so that no program can open it by its path.
 //! Each of its names is unlinked only if it then has no writer, and equals the volume's copy in
 //! every byte and attribute. Otherwise it is put back, and the next pass copies it again.
+//!
+//! An [`Item`] is one file with all its names, and a [`Link`] is one of those names.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -12,25 +14,30 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::aside::{Aside, SET_ASIDE};
+use super::aside::{AsideArea, SET_ASIDE};
 use super::attributes::{Attributes, inode_flags, make_writable, set_flags, set_inode_flags};
-use super::contents::map_files;
-use super::folder::{Folder, if_present, receive};
+use super::contents::map_in_parallel;
+use super::folder::{Folder, if_present, move_without_replacing};
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::report::cannot;
-use super::survey::stays;
+use super::survey::is_exempt_from_move;
 use crate::metadata::{DentryRecord, MetadataError};
 use crate::runtime::{Directory, failpoint};
 use crate::types::error::{Result, failed};
 use crate::types::{Ino, Name, Suggestion};
 use crate::volume::Volume;
 
+/// Converts a name from the folder to the volume's type for names. Fails if it is not valid there.
 pub(super) fn volume_name(name: &OsStr) -> io::Result<Name> {
     Name::new(name.as_bytes()).map_err(io::Error::other)
 }
 
 /// Looks `name` up in a directory of the volume.
-pub(super) fn find(volume: &Volume, parent: Ino, name: &OsStr) -> io::Result<Option<DentryRecord>> {
+pub(super) fn lookup_in_volume(
+    volume: &Volume,
+    parent: Ino,
+    name: &OsStr,
+) -> io::Result<Option<DentryRecord>> {
     match volume.namespace.lookup(parent, &volume_name(name)?) {
         Err(MetadataError::NotFound) => Ok(None),
         found => found.map(Some).map_err(io::Error::other),
@@ -38,7 +45,7 @@ pub(super) fn find(volume: &Volume, parent: Ino, name: &OsStr) -> io::Result<Opt
 }
 
 /// An item whose remaining names are set aside.
-struct SetAside<'i> {
+struct SetAsideItem<'i> {
     item: &'i Item,
     /// The names that have been set aside.
     moved: Vec<&'i Link>,
@@ -49,7 +56,7 @@ struct SetAside<'i> {
 }
 
 /// The place to which an original was put back.
-struct Returned {
+struct RestoredPath {
     directory: Directory,
     name: OsString,
 }
@@ -64,17 +71,23 @@ pub(super) struct Originals<'o> {
 
 impl Originals<'_> {
     /// Adds the failed action and the link's path to the error in `result`.
-    pub fn with_context<T>(&self, action: &str, link: &Link, result: io::Result<T>) -> Result<T> {
+    pub fn add_error_context<T>(
+        &self,
+        action: &str,
+        link: &Link,
+        result: io::Result<T>,
+    ) -> Result<T> {
         result.map_err(|error| cannot(action, &self.folder.path.join(link.path()))(error))
     }
 
-    /// Returns the inode that has all the names of an item's copy.
+    /// Returns the inode of an item's copy in the volume. Returns `None` if one of its names is
+    /// missing there, or if they are not all the same inode.
     pub fn copy_of(&self, item: &Item) -> Result<Option<Ino>> {
         let mut inodes = BTreeSet::new();
         for link in &item.links {
-            let found = find(self.volume, link.parent, &link.copy_name);
-            inodes
-                .insert(self.with_context("find the copy of", link, found)?.map(|entry| entry.ino));
+            let found = lookup_in_volume(self.volume, link.parent, &link.copy_name);
+            let entry = self.add_error_context("find the copy of", link, found)?;
+            inodes.insert(entry.map(|entry| entry.ino));
         }
         if inodes.len() > 1 {
             return Ok(None);
@@ -86,18 +99,18 @@ impl Originals<'_> {
     pub fn discard_copy(&self, link: &Link) -> Result<()> {
         let vfs = &self.volume.vfs;
         let discard = || {
-            let Some(copy) = find(self.volume, link.parent, &link.copy_name)? else {
+            let Some(copy) = lookup_in_volume(self.volume, link.parent, &link.copy_name)? else {
                 return Ok(());
             };
             set_inode_flags(vfs, copy.ino, 0).map_err(io::Error::other)?;
             vfs.unlink(link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)
         };
-        self.with_context("discard the copy of", link, discard())
+        self.add_error_context("discard the copy of", link, discard())
     }
 
     /// Discards the copies of all items in `state`.
     pub fn discard_all(&self, state: State) -> Result<()> {
-        self.ledger.each_batch(state, |items| {
+        self.ledger.for_each_batch(state, |items| {
             items.iter().flat_map(|item| &item.links).try_for_each(|link| self.discard_copy(link))
         })?;
         self.ledger.forget_all(state)
@@ -106,10 +119,10 @@ impl Originals<'_> {
     /// Counts the names that another program has deleted or renamed since they were copied.
     pub fn count_missing(&self) -> Result<u64> {
         let mut missing = 0;
-        self.ledger.each_batch(State::Copied, |items| {
+        self.ledger.for_each_batch(State::Copied, |items| {
             for link in items.iter().flat_map(|item| &item.links) {
                 let look_up = |directory: &Path| directory.join(&link.name).symlink_metadata();
-                if self.in_directory("read", &link.directory, look_up)?.is_none() {
+                if self.with_directory("read", &link.directory, look_up)?.is_none() {
                     missing += 1;
                 }
             }
@@ -120,7 +133,7 @@ impl Originals<'_> {
 
     /// Discards the copies whose originals have other attributes now, or are gone.
     pub fn discard_outdated(&self) -> Result<()> {
-        self.ledger.each_batch(State::Copied, |items| {
+        self.ledger.for_each_batch(State::Copied, |items| {
             for item in items {
                 if !self.is_copy_current(item)? {
                     item.links.iter().try_for_each(|link| self.discard_copy(link))?;
@@ -137,7 +150,7 @@ impl Originals<'_> {
         let expected = Attributes::of_inode(&self.volume.vfs, copy).map_err(failed)?;
         let Link { directory, name, .. } = item.first();
         let found = self
-            .in_directory("read", directory, |parent| Attributes::of_plain(&parent.join(name)))?;
+            .with_directory("read", directory, |parent| Attributes::of_plain(&parent.join(name)))?;
         Ok(found.is_some_and(|found| expected.matches(found)))
     }
 
@@ -147,15 +160,16 @@ impl Originals<'_> {
         if let Some(saved) = row.attributes()? {
             return Ok(Some(saved));
         }
-        let found = self.in_directory("read", &row.path, Attributes::of_plain)?;
+        let found = self.with_directory("read", &row.path, Attributes::of_plain)?;
         if let Some(attributes) = &found {
             self.ledger.save_attributes(row.id, attributes)?;
         }
         Ok(found)
     }
 
-    /// Calls `work` with a directory of the folder, unless it is gone.
-    pub fn in_directory<T>(
+    /// Calls `work` with a path to a directory of the folder. Returns `None` if the directory, or
+    /// an entry that `work` needs, is gone. `action` is the verb for the error message.
+    pub fn with_directory<T>(
         &self,
         action: &str,
         path: &Path,
@@ -165,7 +179,8 @@ impl Originals<'_> {
             .map_err(cannot(action, &self.folder.path.join(path)))
     }
 
-    /// Records that the items are being removed, and makes their directories writable.
+    /// Records that the items are being removed, and makes their directories writable. Returns the
+    /// work directory, into which they will be set aside.
     fn begin_removal(&self, items: &[Item]) -> Result<Directory> {
         let links = items.iter().flat_map(|item| &item.links);
         let mut directories = Vec::from_iter(self.ledger.top()?);
@@ -184,18 +199,21 @@ impl Originals<'_> {
         failpoint::reach("adopt.removing");
 
         for row in &directories {
-            self.in_directory("change", &row.path, make_writable)?;
+            self.with_directory("change", &row.path, make_writable)?;
         }
 
         let resume = Suggestion::cairn("adopt").path(&self.folder.path).on(&self.volume.dir);
-        self.folder.work_directory(&resume).map_err(cannot("write to", &self.folder.path))
+        self.folder
+            .open_or_create_work_directory(&resume)
+            .map_err(cannot("write to", &self.folder.path))
     }
 
-    fn set_aside<'i>(&self, item: &'i Item, aside: &Aside<'_>) -> Result<SetAside<'i>> {
+    /// Sets each name of `item` aside, and notes those that no longer exist.
+    fn set_aside<'i>(&self, item: &'i Item, aside: &AsideArea<'_>) -> Result<SetAsideItem<'i>> {
         let copy = self.copy_of(item)?;
-        let mut names = SetAside { item, moved: Vec::new(), missing: Vec::new(), copy };
+        let mut names = SetAsideItem { item, moved: Vec::new(), missing: Vec::new(), copy };
         for link in &item.links {
-            if self.with_context("move", link, aside.take(link))? {
+            if self.add_error_context("move", link, aside.set_aside(link))? {
                 names.moved.push(link);
                 failpoint::reach("adopt.set_aside");
             } else {
@@ -207,30 +225,32 @@ impl Originals<'_> {
     }
 
     /// Moves the names of an item that are set aside back to their original paths.
-    fn put_back(&self, item: &Item, aside: &Aside<'_>) -> Result<()> {
+    fn put_back(&self, item: &Item, aside: &AsideArea<'_>) -> Result<()> {
         let mut returned = None;
         for link in &item.links {
-            let Some(from) = self.with_context("put back", link, aside.find(link))? else {
+            let Some(from) = self.add_error_context("put back", link, aside.find(link))? else {
                 continue;
             };
             let moved = self.return_to_folder(link, &from.path);
-            returned = Some(self.with_context("put back", link, moved)?);
+            returned = Some(self.add_error_context("put back", link, moved)?);
         }
 
+        // Setting the original aside cleared its immutable and append-only flags. The copy
+        // still has them.
         let Some(copy) = self.copy_of(item)? else { return Ok(()) };
-        let Some(Returned { directory, name }) = returned else { return Ok(()) };
+        let Some(RestoredPath { directory, name }) = returned else { return Ok(()) };
         let flags = inode_flags(&self.volume.vfs, copy).map_err(failed)?;
         let restored = if_present(set_flags(&directory.entry(name), flags));
-        self.with_context("restore the flags of", item.first(), restored).map(drop)
+        self.add_error_context("restore the flags of", item.first(), restored).map(drop)
     }
 
     /// Moves `from` into the link's directory, or into its nearest ancestor that still exists.
-    fn return_to_folder(&self, link: &Link, from: &Path) -> io::Result<Returned> {
+    fn return_to_folder(&self, link: &Link, from: &Path) -> io::Result<RestoredPath> {
         for ancestor in link.directory.ancestors() {
             if let Some(directory) = if_present(self.folder.directory(ancestor))? {
                 let first_conflict = 0;
-                let name = receive(&directory, from, &link.name, first_conflict)?;
-                return Ok(Returned { directory, name });
+                let name = move_without_replacing(&directory, from, &link.name, first_conflict)?;
+                return Ok(RestoredPath { directory, name });
             }
         }
         Err(ErrorKind::NotFound.into())
@@ -240,33 +260,36 @@ impl Originals<'_> {
     pub fn put_all_back(&self) -> Result<()> {
         let work = self.folder.existing_work_directory();
         let Some(work) = work.map_err(cannot("read", &self.folder.path))? else { return Ok(()) };
-        let aside = Aside::new(self.folder, work);
-        self.ledger.each_batch(State::Removing, |items| {
+        let aside = AsideArea::new(self.folder, work);
+        self.ledger.for_each_batch(State::Removing, |items| {
             items.iter().try_for_each(|item| self.put_back(item, &aside))
         })
     }
 
-    /// Removes the unchanged originals of `items`, which were in `state`, and forgets all of them.
+    /// Removes the unchanged originals of `items`, and puts the changed ones back. All of `items`
+    /// leave the ledger, so the next pass lists the changed ones anew. `state` is the state that
+    /// the items had before this call.
     pub fn remove(&self, items: &[Item], state: State) -> Result<()> {
         debug_assert!(
             matches!(state, State::Copied | State::Removing),
             "an original without a complete copy must not be removed"
         );
 
-        let _set_aside = SET_ASIDE.lock();
-        let aside = Aside::new(self.folder, self.begin_removal(items)?);
+        // The signal handler waits for this lock, so it does not exit while files are set aside.
+        let _signal_guard = SET_ASIDE.lock();
+        let aside = AsideArea::new(self.folder, self.begin_removal(items)?);
         let batch = items.iter().map(|item| self.set_aside(item, &aside));
-        let batch: Vec<SetAside<'_>> = batch.collect::<Result<_, _>>()?;
+        let batch: Vec<SetAsideItem<'_>> = batch.collect::<Result<_, _>>()?;
 
         let vfs = &self.volume.vfs;
-        let is_unchanged_by_name = map_files(&batch, |names| match names.copy {
+        let is_unchanged_by_name = map_in_parallel(&batch, |names| match names.copy {
             Some(copy) => aside.compare(vfs, &names.moved, copy),
             None => Ok(vec![false; names.moved.len()]),
         });
 
         for (names, is_unchanged_by_name) in batch.iter().zip(is_unchanged_by_name) {
             let is_unchanged_by_name =
-                self.with_context("compare", names.item.first(), is_unchanged_by_name)?;
+                self.add_error_context("compare", names.item.first(), is_unchanged_by_name)?;
             self.remove_unchanged(names, &is_unchanged_by_name, &aside, state)?;
         }
 
@@ -280,9 +303,9 @@ impl Originals<'_> {
     /// `is_unchanged_by_name` says for each moved name whether it is unchanged.
     fn remove_unchanged(
         &self,
-        names: &SetAside<'_>,
+        names: &SetAsideItem<'_>,
         is_unchanged_by_name: &[bool],
-        aside: &Aside<'_>,
+        aside: &AsideArea<'_>,
         state: State,
     ) -> Result<()> {
         debug_assert_eq!(
@@ -293,7 +316,7 @@ impl Originals<'_> {
         let mut changed = Vec::new();
         for (link, is_unchanged) in names.moved.iter().zip(is_unchanged_by_name) {
             if *is_unchanged {
-                self.with_context("remove", link, aside.remove(link))?;
+                self.add_error_context("remove", link, aside.remove(link))?;
                 failpoint::reach("adopt.unlinked");
             } else {
                 changed.push(*link);
@@ -317,16 +340,17 @@ impl Originals<'_> {
 
     /// Removes the empty directories. Returns whether the folder is empty then.
     pub fn remove_directories(&self) -> Result<bool> {
-        self.ledger
-            .top_down(|row| self.in_directory("change", &row.path, make_writable).map(drop))?;
-        self.ledger.bottom_up(|row| {
+        self.ledger.visit_top_down(|row| {
+            self.with_directory("change", &row.path, make_writable).map(drop)
+        })?;
+        self.ledger.visit_bottom_up(|row| {
             let Some(parent) = row.path.parent() else { return Ok(()) };
             let Some(name) = row.path.file_name() else { return Ok(()) };
             let remove = |parent: &Path| match fs::remove_dir(parent.join(name)) {
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
                 result => result,
             };
-            self.in_directory("remove a directory of", parent, remove)?;
+            self.with_directory("remove a directory of", parent, remove)?;
             failpoint::reach("adopt.directory_removed");
             Ok(())
         })?;
@@ -334,7 +358,7 @@ impl Originals<'_> {
         let top = &self.folder.path;
         let opened = self.folder.directory(Path::new("")).map_err(cannot("list", top))?;
         for entry in fs::read_dir(opened.itself()).map_err(cannot("list", top))? {
-            if !stays(top, &entry.map_err(cannot("list", top))?.file_name()) {
+            if !is_exempt_from_move(top, &entry.map_err(cannot("list", top))?.file_name()) {
                 return Ok(false);
             }
         }

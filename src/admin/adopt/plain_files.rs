@@ -1,4 +1,8 @@
 //! Writes files of the volume into the work directory of a plain folder, and reads them back.
+//!
+//! The *plain folder* is the ordinary directory that receives the files of `cairn leave`. Each file
+//! is first created under a temporary name in its *work directory*, and is verified there. An
+//! [`Item`] is one such file, with all its hard links.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +24,7 @@ use crate::vfs::Vfs;
 pub(super) struct PlainFiles<'p> {
     pub vfs: &'p Arc<Vfs>,
     pub folder: &'p Folder,
-    pub work: &'p Directory,
+    pub work_directory: &'p Directory,
 }
 
 impl PlainFiles<'_> {
@@ -29,7 +33,7 @@ impl PlainFiles<'_> {
         let vfs = self.vfs;
         let ino = item.inode()?;
         let attributes = Attributes::of_inode(vfs, ino).map_err(io::Error::other)?;
-        let path = self.work.entry(item.first().work_name());
+        let path = self.work_directory.entry(item.first().work_name());
         let plain = create_empty(&path, attributes.kind, &attributes.target, attributes.rdev)?;
         if attributes.kind != FileKind::File {
             return Ok(());
@@ -40,7 +44,9 @@ impl PlainFiles<'_> {
         if self.folder.is_fuse()? { plain.sync_all() } else { Ok(()) }
     }
 
-    /// Returns whether the disk has the content of `ino` at `path`.
+    /// Returns whether the entry at `path` has the content of the volume's inode `ino`, whose
+    /// attributes are `expected`. Unless both are regular files, their kind, link target and device
+    /// number are compared instead.
     pub fn has_content(&self, path: &Path, ino: Ino, expected: &Attributes) -> io::Result<bool> {
         let found = Attributes::of_plain(path)?;
         if found.kind != FileKind::File || expected.kind != FileKind::File {
@@ -58,7 +64,11 @@ impl PlainFiles<'_> {
     pub fn verify(&self, item: &Item) -> io::Result<()> {
         let ino = item.inode()?;
         let attributes = Attributes::of_inode(self.vfs, ino).map_err(io::Error::other)?;
-        if self.has_content(&self.work.entry(item.first().work_name()), ino, &attributes)? {
+        if self.has_content(
+            &self.work_directory.entry(item.first().work_name()),
+            ino,
+            &attributes,
+        )? {
             return Ok(());
         }
         Err(io::Error::other("the disk returned other bytes than were written"))

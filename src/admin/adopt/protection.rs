@@ -1,7 +1,10 @@
 //! Waits until files are *protected*: a backend could restore them if the volume's disk were lost.
 //!
-//! That takes a verified copy of their data, and a checkpoint with their names. A move frees the
-//! space of a file only after both, except that `cairn leave --force` does not wait.
+//! That takes a verified copy of their data, and a *checkpoint* (a stored copy of the metadata)
+//! with their names. `cairn adopt` and `cairn leave` free the space of a file only after both,
+//! except that `cairn leave --force` does not wait.
+//!
+//! A *content* is the data of a file, identified by its root CID. Identical files share one.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -23,14 +26,14 @@ const PAUSE_PER_SCAN: u32 = 4;
 const MAX_VERIFICATIONS: u32 = 3;
 
 /// Returns whether a backend is reachable, and would survive the loss of the volume's disk.
-fn protects(locations: &Locations, id: &BackendId) -> bool {
+fn can_protect(locations: &Locations, id: &BackendId) -> bool {
     !id.is_local()
         && locations.get(id).is_some_and(|backend| backend.readable && backend.durable)
         && same_disk_backends(locations).all(|backend| backend.id != *id)
 }
 
 /// Returns the error for data that no backend protects, with the cause that `cairn status` gives.
-fn unprotected(volume: &Volume, missing: &str) -> Error {
+fn unprotected_error(volume: &Volume, missing: &str) -> Error {
     let stats = volume.namespace.stats();
     let backends = volume.registry.statuses();
     let safety = Assessor::new(volume).assess();
@@ -46,15 +49,16 @@ fn unprotected(volume: &Volume, missing: &str) -> Error {
 }
 
 /// A content that has no verified copy on a backend yet.
-struct Pending {
+struct PendingContent {
     root: Cid,
     /// The time at which no backend confirmed having the content, if that happened. Verifications
     /// from before that time do not count.
     absent_at: Option<Timestamp>,
+    /// The number of verifications that have been requested.
     verifications: u32,
 }
 
-impl Pending {
+impl PendingContent {
     /// Returns whether a verified copy exists, and otherwise requests a verification.
     fn check_or_request_verification(
         &mut self,
@@ -65,8 +69,9 @@ impl Pending {
             return Ok(false);
         };
 
+        // A stale copy does not count until it is verified again, so it is a candidate for that.
         let is_protecting = |copy: &&CopyRecord| {
-            protects(locations, &copy.backend)
+            can_protect(locations, &copy.backend)
                 && matches!(locations.standing(copy), Some((_, Standing::Good | Standing::Stale)))
         };
         let is_verified = |copy: &CopyRecord| {
@@ -79,6 +84,7 @@ impl Pending {
             return Ok(true);
         }
 
+        // Verify the copy on the backend that responds fastest.
         let latency =
             |copy: &&CopyRecord| locations.get(&copy.backend).map(|backend| backend.latency);
         if let Some(copy) = record.copies.iter().filter(is_protecting).min_by_key(latency)
@@ -100,14 +106,15 @@ impl Pending {
     }
 }
 
-/// Waits until each content has a verified copy on a backend. Fails when no work on them has run
-/// for `replication.level_deadline_s`.
-pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
+/// Waits until each content has a verified copy on a backend. Fails at a shutdown, and after
+/// `replication.level_deadline_s` seconds in which no work on them ran and none became verified.
+pub(super) fn wait_for_verified_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
+    // An inline content is contained in its CID, so it needs no copy on a backend.
     let stored: HashSet<Cid> =
         roots.iter().filter(|root| inline_block(root).is_none()).copied().collect();
     let now = volume.clock.now();
     let confirmed = volume.evictor.on_backends(&stored).map_err(failed)?;
-    let new_pending = |root: Cid| Pending {
+    let new_pending = |root: Cid| PendingContent {
         root,
         absent_at: (!confirmed.contains(&root)).then_some(now),
         verifications: 0,
@@ -133,13 +140,13 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
         }
 
         volume.replicator.flush_batches();
-        let is_reachable = locations.all.iter().any(|backend| protects(&locations, &backend.id));
+        let is_reachable = locations.all.iter().any(|backend| can_protect(&locations, &backend.id));
         let is_working =
             is_reachable && pending.iter().any(|content| machine.is_busy(&content.root));
         if idle >= idle_timeout
             || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * PAUSE_PER_SCAN))
         {
-            return Err(unprotected(volume, "a verified copy of every file"));
+            return Err(unprotected_error(volume, "a verified copy of every file"));
         }
 
         if !is_working {
@@ -150,14 +157,14 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
 
 /// Waits until a backend has a checkpoint of the present names and attributes. Returns that
 /// backend.
-pub(super) fn await_names(volume: &Volume) -> Result<BackendId> {
+pub(super) fn wait_for_checkpoint(volume: &Volume) -> Result<BackendId> {
     let checkpointer = &volume.checkpointer;
     let sequence = checkpointer.write_local().map_err(failed)?;
     let policy = Policy { level: Level::All, ..Policy::default() };
     checkpointer.acknowledge_with(&policy, Patience::WhileUploading).map_err(failed)?;
     let locations = volume.replicator.machine().locations();
-    let has_names =
-        |id: &&BackendId| protects(&locations, id) && checkpointer.held_by(id) >= sequence;
-    let holder = locations.all.iter().map(|backend| &backend.id).find(has_names);
-    holder.cloned().ok_or_else(|| unprotected(volume, "the names of the files"))
+    let has_checkpoint =
+        |id: &&BackendId| can_protect(&locations, id) && checkpointer.held_by(id) >= sequence;
+    let holder = locations.all.iter().map(|backend| &backend.id).find(has_checkpoint);
+    holder.cloned().ok_or_else(|| unprotected_error(volume, "the names of the files"))
 }

@@ -1,7 +1,8 @@
 //! Adopts a folder into a volume that has files already.
 //!
-//! If the volume has left this folder and has not changed since, its files are only an older state
-//! of the folder. The folder then replaces them, and a snapshot keeps them. Otherwise the two are
+//! A volume *leaves* a folder when `cairn leave` moves its files there. If the volume has left this
+//! folder and has not changed since, its files are *superseded*: they are only an older state of
+//! the folder. The folder then replaces them, and a snapshot keeps them. Otherwise the two are
 //! merged.
 
 use std::ffi::OsStr;
@@ -51,13 +52,14 @@ fn folder_hash(folder: &Path) -> Result<u64> {
     Ok(xxh3_64([found.ino(), created].map(u64::to_le_bytes).as_flattened()))
 }
 
+/// Identifies the copy of the volume that writes. A recovered volume has another identity.
 fn writer_hash(volume: &Volume) -> u64 {
     xxh3_64(volume.identity.writer.to_string().as_bytes())
 }
 
 /// Records that the volume, as it is now, is about to leave `folder`. The record is a part of the
 /// metadata, so a recovered volume has it too.
-pub(super) fn note_departure(volume: &Volume, folder: &Path) -> Result<()> {
+pub(super) fn record_departure(volume: &Volume, folder: &Path) -> Result<()> {
     let record = Departure {
         folder: folder_hash(folder)?,
         last_change_ns: last_change_ns(volume)?,
@@ -68,7 +70,7 @@ pub(super) fn note_departure(volume: &Volume, folder: &Path) -> Result<()> {
 
 /// Returns whether the volume has left `folder`, and has not changed since.
 fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
-    let left_here_at = Transition::time_of_leave(&volume.dir);
+    let local_leave_time = Transition::time_of_leave(&volume.dir);
     let left_at_ns = if let Some(record) = volume.namespace.facts.departure().map_err(failed)? {
         // The record is written before `cairn leave` moves any file, so it does not show that the
         // leave finished. The machine that left has its own note of that. A recovered volume has
@@ -76,14 +78,14 @@ fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
         // there, and an unfinished one is refused before this point.
         let is_recovered = record.writer != writer_hash(volume);
         let has_files = fs::read_dir(folder).map_err(cannot("list", folder))?.next().is_some();
-        let has_finished = left_here_at.is_some() || (is_recovered && has_files);
+        let has_finished = local_leave_time.is_some() || (is_recovered && has_files);
         if !has_finished || record.folder != folder_hash(folder)? {
             return Ok(false);
         }
         record.last_change_ns
     } else {
-        // Older releases, such as 95125673, wrote no record. Use the time of the leave instead.
-        let Some(time) = left_here_at else { return Ok(false) };
+        // Older releases wrote no record. Use the time of the leave instead.
+        let Some(time) = local_leave_time else { return Ok(false) };
         nanoseconds(Timestamp::from_system(time))
     };
 
@@ -95,13 +97,15 @@ fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
 struct Difference<'d> {
     parent: Ino,
     name: &'d Name,
+    /// The path relative to the top of the folder.
     path: PathBuf,
     is_directory: bool,
+    /// Whether the folder has an entry at that path too.
     is_in_folder: bool,
 }
 
 /// Walks the volume's tree beside the folder's, and calls `visit` with each [`Difference`].
-fn each_difference(
+fn for_each_difference(
     volume: &Volume,
     folder: &Folder,
     mut visit: impl FnMut(Difference<'_>) -> Result<()>,
@@ -142,7 +146,7 @@ fn each_difference(
 /// The differences between a folder and the volume that is about to adopt it.
 #[derive(Default)]
 pub(crate) struct Overlap {
-    /// The folder replaces the volume's files. Otherwise the two are merged.
+    /// Whether the folder replaces the volume's files. Otherwise the two are merged.
     pub folder_wins: bool,
     /// Names that only the volume has.
     pub missing: Findings,
@@ -156,7 +160,7 @@ impl Overlap {
         let opened = Folder::open(folder).map_err(cannot("open", folder))?;
         let mut overlap = Self { folder_wins: is_superseded(volume, folder)?, ..Self::default() };
 
-        each_difference(volume, &opened, |entry| {
+        for_each_difference(volume, &opened, |entry| {
             let findings =
                 if entry.is_in_folder { &mut overlap.common } else { &mut overlap.missing };
             let slash = if entry.is_directory { "/" } else { "" };
@@ -193,11 +197,12 @@ pub(super) fn clear_superseded_files(volume: &Volume, folder: &Folder) -> Result
     let is_replacing = marker.exists();
     if is_replacing {
         Ledger::delete(&volume.dir)?;
-        each_difference(volume, folder, |entry| volume.remove_tree(entry.parent, entry.name))?;
+        for_each_difference(volume, folder, |entry| volume.remove_tree(entry.parent, entry.name))?;
         failpoint::reach("readopt.cleared");
     }
 
-    // The decision holds for the rest of this adoption, whose own changes must not reverse it.
+    // Forget that the volume has left the folder. The choice between replacing and merging then
+    // holds for the rest of this adoption, whose own changes must not reverse it.
     Transition::forget_leave(&volume.dir)?;
     volume.namespace.facts.note_departure(None).map_err(failed)?;
     volume.vfs.commit_all().map_err(failed)?;

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 use super::attributes::Attributes;
 use crate::runtime::{Directory, has_fscrypt};
 
-/// Replaces the emptied folder with a new directory. A process that is still inside the old one
-/// then gets an error, instead of writing files that the mount hides.
+/// Replaces the emptied folder with a new directory that has the same attributes. A process that is
+/// still inside the old one then gets an error, instead of writing files that the mount hides.
 pub(crate) fn renew(folder: &Path) -> io::Result<()> {
     let parent = folder.parent().ok_or(Errno::BUSY)?;
     let name = folder.file_name().ok_or(Errno::BUSY)?;
@@ -34,7 +34,9 @@ pub(crate) fn renew(folder: &Path) -> io::Result<()> {
         temporary.disable_cleanup(true);
         return Err(ErrorKind::DirectoryNotEmpty.into());
     }
-    if let Some(refusal) = Attributes::of_plain(&old.itself())?.saved().apply(&new).pop() {
+
+    let mut refused_attributes = Attributes::of_plain(&old.itself())?.to_saved().apply(&new);
+    if let Some(refusal) = refused_attributes.pop() {
         return Err(refusal.error);
     }
 

@@ -10,12 +10,14 @@ use crate::protocol::handler::ProgressReport;
 use crate::types::error::{Error, failed};
 use crate::types::{grouped, printable};
 
+/// The number of messages that [`Findings`] keeps.
 const MAX_LISTED: usize = 10;
 
 /// Counts messages about individual files, and keeps the first few to show them.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Findings {
     pub count: u64,
+    /// The first [`MAX_LISTED`] messages.
     first: Vec<String>,
 }
 
@@ -27,6 +29,7 @@ impl Findings {
         }
     }
 
+    /// Adds a message about `path`, with its unprintable characters escaped.
     pub fn add_at(&mut self, path: &Path, finding: impl Display) {
         self.add(printable(&format!("{}: {finding}", path.display())));
     }
@@ -57,13 +60,14 @@ pub(crate) struct Moved {
 }
 
 /// Reports the bytes that have moved.
-pub(super) struct Meter<'p> {
+pub(super) struct ProgressMeter<'p> {
     pub progress: &'p mut dyn FnMut(ProgressReport),
     pub total: u64,
     pub done: u64,
 }
 
-impl Meter<'_> {
+impl ProgressMeter<'_> {
+    /// Records and reports that `done` bytes have moved. The report never exceeds the total.
     pub fn show(&mut self, done: u64) {
         self.done = done;
         let done = done.min(self.total);

@@ -1,9 +1,11 @@
 //! Keeps the files of an unfinished `cairn leave` out of sight.
 //!
-//! A program that syncs the folder would take missing files for deleted ones. So the files are
-//! first written to a *staged tree* inside the work directory. At the end, each top-level entry of
-//! that tree is moved into the folder with one rename. The exception is a top-level entry that the
-//! folder already has, as when an adoption is undone: its missing files are written in place.
+//! `cairn leave` writes a volume's files into an ordinary folder. A program that syncs that folder
+//! would take the files that are still missing for deleted ones. So the files are first written to
+//! a *staged tree* inside the work directory, a temporary directory at the top of the folder. At
+//! the end, each top-level entry of that tree is moved into the folder with one rename. The
+//! exception is a top-level entry that the folder already has, as when an adoption is undone: its
+//! missing files are written in place.
 
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
@@ -15,7 +17,7 @@ use std::path::Path;
 use super::folder::{Folder, if_present};
 use crate::runtime::Directory;
 
-/// The directory of the growing tree, in the work directory.
+/// The name of the staged tree in the work directory.
 const TREE_NAME: &str = "files";
 
 /// Lets the owner create and reach entries, but not list them.
@@ -43,7 +45,8 @@ impl<'s> Staging<'s> {
         Ok(Self { folder, top, tree: work.private(TREE_NAME.as_ref())? })
     }
 
-    /// Opens the directory in which the entry with this path is created.
+    /// Opens the directory in which the entry at the relative `path` is to be created. It is in the
+    /// staged tree, unless only the folder has the first component of `path`.
     pub fn parent_of(&self, path: &Path) -> io::Result<Directory> {
         let parent = path.parent().unwrap_or(path);
         let top_name = path.iter().next().unwrap_or_default();
@@ -58,24 +61,27 @@ impl<'s> Staging<'s> {
         }
     }
 
-    /// Calls `reveal` with each entry of the tree's top, its path, and the folder, to move it
-    /// there. Hidden names come last, because a sync program starts to work once it finds its
-    /// hidden marker file.
-    pub fn reveal_all(
+    /// Empties the staged tree, and removes it from the work directory `work`.
+    ///
+    /// `move_entry` must move one top-level entry into the folder. It receives the entry's name,
+    /// its staged path, and the top directory of the folder. Hidden names come last, because a sync
+    /// program starts to work once it finds its hidden marker file.
+    pub fn move_all_into_folder(
         &self,
         work: &Directory,
-        mut reveal: impl FnMut(OsString, &Path, &Directory) -> io::Result<()>,
+        mut move_entry: impl FnMut(OsString, &Path, &Directory) -> io::Result<()>,
     ) -> io::Result<()> {
-        for reveals_hidden in [false, true] {
-            // Some filesystems skip entries of a directory that changes while it is read.
+        for includes_hidden in [false, true] {
+            // Some filesystems skip entries of a directory that changes while it is read, so read
+            // it again until nothing more is moved.
             let mut has_moved = true;
             while has_moved {
                 has_moved = false;
                 for entry in fs::read_dir(self.tree.itself())? {
                     let name = entry?.file_name();
-                    if reveals_hidden || !name.as_bytes().starts_with(b".") {
+                    if includes_hidden || !name.as_bytes().starts_with(b".") {
                         let staged = self.tree.entry(&name);
-                        reveal(name, &staged, &self.top)?;
+                        move_entry(name, &staged, &self.top)?;
                         has_moved = true;
                     }
                 }

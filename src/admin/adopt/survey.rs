@@ -1,4 +1,4 @@
-//! Lists a plain folder, and finds what would stop its adoption.
+//! Lists an ordinary folder, and finds what would stop `cairn adopt` from moving it into a volume.
 //!
 //! The survey walks the folder from the top and enters its entries in a [`Ledger`]. An entry that
 //! cannot be moved does not end the walk. It is recorded as an obstacle, so that the user learns of
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::Access;
 
-use super::attributes::{flags_of, is_storable, xattr_names};
+use super::attributes::{flags_of, is_storable_xattr, xattr_names};
 use super::contents::stored_bytes;
 use super::folder::{Folder, WORK_DIRECTORY, if_present, open_for_reading};
 use super::ledger::{DirectoryRow, Ledger};
@@ -22,7 +22,7 @@ use crate::runtime::{Directory, FileUse, Mount, UseKind, has_fscrypt, has_writer
 use crate::types::Name;
 use crate::types::error::{Result, busy, failed};
 
-const STICKY: u32 = 0o1000;
+const STICKY_BIT: u32 = 0o1000;
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -33,6 +33,7 @@ pub(crate) struct Survey {
     pub files: u64,
     /// The space that the files take in a volume.
     pub bytes: u64,
+    /// The space that the largest file takes in a volume.
     pub largest_bytes: u64,
     /// The part of `bytes` that removing the originals does not free, because they are compressed,
     /// have small holes, or have links elsewhere.
@@ -43,7 +44,9 @@ pub(crate) struct Survey {
     pub dropped: Findings,
     /// The first directory below the top that fscrypt encrypts.
     pub encrypted: Option<PathBuf>,
+    /// Entries that cannot be moved, each with the reason.
     obstacles: Findings,
+    /// Files that another process has open for writing.
     writers: Findings,
 }
 
@@ -51,11 +54,11 @@ impl Survey {
     /// Examines the canonical path `folder` without changing anything.
     pub fn of(folder: &Path, progress: Progress<'_>) -> Result<Self> {
         let folder = Folder::open(folder).map_err(cannot("open", folder))?;
-        Self::into_ledger(&folder, &Ledger::temporary()?, progress)
+        Self::record_in_ledger(&folder, &Ledger::temporary()?, progress)
     }
 
     /// Examines the folder, and adds the entries that the ledger lacks to it.
-    pub(super) fn into_ledger(
+    pub(super) fn record_in_ledger(
         folder: &Folder,
         ledger: &Ledger,
         progress: Progress<'_>,
@@ -65,16 +68,16 @@ impl Survey {
             folder,
             ledger,
             mounts: mounts.filter(|point| point.starts_with(&folder.path)).collect(),
-            uses: uses_below(&folder.path),
+            open_for_writing: uses_below(&folder.path),
             survey: Self::default(),
         };
 
-        walk.uses.retain(|file_use| file_use.kind == UseKind::Writing);
+        walk.open_for_writing.retain(|file_use| file_use.kind == UseKind::Writing);
         ledger.add_directory(None, Path::new(""), None)?;
-        ledger.top_down(|row| {
+        ledger.visit_top_down(|row| {
             let done = walk.survey.files;
             progress(ProgressReport { what: "files found".into(), done, total: None });
-            walk.list(&row)
+            walk.list_directory(&row)
         })?;
         Ok(walk.survey)
     }
@@ -98,8 +101,9 @@ impl Survey {
     }
 }
 
-/// Returns whether a name at the top of the folder stays where it is.
-pub(super) fn stays(folder: &Path, name: &OsStr) -> bool {
+/// Returns whether a name at the top of the folder is left where it is. That applies to Cairn's own
+/// work directory, and to the `lost+found` of a filesystem.
+pub(super) fn is_exempt_from_move(folder: &Path, name: &OsStr) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
     let is_top_of_filesystem = || device(folder) != device(&folder.join(".."));
     name == WORK_DIRECTORY || (name == "lost+found" && is_top_of_filesystem())
@@ -137,7 +141,7 @@ fn check_may_remove(
 
     // The owner of a directory can always make it writable.
     if parent.uid() != user.as_raw() {
-        let is_protected = parent.mode() & STICKY != 0 && entry.uid() != user.as_raw();
+        let is_protected = parent.mode() & STICKY_BIT != 0 && entry.uid() != user.as_raw();
         if is_protected || rustix::fs::access(directory.itself(), Access::WRITE_OK).is_err() {
             return refuse("its directory belongs to another user");
         }
@@ -152,13 +156,14 @@ struct Walk<'w> {
     /// The mountpoints in the folder.
     mounts: Vec<PathBuf>,
     /// The files in the folder that other processes have open for writing.
-    uses: Vec<FileUse>,
+    open_for_writing: Vec<FileUse>,
     survey: Survey,
 }
 
 /// An entry that can be moved.
 struct Entry {
     metadata: Metadata,
+    /// The space that its data takes in a volume.
     bytes: u64,
 }
 
@@ -180,7 +185,7 @@ impl Listing {
 
 impl Walk<'_> {
     /// Examines the entries of one directory, and adds those that can be moved to the ledger.
-    fn list(&mut self, row: &DirectoryRow) -> Result<()> {
+    fn list_directory(&mut self, row: &DirectoryRow) -> Result<()> {
         let display_path = self.folder.path.join(&row.path);
         let opened = Listing::open(self.folder, &row.path);
         let Some(Listing { entries, metadata: parent, directory }) =
@@ -190,7 +195,7 @@ impl Walk<'_> {
         };
         for entry in entries {
             let name = entry.map_err(cannot("list", &display_path))?.file_name();
-            if row.path.as_os_str().is_empty() && stays(&self.folder.path, &name) {
+            if row.path.as_os_str().is_empty() && is_exempt_from_move(&self.folder.path, &name) {
                 continue;
             }
 
@@ -239,7 +244,7 @@ impl Walk<'_> {
 
         check_may_remove(directory, parent, &path, &metadata)?;
 
-        for name in xattr_names(&path)?.iter().filter(|name| !is_storable(name)) {
+        for name in xattr_names(&path)?.iter().filter(|name| !is_storable_xattr(name)) {
             self.survey.dropped.add_at(display_path, String::from_utf8_lossy(name));
         }
 
@@ -252,7 +257,9 @@ impl Walk<'_> {
         }
 
         let file = open_for_reading(&path)?;
-        if let Some(writer) = self.uses.iter().find(|file_use| file_use.path == display_path) {
+        if let Some(writer) =
+            self.open_for_writing.iter().find(|file_use| file_use.path == display_path)
+        {
             self.survey.writers.add(writer);
         } else if has_writer(&file)? == Some(true) {
             self.survey.writers.add_at(display_path, "by another user, or through another path");
@@ -263,6 +270,7 @@ impl Walk<'_> {
         Ok(Entry { metadata, bytes })
     }
 
+    /// Adds an entry other than a directory to the ledger, and to the totals of the survey.
     fn add_file(&mut self, directory: i64, name: &OsStr, entry: &Entry) -> Result<()> {
         let Entry { metadata, bytes } = entry;
         let inode = (metadata.nlink() > 1).then(|| link_group(metadata));
@@ -275,7 +283,8 @@ impl Walk<'_> {
         let survey = &mut self.survey;
         survey.files += 1;
 
-        // A file counts as linked outside the folder from its first link until its last is found.
+        // When the first link of a file is found, assume that the others are outside the folder, so
+        // that removing it frees nothing. When its last link is found, take that back.
         if links_found == 1 {
             survey.bytes += bytes;
             survey.largest_bytes = survey.largest_bytes.max(*bytes);

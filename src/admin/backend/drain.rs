@@ -1,8 +1,11 @@
 //! `cairn backend drain`: moves all replicas off a backend.
 //!
 //! Draining only marks the backend. The replicator then copies its replicas elsewhere and releases
-//! them, and the command can wait for that or predict its result. A *replica* is one location's
-//! copy of a *pin*, which is one distinct file content.
+//! them, and the command can wait for that or predict its result.
+//!
+//! A *pin* is one distinct file content, and a *replica* is one location's copy of it. A *location*
+//! is a backend or the local store. *Restore points* are earlier states of the volume, so they may
+//! need earlier versions of files, which a drain moves too.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -35,7 +38,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const PINS_PER_PAGE: usize = 1024;
 /// Maximum number of paths in a preview.
 const MAX_LISTED_PATHS: usize = 5;
-/// Maximum number of queue rows searched for the cause of a stall.
+/// Maximum number of rows of the replication queue that are searched for the cause of a stall.
 const MAX_SEARCHED_QUEUE_ROWS: usize = 64;
 
 impl Operation for PreviewDrain {
@@ -44,7 +47,8 @@ impl Operation for PreviewDrain {
     }
 }
 
-/// Runs the planner on every pin of a backend as if the backend were draining.
+/// Predicts the result of a drain. It runs the replicator's planner on each pin that has a replica
+/// on the backend, as if the backend were draining.
 fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<DrainPreview> {
     let machine = volume.replicator.machine();
     let mut locations = Locations::clone(&machine.locations());
@@ -67,7 +71,8 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
             tally.add_replica(record);
             let policy = machine.policy_of(record);
             let content = Content { root, record, policy: &policy };
-            let outcome = forecast(&content, &machine.moment(&locations));
+            let environment = machine.moment(&locations);
+            let outcome = forecast(&content, &environment);
             if outcome.record.good_copies().any(|copy| copy.backend == *id) {
                 tally.add_blocked(root, record, outcome.end.plan);
             }
@@ -88,12 +93,13 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
         }
     }
 
-    tally.finish(volume)
+    tally.into_preview(volume)
 }
 
 /// A preview in progress.
 struct PreviewTally {
     preview: DrainPreview,
+    /// What each destination would receive.
     destinations: BTreeMap<BackendId, BackendTotals>,
     /// The first pins whose replicas would have to stay on the backend.
     blocked_examples: Vec<Cid>,
@@ -140,7 +146,7 @@ impl PreviewTally {
         totals.bytes = totals.bytes.saturating_add(record.size);
     }
 
-    fn finish(self, volume: &Volume) -> Result<DrainPreview> {
+    fn into_preview(self, volume: &Volume) -> Result<DrainPreview> {
         let paths = volume.paths.paths(self.blocked_examples).map_err(failed)?;
         let mut blocked_paths: Vec<String> = paths.into_values().collect();
         blocked_paths.sort_unstable();
@@ -185,7 +191,7 @@ impl Operation for DrainBackend {
 pub(crate) fn set_draining(
     volume: &Volume,
     request: &DrainBackend,
-    client: i32,
+    client_pid: i32,
     progress: Progress<'_>,
 ) -> Result<DrainReport> {
     let DrainBackend { ref id, stop, wait } = *request;
@@ -202,20 +208,20 @@ pub(crate) fn set_draining(
     let detail = if stop { "drain stopped; the backend is in use again" } else { "" };
     record_event(volume, EventKind::BackendDraining, id.as_str(), detail);
     if wait && !stop {
-        wait_until_empty(volume, &id, client, progress)?;
-        move_versions(volume, &id, progress)?;
+        wait_until_empty(volume, &id, client_pid, progress)?;
+        move_earlier_versions(volume, &id, progress)?;
         record_event(volume, EventKind::BackendDrained, id.as_str(), "");
     }
 
     let eta = match volume.replicator.pace() {
-        Some((_, left)) if !stop => Some(left.as_secs()),
+        Some((_rate, time_left)) if !stop => Some(time_left.as_secs()),
         _ => None,
     };
     Ok(DrainReport { draining: !stop, copies_left: replica_count(volume, &id), eta_s: eta, id })
 }
 
 /// Describes the earlier versions that only one backend has, if there are any.
-pub(super) fn describe_versions(tally: VersionTally) -> Option<String> {
+pub(super) fn describe_exclusive_versions(tally: VersionTally) -> Option<String> {
     if tally.versions == 0 {
         return None;
     }
@@ -223,15 +229,16 @@ pub(super) fn describe_versions(tally: VersionTally) -> Option<String> {
     Some(format!("the only copy of {versions} in restore points ({})", ByteSize(tally.bytes)))
 }
 
-/// Copies what the restore points need off a backend that no present file needs.
-fn move_versions(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<()> {
+/// Copies the earlier versions of files, which only restore points need, off a backend that has no
+/// replicas of current files left. Fails if the backend still has the only copy of some.
+fn move_earlier_versions(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<()> {
     let work = || Evacuation::new(&volume.replicator).run(id, None);
     let left = with_ticks(work, || {
         let what = waiting_label(&format!("the data of restore points is being moved off {id}"));
         progress(ProgressReport { what, done: 0, total: None });
     })?;
 
-    let Some(left) = describe_versions(left.map_err(failed)?) else { return Ok(()) };
+    let Some(left) = describe_exclusive_versions(left.map_err(failed)?) else { return Ok(()) };
     let text = format!(
         "{id} still has {left}; the drain continues once it is reachable and another location has \
          room, and `cairn backend remove {id} --force` abandons them"
@@ -247,7 +254,7 @@ fn replica_count(volume: &Volume, id: &BackendId) -> u64 {
 fn wait_until_empty(
     volume: &Volume,
     id: &BackendId,
-    client: i32,
+    client_pid: i32,
     progress: Progress<'_>,
 ) -> Result<()> {
     let total = replica_count(volume, id);
@@ -267,7 +274,7 @@ fn wait_until_empty(
             progressed_at = Instant::now();
         }
 
-        Interruption::of_client(volume, client).check("the wait")?;
+        Interruption::of_client(volume, client_pid).check("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;
             let text = format!(

@@ -1,7 +1,7 @@
 //! `cairn backend eject`: prepares a directory backend's disk for being unplugged.
 //!
-//! The command copies the files and the metadata that the disk lacks, and then closes every file
-//! that the daemon has open on it.
+//! The command copies the files that the disk lacks, and a *checkpoint*, which is a stored copy of
+//! the volume's metadata. It then closes every file that the daemon has open on the disk.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -53,7 +53,9 @@ impl Mode {
 /// What happens to the record on the disk that names this machine as the volume's writer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ownership {
+    /// The record is released, so that a recovery from the disk does not wait for this machine.
     Release,
+    /// The record is left as it is.
     Keep,
 }
 
@@ -70,7 +72,7 @@ impl Operation for EjectBackend {
         let ejector = Ejector { volume, id, interruption: Interruption::of_client(volume, client) };
         match Mode::of(&self) {
             Mode::Undo => ejector.return_to_service()?,
-            Mode::Forced => ejector.close(&path, Ownership::Keep)?,
+            Mode::Forced => ejector.take_out_of_service(&path, Ownership::Keep)?,
             Mode::Graceful => ejector.eject_gracefully(&path, progress)?,
         }
 
@@ -134,7 +136,7 @@ struct Ejector<'e> {
 
 impl Ejector<'_> {
     /// Returns the error for a disk that cannot be brought up to date.
-    fn incomplete(&self, cause: &str) -> Error {
+    fn catch_up_error(&self, cause: &str) -> Error {
         let id = self.id;
         let force = Suggestion::cairn("backend eject").arg(id).words("--force");
         let text = format!("cannot bring backend \"{id}\" up to date: {cause}");
@@ -148,6 +150,7 @@ impl Ejector<'_> {
     }
 
     fn require_reachable(&self) -> Result<()> {
+        // The registry returns a handle only for a backend that is reachable.
         if self.volume.registry.get(self.id).is_some() {
             return Ok(());
         }
@@ -159,11 +162,11 @@ impl Ejector<'_> {
                 format!("backend \"{}\": {cause}", self.id),
             ));
         }
-        Err(self.incomplete(&cause))
+        Err(self.catch_up_error(&cause))
     }
 
     /// Sleeps for one polling interval. Fails if the command is interrupted.
-    fn pause(&self) -> Result<()> {
+    fn wait_one_interval(&self) -> Result<()> {
         if self.volume.shutdown.wait(POLL_INTERVAL) {
             return Err(failed("the volume is being closed"));
         }
@@ -183,16 +186,16 @@ impl Ejector<'_> {
         let spec = self.volume.registry.spec_of(self.id);
         let is_writable = spec.is_some_and(|spec| !spec.is_read_only());
         if !is_writable {
-            return self.close(path, Ownership::Keep);
+            return self.take_out_of_service(path, Ownership::Keep);
         }
 
         self.catch_up(progress)?;
-        self.close(path, Ownership::Release)
+        self.take_out_of_service(path, Ownership::Release)
     }
 
-    /// Returns whether the disk was offline beyond the grace period, and its replicas have not been
-    /// checked since.
-    fn awaits_check_after_absence(&self) -> bool {
+    /// Returns whether the disk was offline for so long (the *grace period*) that its replicas must
+    /// be checked again, and that has not happened yet.
+    fn needs_check_after_absence(&self) -> bool {
         self.volume.registry.backend_table().read().returned().contains(self.id)
     }
 
@@ -201,25 +204,25 @@ impl Ejector<'_> {
         let Self { volume, id, .. } = *self;
         if !volume.checkpointer.await_backend(id) {
             let cause = volume.registry.write_refusal().or_else(|| self.last_error());
-            return Err(self.incomplete(cause.as_deref().unwrap_or("it does not respond")));
+            return Err(self.catch_up_error(cause.as_deref().unwrap_or("it does not respond")));
         }
 
-        while self.awaits_check_after_absence() {
+        while self.needs_check_after_absence() {
             let what =
                 waiting_label(&format!("backend \"{id}\" is being checked after its absence"));
             progress(ProgressReport { what, done: 0, total: None });
             self.require_reachable()?;
-            self.pause()?;
+            self.wait_one_interval()?;
         }
 
         for _ in 0..MAX_PASSES {
-            let changes = volume.vfs.changes();
+            let changes_before = volume.vfs.changes();
             volume.vfs.commit_all().map_err(failed)?;
             self.copy_files(progress)?;
             // Record that the disk has all the data of the present state.
             volume.advance_whole_points();
             self.copy_metadata()?;
-            if volume.vfs.changes() == changes {
+            if volume.vfs.changes() == changes_before {
                 break;
             }
         }
@@ -230,19 +233,21 @@ impl Ejector<'_> {
     /// Uploads the files that the disk lacks. Fails if the uploads stall or any file remains.
     fn copy_files(&self, progress: Progress<'_>) -> Result<()> {
         let Self { volume, id, .. } = *self;
-        let mut pass = CatchUp::new(&volume.replicator, id);
+        let mut catch_up = CatchUp::new(&volume.replicator, id);
         let mut progressed_at = Instant::now();
-        while !pass.is_finished() {
-            let before = pass.done;
-            pass.step().map_err(failed)?;
+        while !catch_up.is_finished() {
+            let before = catch_up.done;
+            catch_up.step().map_err(failed)?;
             self.require_reachable()?;
-            if pass.done > before || !volume.replicator.is_idle() {
+            if catch_up.done > before || !volume.replicator.is_idle() {
                 progressed_at = Instant::now();
             } else if progressed_at.elapsed() >= STALL_TIMEOUT {
-                return Err(self.incomplete("its uploads make no progress (see `cairn queue ls`)"));
+                return Err(
+                    self.catch_up_error("its uploads make no progress (see `cairn queue ls`)")
+                );
             }
 
-            if pass.is_waiting() {
+            if catch_up.is_waiting() {
                 let stats = volume.namespace.stats();
                 let stored = stats.backends.get(id).map_or(0, |(copies, _)| *copies);
                 let what = format!("files stored on {id}{}", pace_suffix(volume.replicator.pace()));
@@ -251,19 +256,19 @@ impl Ejector<'_> {
                     done: stored.min(stats.pins),
                     total: Some(stats.pins),
                 });
-                self.pause()?;
+                self.wait_one_interval()?;
             }
         }
 
-        if pass.failed == 0 {
+        if catch_up.failed == 0 {
             return Ok(());
         }
 
         let likely_cause = self.likely_upload_failure();
         let cause =
-            pass.error.or_else(|| self.last_error()).unwrap_or_else(|| likely_cause.to_owned());
-        let files = counted(pass.failed, "file", "files");
-        Err(self.incomplete(&format!("it lacks {files} ({cause})")))
+            catch_up.error.or_else(|| self.last_error()).unwrap_or_else(|| likely_cause.to_owned());
+        let files = counted(catch_up.failed, "file", "files");
+        Err(self.catch_up_error(&format!("it lacks {files} ({cause})")))
     }
 
     /// Returns the likely reason why uploads to the disk fail without an error.
@@ -292,16 +297,18 @@ impl Ejector<'_> {
                 progressed_at = Instant::now();
             } else if progressed_at.elapsed() >= STALL_TIMEOUT {
                 let cause = self.last_error();
-                return Err(self.incomplete(cause.as_deref().unwrap_or("it takes no checkpoint")));
+                return Err(
+                    self.catch_up_error(cause.as_deref().unwrap_or("it takes no checkpoint"))
+                );
             }
-            self.pause()?;
+            self.wait_one_interval()?;
         }
         Ok(())
     }
 
     /// Takes the backend out of service, and waits until this process has no open file below
     /// `path`.
-    fn close(&self, path: &Path, ownership: Ownership) -> Result<()> {
+    fn take_out_of_service(&self, path: &Path, ownership: Ownership) -> Result<()> {
         let Self { volume, id, .. } = *self;
         let marker = volume.registry.markers().get(id).copied();
         volume.registry.eject(id, Ejection::new(path.to_owned(), marker), |backend| {
@@ -319,7 +326,7 @@ impl Ejector<'_> {
                     "a call to backend \"{id}\" has not returned; check whether its disk is hung"
                 )));
             }
-            self.pause()?;
+            self.wait_one_interval()?;
         }
 
         Ok(())

@@ -1,7 +1,9 @@
 //! The daemon's part of `cairn key`, and of encrypting an existing backend.
 //!
-//! These operations change the volume's keyring, store it on the encrypted backends, and start the
-//! *conversion* of a backend, which encrypts the data that it already holds.
+//! The *keyring* holds the volume's encryption keys. These operations change it, store it on the
+//! encrypted backends, and start the *conversion* of a backend, which encrypts the data that it
+//! already holds. Existing data is encrypted again in *passes*, each of which consists of short
+//! steps.
 
 use std::path::Path;
 use std::sync::Weak;
@@ -35,12 +37,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// because a pass ends early when a file still has data in the journal.
 const MAX_PASSES: u64 = 5;
 
-/// Stores the keyring on an existing backend, so that it can be opened with `encrypt=1`.
+/// Stores the keyring on an existing backend, so that it can be opened with `encrypt=1`. Fails if
+/// the backend also holds data that is not this volume's.
 pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()> {
     let id = &spec.id;
     if let Some(backend) = volume.registry.get(id) {
         let names = volume.bridge.wait_unless_stalled(LISTING_DEADLINE, backend.names("volumes/"));
         let own_prefix = format!("volumes/{}/", volume.identity.id);
+        // The outer error comes from the wait, and the inner one from the backend.
         let names = names.map_err(failed)?.map_err(failed)?;
         if names.iter().any(|(name, _)| !name.starts_with(&own_prefix)) {
             return Err(usage(format!(
@@ -53,9 +57,9 @@ pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()
     keys::start_conversion(spec, &KeyStore::of_volume(&volume.dir)).map_err(keys::key_failure)
 }
 
-/// Waits until nothing uses the unencrypted handle of a backend. Blocks that a slower upload still
-/// writes are encrypted by the next garbage collection.
-pub(super) fn await_uploads(volume: &Volume, handle: &Weak<dyn Backend>) {
+/// Waits until nothing uses the unencrypted handle of a backend, for at most [`UPLOAD_DEADLINE`].
+/// Blocks that a slower upload still writes are encrypted by the next garbage collection.
+pub(super) fn wait_for_unencrypted_uploads(volume: &Volume, handle: &Weak<dyn Backend>) {
     let start = Instant::now();
     while handle.strong_count() > 0 && start.elapsed() < UPLOAD_DEADLINE {
         if volume.shutdown.wait(POLL_INTERVAL) {
@@ -64,13 +68,15 @@ pub(super) fn await_uploads(volume: &Volume, handle: &Weak<dyn Backend>) {
     }
 }
 
-/// Refuses to move the copies of an encrypted backend to a URL that does not mention encryption.
+/// Fails if the backend `old` is encrypted and its replacement at `url` might store plaintext by
+/// accident. The URL must mention encryption, or belong to an encrypted backend of the volume.
 pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> Result<()> {
     let specs = volume.registry.specs();
     let new = BackendSpec::parse(url, &[]).map_err(usage)?;
-    let is_encrypted = |spec: &BackendSpec| spec.id == *old && spec.is_encrypted();
-    let is_known = specs.iter().any(|spec| spec.is_same_backend(&new) && spec.is_encrypted());
-    if !specs.iter().any(is_encrypted) || new.mentions_encryption() || is_known {
+    let is_old_and_encrypted = |spec: &BackendSpec| spec.id == *old && spec.is_encrypted();
+    let is_new_encrypted =
+        specs.iter().any(|spec| spec.is_same_backend(&new) && spec.is_encrypted());
+    if !specs.iter().any(is_old_and_encrypted) || new.mentions_encryption() || is_new_encrypted {
         return Ok(());
     }
 
@@ -89,7 +95,8 @@ pub(crate) fn remembered_states(dir: &Path, specs: &[BackendSpec]) -> Vec<Encryp
     specs.iter().filter(|spec| spec.is_encrypted()).map(state).collect()
 }
 
-/// Returns why a backend is unreachable, if it is. That says more than the failure which results.
+/// Returns why a backend is unreachable, if it is. An operation on such a backend fails with an
+/// error that does not give this cause.
 fn outage_cause(volume: &Volume, id: &BackendId) -> Option<String> {
     let status = volume.registry.statuses().into_iter().find(|status| status.id == *id)?;
     let is_outage = !status.last_error.is_empty() && volume.registry.get(id).is_none();
@@ -104,7 +111,8 @@ impl Operation for ListEncrypted {
 
 impl Operation for EditKeys {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<EditedKeys> {
-        // The copy of the volume that has taken over would never see the change.
+        // A fenced volume has been taken over by another copy of it, which would never see the
+        // change.
         volume.registry.refuse_if_fenced().map_err(failed)?;
         KeyStore::of_volume(&volume.dir).apply(&self.edit).map_err(keys::key_failure)?;
         volume.registry.activity().note();
@@ -135,6 +143,8 @@ impl Operation for SyncKeys {
                 });
             };
 
+            // The first step also stores the keyring on the backend, so it runs even without
+            // `wait`.
             let mut result = volume.collector.reencrypt_step(id).map(drop);
             for round in 0..MAX_PASSES {
                 if !self.wait || result.is_err() || !needs_pass(&state) {
@@ -149,6 +159,7 @@ impl Operation for SyncKeys {
                 result = pass(&volume.collector, id, &state, &mut on_step);
             }
 
+            // Check again whether the volume could be recovered from this backend.
             RecoveryCheck::new(volume).run(id);
             let (encryption, has_keys) = state.progress();
             let error = result.err().map(|error| match outage_cause(volume, id) {

@@ -1,4 +1,7 @@
 //! Tells the user what a new backend will cost, in money and in latency.
+//!
+//! The cost covers storage, requests, and the downloads of the *scrub*, which periodically reads
+//! the copies back to verify them. A backend's *scrub budget* limits those downloads per month.
 
 use std::time::{Duration, Instant};
 
@@ -7,24 +10,26 @@ use crate::replication::{Level, WaitOn};
 use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
 
-/// From this round trip on, waiting for each `close` limits a copy to 100 files a second.
+/// A round trip of this length or more is slow: if each `close` waits for one, at most 100 files
+/// can be copied per second.
 const HIGH_LATENCY: Duration = Duration::from_millis(10);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
-/// The size that a forecast assumes for a volume that is smaller than a hundredth of it.
+/// The size that a forecast assumes for a nearly empty volume: one below a hundredth of this size.
 const EXAMPLE_BYTES: u64 = 100 << 30;
 const DAYS_PER_MONTH: u64 = 30;
-/// The requests that an idle mount sends to a bucket. `scripts/bench traffic` measures the daily
-/// number in its row `idle`.
+/// The number of requests that an idle mount sends to a bucket in a month. `scripts/bench traffic`
+/// measures the daily number in its row `idle`.
 const IDLE_REQUESTS_PER_MONTH: u64 = DAYS_PER_MONTH * 1900;
-/// The requests for a change that gets a checkpoint of its own (the row `trickle`). Files that
-/// change in quick succession share a checkpoint, and are counted as one request each.
+/// The number of requests for an isolated change, which needs a metadata checkpoint of its own (the
+/// row `trickle` of that benchmark). Files that change in quick succession share a checkpoint, and
+/// are counted as one request each.
 const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;
 /// Number of requests that measure the latency. The fastest one counts.
 const LATENCY_PROBES: u32 = 3;
 const MICROS_PER_CENT: u64 = 10_000;
 
 /// Returns the notes that are shown when a backend is added: its costs, its latency, and warnings.
-pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
+pub(super) fn notes_for_new_backend(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
     let scrub_days = volume.runtime_settings.read().replication.scrub_days;
     let cost = describe_cost(spec, volume.namespace.stats().bytes, scrub_days);
     let notices = volume.registry.notices().into_iter().filter(|(id, _)| *id == spec.id);
@@ -101,11 +106,12 @@ fn latency_advice(volume: &Volume, spec: &BackendSpec) -> Option<String> {
 
     let backend = volume.registry.get(&spec.id)?;
     // A failed request gives no advice; the backend's health check reports it.
-    let request = |_| {
+    let time_request = |_| {
         let start = Instant::now();
-        volume.bridge.wait(PROBE_DEADLINE, backend.usage()).ok()?.ok().map(|_| start.elapsed())
+        let response = volume.bridge.wait(PROBE_DEADLINE, backend.usage()).ok()?;
+        response.is_ok().then(|| start.elapsed())
     };
-    let fastest = (0..LATENCY_PROBES).map_while(request).min()?;
+    let fastest = (0..LATENCY_PROBES).map_while(time_request).min()?;
     if fastest < HIGH_LATENCY {
         return None;
     }

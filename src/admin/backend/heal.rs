@@ -1,10 +1,11 @@
 //! `cairn heal`, `cairn backend recover`, `cairn backend read-only`, and the release of surplus
 //! replicas.
 //!
-//! A *pin* is one distinct file content, and a *replica* is one location's copy of it. The
-//! replicator creates missing replicas and releases surplus ones in the background. A *heal* makes
-//! it reconsider the pins of a [`Scope`] at once, and can wait for the result. A *trim* does the
-//! same for the pins that have too many replicas.
+//! A *pin* is one distinct file content, and a *replica* is the copy of it on one backend or in the
+//! local store. The replicator creates missing replicas and releases surplus ones in the
+//! background. A *heal* makes it reconsider the pins of a [`Scope`] at once, and can wait for the
+//! result. A *trim* does the same for the pins that have too many replicas. A pin is *due* while it
+//! has an upload, repair, verification or release pending.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -22,7 +23,7 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::protocol::progress_label::pace_suffix;
 use crate::replication::BackendState;
-use crate::replication::machine::SurveyCounts;
+use crate::replication::machine::{SurveyCounts, VerificationCounts};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{BackendId, ByteSize, Cid, Ino, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
@@ -81,19 +82,23 @@ impl Scope {
     }
 
     /// Calls `visit` with the pins in this scope, one page at a time.
-    fn each_page(
+    fn for_each_page(
         &self,
         volume: &Volume,
         visit: &mut dyn FnMut(&[Cid]) -> Result<()>,
     ) -> Result<()> {
         match self {
-            Self::All | Self::Backend(_) | Self::Surplus => self.each_in_table(volume, visit),
-            Self::Below { top, backend, .. } => each_below(volume, *top, backend.as_ref(), visit),
+            Self::All | Self::Backend(_) | Self::Surplus => {
+                self.for_each_page_of_table(volume, visit)
+            }
+            Self::Below { top, backend, .. } => {
+                for_each_page_below(volume, *top, backend.as_ref(), visit)
+            }
         }
     }
 
     /// Pages through the table of all pins, and visits those that are in this scope.
-    fn each_in_table(
+    fn for_each_page_of_table(
         &self,
         volume: &Volume,
         visit: &mut dyn FnMut(&[Cid]) -> Result<()>,
@@ -126,7 +131,7 @@ impl Scope {
 
 /// Visits the pins of the files below `top`. With a `backend`, it visits only those with a
 /// copy there.
-fn each_below(
+fn for_each_page_below(
     volume: &Volume,
     top: Ino,
     backend: Option<&BackendId>,
@@ -201,7 +206,8 @@ fn refresh_backends(volume: &Volume) {
     }
 }
 
-/// Starts the healing of the pins in `scope`. With `wait`, also waits for it until interrupted.
+/// Starts the healing of the pins in `scope`. If `wait` is given, also waits for the result, unless
+/// that [`Interruption`] ends the wait.
 fn heal_scope(
     volume: &Volume,
     scope: &Scope,
@@ -209,33 +215,33 @@ fn heal_scope(
     progress: Progress<'_>,
 ) -> Result<HealReport> {
     let mut latest = SurveyCounts::default();
-    scope.each_page(volume, &mut |roots| {
+    scope.for_each_page(volume, &mut |roots| {
         volume.replicator.heal(roots, &mut latest).map_err(failed)
     })?;
-    let first = latest.clone();
-    if first.due > 0 {
+    let initial = latest.clone();
+    if initial.due > 0 {
         let detail =
-            format!("{}, {}", counted(first.due, "file", "files"), ByteSize(first.due_bytes));
+            format!("{}, {}", counted(initial.due, "file", "files"), ByteSize(initial.due_bytes));
         record_event(volume, EventKind::HealStarted, &scope.name(), &detail);
     }
 
-    if first.due > 0
+    if initial.due > 0
         && let Some(interruption) = &wait
     {
-        latest = wait_until_healed(volume, scope, &first, interruption, progress)?;
+        latest = wait_until_healed(volume, scope, &initial, interruption, progress)?;
         let detail =
-            format!("{}; {} remaining", counted(first.due, "file", "files"), grouped(latest.due));
+            format!("{}; {} remaining", counted(initial.due, "file", "files"), grouped(latest.due));
         record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
-    build_report(volume, scope, &first, &latest, wait.is_some())
+    build_report(volume, scope, &initial, &latest, wait.is_some())
 }
 
-/// Builds the report from the counts before and after the heal. Fails if files stay below their
-/// minimum number of copies.
+/// Builds the report from the counts before and after the heal. Fails if files are below their
+/// minimum number of copies after a wait, or, without a wait, are expected to stay below it.
 fn build_report(
     volume: &Volume,
     scope: &Scope,
-    first: &SurveyCounts,
+    initial: &SurveyCounts,
     latest: &SurveyCounts,
     waited: bool,
 ) -> Result<HealReport> {
@@ -263,14 +269,14 @@ fn build_report(
     Ok(HealReport {
         scope: scope.name(),
         contents: latest.looked,
-        due: first.due,
-        due_bytes: first.due_bytes,
-        healed: first.due.saturating_sub(latest.due),
+        due: initial.due,
+        due_bytes: initial.due_bytes,
+        healed: initial.due.saturating_sub(latest.due),
         left: latest.due,
         below_min: latest.below_min,
         below_target: latest.below_target,
         bytes_per_second: pace.map(|(rate, _)| rate),
-        eta_s: pace.map(|(_, left)| left.as_secs()),
+        eta_s: pace.map(|(_, time_left)| time_left.as_secs()),
         cannot: blocked,
     })
 }
@@ -293,7 +299,7 @@ fn below_minimum_error(count: u64, blocked: &[BlockedPins]) -> Error {
 fn wait_until_healed(
     volume: &Volume,
     scope: &Scope,
-    first: &SurveyCounts,
+    initial: &SurveyCounts,
     interruption: &Interruption,
     progress: Progress<'_>,
 ) -> Result<SurveyCounts> {
@@ -304,13 +310,13 @@ fn wait_until_healed(
         volume.replicator.flush_batches();
         let start = Instant::now();
         let mut latest = SurveyCounts::default();
-        scope.each_page(volume, &mut |roots| {
+        scope.for_each_page(volume, &mut |roots| {
             volume.replicator.survey(roots, &mut latest).map_err(failed)
         })?;
         progress(ProgressReport {
             what: format!("files processed{}", pace_suffix(volume.replicator.pace())),
-            done: first.due.saturating_sub(latest.due),
-            total: Some(first.due),
+            done: initial.due.saturating_sub(latest.due),
+            total: Some(initial.due),
         });
 
         if latest.due == 0 {
@@ -342,42 +348,9 @@ impl Operation for RecoverBackend {
         reconnect(volume, &id)?;
 
         let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
-        let total = verification.waiting;
-        let mut progressed_at = Instant::now();
         let interruption = Interruption::of_client(volume, client);
-        while self.wait && verification.waiting > 0 {
-            interruption.check("the wait")?;
-            progress(ProgressReport {
-                what: format!("copies at {id} verified"),
-                done: total.saturating_sub(verification.waiting),
-                total: Some(total),
-            });
-
-            let is_down = backend_state(volume, &id) == Some(BackendState::Down);
-            let start = Instant::now();
-            let before = verification;
-            if is_down
-                || progressed_at.elapsed() >= VERIFY_STALL_TIMEOUT
-                || volume.shutdown.wait(POLL_INTERVAL)
-            {
-                let reason = if is_down {
-                    "the backend is unreachable again"
-                } else {
-                    "verification has stalled"
-                };
-                return Err(unverified_error(&id, verification.waiting, reason));
-            }
-
-            verification = volume.replicator.proven_at(&id).map_err(failed)?;
-            if verification != before {
-                progressed_at = Instant::now();
-            }
-
-            let pause =
-                start.elapsed().saturating_mul(VERIFY_PAUSE_FACTOR).saturating_sub(POLL_INTERVAL);
-            if !pause.is_zero() && volume.shutdown.wait(pause) {
-                break;
-            }
+        if self.wait {
+            verification = wait_until_verified(volume, &id, verification, &interruption, progress)?;
         }
 
         Ok(RecoveredBackend {
@@ -388,6 +361,57 @@ impl Operation for RecoverBackend {
             bad: verification.bad,
         })
     }
+}
+
+/// Polls until no replica on a backend awaits verification, and returns the last counts.
+/// `verification` holds the counts at the start. Fails if the backend becomes unreachable, the
+/// verification stalls, or the wait is interrupted.
+fn wait_until_verified(
+    volume: &Volume,
+    id: &BackendId,
+    mut verification: VerificationCounts,
+    interruption: &Interruption,
+    progress: Progress<'_>,
+) -> Result<VerificationCounts> {
+    let total = verification.waiting;
+    let mut progressed_at = Instant::now();
+    while verification.waiting > 0 {
+        interruption.check("the wait")?;
+        progress(ProgressReport {
+            what: format!("copies at {id} verified"),
+            done: total.saturating_sub(verification.waiting),
+            total: Some(total),
+        });
+
+        let is_down = backend_state(volume, id) == Some(BackendState::Down);
+        let start = Instant::now();
+        let before = verification;
+        if is_down
+            || progressed_at.elapsed() >= VERIFY_STALL_TIMEOUT
+            || volume.shutdown.wait(POLL_INTERVAL)
+        {
+            let reason = if is_down {
+                "the backend is unreachable again"
+            } else {
+                "verification has stalled"
+            };
+            return Err(unverified_error(id, verification.waiting, reason));
+        }
+
+        verification = volume.replicator.proven_at(id).map_err(failed)?;
+        if verification != before {
+            progressed_at = Instant::now();
+        }
+
+        // Counting the replicas can be slow, so pause in proportion to the length of this round.
+        let pause =
+            start.elapsed().saturating_mul(VERIFY_PAUSE_FACTOR).saturating_sub(POLL_INTERVAL);
+        if !pause.is_zero() && volume.shutdown.wait(pause) {
+            break;
+        }
+    }
+
+    Ok(verification)
 }
 
 /// Returns a backend to service, and has its copies verified. Fails if it is still unreachable.
@@ -401,6 +425,7 @@ fn reconnect(volume: &Volume, id: &BackendId) -> Result<()> {
         Error::new(ErrorCode::Degraded, text).caused_by(error)
     })?;
 
+    // Have its checkpoints checked again too, because it may be a different disk now.
     volume.checkpointer.doubt(id);
     let detail = "recovered manually; verifying its copies";
     record_event(volume, EventKind::BackendBack, id.as_str(), detail);

@@ -32,19 +32,17 @@ const PINS_PER_PAGE: usize = 1024;
 const MAX_LISTED_PATHS: usize = 20;
 /// Maximum number of reasons given for copies that no backend would accept.
 const MAX_LISTED_REJECTIONS: usize = 16;
-/// Maximum number of files searched for those paths.
+/// Maximum number of files that are searched for the paths in the report.
 const MAX_SEARCHED_FILES: u64 = 2_000_000;
 
 impl Operation for SimulateLoss {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<LossReport> {
         let mut lost_locations: Vec<BackendId> = Vec::new();
         for id in &self.ids {
+            // The local store is not a backend, but its loss can be simulated too.
             let local = BackendId::local();
-            lost_locations.push(if id == local.as_str() {
-                local
-            } else {
-                known_backend(volume, id)?
-            });
+            let location = if id == local.as_str() { local } else { known_backend(volume, id)? };
+            lost_locations.push(location);
         }
         lost_locations.sort();
         lost_locations.dedup();
@@ -76,6 +74,7 @@ impl Operation for SimulateLoss {
 
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
         let search = find_affected_files(volume, &affected)?;
+        // Earlier versions of files, which restore points keep, are counted separately.
         let versions =
             Evacuation::new(&volume.replicator).only_at(&lost_locations).map_err(failed)?;
         Ok(LossReport {
@@ -138,6 +137,8 @@ pub(super) fn find_affected_files(
             found.truncate(MAX_LISTED_PATHS);
         }
 
+        // Stop once the list is full, and either has only files with the worst harm, or as many of
+        // them as there are such pins.
         let worst_found = found.iter().filter(|inode| inode.harm == worst).count();
         let has_enough = worst_found >= MAX_LISTED_PATHS
             || (worst_found >= worst_pins && found.len() >= MAX_LISTED_PATHS);
@@ -159,11 +160,13 @@ pub(super) fn find_affected_files(
     Ok(FileSearch { files, is_complete: searched < MAX_SEARCHED_FILES })
 }
 
-/// The number of files in each tally of a [`Loss`], which counts identical files once.
+/// The number of files in each tally of a [`Loss`]. The `Loss` itself counts pins, and so counts
+/// identical files only once.
 #[derive(Default)]
 struct FileCounts {
     lost: u64,
     uncertain: u64,
+    /// Files that had no good replica even before the simulated loss.
     lost_before: u64,
     below_min: u64,
     below_target: u64,
@@ -187,7 +190,7 @@ impl FileCounts {
     }
 }
 
-fn tally(tally: &Tally, files: u64) -> LossTally {
+fn report_tally(tally: &Tally, files: u64) -> LossTally {
     LossTally { contents: tally.contents, files, bytes: tally.bytes }
 }
 
@@ -198,7 +201,8 @@ fn format_cost(micros: u64) -> String {
 /// Estimates the uploads that would restore the lost copies, and their duration.
 fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
     let pace = |id: &BackendId| {
-        let (.., rate) = volume.replicator.machine().queues().lock().lane(id);
+        // The rate of the backend's upload queue is 0 until it has been measured.
+        let (_tasks, _bytes, rate) = volume.replicator.machine().queues().lock().lane(id);
         Pace {
             measured: (rate > 0.0).then_some(rate),
             limit: loss.place(id).and_then(|location| location.settings.bandwidth),
@@ -207,7 +211,7 @@ fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
     let duration = |(id, healed): (&BackendId, &Healed)| Loss::takes(healed, pace(id));
     let times: Vec<Option<Duration>> = loss.healed.iter().map(duration).collect();
     // The backends receive in parallel, so the slowest decides. One unknown time makes it unknown.
-    let seconds = times
+    let total_time = times
         .iter()
         .copied()
         .try_fold(Duration::ZERO, |longest, time| time.map(|time| longest.max(time)));
@@ -251,7 +255,7 @@ fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
         copies,
         bytes,
         backends,
-        seconds: seconds.map(|time| time.as_secs()),
+        seconds: total_time.map(|time| time.as_secs()),
         not_measured,
         unplaced_copies: loss.unplaced.copies,
         unplaced_bytes: loss.unplaced.bytes,
@@ -259,7 +263,7 @@ fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
     }
 }
 
-/// Builds the report for the loss of the locations `lost_locations`.
+/// Builds the report for the loss of `lost_locations`. The caller fills in the lost versions.
 fn build_report(
     volume: &Volume,
     lost_locations: &[BackendId],
@@ -268,7 +272,7 @@ fn build_report(
     search: &FileSearch,
 ) -> LossReport {
     let heal = estimate_heal(volume, loss);
-    let (once, month) = loss.cost();
+    let (one_time_cost, monthly_cost) = loss.cost();
     let paths = search
         .files
         .iter()
@@ -279,15 +283,15 @@ fn build_report(
         gone: lost_locations.to_vec(),
         places_left: loss.left(),
         contents: loss.contents,
-        lost: tally(&loss.lost, files.lost),
-        uncertain: tally(&loss.uncertain, files.uncertain),
-        lost_before: tally(&loss.lost_before, files.lost_before),
-        below_min: tally(&loss.below_min, files.below_min),
-        below_target: tally(&loss.below_target, files.below_target),
+        lost: report_tally(&loss.lost, files.lost),
+        uncertain: report_tally(&loss.uncertain, files.uncertain),
+        lost_before: report_tally(&loss.lost_before, files.lost_before),
+        below_min: report_tally(&loss.below_min, files.below_min),
+        below_target: report_tally(&loss.below_target, files.below_target),
         lost_versions: 0,
         lost_version_bytes: 0,
         heal,
-        cost: HealCost { once: format_cost(once), per_month: format_cost(month) },
+        cost: HealCost { once: format_cost(one_time_cost), per_month: format_cost(monthly_cost) },
         paths,
         paths_of_all_files: search.is_complete,
     }

@@ -1,11 +1,15 @@
 //! Adds, reconfigures and removes backends, and adopts data that a backend already holds.
 //!
 //! The list of backends exists twice, in `cairn.toml` and in the registry of the running volume. A
-//! change takes the membership lock, writes the file first and then updates the registry. The
-//! replicator then plans every *pin* (distinct file content) again.
+//! change takes the membership lock (`Registry::arrange`), writes the file first and then updates
+//! the registry. The replicator then plans the replicas of every *pin* (distinct file content)
+//! again.
 //!
 //! Different URLs can refer to the same storage, so a new backend is also compared with the
 //! existing ones by its *marker*, a random identifier that is stored on the backend itself.
+//!
+//! A *complete* backend (`complete=1`) gets a copy of every file, and a *partial* one only of some.
+//! An *adopted folder* is a volume that `cairn adopt` has made from an existing folder.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -70,13 +74,13 @@ impl Operation for AddBackend {
 
 /// Adds the backend at `url`. Fails if the volume already has it.
 pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<AddedBackend> {
-    let disk = super::rotation::prepare(volume, url, None)?;
+    let new_disk = super::rotation::prepare_new_disk(volume, url, None)?;
     let earlier = PartialBackends::current(volume);
-    match try_add(volume, disk.as_ref().map_or(url, |disk| &disk.url), None, mountpoint)? {
+    match try_add(volume, new_disk.as_ref().map_or(url, |disk| &disk.url), None, mountpoint)? {
         Addition::Added(mut added) => {
             let warning = shares::warning_since(volume, &earlier);
             added.notes.extend(warning.map(|warning| format!("warning: {warning}")));
-            added.notes.extend(disk.map(|disk| shared_path_note(&disk.earlier)));
+            added.notes.extend(new_disk.map(|disk| shared_path_note(&disk.template)));
             Ok(added)
         }
         Addition::Existing(id) if volume.registry.get(&id).is_none() => Err(usage(format!(
@@ -92,6 +96,7 @@ pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Resu
     }
 }
 
+/// Returns the note for a new disk that is mounted at the same path as the backend `earlier`.
 fn shared_path_note(earlier: &BackendSpec) -> String {
     let id = &earlier.id;
     let remove = Suggestion::cairn("backend remove").arg(id);
@@ -177,21 +182,23 @@ fn try_add(
     crate::backends::forget_rejected_passwords();
     let existing = volume.registry.specs();
     let requested = BackendSpec::parse(url, &[]).map_err(usage)?;
-    // Of the disks that take turns at one path, the one that is plugged in is meant.
+    // If several disks are used in rotation at this path, prefer the one that is plugged in.
     let same = existing.iter().filter(|spec| spec.is_same_backend(&requested));
     if let Some(same) = same.min_by_key(|spec| volume.registry.get(&spec.id).is_none()) {
         return Ok(Addition::Existing(same.id.clone()));
     }
 
-    // The id may belong to the same backend that the URL refers to, so a clash is reported later.
+    // This parse fails if the requested id is taken. The URL may still turn out to lead to the
+    // backend that has that id, so the error is kept in `spec`, and reported only later.
     let taken: Vec<BackendId> = existing.iter().map(|spec| spec.id.clone()).collect();
     let spec = BackendSpec::parse(url, &taken).map_err(usage);
-    let as_opened = spec.as_ref().unwrap_or(&requested).clone();
-    let as_opened = match volume.registry.write_refusal() {
-        Some(_) => as_opened.read_only(),
-        None => as_opened,
+    let spec_to_open = spec.as_ref().unwrap_or(&requested).clone();
+    let spec_to_open = match volume.registry.write_refusal() {
+        Some(_) => spec_to_open.read_only(),
+        None => spec_to_open,
     };
-    let opened = match connect::open_backend(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
+    let may_create = spec.is_ok();
+    let opened = match connect::open_backend(&spec_to_open, &volume.dir, mountpoint, may_create)? {
         Ok(opened) => opened,
         Err(error) => return Err(spec.err().unwrap_or_else(|| failed(error))),
     };
@@ -203,21 +210,22 @@ fn try_add(
     // A reachable backend with the same marker is the same storage, unless a test shows that one is
     // a copy of the other. An unreachable one has probably moved to this URL.
     let mut moved = None;
-    for twin in same_marker {
-        let Some(backend) = volume.registry.get(&twin.id) else {
-            moved = moved.or(Some(twin));
+    for candidate in same_marker {
+        let Some(backend) = volume.registry.get(&candidate.id) else {
+            moved = moved.or(Some(candidate));
             continue;
         };
-        if aliases::is_alias((twin, &backend), (&requested, &opened), &volume.bridge) != Some(false)
-        {
-            return Ok(Addition::Existing(twin.id.clone()));
+        let is_alias =
+            aliases::is_alias((candidate, &backend), (&requested, &opened), &volume.bridge);
+        if is_alias != Some(false) {
+            return Ok(Addition::Existing(candidate.id.clone()));
         }
     }
 
-    if let Some(twin) = moved {
+    if let Some(old_spec) = moved {
         drop(opened);
-        record_address(volume, twin)?;
-        return relocate(volume, &twin.moved_to(&requested), mountpoint).map(Addition::Added);
+        record_address(volume, old_spec)?;
+        return relocate(volume, &old_spec.moved_to(&requested), mountpoint).map(Addition::Added);
     }
 
     let spec = with_completeness(volume, spec?.pinned_if_removable(opened.id()), replaced)?;
@@ -229,15 +237,17 @@ fn try_add(
     start_using(volume, spec).map(Addition::Added)
 }
 
-/// Records a backend's present address in the metadata, unless one is recorded. Reconciliation
-/// detects a move by comparing addresses, and earlier releases did not record any.
+/// Records a backend's present address in the metadata, unless one is recorded. When the volume
+/// next compares its state with the backend's, it detects a move by comparing addresses. Earlier
+/// releases did not record any.
 fn record_address(volume: &Volume, spec: &BackendSpec) -> Result<()> {
     let mut note = BackendNote::load(&volume.namespace, &spec.id).map_err(failed)?;
     note.url.get_or_insert_with(|| spec.without_auth().url);
     note.store(&volume.namespace, &spec.id).map_err(failed)
 }
 
-/// Gives a newly registered backend its first checkpoint, and plans the replicas that it will get.
+/// Gives a newly registered backend its first checkpoint (a copy of the metadata), and plans the
+/// replicas that it will get.
 fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     volume.replicator.look_at_space();
 
@@ -253,15 +263,15 @@ fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     volume.checkpointer.await_first_checkpoint(&spec.id, RECONCILE_DEADLINE);
     record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
 
-    let contents = volume.replicator.replan().map_err(failed)?;
-    let twin = location_in_same_domain(volume, &spec.id);
+    let contents_considered = volume.replicator.replan().map_err(failed)?;
+    let same_domain = location_in_same_domain(volume, &spec.id);
     Ok(AddedBackend {
-        notes: super::forecast::notes(volume, &spec),
+        notes: super::forecast::notes_for_new_backend(volume, &spec),
         warning: public_warning(&spec),
         id: spec.id,
         url: spec.url,
-        contents_considered: contents,
-        same_place_as: twin,
+        contents_considered,
+        same_place_as: same_domain,
         moved: false,
     })
 }
@@ -294,10 +304,10 @@ fn relocate(
     mountpoint: Option<&Path>,
 ) -> Result<AddedBackend> {
     let may_write = volume.registry.write_refusal().is_none();
-    let as_opened = if may_write { spec.clone() } else { spec.read_only() };
+    let spec_to_open = if may_write { spec.clone() } else { spec.read_only() };
     let may_create = false;
-    let opened =
-        connect::open_backend(&as_opened, &volume.dir, mountpoint, may_create)?.map_err(failed)?;
+    let opened = connect::open_backend(&spec_to_open, &volume.dir, mountpoint, may_create)?
+        .map_err(failed)?;
     {
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
@@ -316,11 +326,11 @@ fn relocate(
         &format!("moved to {}", spec.url),
     );
 
-    let contents = volume.replicator.replan().map_err(failed)?;
+    let contents_considered = volume.replicator.replan().map_err(failed)?;
     Ok(AddedBackend {
         id: spec.id.clone(),
         url: spec.url.clone(),
-        contents_considered: contents,
+        contents_considered,
         same_place_as: None,
         notes: Vec::new(),
         moved: true,
@@ -338,7 +348,7 @@ pub(super) fn wrap_backend(
     wrap::for_spec(opened, deadline, spec)
 }
 
-fn settings_unchanged(error: BackendError) -> Error {
+fn settings_unchanged_error(error: BackendError) -> Error {
     failed(format!("{error}\nNothing was changed; the backend keeps its current settings"))
         .caused_by(error)
 }
@@ -370,8 +380,8 @@ fn change_settings(
 
     // Repeating encrypt=1 sets up a backend whose URL was edited by hand.
     let repeats_encrypt = values.contains_key("encrypt") && changed == *spec;
-    let converts = changed.is_encrypted() && (!spec.is_encrypted() || repeats_encrypt);
-    if changed == *spec && !converts {
+    let starts_encryption = changed.is_encrypted() && (!spec.is_encrypted() || repeats_encrypt);
+    if changed == *spec && !starts_encryption {
         return Ok(ChangedBackend {
             id,
             url: changed.url,
@@ -383,34 +393,36 @@ fn change_settings(
 
     let requested =
         if must_open_read_only(volume, &id) { changed.read_only() } else { changed.clone() };
-    let changes_lock = values.keys().any(|key| key.starts_with("lock"));
-    if changes_lock && let Some(lock) = object_lock(&requested).map_err(failed)? {
-        volume.bridge.block_on(lock.test()).map_err(settings_unchanged)?;
+    let changes_object_lock = values.keys().any(|key| key.starts_with("lock"));
+    if changes_object_lock && let Some(lock) = object_lock(&requested).map_err(failed)? {
+        volume.bridge.block_on(lock.test()).map_err(settings_unchanged_error)?;
     }
 
-    let mut unencrypted = None;
-    if converts {
+    let mut unencrypted_handle = None;
+    if starts_encryption {
         if requested.is_read_only() {
             return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
         }
         super::encryption::start_conversion(volume, &changed)?;
-        unencrypted = volume.registry.get(&id).map(|old| Arc::downgrade(&old));
+        unencrypted_handle = volume.registry.get(&id).map(|old| Arc::downgrade(&old));
     }
 
     let may_create = false;
     let opened = match connect::open_backend(&requested, &volume.dir, mountpoint, may_create)? {
-        Err(error) if volume.registry.get(&id).is_some() => return Err(settings_unchanged(error)),
+        Err(error) if volume.registry.get(&id).is_some() => {
+            return Err(settings_unchanged_error(error));
+        }
         opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
     };
 
     spec.clone_from(&changed);
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;
     volume.registry.change(changed.clone(), opened);
-    if let Some(handle) = &unencrypted {
-        super::encryption::await_uploads(volume, handle);
+    if let Some(handle) = &unencrypted_handle {
+        super::encryption::wait_for_unencrypted_uploads(volume, handle);
     }
 
-    if changes_lock {
+    if changes_object_lock {
         // Probing the backend also starts the renewal of its object locks.
         volume.replicator.look_at_space();
     }
@@ -418,12 +430,12 @@ fn change_settings(
     let keys: Vec<String> = values.into_keys().collect();
     record_changed_keys(volume, &id, &keys);
 
-    let contents = volume.replicator.replan().map_err(failed)?;
+    let contents_considered = volume.replicator.replan().map_err(failed)?;
     Ok(ChangedBackend {
         id,
         url: changed.url,
         changed: keys,
-        contents_considered: Some(contents),
+        contents_considered: Some(contents_considered),
         warning: None,
     })
 }
@@ -445,7 +457,7 @@ fn must_open_read_only(volume: &Volume, id: &BackendId) -> bool {
 }
 
 /// Returns the id of the backend at `url`, adding it as the successor of `replaced` if necessary.
-pub(super) fn add_or_known(
+pub(super) fn find_or_add_successor(
     volume: &Volume,
     url: &str,
     replaced: &BackendId,
@@ -457,12 +469,14 @@ pub(super) fn add_or_known(
     }
 }
 
-/// Returns another location in the same failure domain, if any. Replicas on both count as one.
+/// Returns another backend, or the local store, that is in the same failure domain, if any. A
+/// failure domain is storage that fails as a unit, so replicas on both count as one.
 fn location_in_same_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
     let domain = volume.registry.domain_of(id)?;
     let mut others: Vec<BackendId> =
         volume.registry.specs().into_iter().map(|spec| spec.id).collect();
-    // The device number of an absent disk is free for the next one.
+    // Skip unplugged disks. The kernel may have given their device number to the new disk, which
+    // would make the two look like one domain.
     others.retain(|other| {
         !volume.registry.backend_table().read().get(other).is_some_and(Member::is_absent)
     });
@@ -537,9 +551,10 @@ impl Operation for RemoveBackend {
             return Err(last_copies_error(&id, last_copies, &paths));
         }
 
+        // Restore points may need earlier versions of files that only this backend has.
         let versions = Evacuation::new(&volume.replicator).only_at(std::slice::from_ref(&id));
         let versions = versions.map_err(failed)?;
-        if !force && let Some(held) = super::drain::describe_versions(versions) {
+        if !force && let Some(held) = super::drain::describe_exclusive_versions(versions) {
             return Err(busy(format!(
                 "backend `{id}` holds {held}; move them first (`cairn backend drain {id} --wait`), \
                  or use --force to abandon them"
@@ -547,6 +562,7 @@ impl Operation for RemoveBackend {
         }
 
         Membership::new(volume).forget(&id)?;
+        // An unfinished recovery may have been waiting for this backend, so try to complete it.
         let editor = NameEditor::new(mountpoint.map(std::path::Path::to_owned));
         RecoveryWorker::new(volume).attempt(&|file| editor.remove_found(volume, file));
         volume.replicator.replan().map_err(failed)?;
@@ -561,6 +577,8 @@ impl Operation for RemoveBackend {
     }
 }
 
+/// Returns the error for removing a voting store (a cluster node's own disk) that writes need for
+/// their majority.
 fn majority_error(id: &BackendId) -> Error {
     let problem = format!(
         "cannot remove `{id}`: the other voting stores that are in sync would be no majority"

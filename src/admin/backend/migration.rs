@@ -32,7 +32,7 @@ pub(crate) const OPERATIONS: &[Registered] =
 
 /// The wait fails after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of queue rows searched for the cause of a stall.
+/// Maximum number of rows of the replication queue that are searched for the cause of a stall.
 const MAX_SEARCHED_QUEUE_ROWS: usize = 64;
 
 /// The flags shared by the migration commands.
@@ -45,8 +45,11 @@ struct MigrationOptions {
 
 /// A job that the replicator is executing.
 struct ActiveJob {
+    /// The number by which the replicator identifies the job.
     number: u32,
+    /// The job's definition, and what it has moved so far.
     record: MoveRecord,
+    /// What it still has to move.
     report: MoveReport,
 }
 
@@ -63,10 +66,10 @@ fn new_job(volume: &Volume, kind: MoveKind) -> MoveRecord {
 
 /// Returns the active jobs for `cairn status`.
 pub(crate) fn active_moves(volume: &Volume) -> Vec<Move> {
-    active_jobs(volume).map(|job| describe(&job.record, &job.report)).collect()
+    active_jobs(volume).map(|job| describe_job(&job.record, &job.report)).collect()
 }
 
-fn describe(record: &MoveRecord, report: &MoveReport) -> Move {
+fn describe_job(record: &MoveRecord, report: &MoveReport) -> Move {
     let kind = match record.kind {
         MoveKind::Replace => "replace",
         MoveKind::Migrate => "migrate",
@@ -114,7 +117,7 @@ impl Operation for Migrate {
             below,
             ..new_job(volume, MoveKind::Migrate)
         };
-        execute(volume, job, options, client, progress)
+        run_job_command(volume, job, options, client, progress)
     }
 }
 
@@ -134,7 +137,7 @@ impl Operation for Rebalance {
             .map(|location| location.id.clone())
             .collect();
 
-        let migration = execute(volume, job, options, client, progress)?;
+        let migration = run_job_command(volume, job, options, client, progress)?;
         Ok(RebalanceReport { migration, room_not_known: unknown_free_space })
     }
 }
@@ -165,12 +168,13 @@ impl Operation for ReplaceBackend {
             }
         };
 
-        // Earlier versions of files that only an unreachable old backend has cannot be moved.
+        // Restore points may need earlier versions of files that only the old backend has. If it is
+        // unreachable, they cannot be moved, and the report says so.
         let from = job.from.clone();
         let is_reachable = from.as_ref().is_some_and(|id| volume.registry.get(id).is_some());
         let exclusive_versions = Evacuation::new(&volume.replicator).only_at(from.as_slice());
         let exclusive_versions = exclusive_versions.map_err(failed)?.versions;
-        let report = execute(volume, job, options, client, progress)?;
+        let report = run_job_command(volume, job, options, client, progress)?;
         let unreachable_versions = (exclusive_versions > 0 && !is_reachable && !options.stop)
             .then_some(exclusive_versions);
         Ok(MigrationReport { unreachable_versions, ..report })
@@ -185,12 +189,12 @@ fn add_replacement(
     url: &str,
     mountpoint: Option<&Path>,
 ) -> Result<BackendId> {
-    refuse_overlapping_job(volume, &[old])?;
-    let disk = super::rotation::prepare(volume, url, Some(old))?;
+    ensure_no_overlapping_job(volume, &[old])?;
+    let disk = super::rotation::prepare_new_disk(volume, url, Some(old))?;
     let url = disk.as_ref().map_or(url, |disk| &disk.url);
     super::encryption::check_replacement(volume, old, url)?;
 
-    let new = membership::add_or_known(volume, url, old, mountpoint)?;
+    let new = membership::find_or_add_successor(volume, url, old, mountpoint)?;
     if new == *old {
         return Err(usage("OLD and NEW are the same backend"));
     }
@@ -200,7 +204,7 @@ fn add_replacement(
 
 /// Fails if another job involves these backends. Two such jobs could move replicas back and forth.
 /// An empty `ids` stands for all backends, as in a rebalance.
-fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> {
+fn ensure_no_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> {
     for ActiveJob { record, .. } in active_jobs(volume) {
         let is_involved =
             |id: &&BackendId| record.from.as_ref() == Some(*id) || record.to.as_ref() == Some(*id);
@@ -221,17 +225,17 @@ fn is_same_job(a: &MoveRecord, b: &MoveRecord) -> bool {
 
 /// Previews, stops or starts a job, as `options` say. If the same job is already running, it is
 /// continued instead of being started again.
-fn execute(
+fn run_job_command(
     volume: &Volume,
     job: MoveRecord,
     options: MigrationOptions,
-    client: i32,
+    client_pid: i32,
     progress: Progress<'_>,
 ) -> Result<MigrationReport> {
     let machine = volume.replicator.machine();
     if options.dry_run {
         let report = machine.survey_move(&job).map_err(failed)?;
-        return Ok(MigrationReport { dry_run: true, ..describe(&job, &report).into() });
+        return Ok(MigrationReport { dry_run: true, ..describe_job(&job, &report).into() });
     }
 
     let running = active_jobs(volume).find(|active| is_same_job(&active.record, &job));
@@ -241,15 +245,16 @@ fn execute(
         };
         volume.replicator.end_move(number, &record).map_err(failed)?;
         record_event(volume, EventKind::MoveFinished, &job_name(&record), "stopped manually");
-        return Ok(MigrationReport { stopped: true, ..describe(&record, &report).into() });
+        return Ok(MigrationReport { stopped: true, ..describe_job(&record, &report).into() });
     }
 
     let number = if let Some(running) = running {
         running.number
     } else {
+        // For a replacement, `add_replacement` has checked this before it added the new backend.
         if job.kind != MoveKind::Replace {
             let ids: Vec<&BackendId> = job.from.iter().chain(&job.to).collect();
-            refuse_overlapping_job(volume, &ids)?;
+            ensure_no_overlapping_job(volume, &ids)?;
         }
         let number = volume.replicator.begin_move(&job).map_err(failed)?;
         record_event(volume, EventKind::MoveStarted, &job_name(&job), "");
@@ -257,9 +262,11 @@ fn execute(
         number
     };
     if options.wait {
-        return wait_until_moved(volume, number, &job, client, progress);
+        return wait_until_moved(volume, number, &job, client_pid, progress);
     }
 
+    // A replacement moves everything off the old backend, so that backend's totals are what is
+    // left. Other jobs need a scan to find out.
     let report = match (job.kind, &job.from) {
         (MoveKind::Replace, Some(from)) => {
             let totals_by_backend = volume.namespace.stats().backends;
@@ -268,12 +275,12 @@ fn execute(
         }
         _ => machine.survey_move(&job).map_err(failed)?,
     };
-    Ok(describe(&job, &report).into())
+    Ok(describe_job(&job, &report).into())
 }
 
 /// The state of a job at one poll. A job whose state stays the same has stalled.
 #[derive(PartialEq)]
-struct Observation {
+struct JobObservation {
     record: MoveRecord,
     report: MoveReport,
     bytes_sent: u64,
@@ -285,14 +292,14 @@ fn final_report(
     volume: &Volume,
     number: u32,
     job: &MoveRecord,
-    last: Option<Observation>,
+    last: Option<JobObservation>,
 ) -> MigrationReport {
     let (record, report) = match (volume.replicator.machine().ended_move(number), last) {
         (Some(ended), _) => ended,
         (None, Some(last)) => (last.record, last.report),
         (None, None) => (job.clone(), MoveReport::default()),
     };
-    let finished = Move { left: 0, left_bytes: 0, ..describe(&record, &report) };
+    let finished = Move { left: 0, left_bytes: 0, ..describe_job(&record, &report) };
     MigrationReport { done: true, ..finished.into() }
 }
 
@@ -301,12 +308,12 @@ fn wait_until_moved(
     volume: &Volume,
     number: u32,
     job: &MoveRecord,
-    client: i32,
+    client_pid: i32,
     progress: Progress<'_>,
 ) -> Result<MigrationReport> {
     // A daemon has a migration thread. An offline command must run the steps itself.
     let offline_worker = (!volume.is_served()).then(|| MigrationWorker::new(volume));
-    let mut last: Option<Observation> = None;
+    let mut last: Option<JobObservation> = None;
     let mut progressed_at = Instant::now();
     let mut most_remaining = 0;
 
@@ -331,12 +338,12 @@ fn wait_until_moved(
             format!("copies moved ({}), {}{pace}", job_name(&record), ByteSize(record.bytes));
         progress(ProgressReport { what, done, total: Some(total.max(done)) });
 
-        let current = Observation { record: record.clone(), report: report.clone(), bytes_sent };
+        let current = JobObservation { record: record.clone(), report: report.clone(), bytes_sent };
         if last.as_ref() != Some(&current) {
             last = Some(current);
             progressed_at = Instant::now();
         }
-        Interruption::of_client(volume, client).check("the wait")?;
+        Interruption::of_client(volume, client_pid).check("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
             let text = format!(
                 "`{}` has stalled ({}); it continues in the background, or cancel it with --stop",
@@ -358,7 +365,7 @@ fn stall_reasons(volume: &Volume, job: &MoveRecord, report: &MoveReport) -> Resu
 
     if job.kind == MoveKind::Replace {
         let left = Evacuation::new(&volume.replicator).only_at(job.from.as_slice());
-        reasons.extend(super::drain::describe_versions(left.map_err(failed)?));
+        reasons.extend(super::drain::describe_exclusive_versions(left.map_err(failed)?));
     }
 
     let rows = volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS).map_err(failed)?;

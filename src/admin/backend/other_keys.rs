@@ -17,7 +17,8 @@ use crate::volume::backend::connect::open_backend;
 /// there, the purpose of `collect=0` is to protect the blocks of other programs.
 const SUPPORTED_KINDS: [&str; 4] = ["s3", "azblob", "gcs", "webdav"];
 
-/// Returns `spec` with the keys of `source` in place of its own.
+/// Returns `spec` with other access keys in place of its own. `source` says where to read them:
+/// `file:PATH`, `env:NAME` or `command:PROGRAM`.
 pub(crate) fn with_keys_of(spec: &BackendSpec, source: &str) -> Result<BackendSpec> {
     if !SUPPORTED_KINDS.contains(&kind_of(&spec.url)) {
         return Err(usage("--auth applies only to S3, Azure, GCS and WebDAV backends"));
@@ -30,6 +31,7 @@ pub(crate) fn with_keys_of(spec: &BackendSpec, source: &str) -> Result<BackendSp
     spec.without("profile").with(&setting).map_err(usage)
 }
 
+/// Opens an existing backend, without entering it in the volume's registry.
 fn open(volume: &Volume, spec: &BackendSpec) -> Result<Arc<dyn Backend>, BackendError> {
     let mountpoint = None;
     let may_create = false;
@@ -61,6 +63,7 @@ impl<'v> OtherKeys<'v> {
 impl Drop for OtherKeys<'_> {
     fn drop(&mut self) {
         let registry = &self.volume.registry;
+        // The lock keeps the backend's settings from changing while it is reopened.
         let _membership_lock = registry.arrange();
         if let Some(spec) = registry.spec_of(self.id) {
             registry.replace_handle(self.id, open(self.volume, &spec));

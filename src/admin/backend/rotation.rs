@@ -20,12 +20,15 @@ pub(super) struct NewDisk {
     /// The URL to add, which inherits the settings that the user has not given.
     pub url: String,
     /// The backend whose settings it inherits.
-    pub earlier: BackendSpec,
+    pub template: BackendSpec,
 }
 
-/// Initializes the disk at `url` if its path, but not the disk, belongs to a backend of the volume.
-/// `replaced` is the backend that it will replace, if any.
-pub(super) fn prepare(
+/// Initializes the disk at `url` if it is a new disk at the path of an existing backend. `replaced`
+/// is the backend that it will replace, if any.
+///
+/// Returns `None`, and changes nothing, if the URL is not such a disk or the volume refuses writes.
+/// The caller then treats the URL like any other.
+pub(super) fn prepare_new_disk(
     volume: &Volume,
     url: &str,
     replaced: Option<&BackendId>,
@@ -39,6 +42,7 @@ pub(super) fn prepare(
     let _membership_lock = volume.registry.arrange();
     let mut specs = volume.registry.specs();
     let markers = volume.registry.markers();
+    // Pin the backends that use this path. So far, that changes only the local list `specs`.
     let mut earlier = Vec::new();
     for spec in specs.iter_mut().filter(|spec| spec.is_same_backend(&requested)) {
         if pinned_disk(&spec.url).is_none() {
@@ -60,13 +64,15 @@ pub(super) fn prepare(
     BackendSpec::parse(url, &taken).map_err(usage)?;
     let new = inherit_settings(&requested, template, replaced)?;
 
+    // Store the pinned URLs, and mark those backends as unplugged, before the new disk gets a
+    // marker.
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;
     for spec in &earlier {
         let unplugged = Condition::Unplugged.error("another disk is at its path");
         volume.registry.change(spec.clone(), Err(unplugged));
     }
 
-    Ok(Some(NewDisk { url: initialize(&new, url)?, earlier: template.clone() }))
+    Ok(Some(NewDisk { url: initialize(&new, url)?, template: template.clone() }))
 }
 
 /// Returns the specification of a new disk, with the settings of `template` that `requested` does
@@ -115,10 +121,11 @@ fn initialize(spec: &BackendSpec, requested_url: &str) -> Result<String> {
     Ok(pinned.into())
 }
 
-/// Refuses an empty mountpoint, which looks like a blank disk.
-fn require_mounted_disk(path: &Path, volume: &Path, existing: &BackendId) -> Result<()> {
-    let point = mount_point_of(path).map_err(failed)?;
-    if !volume.canonicalize().map_err(failed)?.starts_with(point) {
+/// Fails if `path` is on a filesystem that is mounted above the volume's directory `volume_dir`. No
+/// disk is mounted at `path` then, and the empty mountpoint would look like a blank disk.
+fn require_mounted_disk(path: &Path, volume_dir: &Path, existing: &BackendId) -> Result<()> {
+    let mount_point = mount_point_of(path).map_err(failed)?;
+    if !volume_dir.canonicalize().map_err(failed)?.starts_with(mount_point) {
         return Ok(());
     }
     let display_path = printable(&path.to_string_lossy());

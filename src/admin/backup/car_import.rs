@@ -1,8 +1,12 @@
 //! Imports CAR archives. Everything is validated first, and the tree appears atomically.
 //!
+//! A CAR archive is the IPFS format for a set of blocks, which form one or more DAGs. A DAG in the
+//! `UnixFS` format describes files and directories.
+//!
 //! An import has three stages. It reads and indexes the archives, walks their tree once to find
 //! invalid entries, and walks it again to create the inodes under a hidden name. The blocks enter
-//! the local store through an [`Intake`]. The tree gets its real name when it is complete.
+//! the local store through an [`Intake`], which batches the writes. The tree gets its real name
+//! when it is complete.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -32,6 +36,8 @@ use crate::volume::spool::Spool;
 
 /// Number of directory entries between progress reports.
 const PROGRESS_EVERY: u64 = 256;
+/// The result of a step of the walk that creates no inode. The walk ignores it.
+const NO_INODE: u64 = 0;
 
 /// The form in which the DAGs of an archive appear in the volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,14 +86,17 @@ impl Operation for Import {
         let inputs: Vec<PathBuf> = fds.map(|fd| client_path(client, *fd)).collect();
         let allowance =
             memory_allowance(volume, Interruption::new(volume, inputs.first().cloned()));
+        // The spool is a temporary directory, which is removed when it is dropped.
         let spool = Spool::new(&volume.dir).map_err(failed)?;
+        // A damaged index is always accepted. With `salvage`, damaged data is too, and the files
+        // that it affects are left out.
         let tolerance = if self.salvage { Tolerance::Damage } else { Tolerance::Index };
-        let scanner = scan(&inputs, spool.path(), &allowance, tolerance, progress)?;
+        let scanner = scan_archives(&inputs, spool.path(), &allowance, tolerance, progress)?;
         let roots = if roots.is_empty() { Roots::ToImport } else { Roots::Given(&roots) };
         let archive = Archive::complete(scanner, roots).map_err(archive_error)?;
         let unpacking = if self.as_car { Unpacking::Car } else { Unpacking::Files };
         let interruption = Interruption::new(volume, inputs.first().cloned());
-        let job = Job { volume, archive: &archive, sender: Sender::Owner, interruption };
+        let job = ImportJob { volume, archive: &archive, sender: Sender::Owner, interruption };
         let imported = job.unpack(&self.path, spool, unpacking, progress)?;
         drop(archive);
 
@@ -96,8 +105,8 @@ impl Operation for Import {
     }
 }
 
-/// Imports the archive of an HTTP client, which is in a regular file, at a new path. The caller
-/// waits for the copies.
+/// Imports the archive of an HTTP client, which is in a regular file, at a new path. It is up to
+/// the caller to wait until the files are replicated.
 pub(crate) fn import(
     volume: &Volume,
     path: &[u8],
@@ -114,17 +123,18 @@ pub(crate) fn import(
         });
     let archive = &read.map_err(archive_error)?;
     let interruption = Interruption::new(volume, None);
-    let job = Job { volume, archive, sender: Sender::Remote, interruption };
+    let job = ImportJob { volume, archive, sender: Sender::Remote, interruption };
     job.unpack(path, spool, unpacking, progress)
 }
 
-/// Returns the memory allowance of an import, which also cancels the import at an interruption.
+/// Returns the limits for reading an archive: the volume's memory budget, and a check that cancels
+/// the import at an interruption.
 fn memory_allowance(volume: &Volume, interruption: Interruption) -> Allowance {
     Allowance::new(volume.memory.budget, move || interruption.check_import())
 }
 
 /// Reads the client's archives. Among several, an error names the one that caused it.
-fn scan(
+fn scan_archives(
     inputs: &[PathBuf],
     spool_dir: &Path,
     allowance: &Allowance,
@@ -199,14 +209,14 @@ fn validate_tree<'t>(
 }
 
 /// The import of an archive that has been read.
-struct Job<'j> {
+struct ImportJob<'j> {
     volume: &'j Volume,
     archive: &'j Archive,
     sender: Sender,
     interruption: Interruption,
 }
 
-impl Job<'_> {
+impl ImportJob<'_> {
     /// Validates the archive's tree, and then creates it atomically at `path`.
     fn unpack(
         &self,
@@ -235,13 +245,19 @@ impl Job<'_> {
             spool,
             move |making, parent, hidden| {
                 let intake = &RefCell::new(Intake::new(self.volume, making, &self.interruption));
-                let builder = Builder {
+                let builder = TreeBuilder {
                     job: self,
                     making,
                     intake,
                     top_parent: parent,
                     hidden_name: hidden,
-                    meter: Meter { progress, files: 0, total_files: entries, bytes: 0, archive },
+                    meter: ProgressMeter {
+                        progress,
+                        files: 0,
+                        total_files: entries,
+                        bytes: 0,
+                        archive,
+                    },
                     nodes: 0,
                     damaged: Problems::default(),
                 };
@@ -253,7 +269,7 @@ impl Job<'_> {
 }
 
 /// Reports the progress of creating a tree.
-struct Meter<'m, 'p> {
+struct ProgressMeter<'m, 'p> {
     progress: Progress<'p>,
     archive: &'m Archive,
     files: u64,
@@ -261,7 +277,7 @@ struct Meter<'m, 'p> {
     bytes: u64,
 }
 
-impl Meter<'_, '_> {
+impl ProgressMeter<'_, '_> {
     fn count_file(&mut self) {
         if self.files.is_multiple_of(PROGRESS_EVERY) {
             let total = Some(self.total_files);
@@ -283,16 +299,19 @@ impl Meter<'_, '_> {
 }
 
 /// Creates the tree of an archive.
-struct Builder<'b, 'i, 'p> {
-    job: &'b Job<'b>,
+struct TreeBuilder<'b, 'i, 'p> {
+    job: &'b ImportJob<'b>,
+    /// The guard through which inodes are created without the kernel's involvement.
     making: &'b Making,
     intake: &'b RefCell<Intake<'i>>,
     /// The directory in which the tree is created.
     top_parent: Ino,
     /// The name of the tree until it is complete.
     hidden_name: &'b Name,
-    meter: Meter<'b, 'p>,
+    meter: ProgressMeter<'b, 'p>,
+    /// The number of inodes created so far.
     nodes: u64,
+    /// The paths that were left out, because the archive is damaged there.
     damaged: Problems,
 }
 
@@ -304,7 +323,7 @@ fn cannot_import(error: VfsError) -> Error {
     vfs_failure(error, "import")
 }
 
-impl Builder<'_, '_, '_> {
+impl TreeBuilder<'_, '_, '_> {
     /// Walks the tree, and creates its inodes.
     fn build(mut self, tree: &Tree<'_>) -> Result<ImportedTree> {
         let intake = self.intake;
@@ -314,8 +333,8 @@ impl Builder<'_, '_, '_> {
         let stop = |error: Error| archive::io_error(failure.borrow_mut().insert(error));
 
         let mut add_block = |cid, data| intake.borrow_mut().add(Block { cid, data }).map_err(stop);
-        let mut execute = |step| self.execute(step).map_err(|error| stop(error).into());
-        let walked = tree.walk(None, Some(&mut add_block), &mut execute);
+        let mut apply_step = |step| self.apply_step(step).map_err(|error| stop(error).into());
+        let walked = tree.walk(None, Some(&mut add_block), &mut apply_step);
         if let Some(error) = failure.into_inner() {
             return Err(error);
         }
@@ -323,7 +342,7 @@ impl Builder<'_, '_, '_> {
         intake.borrow_mut().flush()?;
 
         let archive = self.job.archive;
-        // A tree with gaps has another CID.
+        // If damaged files were left out, the archive's root CID does not describe the new tree.
         let root = if self.damaged.count == 0 {
             archive.wide_roots().first().map(ToString::to_string)
         } else {
@@ -341,8 +360,9 @@ impl Builder<'_, '_, '_> {
         })
     }
 
-    /// Applies one step of the walk. Returns the number of the inode that it has created, or 0.
-    fn execute(&mut self, step: Step) -> Result<u64> {
+    /// Applies one step of the walk. Returns the number of the inode that it has created, or
+    /// [`NO_INODE`].
+    fn apply_step(&mut self, step: Step) -> Result<u64> {
         let vfs = &self.job.volume.vfs;
         if step.is_entry() {
             self.meter.count_file();
@@ -350,16 +370,20 @@ impl Builder<'_, '_, '_> {
 
         match step {
             Step::Make { place: Some((parent, name)), node, .. } => {
-                return self.make(Ino(parent), &name, node);
+                return self.create_inode(Ino(parent), &name, node);
             }
             Step::Make { place: None, node, .. } => {
-                let ino = self.make(self.top_parent, self.hidden_name, node)?;
+                let ino = self.create_inode(self.top_parent, self.hidden_name, node)?;
+                // This is the top of the tree. The kernel has not seen its creation, so its cached
+                // listing of the parent is out of date.
                 vfs.names_changed_behind(self.top_parent);
                 return Ok(ino);
             }
             Step::Link { parent, name, node, .. } => {
                 vfs.link(Ino(node), Ino(parent), &name).map_err(cannot_import)?;
             }
+            // An origin is the CID that a node had in the archive. For a directory, the blocks that
+            // encode it are kept too.
             Step::Origin { node, origin, blocks: Some(blocks) } => {
                 let role = Role::DirectoryNodes(origin);
                 self.intake.borrow_mut().attach(Ino(node), graft_content(blocks), role)?;
@@ -375,11 +399,11 @@ impl Builder<'_, '_, '_> {
             Step::Lost { path, reason } => self.damaged.add(&path.to_bytes(), reason),
         }
 
-        Ok(0)
+        Ok(NO_INODE)
     }
 
     /// Creates an inode, and returns its number. Attributes that the archive lacks get defaults.
-    fn make(&mut self, parent: Ino, name: &Name, mut node: ImportNode) -> Result<u64> {
+    fn create_inode(&mut self, parent: Ino, name: &Name, mut node: ImportNode) -> Result<u64> {
         if self.job.sender == Sender::Remote {
             strip_privileges(&mut node);
         }
@@ -414,17 +438,18 @@ impl Builder<'_, '_, '_> {
         let ino = grafted.map_err(cannot_import)?;
         self.nodes += 1;
         if let Some(content) = node.content {
-            self.fill(ino, content, Role::Data(attributes))?;
+            self.store_content(ino, content, Role::Data(attributes))?;
         }
         Ok(ino.0)
     }
 
     /// Stores the blocks of `content`, and attaches it to `ino` in the given role.
-    fn fill(&mut self, ino: Ino, content: ImportContent, role: Role) -> Result<()> {
+    fn store_content(&mut self, ino: Ino, content: ImportContent, role: Role) -> Result<()> {
         let archive = self.job.archive;
         let mut intake = self.intake.borrow_mut();
         if !archive.has(&content.link.cid) {
-            // It is a CAR file, whose blocks the walk has added.
+            // The content is a CAR file that the walk has generated, and whose blocks it has
+            // already added to the intake.
             return intake.attach(ino, graft_content(content), role);
         }
 
