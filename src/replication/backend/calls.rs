@@ -12,6 +12,7 @@ const STALL_FACTOR: u32 = 20;
 /// Runs async backend calls from a thread, with cancellation and a timeout.
 #[derive(Debug, Clone)]
 pub(crate) struct BackendCalls {
+    /// Lets a blocking thread wait for a future on the async runtime.
     pub bridge: Bridge,
     /// Cancelled when the replicator stops.
     pub stop: Cancel,

@@ -1,8 +1,11 @@
 //! Waits until one backend has the verified copies that it should have.
 //!
-//! A *pass* lists the volume's file contents page by page, and keeps those that it still waits for
-//! in a bounded *window*. It visits each content once, so it ends even while files are being
-//! written.
+//! A *content* is the data of a file, identified by its root CID. The planner decides which
+//! backends get a copy of it, and the worker threads upload those. This module wakes them, requests
+//! verifications, and watches the records until nothing is left to do.
+//!
+//! A *pass* lists the contents page by page, and keeps those that it still waits for in a bounded
+//! *window*. It visits each content once, so it ends even while files are being written.
 
 use std::collections::HashMap;
 
@@ -35,9 +38,9 @@ pub(crate) struct CatchUp<'c> {
     replicator: &'c Replicator,
     id: &'c BackendId,
     /// The last content that has been listed.
-    after: Option<Cid>,
+    last_listed: Option<Cid>,
     /// Whether all contents have been listed.
-    is_listed: bool,
+    is_listing_complete: bool,
     /// The contents that are waited for. Each has the number of its failed attempts before the wait
     /// began, or `None` until it is first checked.
     window: HashMap<Cid, Option<u32>>,
@@ -56,8 +59,8 @@ impl<'c> CatchUp<'c> {
         Self {
             replicator,
             id,
-            after: None,
-            is_listed: false,
+            last_listed: None,
+            is_listing_complete: false,
             window,
             done: 0,
             failed: 0,
@@ -66,29 +69,29 @@ impl<'c> CatchUp<'c> {
     }
 
     pub fn is_finished(&self) -> bool {
-        self.is_listed && self.window.is_empty()
+        self.is_listing_complete && self.window.is_empty()
     }
 
     /// Returns whether the next step should follow a pause.
     pub fn is_waiting(&self) -> bool {
-        if self.is_listed { !self.window.is_empty() } else { self.window.len() >= WINDOW }
+        if self.is_listing_complete { !self.window.is_empty() } else { self.window.len() >= WINDOW }
     }
 
     /// Lists more contents if the window has space, and checks each one in it. Does not wait for
     /// uploads.
     pub fn step(&mut self) -> Result<(), ReplicationError> {
         let shared = &self.replicator.shared;
-        if !self.is_listed && self.window.len() < WINDOW {
-            let page = shared.namespace.contents_page(self.after.as_ref(), WINDOW)?;
-            self.after = page.last().map(|(root, _)| *root);
-            self.is_listed = page.is_empty();
+        if !self.is_listing_complete && self.window.len() < WINDOW {
+            let page = shared.namespace.contents_page(self.last_listed.as_ref(), WINDOW)?;
+            self.last_listed = page.last().map(|(root, _)| *root);
+            self.is_listing_complete = page.is_empty();
             let referenced = page.iter().filter(|(_, record)| record.refs > 0);
             self.window.extend(referenced.map(|(root, _)| (*root, None)));
         }
 
         let locations = shared.registry.locations();
         for (root, earlier_attempts) in std::mem::take(&mut self.window) {
-            match self.advance(&root, earlier_attempts, &locations)? {
+            match self.check_content(&root, earlier_attempts, &locations)? {
                 Some(earlier_attempts) => {
                     self.window.insert(root, Some(earlier_attempts));
                 }
@@ -101,8 +104,11 @@ impl<'c> CatchUp<'c> {
         Ok(())
     }
 
-    /// Returns the content's failed attempts before the wait, or `None` if the wait is over.
-    fn advance(
+    /// Checks one content of the window, and requests a verification if its copy needs one.
+    ///
+    /// Returns `None` if the content is done or has failed. Otherwise it stays in the window, with
+    /// the returned number of attempts that had failed before this pass first checked it.
+    fn check_content(
         &mut self,
         root: &Cid,
         earlier_attempts: Option<u32>,
@@ -116,16 +122,17 @@ impl<'c> CatchUp<'c> {
             return Ok(None);
         }
 
+        // The replication queue records the failed attempts of each content at each backend.
         let row = shared.namespace.queue_row(root)?;
-        let attempts =
-            row.as_ref().and_then(|row| row.tried(self.id)).map_or(0, |tried| tried.attempts);
+        let failures = row.as_ref().and_then(|row| row.tried(self.id));
+        let attempts = failures.map_or(0, |failures| failures.attempts);
         let earlier_attempts = earlier_attempts.unwrap_or(attempts);
         if matches!(remaining_work, RemainingWork::Blocked)
             || attempts.saturating_sub(earlier_attempts) >= MAX_ATTEMPTS
         {
             self.failed += 1;
-            if let Some(tried) = row.as_ref().and_then(|row| row.tried(self.id)) {
-                self.error = Some(tried.error.clone());
+            if let Some(failures) = failures {
+                self.error = Some(failures.error.clone());
             }
             return Ok(None);
         }
@@ -151,9 +158,11 @@ impl<'c> CatchUp<'c> {
         if matches!(&plan, Plan::Act(jobs) if jobs.iter().any(is_for_backend)) {
             return RemainingWork::Planned;
         }
+
+        // A `Claimed` copy is one that the backend has acknowledged, but that is not verified yet.
         if let Some(copy) = record.good_copies().find(|copy| copy.backend == *self.id) {
-            let is_read_back = backend.settings.scrub != Scrub::Audit && !backend.paused;
-            let is_due = is_read_back && copy.state == CopyState::Claimed;
+            let can_read_back = backend.settings.scrub != Scrub::Audit && !backend.paused;
+            let is_due = can_read_back && copy.state == CopyState::Claimed;
             return if is_due { RemainingWork::ReadBack } else { RemainingWork::Nothing };
         }
 

@@ -11,7 +11,8 @@ use crate::backends::{BackendError, Condition, marker_at};
 /// A removable disk that the user has ejected, and that may still be plugged in.
 pub(crate) struct Ejection {
     path: PathBuf,
-    /// The id in the backend's marker, which tells this disk from another at the same path.
+    /// The id in the *marker*, the file that identifies a backend. It tells this disk from another
+    /// at the same path.
     marker: Option<Uuid>,
     /// An inotify descriptor that gets an event when the disk is unmounted, without preventing
     /// that. Polling alone would miss a disk that is back before the next probe.

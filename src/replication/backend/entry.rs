@@ -3,7 +3,7 @@
 //! A call passes through these wrappers, in order:
 //!
 //! 1. The GC tracker, which tells garbage collection about the blocks that are in use.
-//! 2. The write gate, which refuses the writes of a session that does not own the volume.
+//! 2. The write gate, which refuses writes if this session (mount) does not own the volume.
 //! 3. The read-only switch, which the user sets.
 //! 4. The meter, which counts billable usage.
 //!
@@ -30,36 +30,41 @@ use crate::replication::send::upload_limit::UploadLimit;
 use crate::runtime::{Cancel, TransferWindow};
 use crate::types::Timestamp;
 
-/// The reads in flight from one backend should end within this time.
+/// Prefetches are held back so that the reads in flight from one backend end in about this time.
 const DOWNLOAD_TIME: Duration = Duration::from_secs(5);
 
 /// The registry's state of one backend. Its limits and counters outlive the handle, which is
 /// replaced whenever the backend is reopened.
 pub(super) struct Entry {
+    /// The backend's name and URL, which includes its settings.
     pub spec: BackendSpec,
     /// The open backend, wrapped in the meter, read-only switch, write gate and GC tracker.
     pub backend: Option<Arc<dyn Backend>>,
     /// `backend` with the upload rate limit applied.
     pub paced: Option<Arc<dyn Backend>>,
+    /// The state of that rate limit.
     pub upload_limit: Arc<UploadLimit>,
+    /// Coordinates uploads with garbage collection.
     pub tracker: Arc<Tracker>,
     /// Counts billable usage.
     pub meter: Arc<Meter>,
     /// Cancelled when the backend goes down, and replaced when it recovers.
     pub down: Cancel,
     /// Set while the user has made the backend read-only.
-    pub closed: Arc<AtomicBool>,
+    pub is_read_only: Arc<AtomicBool>,
     /// Number of reads in flight.
-    pub busy: Arc<AtomicU32>,
+    pub reads_in_flight: Arc<AtomicU32>,
     /// Limits prefetches to three quarters of the backend's concurrent calls (`wrap::standard`), so
     /// that other calls need not queue behind them.
     pub prefetch_permits: Arc<Semaphore>,
     /// Holds prefetches back while the link is busy.
     pub downloads: Arc<TransferWindow>,
+    /// Whether this session may write. All backends share it.
     pub gate: Arc<GateState>,
-    /// The id in the backend's marker, which identifies its storage, when it was last open.
+    /// The id in the backend's *marker* when it was last open. The marker is a small object that
+    /// identifies the storage, whatever URL leads to it.
     pub marker: Option<Uuid>,
-    /// Whether each write waits for a blockchain.
+    /// Whether the backend is of a kind whose writes wait for confirmation by a blockchain.
     pub confirms_slowly: bool,
     /// Cancelling this fails every further call through the current handle.
     pub revoked: Cancel,
@@ -77,8 +82,8 @@ impl Entry {
             tracker: Arc::default(),
             meter: Arc::default(),
             down: Cancel::default(),
-            closed: Arc::new(AtomicBool::new(is_read_only)),
-            busy: Arc::default(),
+            is_read_only: Arc::new(AtomicBool::new(is_read_only)),
+            reads_in_flight: Arc::default(),
             prefetch_permits: Arc::new(Semaphore::new(1)),
             downloads: TransferWindow::with_slow_start(DOWNLOAD_TIME),
             gate,
@@ -108,7 +113,8 @@ impl Entry {
 
     /// Returns the spec to open the backend with, made read-only if writes are forbidden.
     pub fn effective_spec(&self) -> BackendSpec {
-        let forbids_writes = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
+        let forbids_writes =
+            self.is_read_only.load(Ordering::Acquire) || self.gate.refusal().is_some();
         if forbids_writes { self.spec.read_only() } else { self.spec.clone() }
     }
 
@@ -144,7 +150,7 @@ impl Entry {
                 }
             }
             Err(error) => {
-                locked_table.failed(&self.spec.id, &unreachable(&error), now);
+                locked_table.failed(&self.spec.id, &classify_open_error(&error), now);
                 self.note_open_failure(&error, locked_table, now);
             }
         }
@@ -153,13 +159,14 @@ impl Entry {
     /// Puts the wrappers around a backend that has just been opened, and makes it the current
     /// handle.
     pub fn opened(&mut self, backend: Arc<dyn Backend>, backend_table: &Arc<RwLock<BackendTable>>) {
+        // In a cluster, tie the backend's writes to this leader's election term, so that a storage
+        // node can refuse them once it has seen a later leader.
         if let Some(voter) = backend.journal().and_then(JournalStore::voter)
             && let Some(term) = self.gate.term.get()
         {
             voter.bind(*term);
         }
 
-        let closed = Arc::clone(&self.closed);
         self.confirms_slowly =
             kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
 
@@ -167,8 +174,11 @@ impl Entry {
         // quarters.
         let prefetches = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         self.prefetch_permits = Arc::new(Semaphore::new(prefetches));
+
+        // The wrappers are applied from the innermost to the outermost.
+        let is_read_only = Arc::clone(&self.is_read_only);
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
-        let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
+        let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(is_read_only)));
         self.revoked = Cancel::default();
         let gate = WriteGate { state: Arc::clone(&self.gate), revoked: self.revoked.clone() };
         let gated = Arc::new(Wrapped::new(switched, gate));
@@ -189,8 +199,11 @@ impl Entry {
     }
 }
 
-/// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
-pub(super) fn unreachable(error: &BackendError) -> BackendError {
+/// Returns the error to record for a backend that failed to open.
+///
+/// `Denied`, `ReadOnly` and `Full` would suggest that the backend can still be read. One that is
+/// not open cannot, so these kinds become `Unavailable`.
+pub(super) fn classify_open_error(error: &BackendError) -> BackendError {
     let implies_readable =
         matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
     let kind = if implies_readable { ErrorKind::Unavailable } else { error.kind };

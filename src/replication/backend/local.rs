@@ -32,7 +32,7 @@ pub struct LocalBackend {
     engine: Arc<dyn Engine>,
     /// The directory with one file per name.
     names: PathBuf,
-    /// The failure domain of the store's disk.
+    /// The failure domain of the store's disk. Locations that fail together have the same one.
     domain: String,
 }
 

@@ -1,6 +1,7 @@
 //! Counts the failures of the background work that frees space on a backend.
 //!
-//! Such a backend still takes writes, so nothing else would report that it only grows.
+//! A backend on which this work keeps failing still accepts writes, so it looks healthy while it
+//! fills up. After several failures in a row, the user therefore gets a notice.
 
 use std::collections::BTreeMap;
 
@@ -53,6 +54,7 @@ impl MaintenanceFailures {
         }
     }
 
+    /// Drops the counts of a backend that has been removed.
     pub fn forget(&self, id: &BackendId) {
         self.streaks.lock().retain(|key, _| key.backend != *id);
     }

@@ -20,9 +20,10 @@ use crate::runtime::{Shutdown, Worker};
 use crate::types::BackendId;
 
 /// The interval between full probes of an idle volume's backends.
-const IDLE_FULL_PROBE: Duration = Duration::from_hours(24);
+const IDLE_FULL_PROBE_INTERVAL: Duration = Duration::from_hours(24);
 /// The interval at which the waiting thread checks whether the replicator has stopped.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The same interval while the volume is idle.
 const IDLE_STOP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts the thread that schedules probes. It also propagates shutdown to the other threads.
@@ -39,6 +40,7 @@ fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
     let mut last_probe: Option<Instant> = None;
     let mut last_full_probe = shared.clock.now();
     loop {
+        // An upload limit can depend on the time of day, so each round applies the current one.
         if shared.registry.follow_timetables() {
             shared.scheduler.notify();
         }
@@ -47,7 +49,7 @@ fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
         let is_regular =
             last_probe.is_none_or(|time| time.elapsed() >= shared.machine.options().probe_interval);
         let prefers_light = shared.registry.activity().is_idle()
-            && apart(last_full_probe, shared.clock.now()) < IDLE_FULL_PROBE;
+            && apart(last_full_probe, shared.clock.now()) < IDLE_FULL_PROBE_INTERVAL;
         if is_regular {
             last_probe = Some(Instant::now());
             if !prefers_light {
@@ -55,18 +57,10 @@ fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
             }
         }
 
-        for ProbeTarget { spec, backend } in shared.registry.backends_to_probe(is_regular) {
-            let light = prefers_light && allows_light_probe(shared, &spec.id);
-            if (is_regular || !light) && in_flight.lock().insert(spec.id.clone()) {
-                let shared = Arc::clone(shared);
-                let in_flight = Arc::clone(&in_flight);
-                shared.calls.bridge.clone().spawn(async move {
-                    tokio::select! {
-                        () = shared.calls.stop.cancelled() => {}
-                        () = probe(&shared, &spec, backend, light) => {}
-                    }
-                    in_flight.lock().remove(&spec.id);
-                });
+        for target in shared.registry.backends_to_probe(is_regular) {
+            let light = prefers_light && allows_light_probe(shared, &target.spec.id);
+            if is_regular || !light {
+                spawn_probe(shared, &in_flight, target, light);
             }
         }
 
@@ -77,7 +71,31 @@ fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
     }
 }
 
-/// Returns true if no work depends on learning promptly that the backend accepts writes.
+/// Starts a probe on the async runtime, unless one of the same backend is still `in_flight`.
+fn spawn_probe(
+    shared: &Arc<Shared>,
+    in_flight: &Arc<Mutex<BTreeSet<BackendId>>>,
+    target: ProbeTarget,
+    light: bool,
+) {
+    let ProbeTarget { spec, backend } = target;
+    if !in_flight.lock().insert(spec.id.clone()) {
+        return;
+    }
+
+    let shared = Arc::clone(shared);
+    let in_flight = Arc::clone(in_flight);
+    shared.calls.bridge.clone().spawn(async move {
+        tokio::select! {
+            () = shared.calls.stop.cancelled() => {}
+            () = probe(&shared, &spec, backend, light) => {}
+        }
+        in_flight.lock().remove(&spec.id);
+    });
+}
+
+/// Returns whether a light probe is enough for a backend. Only a full probe shows that it accepts
+/// writes again, which matters if it is failing, or if it rejects writes while uploads are queued.
 fn allows_light_probe(shared: &Shared, id: &BackendId) -> bool {
     match shared.registry.state(id) {
         Some(BackendState::Up) => true,
@@ -86,8 +104,8 @@ fn allows_light_probe(shared: &Shared, id: &BackendId) -> bool {
     }
 }
 
-/// Waits for the next probe round. Meanwhile, requests reports of free space from the voting stores
-/// of a cluster. Returns true on shutdown.
+/// Waits for the next probe round. Meanwhile, requests reports of free space from a cluster's
+/// *voting stores*, which are the nodes' own disks. Returns true on shutdown.
 fn wait_for_next_round(shared: &Shared, shutdown: &Shutdown) -> bool {
     let mut waited = Duration::ZERO;
     loop {
@@ -118,7 +136,9 @@ async fn probe(
     light: bool,
 ) {
     let Some(backend) = backend else { return reopen(shared, spec).await };
+
     // The usage query also checks reachability. If it fails, a full probe classifies the failure.
+    // A kind of backend whose probe writes nothing always gets that probe.
     if light
         && !kind_named(backend.kind()).is_some_and(|kind| kind.has_read_only_probe)
         && let Ok(usage) = backend.usage().await

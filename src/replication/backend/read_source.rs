@@ -32,14 +32,14 @@ pub(crate) struct ReadSource {
     /// Holds prefetches back while the link is busy.
     pub downloads: Arc<TransferWindow>,
     /// The number of reads in flight.
-    busy: Arc<AtomicU32>,
+    reads_in_flight: Arc<AtomicU32>,
 }
 
 impl ReadSource {
-    /// Registers a read in flight.
+    /// Counts a read as in flight until the returned guard is dropped.
     pub fn enter(&self) -> ReadGuard {
-        self.busy.fetch_add(1, Ordering::Relaxed);
-        ReadGuard(Arc::clone(&self.busy))
+        self.reads_in_flight.fetch_add(1, Ordering::Relaxed);
+        ReadGuard(Arc::clone(&self.reads_in_flight))
     }
 }
 
@@ -56,10 +56,12 @@ impl Drop for ReadGuard {
 /// A source, with a copy of the measurements that rank it. Ranking then needs no lock.
 pub(super) struct ReadCandidate {
     source: ReadSource,
-    // These fields are passed on to `Source`, which documents them.
     trust: Trust,
+    /// What the metadata records about the backend's replica.
     holds: Holds,
+    /// The expected duration of the read, or `None` if the backend was never measured.
     expected: Option<Duration>,
+    /// The same, discounted by the age of the measurement.
     expected_now: Option<Duration>,
     price: Price,
 }
@@ -88,7 +90,7 @@ impl ReadCandidate {
             should_have: holds.is_some_and(|holds| holds != Holds::No),
             prefetch_permits: Arc::clone(&entry.prefetch_permits),
             downloads: Arc::clone(&entry.downloads),
-            busy: Arc::clone(&entry.busy),
+            reads_in_flight: Arc::clone(&entry.reads_in_flight),
         };
         Some(Self {
             source,
@@ -107,13 +109,14 @@ impl ReadCandidate {
             holds: self.holds,
             expected: self.expected,
             expected_now: self.expected_now,
-            busy: self.source.busy.load(Ordering::Relaxed),
+            busy: self.source.reads_in_flight.load(Ordering::Relaxed),
             price: self.price,
         }
     }
 }
 
-/// Sorts the candidates for a read of `bytes`, best first. See `machine::order`.
+/// Sorts the candidates for a read of `bytes`, best first. `by_cost` is set if the policy's
+/// strategy is `cost`. See `machine::order` for the ranking.
 pub(super) fn in_read_order(
     mut candidates: Vec<ReadCandidate>,
     bytes: u64,

@@ -7,6 +7,8 @@
 //! The registry also knows whether this session (this mount of the volume) may write to backends. A
 //! *passive* session only reads, and a *follower* is a passive one that shows another node's
 //! changes. A session is *fenced*, and writes no more, once another has taken over the volume.
+//!
+//! Each backend stores a *marker* with a unique id. Two URLs that lead to one marker are *aliases*.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +20,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use uuid::Uuid;
 
 use super::ejection::Ejection;
-use super::entry::{Entry, unreachable};
+use super::entry::{Entry, classify_open_error};
 use super::maintenance_failures::MaintenanceFailures;
 use super::read_source::{ReadCandidate, ReadSource, in_read_order};
 use super::status::{BackendState, BackendStatus};
@@ -60,6 +62,7 @@ pub struct Registry {
     entries: RwLock<BTreeMap<BackendId, Entry>>,
     clock: Arc<dyn Clock>,
     ownership: RwLock<Option<Arc<Ownership>>>,
+    /// Whether this session may write to backends.
     gate: Arc<GateState>,
     /// See [`Registry::arrange`].
     membership_lock: Mutex<()>,
@@ -67,6 +70,7 @@ pub struct Registry {
     is_following: AtomicBool,
     is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
+    /// The state of a cluster's *voting stores*, which are the nodes' own disks.
     pub(crate) voting: Voting,
     pub(in crate::replication) maintenance_failures: MaintenanceFailures,
 }
@@ -86,7 +90,7 @@ enum FailedCall {
     Other,
 }
 
-/// Rejects a backend whose URL resolves to another backend of the volume.
+/// Rejects a backend whose marker has changed to that of another backend of the volume.
 fn refuse_alias(
     entries: &BTreeMap<BackendId, Entry>,
     id: &BackendId,
@@ -134,8 +138,7 @@ impl Registry {
         }
     }
 
-    /// Makes this the session of a follower, which changes neither the backends nor the tree's
-    /// rows.
+    /// Makes this the session of a follower, which originates no change to backends or metadata.
     pub(crate) fn set_following(&self) {
         self.set_passive();
         self.is_following.store(true, Ordering::Release);
@@ -156,7 +159,7 @@ impl Registry {
         self.is_following.load(Ordering::Acquire)
     }
 
-    /// Returns the term of a cluster's leader. Set it before adding backends.
+    /// Returns the cell for this leader's election term. Set it before adding backends.
     pub(crate) fn term(&self) -> &OnceLock<Term> {
         &self.gate.term
     }
@@ -170,8 +173,8 @@ impl Registry {
         self.peers.get()
     }
 
-    /// Returns the facts from which an acknowledgement decides whether to keep waiting. A cluster's
-    /// leader never acknowledges a change that only its own disk has.
+    /// Returns the [`Waiter`] that decides whether an acknowledgement keeps waiting for replicas.
+    /// In a cluster, a change that no backend has is *stranded*, and is never acknowledged.
     pub(crate) fn waiter(&self, policy: &Policy, progress: WaitProgress) -> Waiter {
         let WaitProgress { is_on_backend, is_late } = progress;
         let would_be_stranded = !is_on_backend && self.peers().is_some();
@@ -198,6 +201,7 @@ impl Registry {
         self.ownership.read().clone()
     }
 
+    /// Returns whether this session writes to backends, only reads them, or is fenced.
     pub(crate) fn access(&self) -> BackendAccess {
         self.backend_table.read().access()
     }
@@ -276,7 +280,7 @@ impl Registry {
         if self.ejection(id).is_some() {
             return Err(Ejection::error());
         }
-        let backend = opened.map_err(|error| unreachable(&error))?;
+        let backend = opened.map_err(|error| classify_open_error(&error))?;
         refuse_alias(&self.entries.read(), id, backend.as_ref())?;
         Ok(backend)
     }
@@ -348,7 +352,7 @@ impl Registry {
         entry.install(backend, &self.backend_table, &mut backend_table, self.clock.now());
     }
 
-    /// Applies the upload limits that the timetables set now. Returns whether one has changed.
+    /// Applies each backend's upload limit for this time of day. Returns whether one has changed.
     pub(crate) fn follow_timetables(&self) -> bool {
         let mut has_changed = false;
         for spec in self.specs() {
@@ -363,7 +367,7 @@ impl Registry {
         self.entries.read().contains_key(id)
     }
 
-    /// Returns a snapshot of all locations.
+    /// Returns a snapshot of all *locations*: the backends and the local store.
     pub(crate) fn locations(&self) -> Arc<Locations> {
         self.backend_table.read().locations()
     }
@@ -382,14 +386,8 @@ impl Registry {
         let mut candidates = Vec::new();
         for (id, entry) in entries.iter() {
             let Some(member) = backend_table.get(id) else { continue };
-            candidates.extend(ReadCandidate::new(
-                id,
-                entry,
-                member,
-                replicas.state_at(id),
-                bytes,
-                now,
-            ));
+            let holds = replicas.state_at(id);
+            candidates.extend(ReadCandidate::new(id, entry, member, holds, bytes, now));
         }
         drop(entries);
         drop(backend_table);
@@ -407,7 +405,7 @@ impl Registry {
         }
     }
 
-    /// Records verified bytes of a bulk download, whose duration says nothing about a read's.
+    /// Records the verified bytes of a bulk download, without affecting the latency estimate.
     pub(crate) fn count_read(&self, id: &BackendId, bytes: u64) {
         if let Some(health) = self.backend_table.write().health_mut(id) {
             health.read_bytes = health.read_bytes.saturating_add(bytes);
@@ -560,7 +558,7 @@ impl Registry {
         self.locations().reachable(&DomainSet::default(), 0, &Policy::default())
     }
 
-    /// Like [`Self::places_now`], without the backends whose writes wait for a blockchain.
+    /// Like [`Self::places_now`], without the slow backends whose writes wait for a blockchain.
     pub(crate) fn prompt_domain_count(&self) -> usize {
         let entries = self.entries.read();
         let slow = entries.iter().filter(|(_, entry)| entry.confirms_slowly);
@@ -585,7 +583,8 @@ impl Registry {
             .collect()
     }
 
-    /// Records a successful probe or write. Returns true if this put the backend back in service.
+    /// Records a successful probe or write. `opened` is the new handle, if the backend was
+    /// reopened. Returns true if this put the backend back in service.
     pub(crate) fn succeeded(&self, id: &BackendId, opened: Option<Arc<dyn Backend>>) -> bool {
         let now = self.clock.now();
         let mut entries = self.entries.write();
@@ -636,7 +635,7 @@ impl Registry {
     pub(crate) fn set_read_only(&self, id: &BackendId, read_only: bool) -> bool {
         let entries = self.entries.write();
         let Some(entry) = entries.get(id) else { return false };
-        entry.closed.store(read_only, Ordering::Release);
+        entry.is_read_only.store(read_only, Ordering::Release);
         let mut backend_table = self.backend_table.write();
         if let Some(backend) = &entry.backend {
             backend_table.set_facts(id, entry.facts(backend.as_ref()));
@@ -678,12 +677,8 @@ impl Registry {
         let backend = entry.backend.clone();
         let revoked = entry.revoked.clone();
         entry.ejection = Some(Arc::new(ejection));
-        entry.install(
-            Err(Ejection::error()),
-            &self.backend_table,
-            &mut self.backend_table.write(),
-            self.clock.now(),
-        );
+        let table = &self.backend_table;
+        entry.install(Err(Ejection::error()), table, &mut table.write(), self.clock.now());
         drop(entries);
 
         self.activity.note();
@@ -697,11 +692,11 @@ impl Registry {
         self.entries.read().get(id)?.ejection.clone()
     }
 
-    /// Opens a backend again, unless its disk is ejected and has not left yet. Blocks.
+    /// Opens a backend again, unless its disk is ejected and still plugged in. Blocks.
     pub(crate) fn open(
         &self,
         spec: &BackendSpec,
-        indexes: Option<&Path>,
+        cache_dir: Option<&Path>,
     ) -> Result<Arc<dyn Backend>, BackendError> {
         match self.ejection(&spec.id) {
             Some(ejection) if ejection.has_left() => self.end_ejection(&spec.id),
@@ -709,7 +704,7 @@ impl Registry {
             None => {}
         }
         let create = false;
-        open_in(spec, create, indexes)
+        open_in(spec, create, cache_dir)
     }
 
     pub(crate) fn end_ejection(&self, id: &BackendId) {
@@ -718,17 +713,18 @@ impl Registry {
         }
     }
 
-    /// Returns how long a removable disk has been unplugged or ejected, unless it is overdue.
+    /// Returns how long a removable disk has been unplugged or ejected. Returns `None` once it is
+    /// *overdue*: absent for longer than it is allowed to be.
     pub(crate) fn unplugged_for(&self, id: &BackendId) -> Option<Duration> {
         self.backend_table.read().get(id)?.unplugged_for(self.clock.now())
     }
 
-    /// Returns whether a backend is a removable disk whose absence is no outage.
+    /// Returns whether a backend is an unplugged removable disk that is not overdue.
     pub(crate) fn is_unplugged(&self, id: &BackendId) -> bool {
         self.unplugged_for(id).is_some()
     }
 
-    /// Returns whether a removable disk is unplugged, and no other backend holds replication up.
+    /// Returns whether a removable disk is unplugged, and no other backend delays replication.
     pub(crate) fn awaits_only_disks(&self) -> bool {
         let locations = self.locations();
         let (unplugged, others): (Vec<_>, Vec<_>) =
@@ -757,7 +753,7 @@ impl Registry {
         {
             let mut backend_table = self.backend_table.write();
             let is_absent = Condition::Unplugged.is_cause_of(error);
-            // The error is that of a call from before the disk left.
+            // If the disk is known to be absent, another error is from a call that began earlier.
             if !is_absent && backend_table.get(id).is_some_and(Member::is_absent) {
                 return;
             }

@@ -7,14 +7,19 @@
 //!    readable backends. A pin whose blocks were all downloaded needs the replicas, but no recent
 //!    verification. Kept files (`kept`) are never selected.
 //! 2. Mark every block reachable from the other pins, so that shared blocks stay.
-//! 3. Confirm the replicas with their backends and recheck the records in one transaction, as for a
-//!    release. Pins that fail this check are marked too.
-//! 4. Remove the remaining blocks with an ordinary store collection. Its guard protects concurrent
-//!    commits, and index entries are removed before data, so the index stays correct after a crash.
+//! 3. Ask the backends to confirm the replicas, and recheck the records in one transaction. Pins
+//!    that fail this check are marked too.
+//! 4. Remove the unmarked victims with a *collection*, which is a garbage collection pass of the
+//!    store. It keeps the blocks of concurrent commits, and removes index entries before data, so
+//!    the index stays correct after a crash.
 //!
-//! A large file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted
-//! with its last leaves. Leaves that a sequential reader is about to read stay. Memory use is the
-//! victim set (at most [`MAX_VICTIMS`]) plus the mark.
+//! A content is a tree of blocks: *leaves* hold the data, and *nodes* link to other blocks. A large
+//! file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted with its
+//! last leaves. Leaves that a sequential reader is about to read stay. Memory use is the victim set
+//! (at most [`MAX_VICTIMS`]) plus the set of marked blocks.
+//!
+//! A *follower* is a mount that shows another node's changes. All of its data came from backends,
+//! so it evicts without checking replicas.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -65,10 +70,10 @@ const TYPICAL_BLOCK_BYTES: u64 = 256 << 10;
 /// Number of roots per presence query.
 const PRESENCE_BATCH: usize = 512;
 
-/// For this long after a read, more leaves of its file may arrive.
+/// A file counts as being read for this long after a read, so more of its leaves may be downloaded.
 const READING_PERIOD: Duration = Duration::from_mins(1);
 
-/// A download that stores nothing new this many times in a row has no space.
+/// [`Evictor::warm`] reports a full cache after this many rounds in a row without progress.
 const WARM_ATTEMPTS: u32 = 3;
 
 /// The state of the cache at its last scan.
@@ -106,7 +111,8 @@ pub struct Evictor {
     state: Mutex<CacheState>,
     /// Set when a partial eviction freed too little, so that the next pass evicts whole files.
     evicts_whole_files: Mutex<bool>,
-    /// Locked during a pass. Set once another session manages the store.
+    /// Whether eviction has stopped because another session manages the store. The lock is held
+    /// for a whole pass, so it also keeps passes from overlapping.
     suspended: Mutex<bool>,
 }
 
@@ -117,7 +123,7 @@ struct Eviction {
 }
 
 /// The result of scanning all pins.
-struct Survey {
+struct Scan {
     state: CacheState,
     /// Pins that are evictable according to their records, oldest first.
     evictable: Vec<Cid>,
@@ -169,14 +175,14 @@ impl Evictor {
     /// # Errors
     /// Fails if the metadata or the store cannot be read.
     pub fn look(&self) -> Result<CacheState> {
-        let found = self.survey(None)?.state;
+        let found = self.scan(None)?.state;
         let mut state = self.state.lock();
         *state = CacheState { stuck: state.stuck, ..found };
         Ok(*state)
     }
 
     /// Evicts as much of the excess as is safe, and requests verification for the rest. Returns
-    /// `None` if the store is held against collection.
+    /// `None` if the evictor is suspended, or if a job such as a backup is blocking collections.
     ///
     /// # Errors
     /// Fails on an unreadable node, or on a metadata or store error. Some evictable data may
@@ -224,13 +230,15 @@ impl Evictor {
             let backends = record.good_copies().map(|copy| copy.backend.clone());
             backends.filter(|id| !id.is_local()).collect()
         };
-        let mut confirmed = self.confirm(roots, holders)?;
+        let mut confirmed = self.confirm_replicas(roots, holders)?;
         confirmed.retain(|_, backends| !backends.is_empty());
         Ok(confirmed.into_keys().collect())
     }
 
-    /// Drops the blocks of contents that have a complete copy outside the volume, if a backend
-    /// confirms that it has them too. Contents without a replica keep the blocks that they share.
+    /// Drops the local blocks of contents that the caller has copied out of the volume.
+    ///
+    /// Unlike eviction, this needs only one backend that confirms each content. Blocks that are
+    /// shared with a content without any replica stay.
     pub(crate) fn discard(&self, roots: &HashSet<Cid>) -> Result<()> {
         let shared = &self.shared;
         if roots.is_empty() || !shared.registry.is_local_cache() {
@@ -247,10 +255,11 @@ impl Evictor {
                 && let Some(root) = remaining.pop()
             {
                 let mut blocks = self.local_blocks(&root)?;
-                let is_partial = blocks.leaves.len() > MAX_VICTIMS;
+                let has_more_leaves = blocks.leaves.len() > MAX_VICTIMS;
                 blocks.leaves.retain(|leaf| !kept.contains(&leaf.cid));
                 victims.extend(blocks.leaves.iter().map(|leaf| leaf.cid));
-                if is_partial && !blocks.leaves.is_empty() {
+                if has_more_leaves && !blocks.leaves.is_empty() {
+                    // The nodes stay, so that the next round can find the other leaves.
                     remaining.push(root);
                     break;
                 }
@@ -284,7 +293,8 @@ impl Evictor {
         Ok(report)
     }
 
-    /// Returns whether any leaf of a content is cached. Eviction leaves its inner nodes.
+    /// Returns whether any leaf of a content is cached. Nodes do not count: they can stay after all
+    /// leaves have been evicted.
     pub(crate) fn has_data(&self, root: &Cid) -> Result<bool> {
         Ok(!self.local_blocks(root)?.leaves.is_empty())
     }
@@ -338,27 +348,29 @@ impl Evictor {
         Err(StoreError::NoSpace.into())
     }
 
-    /// Evicts about `wanted` bytes of `only`, or of any pins. Returns `None` if the store is held
-    /// against collection.
+    /// Evicts about `wanted` bytes, from the pins in `only` if it is given. Returns `None` if a job
+    /// such as a backup is blocking collections.
     fn evict_among(&self, only: Option<&HashSet<Cid>>, wanted: u64) -> Result<Option<Eviction>> {
+        // Downloaded blocks can be evicted only once they are durable.
         self.store.sync_kept()?;
 
-        // The collection's guard protects everything written from here on.
+        // The collection will not remove any block that is written from here on.
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("replication.evict.begun");
-        let survey = self.survey(only)?;
+        let scan = self.scan(only)?;
 
-        // A user's request and a writer that is short of disk come before any readahead.
+        // Leaves that were read ahead are spared, unless the user has requested this eviction or a
+        // writer is waiting for space.
         let is_urgent = only.is_some() || self.store.has_waiting_writer();
         let spared = (!is_urgent).then(|| self.store.upcoming_leaves());
-        let mut chosen = self.choose(&survey, spared.as_ref(), wanted)?;
+        let mut chosen = self.choose(&scan, spared.as_ref(), wanted)?;
         let mut report = CollectReport::default();
 
-        // A follower has no data of its own, and no other collector for the blocks of deleted
-        // files.
+        // A follower has no other collector for the blocks of deleted files, so it removes every
+        // unmarked block, even if there are no victims.
         let is_following = self.shared.registry.is_following();
         if !chosen.victims.is_empty() || is_following {
-            let mark = self.mark_survivors(&chosen.roots, &survey.downloaded, is_following)?;
+            let mark = self.mark_survivors(&chosen.roots, &scan.downloaded, is_following)?;
             chosen.victims.retain(|id| !mark.contains(id));
             let is_kept = |id: &Cid| {
                 if is_following { mark.contains(id) } else { !chosen.victims.contains(id) }
@@ -367,13 +379,12 @@ impl Evictor {
         }
 
         telemetry::metrics().store_cache_evicted_bytes.inc_by(report.bytes_removed);
-        // If less than half of a partial selection could be removed, the next pass evicts whole
-        // files.
+        // If under half of a partial selection could be removed, the next pass evicts whole files.
         *self.evicts_whole_files.lock() =
             chosen.is_partial && report.bytes_removed < chosen.bytes / 2;
         let remaining = wanted.saturating_sub(report.bytes_freed);
         if remaining > 0 {
-            self.request_verification(&[chosen.unverified, survey.unverified].concat(), remaining)?;
+            self.request_verification(&[chosen.unverified, scan.unverified].concat(), remaining)?;
         }
 
         let has_freed = report.blocks_removed > 0 || report.segments_removed > 0;
@@ -383,7 +394,7 @@ impl Evictor {
             bytes: report.bytes_removed,
             more: report.more || (has_freed && remaining > 0),
         };
-        let state = CacheState { stuck: !has_freed && !report.more, ..survey.state };
+        let state = CacheState { stuck: !has_freed && !report.more, ..scan.state };
         Ok(Some(Eviction { evicted, state }))
     }
 
@@ -412,8 +423,8 @@ impl Evictor {
         self.store.looked(state.stuck);
     }
 
-    /// Classifies the pins that have local blocks.
-    fn survey(&self, only: Option<&HashSet<Cid>>) -> Result<Survey> {
+    /// Classifies the pins that have local blocks, or those of them that are in `only`.
+    fn scan(&self, only: Option<&HashSet<Cid>>) -> Result<Scan> {
         let machine = &self.shared.machine;
         let locations = machine.locations();
         let moment = machine.moment(&locations);
@@ -422,7 +433,7 @@ impl Evictor {
         let mut evictable = LruHeap::new(MAX_EVICTED_PINS);
         let mut unverified = LruHeap::new(MAX_VERIFICATIONS);
         let mut state = CacheState { at_s: moment.now.seconds, ..CacheState::default() };
-        let kept = KeptPaths::load(&self.shared.namespace)?.roots(&self.shared.namespace)?;
+        let kept = KeptPaths::load(&self.shared.namespace)?.root_filter(&self.shared.namespace)?;
         let is_spared = |root: &Cid| {
             only.is_some_and(|only| !only.contains(root))
                 || kept.as_ref().is_some_and(|kept| kept.contains(root))
@@ -486,7 +497,7 @@ impl Evictor {
         let evictable = evictable.into_sorted_roots();
         let downloaded =
             evictable.iter().copied().filter(|root| downloaded.contains(root)).collect();
-        Ok(Survey { state, evictable, unverified: unverified.into_sorted_roots(), downloaded })
+        Ok(Scan { state, evictable, unverified: unverified.into_sorted_roots(), downloaded })
     }
 
     /// Returns the pins that replication is working on, or that a staged file is based on.
@@ -505,23 +516,18 @@ impl Evictor {
         location.is_some_and(|location| self.store.is_download(block, &location))
     }
 
-    /// Selects about `wanted` bytes, starting with the oldest pin.
-    fn choose(
-        &self,
-        survey: &Survey,
-        spared: Option<&HashSet<Cid>>,
-        wanted: u64,
-    ) -> Result<Selection> {
+    /// Selects about `wanted` bytes, starting with the oldest pin. The `spared` leaves stay.
+    fn choose(&self, scan: &Scan, spared: Option<&HashSet<Cid>>, wanted: u64) -> Result<Selection> {
         let mut chosen = Selection::default();
         let evicts_whole_files = *self.evicts_whole_files.lock();
-        for root in &survey.evictable {
+        for root in &scan.evictable {
             if chosen.bytes >= wanted || chosen.victims.len() >= MAX_VICTIMS {
                 break;
             }
             let mut blocks = self.local_blocks(root)?;
             let is_download =
                 |block: &StoredBlock| self.store.is_download(&block.cid, &block.location);
-            if survey.downloaded.contains(root) && !blocks.stored().all(is_download) {
+            if scan.downloaded.contains(root) && !blocks.stored().all(is_download) {
                 chosen.unverified.push(*root);
                 continue;
             }
@@ -561,7 +567,9 @@ impl Evictor {
         Ok(chosen)
     }
 
-    /// Returns the local blocks of a pin that are reachable through local nodes.
+    /// Returns the local blocks of a pin that are reachable through local nodes. At most
+    /// `MAX_VICTIMS + 1` leaves are listed, so more than `MAX_VICTIMS` means that there may be
+    /// others.
     fn local_blocks(&self, root: &Cid) -> Result<LocalBlocks> {
         let mut blocks = LocalBlocks::default();
         let mut stack = vec![*root];
@@ -597,7 +605,8 @@ impl Evictor {
         Ok(blocks)
     }
 
-    /// Marks every block reachable from the pins that stay.
+    /// Marks every block reachable from the pins for which `stays` returns true, and from the
+    /// contents that staged files are based on.
     fn mark(&self, stays: impl Fn(&Cid, &ContentRecord) -> bool) -> Result<Mark> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
@@ -654,7 +663,8 @@ impl Evictor {
     }
 
     /// Returns the roots that are safe to evict. Confirms their replicas with the backends, then
-    /// rechecks their records in one transaction.
+    /// rechecks their records in one transaction. Only recently verified replicas count, except for
+    /// the `downloaded` roots, for which any readable replica does.
     fn safe_to_evict(
         &self,
         roots: &HashSet<Cid>,
@@ -663,7 +673,7 @@ impl Evictor {
         let shared = &self.shared;
         let locations = shared.machine.locations();
         let moment = shared.machine.moment(&locations);
-        let witnesses = |root: &Cid, record: &ContentRecord| {
+        let holders = |root: &Cid, record: &ContentRecord| {
             let policy = shared.machine.policy_of(record);
             let content = Content { root, record, policy: &policy };
             if downloaded.contains(root) {
@@ -672,11 +682,13 @@ impl Evictor {
                 content.witnesses(&moment)
             }
         };
-        Ok(shared.machine.may_evict(&self.confirm(roots, witnesses)?, downloaded)?)
+        let confirmed = self.confirm_replicas(roots, holders)?;
+        Ok(shared.machine.may_evict(&confirmed, downloaded)?)
     }
 
-    /// Queries the `holders` of each content, and returns those that confirm their replica.
-    fn confirm(
+    /// Asks the backends that `holders` selects for each content whether they have its root block.
+    /// Returns, for each content, the backends that do.
+    fn confirm_replicas(
         &self,
         roots: &HashSet<Cid>,
         holders: impl Fn(&Cid, &ContentRecord) -> Vec<BackendId>,

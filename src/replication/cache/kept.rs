@@ -38,9 +38,12 @@ impl KeptPaths {
         namespace.engine().persist()
     }
 
-    /// Returns a filter of the contents of all kept files, including those in kept folders, or
-    /// `None` if nothing is kept.
-    pub(super) fn roots(&self, namespace: &Namespace) -> Result<Option<MarkSet>, MetadataError> {
+    /// Returns the root CIDs of all kept files, including those in kept folders, or `None` if
+    /// nothing is kept. The set is a filter of bounded size, which can have false positives.
+    pub(super) fn root_filter(
+        &self,
+        namespace: &Namespace,
+    ) -> Result<Option<MarkSet>, MetadataError> {
         if self.0.is_empty() {
             return Ok(None);
         }

@@ -1,4 +1,6 @@
 //! Selects the least recently used pins of a scan in bounded memory.
+//!
+//! A *pin* is a file's content, identified by its root CID. It is the unit of eviction.
 
 use std::collections::BinaryHeap;
 
@@ -8,6 +10,7 @@ use crate::types::Cid;
 /// most recent one first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LruEntry {
+    /// The time of the last use, in microseconds.
     pub last_used_us: u64,
     pub root: Cid,
 }

@@ -3,15 +3,22 @@
 //! A *checkpoint* is the metadata at one moment: a *base* with every row, *deltas* with the later
 //! changes, and a *manifest* that lists these files. A backend's *head* is its newest manifest.
 //!
-//! One writer at a time collects all changes into a delta or a base, makes it and its manifest
-//! durable locally, and then clears the marks of the changed rows. Callers of
-//! [`Checkpointer::acknowledge`] that arrive meanwhile share the next write (group commit). One
-//! `publisher` thread per backend uploads the newest manifest. It does so only while this session
-//! holds the backend's *claim*, which makes it the only writer there.
+//! The metadata *marks* each row that has changed since the last checkpoint. One thread at a time
+//! collects the changes into a delta or a base, makes it and its manifest durable locally, and then
+//! clears the marks. Callers of [`Checkpointer::acknowledge`] that arrive meanwhile share the next
+//! write (group commit). Each manifest has a *sequence* number, higher than the one before.
+//!
+//! One `publisher` thread per backend uploads the newest manifest. It does so only while this
+//! *session* (this mount of the volume) holds the backend's *claim*, which makes it the only writer
+//! there. A session whose claim another has taken is *fenced*, and writes to no backend again.
+//!
+//! Between checkpoints, small changes reach the backends through the *journal*, in which each
+//! session has its own *stream* of records.
 //!
 //! The `state` lock is never held across file or backend I/O.
 
 mod acknowledge;
+mod file_upload;
 mod inherited_copies;
 mod peer_state;
 mod peers;
@@ -35,6 +42,7 @@ use self::write::WrittenCheckpoint;
 use super::local_manifests::{highest_local, newest_local};
 use super::remote_check::RemoteChecks;
 use super::transfer::Source;
+use crate::backends::BackendSpec;
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{JournalCover, Namespace, Note};
 use crate::replication::alerts::events::Events;
@@ -51,12 +59,13 @@ use crate::types::{BackendId, Cid, VolumeId, WriterId};
 /// Interval at which waiters recheck the state of the backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a caller that waits for the periodic delta checks for shutdown.
-const REGULAR_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PERIODIC_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Marker file in the checkpoint directory: the base came from another volume directory.
 pub(crate) const INHERITED: &str = "inherited";
 
 /// The writer session that a checkpointer works for.
 pub(crate) struct Session {
+    /// The session's claims on the backends.
     pub ownership: Arc<Ownership>,
     /// The previous session of this volume directory.
     pub previous: Option<String>,
@@ -64,10 +73,12 @@ pub(crate) struct Session {
     pub recheck: Duration,
     /// Sequence numbers up to and including this one must not be used.
     pub floor: u64,
-    /// A crash left journaled files, and the journal of some backend could not be read.
+    /// Whether a crash left files with writes in the journal, and the journal of some backend could
+    /// not be read.
     pub has_unread_journal: bool,
     /// The version that was loaded, if this session only completes a recovery.
     pub recovered: Option<Version>,
+    /// Receives events and alarms for the user.
     pub events: Events,
 }
 
@@ -148,21 +159,25 @@ struct CheckpointCover {
 /// The mutable state of a [`Checkpointer`], which its writers and publishers share.
 #[derive(Default)]
 struct State {
+    /// The newest local manifest.
     manifest: Option<Arc<Manifest>>,
     manifest_cid: Option<Cid>,
+    /// When the last base was written, or when the session began if it has written none.
     base_written: Option<Instant>,
     /// Whether the base predates a completed recovery, and so still lists replicas on the lost
     /// disk.
     inherited: bool,
     /// The newest sequence that each backend holds completely.
     complete: BTreeMap<BackendId, u64>,
+    /// The state of each backend's publisher.
     peers: BTreeMap<BackendId, Peer>,
+    /// The checkpoints from which the local metadata descends.
     history: LocalHistory,
     /// The checkpoint that a backend needs to restore everything that was acknowledged.
     required: u64,
     /// The newest checkpoint that a caller has waited for.
     awaited: u64,
-    /// The value of `local_syncs` that the last checkpoint contains.
+    /// The value of [`Checkpointer::local_syncs`] when the last successful write began.
     local_syncs_written: u64,
     /// Backends that have a publisher thread.
     publishers: BTreeSet<BackendId>,
@@ -172,6 +187,7 @@ struct State {
     last_good_write: u64,
     /// Whether a write is in progress.
     is_writing: bool,
+    /// The default policy and the named policies, to be recorded in the next manifest.
     policy: Policy,
     definitions: BTreeMap<String, String>,
     /// Sequence numbers up to this one are in use, locally or on a backend.
@@ -180,9 +196,10 @@ struct State {
     failed: Option<FailedWrite>,
     /// The last damaged local file that was replaced by a new base.
     last_damaged_file: Option<PathBuf>,
-    /// The newest checkpoint of this session.
+    /// The newest checkpoint that this session wrote, and the journal records that it replaces.
     cover: Option<CheckpointCover>,
-    /// No more checkpoints are written, because the tree is a follower's or another session's.
+    /// Whether checkpoints are no longer written, because this mount only follows another node's
+    /// changes, or because another session has taken over the metadata.
     suspended: bool,
 }
 
@@ -254,15 +271,18 @@ pub struct Checkpointer {
     shutdown: Shutdown,
     options: CheckpointerOptions,
     session: Session,
+    /// The heads of other copies of the volume that have diverged from this one.
     conflicts: Conflicts,
     /// Counts the syncs that were acknowledged without a checkpoint.
     local_syncs: AtomicU64,
     remote_checks: RemoteChecks,
+    /// This session's journal on each backend.
     streams: Arc<Streams>,
     state: Mutex<State>,
+    /// Signalled by [`Self::notify`].
     changed: Condvar,
-    /// The async counterpart of `changed`.
-    events: watch::Sender<u64>,
+    /// Counts the calls of [`Self::notify`]. Async callers wait on this instead of `changed`.
+    change_count: watch::Sender<u64>,
 }
 
 impl Checkpointer {
@@ -306,7 +326,9 @@ impl Checkpointer {
         let CheckpointerRuntime { bridge, clock, shutdown } = runtime;
         let history = LocalHistory::load(&namespace, &options.dir, options.writer)?;
         let conflicts = Conflicts::open(&Conflicts::folder(&options.dir), &history)?;
-        let local_syncs = AtomicU64::new(history.has_marked_changes(&namespace, None)?.into());
+        // Changes that an earlier session left outside any checkpoint count as one local sync.
+        let has_unwritten_changes = history.has_marked_changes(&namespace, None)?;
+        let local_syncs = AtomicU64::new(has_unwritten_changes.into());
         let state = State::load(&namespace, &registry, policy, &options, &session, history)?;
 
         if registry.access() == BackendAccess::Write {
@@ -334,8 +356,9 @@ impl Checkpointer {
             options,
             state: Mutex::new(state),
             changed: Condvar::new(),
-            events: watch::Sender::new(0),
+            change_count: watch::Sender::new(0),
         });
+        // A passive session only reads, so it needs none of the threads.
         if checkpointer.registry.is_passive() {
             return Ok(checkpointer);
         }
@@ -346,17 +369,18 @@ impl Checkpointer {
         Ok(checkpointer)
     }
 
+    /// Wakes every thread and task that waits for a change of `state`.
     fn notify(&self) {
         self.changed.notify_all();
-        self.events.send_modify(|events| *events = events.wrapping_add(1));
+        self.change_count.send_modify(|count| *count = count.wrapping_add(1));
         self.registry.activity().nudge();
     }
 
-    /// Waits at most `timeout`, unless `notify` was called since the event counter was
-    /// `last_event`.
-    fn wait_for_change(&self, last_event: u64, timeout: Duration) {
+    /// Waits at most `timeout` for [`Self::notify`]. Returns at once if it was called since
+    /// `change_count` had the value `seen_count`.
+    fn wait_for_change(&self, seen_count: u64, timeout: Duration) {
         let mut state = self.state.lock();
-        if *self.events.borrow() == last_event {
+        if *self.change_count.borrow() == seen_count {
             self.changed.wait_for(&mut state, timeout);
         }
     }
@@ -495,7 +519,8 @@ impl Checkpointer {
         self.changed.wait_while(&mut state, |state| state.is_writing);
     }
 
-    /// Sets the checkpoint that a follower's status shows.
+    /// Makes `head` the newest checkpoint of a follower, which writes none of its own. Its status
+    /// then shows that checkpoint.
     pub(crate) fn show(&self, head: &Head) {
         let mut state = self.state.lock();
         state.manifest = Some(Arc::clone(&head.manifest));
@@ -515,7 +540,8 @@ impl Checkpointer {
         Ok(self.conflicts.remove_resolved(&history)?)
     }
 
-    /// Writes a checkpoint whose files count as unchanged since `version`.
+    /// Writes a checkpoint, and then records `version` as the last one that changed files. A
+    /// recovery uses this so that its own changes do not conflict with the original volume.
     pub(crate) fn checkpoint_as(&self, version: Version) -> Result<()> {
         self.write_local()?;
         self.namespace.notes.write(&Note::LastChange, &Some(&version))?;
@@ -595,7 +621,7 @@ impl Checkpointer {
             if start.elapsed() >= deadline || self.shutdown.is_triggered() {
                 return Ok(None);
             }
-            self.changed.wait_for(&mut state, REGULAR_POLL_INTERVAL);
+            self.changed.wait_for(&mut state, PERIODIC_POLL_INTERVAL);
         }
         drop(state);
         Ok(Some(self.status()))
@@ -639,7 +665,7 @@ impl Checkpointer {
 
     /// Returns the status of the newest checkpoint, without contacting any backend.
     pub fn status(&self) -> CheckpointStatus {
-        let refusal = |spec: crate::backends::BackendSpec| {
+        let refusal = |spec: BackendSpec| {
             self.registry.fence_reason().map(|reason| format!("{}: {reason}", spec.id))
         };
         let refused = self.registry.specs().into_iter().filter_map(refusal).collect();

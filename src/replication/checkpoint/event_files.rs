@@ -21,7 +21,7 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::runtime::{Bridge, Shutdown};
 use crate::types::{BackendId, Cid, VolumeId, cid};
 
-/// Timeout of one backend call.
+/// Maximum time for which a backend call may make no progress.
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
 /// Delay before a failed backend is retried.
 const RETRY_PAUSE: Duration = Duration::from_mins(1);
@@ -53,7 +53,7 @@ fn name_of(volume: &VolumeId, file: &EventFile) -> String {
 }
 
 /// Parses the output of [`name_of`]. The size of the file is unknown, and is set to 0.
-fn file_of(volume: &VolumeId, name: &str) -> Option<EventFile> {
+fn parse_name(volume: &VolumeId, name: &str) -> Option<EventFile> {
     let rest = name.strip_prefix(&prefix(volume))?;
     EventFile::from_name(&format!("events-{rest}.parquet"), 0)
 }
@@ -148,7 +148,7 @@ impl EventFiles {
         // Files older than the oldest local one have expired by age or size.
         let Some(first) = files.first().map(|file| file.first) else { return Ok(()) };
         let is_expired =
-            |name: &str| file_of(&self.volume, name).is_some_and(|file| file.last < first);
+            |name: &str| parse_name(&self.volume, name).is_some_and(|file| file.last < first);
         for (name, _) in names.iter().filter(|(name, _)| is_expired(name)) {
             Source { backend, bridge: &self.bridge }.discard_name(name)?;
         }
@@ -157,8 +157,8 @@ impl EventFiles {
 }
 
 /// Restores the events of a newly recovered volume. Downloads its event files into `dir`, and loads
-/// the checkpoint's events that no file contains. Damaged files are logged and skipped, because
-/// events are not part of the filesystem state.
+/// the events that no file contains from the checkpoint in the folder `checkpoints`. Damaged files
+/// are logged and skipped, because events are not part of the filesystem state.
 ///
 /// # Errors
 /// Returns `Io` on a file error, or `Metadata` if the engine fails.
@@ -179,7 +179,7 @@ pub fn recover_events(
     });
 
     for (name, root) in names {
-        let Some(file) = file_of(&manifest.volume, &name) else { continue };
+        let Some(file) = parse_name(&manifest.volume, &name) else { continue };
         match download(&source, &root, dir, &file) {
             Ok(()) => first_unsealed = first_unsealed.max(file.last.saturating_add(1)),
             Err(error) => {

@@ -1,7 +1,8 @@
 //! Reads and prunes the manifests in the volume's `checkpoints` directory.
 //!
-//! A checkpoint's files and folders are named `base-`, `delta-` or `manifest-`, followed by its
-//! sequence number.
+//! A checkpoint of the metadata consists of a *base* with every row, *deltas* with the later
+//! changes, and a *manifest* that lists those files. They are named `base-`, `delta-` or
+//! `manifest-`, followed by the checkpoint's sequence number.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ use crate::replication::policy::Policy;
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};
 
-/// Number of manifests and deltas that stay after a merge. The trash finds paths in them.
+/// Number of old manifests and deltas that stay after deltas have been merged. The trash reads them
+/// to find the paths of deleted files.
 const KEPT_FILES: usize = 256;
 /// The number of digits of the sequence in a file name.
 const SEQUENCE_DIGITS: usize = 12;
@@ -71,8 +73,8 @@ fn list_manifests(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(names)
 }
 
-/// Returns the bytes of the newest local manifest that can be loaded, and the paths of those after
-/// it.
+/// Returns the bytes of the newest local manifest that can be loaded, and the paths of the newer
+/// manifests, which cannot.
 pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf>)>> {
     let is_intact = |file: &FileEntry| {
         file.cid.parse().is_ok_and(|root| has_content(&dir.join(Manifest::local_name(file)), &root))
@@ -153,12 +155,13 @@ pub(crate) fn remove_before(dir: &Path, sequence: u64) {
     }
 }
 
-/// Removes the oldest manifests and deltas, unless `newest` lists them.
+/// Removes the manifests and deltas that `newest` does not list, except the latest [`KEPT_FILES`].
 pub(super) fn remove_merged(dir: &Path, newest: &Manifest) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     let is_listed =
         |path: &Path| newest.deltas.iter().any(|delta| path.ends_with(Manifest::local_name(delta)));
     let paths = entries.filter_map(Result::ok).map(|entry| entry.path());
+    // A base is a folder, whose name has no extension.
     let mut files: Vec<(u64, PathBuf)> = paths
         .filter(|path| path.extension().is_some() && !is_listed(path))
         .filter_map(|path| Some((sequence_of(&path)?, path)))

@@ -3,6 +3,10 @@
 //! A disk can be replaced, wiped while the daemon runs, or suffer bit rot. Verification detects
 //! this for file data. Without this check, a backend would keep receiving deltas for a base that it
 //! has lost until the next base is written, which can take years on a volume that does not change.
+//!
+//! A checkpoint consists of a *base* with all metadata, *deltas* with the later changes, and a
+//! *manifest* that lists them. A backend stores a *name* that points to the manifest. An hourly
+//! check confirms that these exist, and a daily *read-back* verifies every block.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -63,7 +67,7 @@ impl RemoteChecks {
 
     /// Returns the check that is due, if any. For a backend seen for the first time, the upload
     /// counts as its last check.
-    fn due(&self, id: &BackendId, now: Timestamp) -> Option<Check> {
+    fn due_check(&self, id: &BackendId, now: Timestamp) -> Option<Check> {
         let initial =
             || CheckTimes { last_check: Some(now), next_read_back: plus(now, CHECK_INTERVAL) };
         let times = *self.schedules.lock().entry(id.clone()).or_insert_with(initial);
@@ -78,7 +82,7 @@ impl RemoteChecks {
 
     /// Checks the backend if a check is due. Returns true if part of the checkpoint is missing or
     /// damaged.
-    pub fn is_lost(
+    pub fn check_for_loss(
         &self,
         id: &BackendId,
         registry: &Registry,
@@ -91,7 +95,7 @@ impl RemoteChecks {
             self.check_soon(id);
             return false;
         };
-        let Some(check) = self.due(id, now) else { return false };
+        let Some(check) = self.due_check(id, now) else { return false };
 
         let source = Source { backend: &backend, bridge };
         match passes_check(check, &source, manifest, manifest_cid) {
@@ -160,6 +164,7 @@ pub(crate) fn has_files(
     Ok(presences.iter().all(|presence| matches!(presence, Presence::Present(_))))
 }
 
+/// Returns the CIDs of a manifest and of the root blocks of its files.
 fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>> {
     let mut roots = vec![*manifest_cid];
     for file in manifest.files() {
@@ -189,7 +194,8 @@ struct VerifiedBlock {
     was_repaired: bool,
 }
 
-/// Reads a block, and repairs one of its copies from the other.
+/// Reads and verifies a block. If the backend stores metadata twice and one copy is missing or
+/// damaged, rewrites it from the other.
 fn read_and_repair(source: &Source<'_>, id: &Cid) -> Result<VerifiedBlock> {
     let unrepaired = |data| VerifiedBlock { data, was_repaired: false };
     let Some(copies) = source.backend.second_copies() else {

@@ -1,5 +1,8 @@
 //! Uploads and downloads metadata files as `UnixFS` DAGs.
 //!
+//! `UnixFS` is the file format of IPFS: *leaves* (raw blocks) hold the data, and *nodes* (dag-pb
+//! blocks) link them into a tree.
+//!
 //! An upload splits a local file into blocks and stores them in batches, children before their
 //! parents, so a root on a backend implies a complete upload. A download goes through a [`Source`],
 //! which verifies each block against its CID. All calls block, and fail if the backend stalls.
@@ -24,7 +27,7 @@ use crate::types::{Block, Cid, cid};
 
 /// Target size of one upload batch, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// The size at which every block counts towards a batch, which is that of a full leaf.
+/// The size of a full leaf. Every block counts as this large when a batch is filled.
 const LEAF_BYTES: usize = 1 << 20;
 /// Maximum time for which the upload of one batch may make no progress.
 const PUT_DEADLINE: Duration = Duration::from_mins(10);
@@ -82,7 +85,7 @@ pub(crate) fn upload_second_copies(
         }
     };
 
-    let flush_at = async |min_bytes: usize| {
+    let flush_if_at_least = async |min_bytes: usize| {
         let bytes: usize = pending.lock().iter().map(|block| block.data.len()).sum();
         if bytes < min_bytes {
             return Ok(());
@@ -94,12 +97,12 @@ pub(crate) fn upload_second_copies(
     for path in paths {
         upload_with(source.bridge, path, async |batch| {
             batch.iter().for_each(enqueue);
-            flush_at(BATCH_BYTES).await
+            flush_if_at_least(BATCH_BYTES).await
         })?;
     }
     enqueue(&manifest);
     let any_bytes = 1;
-    source.call(flush_at(any_bytes))
+    source.call(flush_if_at_least(any_bytes))
 }
 
 /// Gives a backend two intact markers, if it has space. Returns whether one was written.
@@ -190,11 +193,13 @@ pub(super) fn is_missing(error: &ReplicationError) -> bool {
     matches!(error, ReplicationError::Io(error) if error.kind() == std::io::ErrorKind::NotFound)
 }
 
+/// Returns whether the backend is of a kind that charges a fee for each write.
 pub(super) fn charges_per_write(source: &Source<'_>) -> bool {
     kind_named(source.backend.kind()).is_some_and(|kind| kind.fees.is_some())
 }
 
-/// Turns a refused deletion into a success, where the objects that remain only take space.
+/// Turns the error of a backend that refuses deletions into a success. Use it where the objects
+/// that remain do no harm other than taking space.
 pub(crate) fn unless_deletion_is_refused(result: Result<()>) -> Result<()> {
     match result {
         Err(ReplicationError::Backend(error)) if Condition::DeletionRefused.is_cause_of(&error) => {
@@ -205,7 +210,8 @@ pub(crate) fn unless_deletion_is_refused(result: Result<()>) -> Result<()> {
     }
 }
 
-/// A backend, with the bridge through which a thread makes blocking calls to it.
+/// A backend, with the bridge through which a thread makes blocking calls to it. It is used for
+/// writes as well as reads.
 pub(crate) struct Source<'s> {
     pub backend: &'s Arc<dyn Backend>,
     pub bridge: &'s Bridge,
@@ -241,27 +247,28 @@ impl Source<'_> {
     /// verification deletes the block.
     pub fn block(&self, id: &Cid) -> Result<bytes::Bytes> {
         for _ in 1..READ_ATTEMPTS {
-            match self.read(id) {
+            match self.read_once(id) {
                 Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {}
                 result => return result,
             }
         }
 
-        match self.read(id) {
+        match self.read_once(id) {
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
-                self.other_copy(id)?.ok_or_else(|| error.into())
+                self.intact_copy(id)?.ok_or_else(|| error.into())
             }
             result => result,
         }
     }
 
-    fn other_copy(&self, id: &Cid) -> Result<Option<bytes::Bytes>> {
+    /// Returns an intact copy of a block, if the backend stores it twice and has one.
+    fn intact_copy(&self, id: &Cid) -> Result<Option<bytes::Bytes>> {
         let Some(copies) = self.backend.second_copies() else { return Ok(None) };
         let found = self.call(copies.read_copies(id))?.intact;
         Ok(found.filter(|data| cid::verify(id, data) == cid::Verdict::Match))
     }
 
-    fn read(&self, id: &Cid) -> Result<bytes::Bytes> {
+    fn read_once(&self, id: &Cid) -> Result<bytes::Bytes> {
         let data = self.call(self.backend.get(id, None))?;
         if cid::verify(id, &data) == cid::Verdict::Match {
             Ok(data)
@@ -313,8 +320,9 @@ impl Source<'_> {
     }
 }
 
-/// Lists again, a few times, while the result lacks what is `expected`. A listing can omit an
-/// entry that is being replaced, and concluding that the backend lost it is expensive.
+/// Calls `list` until `expected` accepts the result, at most four times, and returns the last
+/// result. A listing can omit an entry that is being replaced, and concluding that the backend has
+/// lost it is expensive.
 pub(crate) fn relist<T>(list: impl Fn() -> Result<T>, expected: impl Fn(&T) -> bool) -> Result<T> {
     const ATTEMPTS: usize = 4;
     for _ in 1..ATTEMPTS {

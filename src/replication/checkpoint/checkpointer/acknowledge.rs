@@ -3,6 +3,9 @@
 //! This has two parts. The local part writes a checkpoint with the changes. The remote part waits
 //! until enough *locations* (backends and the local store) hold that checkpoint. Locations that
 //! fail together form a *failure domain*, and count as one.
+//!
+//! The *level* is the part of a policy that says how many copies a write waits for. Checkpoints are
+//! identified by their *sequence* number, and a later one includes the changes of all earlier ones.
 
 use std::sync::Arc;
 
@@ -17,9 +20,18 @@ use crate::replication::voting::wait::VoterWait;
 /// The smallest metadata quorum, if there are that many locations.
 const MIN_QUORUM: usize = 3;
 
-/// Returns the metadata quorum among this many locations.
-fn majority(locations: usize) -> usize {
+/// Returns the metadata quorum among this many locations: a majority, but at least [`MIN_QUORUM`]
+/// and at most all of them.
+fn quorum_among(locations: usize) -> usize {
     MIN_QUORUM.max(locations / 2 + 1).min(locations)
+}
+
+/// The copies that a checkpoint has and needs.
+struct Requirements {
+    /// As many copies as the level requires of file data, counted in the policy's failure domains.
+    level: Requirement,
+    /// The metadata quorum, counted in devices.
+    quorum: Requirement,
 }
 
 impl Checkpointer {
@@ -34,6 +46,7 @@ impl Checkpointer {
         self.acknowledge_with(policy, Patience::FromStart)
     }
 
+    /// Like [`Self::acknowledge`]. `patience` selects the moment from which the deadline counts.
     pub(crate) fn acknowledge_with(
         self: &Arc<Self>,
         policy: &Policy,
@@ -90,9 +103,9 @@ impl Checkpointer {
                 &this.clock,
             );
 
-            let mut changes = this.events.subscribe();
+            let mut changes = this.change_count.subscribe();
             loop {
-                let [level, quorum] = this.requirements(sequence, &policy);
+                let Requirements { level, quorum } = this.requirements(sequence, &policy);
                 this.registry.refuse_if_fenced()?;
                 // Unless the local store is a cache, it is one of the copies that `quorum` counts.
                 let is_on_backend = quorum.have > usize::from(!this.registry.is_local_cache());
@@ -100,15 +113,16 @@ impl Checkpointer {
                     || this.registry.write_refusal().is_some()
                     || this.shutdown.is_triggered();
                 let waiter = this.registry.waiter(&policy, WaitProgress { is_on_backend, is_late });
-                // In a cluster with voting stores, the in-sync ones must have the checkpoint too.
+
+                // A cluster's *voting stores* are its nodes' own disks. Those that are recorded as
+                // up to date must have the checkpoint too.
                 let is_in_sync = voters.is_met(|id| this.held_by(id) >= sequence, is_late)?;
                 let decision =
                     if is_in_sync { waiter.decide(&[level, quorum]) } else { Decision::Wait };
                 let outcome = match decision {
                     Decision::Wait => {
                         this.note_awaited(sequence);
-                        // The result can be ignored: without further changes, the deadline ends the
-                        // loop.
+                        // A change and a timeout both just lead to the next check.
                         drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
                         continue;
                     }
@@ -121,7 +135,7 @@ impl Checkpointer {
                     }
                 };
 
-                this.require(sequence);
+                this.raise_required(sequence);
                 return outcome;
             }
         }
@@ -134,8 +148,9 @@ impl Checkpointer {
         state.peers.iter().any(|(id, peer)| peer.is_uploading() && lacks(id))
     }
 
-    /// From now on, the volume is safe only if a backend has the file changes up to `sequence`.
-    fn require(&self, sequence: u64) {
+    /// Records that checkpoint `sequence` was waited for. From now on, a backend counts as holding
+    /// the metadata only if it has the changes to files up to that checkpoint.
+    fn raise_required(&self, sequence: u64) {
         let mut state = self.state.lock();
         let changed = state.history.last_change.as_ref().map_or(0, |last| last.sequence);
         state.required = state.required.max(sequence.min(changed));
@@ -150,7 +165,7 @@ impl Checkpointer {
     pub(crate) fn quorum_with(&self, policy: &Policy, workers: usize) -> usize {
         let locations = self.registry.prompt_domain_count() + workers;
         let with_workers = match policy.level {
-            Level::Quorum => majority(locations),
+            Level::Quorum => quorum_among(locations),
             Level::All => locations,
             _ => 0,
         };
@@ -163,23 +178,22 @@ impl Checkpointer {
         policy.copies_to_wait_for(configured, !self.registry.is_local_cache()).min(configured)
     }
 
-    /// Returns what a checkpoint must meet: the level of file data, in the policy's failure
-    /// domains, and the metadata quorum, in devices.
-    fn requirements(&self, sequence: u64, policy: &Policy) -> [Requirement; 2] {
+    /// Compares the copies of checkpoint `sequence` with the two numbers that it must reach.
+    fn requirements(&self, sequence: u64, policy: &Policy) -> Requirements {
         let mut holders = self.state.lock().complete.clone();
         holders.retain(|_, held| *held >= sequence);
         let locations = self.registry.locations();
         let held = domains_of(&locations, holders.keys(), policy.distinct);
         let devices = domains_of(&locations, holders.keys(), Domain::Device);
         let wanted = self.metadata_copies(policy);
-        [
-            Requirement::new(
+        Requirements {
+            level: Requirement::new(
                 held.len(),
                 self.data_copies(policy),
                 locations.reachable(&held, 0, policy),
             ),
-            Requirement::new(devices.len(), wanted, wanted),
-        ]
+            quorum: Requirement::new(devices.len(), wanted, wanted),
+        }
     }
 
     /// Returns the number of metadata replicas that the level requires. For N reachable locations
@@ -201,7 +215,7 @@ impl Checkpointer {
             }
             Level::Quorum => {
                 let for_data = policy.copies_to_wait_for(locations, local_counts).min(locations);
-                majority(self.registry.prompt_domain_count().max(for_data))
+                quorum_among(self.registry.prompt_domain_count().max(for_data))
             }
             Level::All => locations,
         }

@@ -20,8 +20,8 @@ const PAGE: usize = 1000;
 /// by different leaders.
 const CLOCK_MARGIN_S: i64 = 600;
 
-/// Returns whether a backend whose newest checkpoint is in `heads` lacks a replica that is
-/// recorded.
+/// Returns whether the backend `id` lacks a replica that the metadata records for it. `heads` has
+/// the backend's newest checkpoint.
 pub(super) fn lacks_recorded_replica(
     namespace: &Namespace,
     id: &BackendId,

@@ -2,6 +2,9 @@
 //!
 //! A backend's publisher thread updates this state. Callers that wait for a checkpoint read it, and
 //! leave their requests for the publisher in it.
+//!
+//! Before anything is published to a backend, it is *reconciled*: the publisher checks its identity
+//! and its *head*, which is its newest checkpoint.
 
 use std::sync::{Arc, Weak};
 
@@ -15,6 +18,7 @@ const MAX_UNFINISHED_UPLOADS: u32 = 3;
 /// One uninterrupted period in which a backend is open and reachable.
 #[derive(Clone)]
 pub(super) struct ReachablePeriod {
+    /// The handle that was in use. Reopening the backend replaces it, which ends the period.
     pub(super) backend: Weak<dyn Backend>,
     /// Cancelled when the backend becomes unreachable, which ends the period.
     pub(super) down: Cancel,
@@ -30,11 +34,11 @@ impl ReachablePeriod {
 #[derive(Clone)]
 pub(super) struct Reconciliation {
     pub period: ReachablePeriod,
-    /// The value of [`Peer::requested`] when it began.
-    pub request: u64,
+    /// The value of [`Peer::reconcile_requests`] when it began.
+    pub request_number: u64,
 }
 
-/// Whether a checkpoint may use the space that a full backend has reserved.
+/// Whether a checkpoint may use a full backend's *reserve*, which is space beyond its capacity.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ReserveUse {
     #[default]
@@ -45,23 +49,22 @@ pub(super) enum ReserveUse {
     Insufficient,
 }
 
-/// The checkpointer's state of one backend. To *reconcile* a backend is to check its identity and
-/// its newest checkpoint, which must happen before anything is published to it.
+/// The checkpointer's state of one backend.
 #[derive(Clone, Default)]
 pub(super) struct Peer {
     /// A copy of what the metadata stores about the backend's last known state.
     pub note: BackendNote,
     /// Counts requests to reconcile.
-    pub requested: u64,
+    pub reconcile_requests: u64,
     /// The last reconciliation that succeeded.
     pub reconciled: Option<Reconciliation>,
     /// Whether the last attempt to reconcile or publish failed.
     pub failed: bool,
     /// Whether the backend's head is newer than that of this read-only session.
-    pub ahead: bool,
+    pub has_newer_head: bool,
     /// Requests a check that this session still owns the backend, unless one ran recently. The
     /// publisher clears this.
-    pub claim_wanted: bool,
+    pub wants_claim_check: bool,
     /// Refers to the token of [`Peer::begin_upload`], which lives as long as the upload does.
     pub upload: Weak<()>,
     /// The uploads that have begun since the last successful one.

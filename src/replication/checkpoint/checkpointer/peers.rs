@@ -6,6 +6,9 @@
 //! A backend is *reconciled* once the publisher has checked its identity and its *head*, which is
 //! its newest manifest. A session writes to a backend only while it holds the *claim* there. It
 //! releases its claims when it ends, and is *fenced* (stops writing) if another session takes one.
+//!
+//! Between checkpoints, small changes reach a backend through the *journal*. Each session writes
+//! its own *stream* of journal *segments*. A *trim* deletes those that a checkpoint has replaced.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +38,7 @@ pub(crate) struct MetadataState {
     pub local_syncs: bool,
     /// Reachable backends that have not been reconciled since they were opened or came back.
     pub unchecked: Vec<BackendId>,
-    /// Backends with a newer head that a mount would fast-forward to.
+    /// Backends whose head continues the local history, so that the next mount would load it.
     pub ahead: Vec<BackendId>,
 }
 
@@ -56,16 +59,18 @@ impl Checkpointer {
         self.state.lock().peers.get(id).is_some_and(Peer::is_uploading)
     }
 
-    /// Lets the next checkpoint use a full backend's reserve.
+    /// Lets the next checkpoint use a full backend's *reserve*, which is space beyond its capacity.
     pub(crate) fn allow_reserve(&self, id: &BackendId) {
         self.update_peer(id, |peer| peer.reserve = ReserveUse::Allowed);
     }
 
-    /// Returns whether the attempt that [`Self::allow_reserve`] has requested is still to end.
+    /// Returns whether the reserve may still be used. The publisher withdraws the permission of
+    /// [`Self::allow_reserve`] once the checkpoint is stored, is not needed, or does not fit.
     pub(crate) fn is_using_reserve(&self, id: &BackendId) -> bool {
         self.state.lock().peers.get(id).is_some_and(|peer| peer.reserve == ReserveUse::Allowed)
     }
 
+    /// Changes a backend's state, and wakes everything that waits for such a change.
     pub(super) fn update_peer<T>(&self, id: &BackendId, change: impl FnOnce(&mut Peer) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(state.peers.entry(id.clone()).or_default());
@@ -81,7 +86,7 @@ impl Checkpointer {
     }
 
     pub(super) fn request_reconcile(&self, id: &BackendId) {
-        self.update_peer(id, |peer| peer.requested += 1);
+        self.update_peer(id, |peer| peer.reconcile_requests += 1);
     }
 
     /// Returns whether the backend's last reconciliation still holds: no other has been requested,
@@ -89,8 +94,8 @@ impl Checkpointer {
     pub(crate) fn is_reconciled(&self, id: &BackendId) -> bool {
         let peer = self.peer(id);
         let Some(current) = self.registry.get(id) else { return false };
-        let Some(Reconciliation { period, request }) = peer.reconciled else { return false };
-        request == peer.requested
+        let Some(Reconciliation { period, request_number }) = peer.reconciled else { return false };
+        request_number == peer.reconcile_requests
             && !period.down.is_cancelled()
             && period.backend.ptr_eq(&Arc::downgrade(&current))
     }
@@ -99,7 +104,7 @@ impl Checkpointer {
     pub(crate) fn await_backend(&self, id: &BackendId) -> bool {
         let start = Instant::now();
         loop {
-            let last_event = *self.events.borrow();
+            let seen_count = *self.change_count.borrow();
             if self.is_reconciled(id) {
                 return true;
             }
@@ -109,13 +114,13 @@ impl Checkpointer {
             if is_hopeless || start.elapsed() >= self.options.level_deadline {
                 return false;
             }
-            self.wait_for_change(last_event, POLL_INTERVAL);
+            self.wait_for_change(seen_count, POLL_INTERVAL);
         }
     }
 
     /// Returns a receiver that fires when the state of a backend changes.
     pub(crate) fn subscribe(&self) -> tokio::sync::watch::Receiver<u64> {
-        self.events.subscribe()
+        self.change_count.subscribe()
     }
 
     /// Returns the state of this session's journal on each backend.
@@ -129,6 +134,7 @@ impl Checkpointer {
     }
 
     /// Returns the part of the journal that is obsolete on a backend with checkpoint `sequence`.
+    /// That is known only for the newest checkpoint that this session has written.
     pub(super) fn trim_for(&self, sequence: u64) -> Option<Trim> {
         let cover = self.state.lock().cover.filter(|newest| newest.sequence == sequence)?.journal;
         // The journals of other sessions may go only if no file needs their writes, and if nothing
@@ -149,8 +155,9 @@ impl Checkpointer {
         result
     }
 
-    /// Marks the unreachable backends as unchecked. Another copy of the volume has used `used`, so
-    /// they may hold an unknown history.
+    /// Marks the unreachable backends as unchecked, which blocks garbage collection until they have
+    /// been read. Another copy of the volume has written to the backend `used`, so it may have left
+    /// an unknown history on them too.
     pub(super) fn mark_others_unchecked(&self, used: &BackendId) -> Result<()> {
         for id in self.backend_ids().iter().filter(|id| *id != used) {
             if self.registry.get(id).is_none() {
@@ -170,7 +177,7 @@ impl Checkpointer {
     pub(crate) fn reconcile_all(&self, deadline: Duration) {
         for id in self.backend_ids() {
             self.update_peer(&id, |peer| {
-                peer.requested += 1;
+                peer.reconcile_requests += 1;
                 peer.failed = false;
             });
         }
@@ -184,15 +191,15 @@ impl Checkpointer {
             return Vec::new();
         }
         let mut ids = self.backend_ids();
-        ids.retain(|id| self.registry.get(id).is_some() && !self.peer(id).claim_wanted);
+        ids.retain(|id| self.registry.get(id).is_some() && !self.peer(id).wants_claim_check);
         for id in &ids {
-            self.update_peer(id, |peer| peer.claim_wanted = true);
+            self.update_peer(id, |peer| peer.wants_claim_check = true);
         }
         ids
     }
 
-    /// Waits at most `deadline` until each reachable backend is reconciled or has failed, and its
-    /// claim is as recently checked as that of a volume in use.
+    /// Waits at most `deadline` until each reachable backend is reconciled or has failed. If the
+    /// volume is idle, also waits for a check of each claim.
     pub(crate) fn await_reconciled(&self, deadline: Duration) {
         let start = Instant::now();
         let requested = self.request_claim_checks();
@@ -203,13 +210,13 @@ impl Checkpointer {
         }
 
         while !self.is_fenced() && !self.shutdown.is_triggered() && start.elapsed() < deadline {
-            let last_event = *self.events.borrow();
-            let checking = requested.iter().filter(|id| self.peer(id).claim_wanted).cloned();
+            let seen_count = *self.change_count.borrow();
+            let checking = requested.iter().filter(|id| self.peer(id).wants_claim_check).cloned();
             let pending: Vec<_> = checking.chain(self.metadata_state().unchecked).collect();
             if pending.iter().all(|id| self.peer(id).failed) {
                 return;
             }
-            self.wait_for_change(last_event, POLL_INTERVAL.min(deadline));
+            self.wait_for_change(seen_count, POLL_INTERVAL.min(deadline));
         }
     }
 
@@ -225,11 +232,11 @@ impl Checkpointer {
     pub(crate) fn await_first_checkpoint(&self, id: &BackendId, deadline: Duration) {
         let start = Instant::now();
         while !self.shutdown.is_triggered() && start.elapsed() < deadline {
-            let last_event = *self.events.borrow();
+            let seen_count = *self.change_count.borrow();
             if !self.lacks_first_checkpoint(id) || self.peer(id).failed {
                 return;
             }
-            self.wait_for_change(last_event, POLL_INTERVAL);
+            self.wait_for_change(seen_count, POLL_INTERVAL);
         }
     }
 
@@ -253,7 +260,7 @@ impl Checkpointer {
                 metadata.unchecked.push(id.clone());
             }
 
-            if peer.ahead {
+            if peer.has_newer_head {
                 metadata.ahead.push(id.clone());
             }
 
@@ -299,7 +306,8 @@ impl Checkpointer {
         self.registry.is_fenced()
     }
 
-    /// Releases this session's claims on the backends. A failure only delays the next owner.
+    /// Releases this session's claims on the backends, and trims its journal there. A failure only
+    /// delays the next owner.
     pub(crate) fn release(&self) -> std::io::Result<()> {
         let mut held = Vec::new();
         if self.registry.access() == BackendAccess::Write {
@@ -330,7 +338,8 @@ impl Checkpointer {
         within(RELEASE_DEADLINE, move || crate::runtime::in_parallel(&held, release)).map(drop)
     }
 
-    /// Releases the claim on a disk that is ejected, so that a recovery from it waits for no owner.
+    /// Releases the claim on a disk that is being ejected, so that a recovery from that disk does
+    /// not wait for this session.
     pub(crate) fn release_claim(&self, id: &BackendId, backend: &Arc<dyn Backend>) {
         let source = Source { backend, bridge: &self.bridge };
         if let Err(error) = self.session.ownership.release(id, &source) {
@@ -338,7 +347,7 @@ impl Checkpointer {
         }
     }
 
-    /// Returns whether a backend has every change to the tree, also those that nobody has synced.
+    /// Returns whether a backend has every change to the files, including those not yet synced.
     pub(crate) fn has_every_change(&self, id: &BackendId) -> Result<bool> {
         // A checkpoint records the last change before it clears the marks of changed rows. The
         // marks are therefore read first, so that a concurrent checkpoint cannot hide a change.
@@ -348,8 +357,8 @@ impl Checkpointer {
         Ok(self.history().last_change.is_none_or(|last| self.peer(id).note.covers >= last.sequence))
     }
 
-    /// Returns the newest checkpoint of this history that a backend had when it was last read or
-    /// written, also in an earlier session. Journal records do not count.
+    /// Returns the sequence of the newest checkpoint of this history that a backend had when it was
+    /// last read or written, even in an earlier session. Journal records do not count.
     pub(crate) fn recorded_by(&self, id: &BackendId) -> u64 {
         let note = self.peer(id).note;
         note.head.map_or(0, |head| head.sequence.min(note.covers))
@@ -360,6 +369,8 @@ impl Checkpointer {
         self.peer(id).note.head.is_some()
     }
 
+    /// Returns whether a crash left files with writes in the journal, and the journal of some
+    /// backend could not be read.
     pub(crate) fn has_unread_journal(&self) -> bool {
         self.session.has_unread_journal
     }
@@ -387,7 +398,8 @@ impl Checkpointer {
         }
     }
 
-    /// Ends the session for others on this host, and wakes the publishers so that they exit.
+    /// Makes other sessions on this host see this one as ended, and wakes the publishers so that
+    /// they exit.
     pub(crate) fn retire(&self) {
         self.session.ownership.retire();
         let _state = self.state.lock();

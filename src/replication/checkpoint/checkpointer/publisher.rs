@@ -1,27 +1,33 @@
 //! Keeps one backend up to date with the newest checkpoint.
 //!
-//! A backend stores a *name* for each manifest, and the newest one is its *head*. The *tip* is the
-//! head with the journal records that follow it. Only the session that holds the backend's *claim*
-//! may write there.
+//! A backend stores a *name* (a named pointer to a CID) for each checkpoint's manifest, and the
+//! newest manifest is its *head*. The *tip* is the head with the journal records that follow it.
+//! Only the *session* (mount) that holds the backend's *claim* may write there. A session that
+//! loses a claim to another is *fenced*, and stops writing.
 //!
 //! Nothing is published to a backend until it has been *reconciled*: its identity and its head
 //! are checked against what this volume directory last saw there, it is claimed, and a head that
 //! the local history does not contain is preserved as a conflict. A backend is reconciled again
-//! whenever it returns, and whenever its names are not what this session left.
+//! whenever it returns, and whenever its names are not what this session left. If it may have lost
+//! data, it is *distrusted*: its replicas do not count until they have been verified.
+//!
+//! Some backends store *second copies* of the metadata, and a *second name* for the head, so that
+//! one bad sector does not lose the checkpoint.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::file_upload::FileUpload;
 use super::peer_state::{Peer, ReachablePeriod, Reconciliation, ReserveUse};
 use super::{Checkpointer, inherited_copies};
 use crate::backends::wrap::{Reserve, Wrapped};
 use crate::backends::{Backend, BackendSpec, Topic};
 use crate::metadata::EventKind;
-use crate::metadata::checkpoint::{FileEntry, Manifest};
+use crate::metadata::checkpoint::Manifest;
 use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::checkpoint::transfer::{
     Source, charges_per_write, is_full, is_missing, relist, repair_marker,
-    unless_deletion_is_refused, upload, upload_missing, upload_second_copies,
+    unless_deletion_is_refused, upload, upload_second_copies,
 };
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{
@@ -37,7 +43,8 @@ use crate::types::{BackendId, Block, Cid, cid};
 /// Number of manifest names kept on a backend.
 const KEPT_NAMES: usize = 8;
 /// How many old names are deleted at once on a backend that charges for each request.
-const PAID_DELETIONS: usize = 16;
+const PAID_DELETION_BATCH: usize = 16;
+/// The longest wait for a notification, after which the backend is checked for due work.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// If an upload takes this long, the claim is rechecked before the name is written.
@@ -52,9 +59,10 @@ pub(super) struct Publisher<'c> {
     /// The names of manifests, as they were listed before the present publication.
     listed: Vec<(String, Cid)>,
     reconciled_at: Option<Instant>,
-    polled_at: Instant,
+    claim_checked_at: Instant,
     published_at: Option<Instant>,
-    /// Whether the present step may use the space that the backend has reserved.
+    /// Whether the present step may use the backend's *reserve*: space beyond its capacity, for a
+    /// checkpoint that garbage collection needs before it can free any.
     uses_reserve: bool,
 }
 
@@ -66,7 +74,7 @@ impl<'c> Publisher<'c> {
             heads: Heads::default(),
             listed: Vec::new(),
             reconciled_at: None,
-            polled_at: Instant::now(),
+            claim_checked_at: Instant::now(),
             published_at: None,
             uses_reserve: false,
         }
@@ -82,7 +90,7 @@ impl<'c> Publisher<'c> {
                 return checkpointer.forget_backend(id);
             }
 
-            let last_event = *checkpointer.events.borrow();
+            let seen_count = *checkpointer.change_count.borrow();
             let result = if let Some((backend, down)) = registry.get_with_cancel(id) {
                 self.step(&backend, ReachablePeriod::new(&backend, down))
             } else {
@@ -91,11 +99,12 @@ impl<'c> Publisher<'c> {
             };
 
             match result {
+                // After a step that did some work, the next one follows at once.
                 Ok(true) => {}
                 Ok(false) => {
-                    let has_event = || *checkpointer.events.borrow() != last_event;
-                    if !registry.activity().sleep_unless(has_event) {
-                        checkpointer.wait_for_change(last_event, IDLE_WAIT);
+                    let has_changed = || *checkpointer.change_count.borrow() != seen_count;
+                    if !registry.activity().sleep_unless(has_changed) {
+                        checkpointer.wait_for_change(seen_count, IDLE_WAIT);
                     }
                 }
                 Err(error) => {
@@ -178,8 +187,8 @@ impl<'c> Publisher<'c> {
         let idle = checkpointer.registry.activity().is_idle();
         let overdue = self.reconciled_at.is_none_or(|time| time.elapsed() >= session.recheck);
         if overdue && idle && checkpointer.is_reconciled(id) {
-            // One listing shows a rollback or a newer head; a full comparison costs four times
-            // that.
+            // An idle volume skips the periodic reconciliation if the newest name is unchanged.
+            // That one listing, at a quarter of the cost, shows a rollback or a newer head.
             let volume = &checkpointer.options.volume;
             let names = source.call(source.backend.names(&manifest_prefix(volume)))?;
             if manifest_names(volume, &names).last() == self.heads.names.last() {
@@ -189,34 +198,34 @@ impl<'c> Publisher<'c> {
         }
 
         if overdue || !checkpointer.is_reconciled(id) {
-            let request = checkpointer.peer(id).requested;
+            let request_number = checkpointer.peer(id).reconcile_requests;
             self.reconcile(source, writable)?;
             self.reconciled_at = Some(Instant::now());
-            self.polled_at = Instant::now();
+            self.claim_checked_at = Instant::now();
             checkpointer.update_peer(id, |peer| {
-                peer.reconciled = Some(Reconciliation { period, request });
+                peer.reconciled = Some(Reconciliation { period, request_number });
                 peer.failed = false;
             });
             return Ok(true);
         }
 
-        let is_check_requested = checkpointer.peer(id).claim_wanted;
+        let is_check_requested = checkpointer.peer(id).wants_claim_check;
         let ownership = &session.ownership;
-        let poll =
+        let interval =
             if idle && !is_check_requested { ownership.idle_poll() } else { ownership.poll() };
-        let is_check_due = writable && self.polled_at.elapsed() >= poll;
+        let is_check_due = writable && self.claim_checked_at.elapsed() >= interval;
         if is_check_due {
             self.check_claim(source)?;
         }
 
         if is_check_requested {
-            checkpointer.update_peer(id, |peer| peer.claim_wanted = false);
+            checkpointer.update_peer(id, |peer| peer.wants_claim_check = false);
         }
 
         if is_check_due || !writable {
             return Ok(is_check_due);
         }
-        if self.preserve_conflicts(source)? {
+        if self.upload_next_conflict(source)? {
             return Ok(true);
         }
 
@@ -231,11 +240,11 @@ impl<'c> Publisher<'c> {
         let Some((manifest, cid)) = checkpointer.newest() else { return Ok(false) };
         let held_sequence = checkpointer.held_by(id);
         if manifest.sequence > held_sequence && !manifest.base.files.is_empty() {
-            if self.is_gathering(source, held_sequence) {
+            if self.should_defer_upload(source, held_sequence) {
                 return Ok(false);
             }
 
-            if self.check_with_head(source)? {
+            if self.verify_claim_and_head(source)? {
                 let bytes = manifest.encode()?.into();
                 let sequence = manifest.sequence;
                 let trim = checkpointer.trim_for(manifest.sequence);
@@ -250,7 +259,7 @@ impl<'c> Publisher<'c> {
         }
 
         if manifest.sequence == held_sequence
-            && checkpointer.remote_checks.is_lost(
+            && checkpointer.remote_checks.check_for_loss(
                 id,
                 &checkpointer.registry,
                 &checkpointer.bridge,
@@ -266,9 +275,9 @@ impl<'c> Publisher<'c> {
         Ok(false)
     }
 
-    /// Returns whether a backend that charges for each write should skip a checkpoint that nobody
-    /// waits for, because its `gather=` is longer than the interval of checkpoints.
-    fn is_gathering(&self, source: &Source<'_>, held_sequence: u64) -> bool {
+    /// Returns whether to delay a checkpoint that nobody waits for, in order to save fees. A
+    /// backend that charges for each write gets at most one such checkpoint per `gather=` period.
+    fn should_defer_upload(&self, source: &Source<'_>, held_sequence: u64) -> bool {
         let checkpointer = self.checkpointer;
         let locations = checkpointer.registry.locations();
         let Some(gather) = locations.get(self.id).and_then(|location| location.settings.gather)
@@ -282,18 +291,20 @@ impl<'c> Publisher<'c> {
             && self.published_at.is_some_and(|time| time.elapsed() < gather)
     }
 
-    /// Checks the claim and answers pings.
+    /// Checks that this session still holds the claim. Also answers any *ping*, with which another
+    /// session asks through the backend whether the owner is still running.
     fn check_claim(&mut self, source: &Source<'_>) -> Result<()> {
         let claims = Claims::read(source, &self.checkpointer.options.volume)?;
-        if self.still_holds(&claims) {
+        if self.confirm_claim(&claims) {
             self.checkpointer.session.ownership.refresh(self.id, source, &claims)?;
         }
-        self.polled_at = Instant::now();
+        self.claim_checked_at = Instant::now();
         Ok(())
     }
 
     /// Returns whether the claim is still held and the newest name is the one this session expects.
-    fn check_with_head(&mut self, source: &Source<'_>) -> Result<bool> {
+    /// If not, requests a reconciliation.
+    fn verify_claim_and_head(&mut self, source: &Source<'_>) -> Result<bool> {
         let volume = &self.checkpointer.options.volume;
         let (claims, listed) =
             source.names_of_both(&claim_prefix(volume), &manifest_prefix(volume))?;
@@ -305,10 +316,11 @@ impl<'c> Publisher<'c> {
 
         self.heads.names = names;
         self.listed = listed;
-        Ok(self.still_holds(&Claims::parse(volume, claims)))
+        Ok(self.confirm_claim(&Claims::parse(volume, claims)))
     }
 
-    fn still_holds(&self, claims: &Claims) -> bool {
+    /// Returns whether this session holds the claim, and requests a reconciliation if it does not.
+    fn confirm_claim(&self, claims: &Claims) -> bool {
         let held = self.checkpointer.session.ownership.state(self.id, claims) == ClaimState::Held;
         if !held {
             self.checkpointer.request_reconcile(self.id);
@@ -316,13 +328,14 @@ impl<'c> Publisher<'c> {
         held
     }
 
-    /// Claims the backend if it is `writable`, and compares it with what this folder last saw
-    /// there. Its replicas are distrusted if it may have lost some.
+    /// Claims the backend if it is `writable`, and compares it with what this volume directory last
+    /// saw there. Its replicas are distrusted if it may have lost some.
     fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<()> {
         let checkpointer = self.checkpointer;
         let id = self.id;
         let volume = &checkpointer.options.volume;
         let mut note = BackendNote::load(&checkpointer.namespace, id)?;
+        // A cluster's leader that has never claimed the backend has only its predecessors' records.
         let is_inherited = note.claim.is_none() && checkpointer.registry.term().get().is_some();
         let claims = checkpointer.session.ownership.claims(id, source)?;
         let distrusted = writable && self.ensure_claim(source, &mut note, &claims)?;
@@ -331,7 +344,7 @@ impl<'c> Publisher<'c> {
         let last_seen = note.head.as_ref().map_or(0, |head| head.sequence);
         let heads = relist(|| Heads::read(source, volume), |heads| heads.highest() >= last_seen)?;
         let tip = match &heads.newest {
-            Some(head) => Some(self.tip(source, head, &journal)?),
+            Some(head) => Some(self.read_tip(source, head, &journal)?),
             None => None,
         };
         let diverged =
@@ -382,7 +395,7 @@ impl<'c> Publisher<'c> {
         let ownership = &self.checkpointer.session.ownership;
         let distrusted = match ownership.state(self.id, claims) {
             ClaimState::Held => false,
-            ClaimState::Missing => self.acquire(source, note, claims)?,
+            ClaimState::Missing => self.acquire_claim(source, note, claims)?,
             ClaimState::Lost(claim) => return Err(fenced_by(source, claim)),
         };
         ownership.resume(self.id, source)?;
@@ -397,14 +410,20 @@ impl<'c> Publisher<'c> {
         let old_url = std::mem::replace(&mut note.url, spec.as_ref().map(|spec| spec.url.clone()));
         let Some(url) = old_url else { return false };
         let Some(spec) = spec else { return false };
-        // The URL of a program's own backend has no kind that could compare two addresses.
+        // Equal URLs are tested first, because `is_same_place` needs a known kind of backend, and
+        // a custom backend that a program has supplied has none.
         url != spec.url && !spec.is_same_place(&BackendSpec { id: self.id.clone(), url })
     }
 
     /// Claims a backend that has no claim of this session, unless its owner is running. Returns
-    /// whether its replicas were distrusted, because this folder's earlier claim is no longer the
-    /// highest.
-    fn acquire(&self, source: &Source<'_>, note: &BackendNote, claims: &Claims) -> Result<bool> {
+    /// whether its replicas were distrusted, because this volume directory's earlier claim is no
+    /// longer the highest.
+    fn acquire_claim(
+        &self,
+        source: &Source<'_>,
+        note: &BackendNote,
+        claims: &Claims,
+    ) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let session = &checkpointer.session;
         let ownership = &session.ownership;
@@ -421,7 +440,7 @@ impl<'c> Publisher<'c> {
             |claim: &Claim| own.contains(&claim.session) || claim.session == ownership.session();
         let is_suspect = note.claim.is_some() && !claims.highest().is_some_and(is_ours);
         if is_suspect {
-            // Recorded first: the new claim erases the evidence.
+            // This is stored first, because the new claim hides that another one was the highest.
             self.distrust("it was restored, replaced, or used by another copy of the volume")?;
             checkpointer.mark_others_unchecked(self.id)?;
         }
@@ -441,10 +460,12 @@ impl<'c> Publisher<'c> {
             )?)
     }
 
-    /// Lists the journal. A writer also closes other sessions' streams, and checks its own.
+    /// Lists the journal's segments. Each session writes its own *stream* of them. A writer also
+    /// ends the streams of other sessions, and checks that its own is complete.
     fn list_journal(&self, source: &Source<'_>, writable: bool) -> Result<Vec<Segment>> {
         let checkpointer = self.checkpointer;
-        let own = self.checkpointer.segment_id(0);
+        // Only the volume and the stream of this id are used.
+        let own = checkpointer.segment_id(0);
         if !writable {
             return segments::list(source, own.volume);
         }
@@ -454,7 +475,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Returns `head` extended by its journal records. A writer skips those that it already has.
-    fn tip(&self, source: &Source<'_>, head: &Head, journal: &[Segment]) -> Result<Head> {
+    fn read_tip(&self, source: &Source<'_>, head: &Head, journal: &[Segment]) -> Result<Head> {
         let checkpointer = self.checkpointer;
         let stream = head.manifest.writer.stream();
         let sequence = segments::last_record(source, journal, stream)?;
@@ -471,15 +492,15 @@ impl<'c> Publisher<'c> {
         head.with_journal(&head.read_journal(std::slice::from_ref(source))?)
     }
 
-    /// Records diverged heads as conflicts. Returns whether the backend's own head is a new one.
+    /// Records diverged heads as conflicts. Returns whether the newest head is a new conflict.
     fn record_conflicts(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let history = checkpointer.history();
         let sources = std::slice::from_ref(source);
         let conflicts = &checkpointer.conflicts;
 
-        // A recovery seals and rolls back files, which does not diverge from a writer that
-        // continues.
+        // A recovery changes files too. A head that continues the recovered version is still no
+        // conflict: it only shows that the original writer has kept running.
         let recovered = checkpointer.session.recovered.as_ref();
         let continues_recovered =
             |head: &Head| recovered.is_some_and(|version| version.is_in(&head.manifest.versions));
@@ -492,7 +513,7 @@ impl<'c> Publisher<'c> {
         let is_unknown =
             |head: &&Head| !history.contains(&head.manifest) && !conflicts.contain(&head.manifest);
         let unknown = heads.newest.as_ref().filter(is_unknown);
-        checkpointer.update_peer(self.id, |peer| peer.ahead = false);
+        checkpointer.update_peer(self.id, |peer| peer.has_newer_head = false);
         match unknown {
             Some(head) if !continues_recovered(head) => {
                 self.handle_unknown_head(source, head, history.highest())
@@ -510,14 +531,17 @@ impl<'c> Publisher<'c> {
 
         // This session's own writer id is ahead when a running virtual machine was rolled back.
         let is_own = head.manifest.writer.stream() == checkpointer.options.writer.stream();
+
+        // If a cluster's up-to-date stores have all that the head's writer acknowledged, the head
+        // adds only unacknowledged changes. It is kept as a *leftover*, which raises no alarm.
         let voting = &checkpointer.registry.voting;
         if !is_own && voting.covers(head.manifest.writer) {
             checkpointer.conflicts.add_leftover(head, sources)?;
             return Ok(false);
         }
 
-        // An election loads from the in-sync set alone, so it would never fast-forward to this
-        // head.
+        // A head is *ahead* if the next mount would fast-forward to it. With voting stores, that
+        // never happens, because a new leader loads only from the up-to-date ones.
         let ahead = is_own
             || (!voting.has_voters()
                 && checkpointer.history().relation_to(&head.manifest, &checkpointer.namespace)?
@@ -535,7 +559,7 @@ impl<'c> Publisher<'c> {
         }
 
         if ahead {
-            checkpointer.update_peer(self.id, |peer| peer.ahead = true);
+            checkpointer.update_peer(self.id, |peer| peer.has_newer_head = true);
             return Ok(false);
         }
 
@@ -559,7 +583,8 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
-    /// Stores the backend's note, with its newest head and what `tip` covers of the local history.
+    /// Stores `note`, the local record of the backend's last known state, after updating it with
+    /// the newest head and with how much of the local history `tip` contains.
     fn save_note(&self, mut note: BackendNote, tip: Option<&Head>) -> Result<()> {
         let checkpointer = self.checkpointer;
         let newest = self.heads.newest.as_ref().map(|head| head.manifest.as_ref());
@@ -573,7 +598,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Copies one conflict that the backend lacks; returns false if it has all of them.
-    fn preserve_conflicts(&mut self, source: &Source<'_>) -> Result<bool> {
+    fn upload_next_conflict(&mut self, source: &Source<'_>) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let is_on_backend = |conflict: &Conflict| {
             self.heads.conflicts.iter().any(|(_, head)| head.cid == conflict.head.cid)
@@ -626,7 +651,9 @@ impl<'c> Publisher<'c> {
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
         let _uploading = checkpointer.update_peer(id, Peer::begin_upload);
 
-        if !self.upload_files(source, &manifest, held_sequence)? {
+        let is_repair = self.published_at.is_some() && held_sequence == 0;
+        let files = FileUpload { manifest: &manifest, held_sequence, is_repair };
+        if !files.run(checkpointer, source)? {
             return Ok(());
         }
         failpoint::reach("checkpoint.upload.files");
@@ -635,27 +662,27 @@ impl<'c> Publisher<'c> {
         failpoint::reach("checkpoint.upload.manifest");
         self.add_second_copies(source, &head, held_sequence)?;
 
-        let name = self.name(manifest.sequence);
+        let name = self.name_of(manifest.sequence);
         if !self.is_listed(&name, &head.cid) {
-            if start.elapsed() >= SLOW_UPLOAD && !self.check_with_head(source)? {
+            if start.elapsed() >= SLOW_UPLOAD && !self.verify_claim_and_head(source)? {
                 return Ok(());
             }
             source.call(backend.put_name(&name, &head.cid))?;
             failpoint::reach("checkpoint.upload.named");
-            // A later owner reads this name unless it has claimed the backend by now.
+            // If the claim still holds after the name is written, any later owner will see it.
             ownership.verify(id, source)?;
             self.heads.names.retain(|(sequence, _)| *sequence != manifest.sequence);
             self.heads.names.push((manifest.sequence, head.cid));
         }
 
-        // Only a writer that has just confirmed its claim gets here, so two never disagree.
+        // The claim has just been confirmed, so no two writers store conflicting second names.
         let second = second_name(&manifest.volume, manifest.sequence, &head.cid);
         if backend.second_copies().is_some() && !self.is_listed(&second, &head.cid) {
             source.call(backend.put_name(&second, &head.cid))?;
         }
 
         self.record_published(head)?;
-        let trimmed = self.trim(source, &manifest, &second);
+        let trimmed = self.delete_old_names(source, &manifest, &second);
         // A success is noted once the journal has been trimmed too.
         if trimmed.is_err() {
             checkpointer.registry.maintenance_failures.note(id, Topic::Trimming, &trimmed);
@@ -679,47 +706,12 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
-    /// Uploads the files of `manifest` that are newer than checkpoint `held_sequence`. Returns
-    /// false if one is missing or damaged locally, in which case a newer checkpoint replaces this
-    /// one.
-    fn upload_files(
-        &self,
-        source: &Source<'_>,
-        manifest: &Manifest,
-        held_sequence: u64,
-    ) -> Result<bool> {
-        let checkpointer = self.checkpointer;
-        let backend = source.backend;
-
-        // A new session publishes the whole checkpoint, most of which is there. A full upload also
-        // replaces damaged blocks, which a repair needs and a local disk does cheaply.
-        let is_repair = self.published_at.is_some() && held_sequence == 0;
-        let upload_file =
-            if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
-
-        // The newest deltas go first, because they are merged and removed during a long upload.
-        let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
-        for file in files.filter(|file| file.sequence > held_sequence) {
-            let path = checkpointer.options.dir.join(Manifest::local_name(file));
-            match upload_file(source.bridge, backend, &path) {
-                Ok(id) if id.to_string() == file.cid => {}
-                Err(error) if !is_missing(&error) => return Err(error),
-                _ if is_replaced(checkpointer, file) => return Ok(false),
-                _ => {
-                    checkpointer.replace_damaged(path, manifest)?;
-                    return Ok(false);
-                }
-            }
-        }
-        Ok(true)
-    }
-
     fn is_listed(&self, name: &str, manifest: &Cid) -> bool {
         self.listed.iter().any(|(listed, id)| listed == name && id == manifest)
     }
 
-    /// Stores the files after checkpoint `held_sequence` and the manifest again, if there is space.
-    /// A whole checkpoint includes the marker.
+    /// Stores second copies of the manifest and of the files after checkpoint `held_sequence`, if
+    /// there is space. Uploading a whole checkpoint also repairs the backend's marker (its id).
     fn add_second_copies(
         &self,
         source: &Source<'_>,
@@ -749,17 +741,23 @@ impl<'c> Publisher<'c> {
 
     /// Removes old manifest names, and conflicts that `published` has resolved or superseded. Of
     /// the second names, only `second` stays.
-    fn trim(&mut self, source: &Source<'_>, published: &Manifest, second: &str) -> Result<()> {
+    fn delete_old_names(
+        &mut self,
+        source: &Source<'_>,
+        published: &Manifest,
+        second: &str,
+    ) -> Result<()> {
         for (name, _) in &self.listed {
             if name != second && is_second_name(&published.volume, name) {
                 source.call(source.backend.delete_name(name))?;
             }
         }
 
-        let batch = if charges_per_write(source) { PAID_DELETIONS } else { 1 };
+        let batch = if charges_per_write(source) { PAID_DELETION_BATCH } else { 1 };
         while self.heads.names.len() >= KEPT_NAMES + batch {
             let old: Vec<(u64, Cid)> = self.heads.names.drain(..batch).collect();
-            let old: Vec<String> = old.iter().map(|(sequence, _)| self.name(*sequence)).collect();
+            let old: Vec<String> =
+                old.iter().map(|(sequence, _)| self.name_of(*sequence)).collect();
             let deletions = old.iter().map(|name| source.backend.delete_name(name));
             source.call(futures_util::future::try_join_all(deletions))?;
             failpoint::reach("checkpoint.upload.trimmed");
@@ -781,15 +779,11 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
-    fn name(&self, sequence: u64) -> String {
+    fn name_of(&self, sequence: u64) -> String {
         manifest_name(&self.checkpointer.options.volume, sequence)
     }
 }
 
 fn fenced_by(source: &Source<'_>, claim: &Claim) -> ReplicationError {
     ReplicationError::Fenced { location: source.backend.location(), epoch: claim.epoch }
-}
-
-fn is_replaced(checkpointer: &Checkpointer, file: &FileEntry) -> bool {
-    checkpointer.newest().is_some_and(|(newest, _)| newest.files().all(|listed| listed != file))
 }

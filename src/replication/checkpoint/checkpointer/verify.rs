@@ -1,4 +1,7 @@
 //! Verifies a backend's checkpoint and triggers the re-upload of damaged blocks.
+//!
+//! A block's children can be checked only once the block itself is intact, so this runs in rounds:
+//! read the checkpoint back, let the backend's publisher thread upload it again, and repeat.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,8 +3,10 @@
 //! A *base* holds every row, and a *delta* the rows that have changed since the previous
 //! checkpoint. The manifest lists the base and the deltas that together make up the tree.
 //!
-//! The files become durable before the manifest, and the manifest before the dirty marks are
-//! cleared. After a crash, a changed row is therefore either in a checkpoint or still marked.
+//! The metadata *marks* each row that has changed. Reading the rows returns a [`MarkToken`], which
+//! identifies that snapshot and the marks that it covers. The files become durable before the
+//! manifest, and the manifest before those marks are cleared. After a crash, a changed row is
+//! therefore either in a checkpoint or still marked.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -57,7 +59,8 @@ struct DeltaOptions<'t> {
     since: Option<&'t MarkToken>,
     /// Earlier deltas whose rows it takes over.
     merged: MergedDeltas,
-    /// The checkpoint to which it can be applied in place of its base.
+    /// An earlier checkpoint to which the delta can also be applied, so that a reader who has that
+    /// one does not need the new base.
     continued: Option<u64>,
 }
 
@@ -94,10 +97,12 @@ impl Checkpointer {
     /// Returns whether rows have changed, or journal records were written, since the last
     /// checkpoint.
     pub(super) fn has_changes(&self) -> Result<bool> {
+        // Journal records and checkpoints are numbered from the same sequence.
         let newest = self.newest_sequence();
         Ok(self.namespace.journal.journal_position() > newest || self.namespace.has_marks()?)
     }
 
+    /// Returns the URL of each backend by its name, without credentials, as a manifest lists them.
     fn listed_backends(&self) -> BTreeMap<String, String> {
         let specs = self.registry.specs().into_iter();
         specs.map(|spec| (spec.id.to_string(), spec.without_auth().url)).collect()
@@ -144,8 +149,8 @@ impl Checkpointer {
 
     /// Writes a base, and a delta with the changes that were made meanwhile.
     ///
-    /// A cluster's leader adds the changes since `previous` to the delta, so that its followers
-    /// need not compare their trees with the base.
+    /// A cluster's leader adds the changes since `previous` to the delta. The other nodes, its
+    /// *followers*, can then apply that delta instead of comparing their trees with the base.
     fn write_base(&self, sequence: u64, previous: Option<&Manifest>) -> Result<CheckpointFiles> {
         let folder = self.options.dir.join(format!("base-{sequence:012}"));
         fs::create_dir_all(&folder)?;
@@ -201,7 +206,7 @@ impl Checkpointer {
                         deltas: kept,
                     });
                 }
-                // A damaged earlier delta cannot be extended, so it forces a new base.
+                // An earlier delta that cannot be read cannot be merged, so it forces a new base.
                 Err(error) => tracing::error!(%error, "writing a new base"),
             }
         }
@@ -216,7 +221,8 @@ impl Checkpointer {
         Ok(Manifest::format_for(policies, self.namespace.has_snapshots()?))
     }
 
-    /// Adds the next manifest to the stored history, and returns its version vector.
+    /// Adds the next manifest to the stored history. Returns its *version vector*, which has the
+    /// last sequence of each writer from which the manifest descends.
     fn advance_history(&self, sequence: u64) -> Result<BTreeMap<String, u64>> {
         let vector = {
             let mut state = self.state.lock();
@@ -258,6 +264,7 @@ impl Checkpointer {
         failpoint::reach("checkpoint.write.noted");
 
         let CheckpointFiles { token, base, deltas } = self.write_files(previous, kind, sequence)?;
+        // The version vector also records the last journal record that the checkpoint contains.
         if token.journal.position > 0 {
             versions.insert(self.options.writer.stream().to_string(), token.journal.position);
             self.state.lock().history.merge(&versions);

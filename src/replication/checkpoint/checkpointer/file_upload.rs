@@ -1,0 +1,57 @@
+//! Uploads the Parquet files of one checkpoint to a backend.
+//!
+//! New checkpoints are written during an upload, and they may remove files that it has not reached
+//! yet. A local file may also be damaged. In both cases the upload is abandoned, and the caller
+//! continues with the newer checkpoint.
+
+use super::Checkpointer;
+use crate::metadata::checkpoint::{FileEntry, Manifest};
+use crate::replication::checkpoint::transfer::{Source, is_missing, upload, upload_missing};
+use crate::replication::error::Result;
+
+/// The files of a checkpoint that one backend lacks.
+pub(super) struct FileUpload<'m> {
+    pub manifest: &'m Manifest,
+    /// The newest checkpoint that the backend is known to hold, or 0. Its files are skipped.
+    pub held_sequence: u64,
+    /// Whether the backend may have lost a checkpoint that this session has already uploaded.
+    pub is_repair: bool,
+}
+
+impl FileUpload<'_> {
+    /// Uploads the files. Returns false if one is missing or damaged locally, in which case a newer
+    /// checkpoint replaces this one.
+    pub fn run(&self, checkpointer: &Checkpointer, source: &Source<'_>) -> Result<bool> {
+        let manifest = self.manifest;
+        let backend = source.backend;
+
+        // A new session publishes the whole checkpoint, most of which the backend already has, so
+        // present blocks are normally skipped. A full upload also replaces damaged blocks, which a
+        // repair needs and a local disk does cheaply.
+        let upload_file =
+            if self.is_repair || backend.kind() == "dir" { upload } else { upload_missing };
+
+        // The newest deltas go first, because they are merged and removed during a long upload.
+        let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
+        for file in files.filter(|file| file.sequence > self.held_sequence) {
+            let path = checkpointer.options.dir.join(Manifest::local_name(file));
+            match upload_file(source.bridge, backend, &path) {
+                Ok(id) if id.to_string() == file.cid => continue,
+                Err(error) if !is_missing(&error) => return Err(error),
+                _ => {}
+            }
+
+            // The file is gone, or does not match its CID.
+            if !is_superseded(checkpointer, file) {
+                checkpointer.replace_damaged(path, manifest)?;
+            }
+            return Ok(false);
+        }
+        Ok(true)
+    }
+}
+
+/// Returns whether the newest local checkpoint no longer lists `file`.
+fn is_superseded(checkpointer: &Checkpointer, file: &FileEntry) -> bool {
+    checkpointer.newest().is_some_and(|(newest, _)| newest.files().all(|listed| listed != file))
+}
