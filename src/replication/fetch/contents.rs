@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
+use bytes::Bytes;
+
 use super::neighbours::fetch_neighbours;
 use super::prefetch::DagPrefetcher;
 use crate::content::{ContentError, parse_node, walk_post_order};
@@ -17,11 +19,12 @@ use crate::types::Cid;
 /// trip.
 const MAX_CONCURRENT_CONTENTS: usize = 8;
 
-/// From this many queued files on, whole packs are likely to be wanted.
+/// The number of queued files from which a download also fetches the missing blocks that are stored
+/// next to the file's root.
 const MIN_FILES_FOR_PACKS: u64 = 16;
 
-/// Downloads files concurrently. Returns the block count of each, in the order of `roots`.
-/// After `cancel`, they end with `ShuttingDown`.
+/// Downloads files concurrently. Returns the block count of each, in the order of `roots`. Once
+/// `cancel` fires, the unfinished downloads fail with `ShuttingDown`.
 pub(crate) fn fetch_each(shared: &Arc<Shared>, roots: &[Cid], cancel: &Cancel) -> Vec<Result<u64>> {
     let batch = Arc::new(Batch {
         roots: roots.to_vec(),
@@ -89,28 +92,30 @@ impl Batch {
                     "cannot download a pack; downloading single blocks"
                 );
             }
-            results.push(Download { index, blocks: fetch_all(shared, root, &self.cancel) });
+            results.push(Download { index, blocks: fetch_file(shared, root, &self.cancel) });
         }
     }
 }
 
 /// Downloads every block of a file and makes it durable in the local store. Returns the number of
 /// blocks.
-fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
+fn fetch_file(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
     let is_stopped = || shared.is_stopped() || cancel.is_cancelled();
     let mut block_count = 0;
     let mut failure = None;
     let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.replica_locations(root)?);
+    let mut load = |id: &Cid| -> Result<Bytes> {
+        let data = shared.fetcher.refill(&prefetcher.wanted(id))?;
+        let node = parse_node(id, &data)?;
+        prefetcher.loaded(id, &node)?;
+        Ok(data)
+    };
+
     let walked = walk_post_order(
         root,
         &mut |_| Ok(!is_stopped()),
         &mut |id| {
-            let loaded = shared.fetcher.refill(&prefetcher.wanted(id)).and_then(|data| {
-                let node = parse_node(id, &data);
-                prefetcher.loaded(id, &node.map_err(ReplicationError::Content)?)?;
-                Ok(data)
-            });
-            loaded.map_err(|error| {
+            load(id).map_err(|error| {
                 failure = Some(error);
                 ContentError::Missing(*id)
             })

@@ -1,10 +1,11 @@
 //! Reads verified blocks from the local store or from any backend with a good replica.
 //!
-//! Concurrent requests for a block share one download, called a flight. A prefetch is a flight that
-//! no reader waits for yet; permits bound the memory that prefetches use.
+//! Concurrent requests for a block share one download, called a *flight*. A *demand fetch* is a
+//! flight that a reader waits for, and a *prefetch* is one that no reader waits for yet. Semaphore
+//! permits bound the memory that prefetches use.
 //!
-//! A flight ends when its block is stored. Readers get a large leaf before that, as soon as it is
-//! verified.
+//! A flight ends when its block is stored. Readers get a large leaf (a block of file data) before
+//! that, as soon as it is verified.
 
 mod reported_damage;
 
@@ -45,8 +46,9 @@ use crate::store::{LocalStore, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, Backoff, Block, Cid, cid};
 
-/// Assumed size of a leaf of unknown length. `NODE_BYTES` is the same for a node.
+/// Assumed size of a leaf of unknown length.
 const LEAF_BYTES: u64 = 1 << 20;
+/// Assumed size of an inner DAG node of unknown length.
 const NODE_BYTES: u64 = 48 << 10;
 /// Bytes of memory represented by one prefetch permit.
 const PERMIT_BYTES: u64 = 4 << 10;
@@ -87,10 +89,12 @@ impl Wanted {
 pub(crate) struct Fetcher {
     store: Arc<LocalStore>,
     pub registry: Arc<Registry>,
+    /// Limits the second requests that are sent because a backend is slow.
     pub hedges: HedgeBudget,
     pub demand_budget: DemandBudget,
     pub local_writer: Arc<LocalWriter>,
     verifier: Arc<Verifier>,
+    /// The replicas in which reads have found damage, and which await verification.
     pub suspects: SuspectReplicas,
     pub pack_locks: PackLocks,
     policies: Arc<PolicyBook>,
@@ -99,7 +103,7 @@ pub(crate) struct Fetcher {
     /// Downloads in flight. Later requests for the same block join them.
     flights: Mutex<HashMap<Cid, Flight>>,
     /// The memory budget for prefetches.
-    permits: Arc<Semaphore>,
+    prefetch_permits: Arc<Semaphore>,
     /// The share of that budget for whole-file downloads. The rest is reserved for readahead.
     whole_file_permits: Arc<Semaphore>,
 }
@@ -126,7 +130,7 @@ pub(crate) enum LocalReplica {
 enum Priority {
     /// A reader waits for the block, so the download starts at once.
     Demand,
-    /// The download waits until the link has spare capacity.
+    /// The download waits until the connection to the backend has spare bandwidth.
     Background,
 }
 
@@ -136,6 +140,7 @@ type FetchResult = Result<Bytes, String>;
 /// A handle to a download in progress, shared by all requests for its block.
 #[derive(Clone)]
 struct Flight {
+    /// The result, once the flight has ended.
     finished: watch::Receiver<Option<FetchResult>>,
     /// The verified block, while it is being stored.
     verified: watch::Receiver<Option<Bytes>>,
@@ -149,7 +154,9 @@ struct FlightGuard {
     wanted: Wanted,
     finished: watch::Sender<Option<FetchResult>>,
     verified: watch::Sender<Option<Bytes>>,
+    /// The result to announce on drop. It is an error until the download has ended.
     result: FetchResult,
+    /// The memory that a prefetch has reserved. Empty if the flight did not begin as a prefetch.
     permits: Vec<OwnedSemaphorePermit>,
 }
 
@@ -160,6 +167,7 @@ impl Drop for FlightGuard {
     }
 }
 
+/// Returns the number of prefetch permits that cover `bytes` of memory.
 fn permits_for(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(PERMIT_BYTES).max(1)).unwrap_or(u32::MAX)
 }
@@ -175,7 +183,7 @@ impl Fetcher {
         prefetch_bytes: u64,
     ) -> Self {
         // The budget must fit at least one block of maximum size.
-        let permits = |bytes: u64| {
+        let new_budget = |bytes: u64| {
             Arc::new(Semaphore::new(permits_for(bytes.max(Block::MAX_LEN as u64)) as usize))
         };
         Self {
@@ -195,8 +203,8 @@ impl Fetcher {
             events,
             calls,
             flights: Mutex::default(),
-            permits: permits(prefetch_bytes),
-            whole_file_permits: permits(prefetch_bytes / 2),
+            prefetch_permits: new_budget(prefetch_bytes),
+            whole_file_permits: new_budget(prefetch_bytes / 2),
         }
     }
 
@@ -213,7 +221,7 @@ impl Fetcher {
         }
     }
 
-    /// Like [`Fetcher::wanted`], but waits for the link like a prefetch.
+    /// Like [`Fetcher::wanted`], but the download waits for spare bandwidth, as a prefetch does.
     fn read_in_background(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         if let Some(data) = self.here(&wanted.cid)? {
             return Ok(data);
@@ -225,27 +233,30 @@ impl Fetcher {
         self.calls.bridge.block_on(self.download(wanted.clone(), priority))
     }
 
-    /// Like [`Fetcher::read_in_background`], for filling a local replica. Fails unless the block is
-    /// stored, and downloads nothing onto a full disk. Neither applies to a store with a cache
-    /// budget.
+    /// Like [`Fetcher::read_in_background`], for filling a local replica. Downloads nothing if the
+    /// disk is full, and fails if the block could not be stored.
+    ///
+    /// A local store that is only a cache (it has a size budget) skips both checks.
     pub fn refill(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         if self.store.budget().is_some() || self.is_here(&wanted.cid)? {
             return self.read_in_background(wanted);
         }
+
         self.store.admit(wanted.bytes, 0)?;
         let data = self.read_in_background(wanted)?;
         if self.is_here(&wanted.cid)? { Ok(data) } else { Err(StoreError::NoSpace.into()) }
     }
 
+    /// Returns whether the local store has space for `bytes` more.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.store.has_room(bytes)
     }
 
-    /// Returns the block if it is inline or intact in the local store.
+    /// Returns the block if its data is inline in the CID, or if it is intact in the local store.
     pub fn here(&self, id: &Cid) -> Result<Option<Bytes>> {
         match inline_block(id) {
             Some(inline) => Ok(Some(inline)),
-            None => self.local(id),
+            None => absent_if_damaged(self.store.get(id)),
         }
     }
 
@@ -295,7 +306,9 @@ impl Fetcher {
     /// Returns whether all blocks match their CIDs. Waits briefly for other callers to fill the
     /// batch.
     pub async fn are_intact(&self, blocks: Vec<Block>) -> bool {
-        let checks = blocks.into_iter().map(|block| self.verifier.is_intact(block, usize::MAX));
+        // It is not known how many more blocks will arrive, so the verifier waits for a full batch.
+        let in_flight = usize::MAX;
+        let checks = blocks.into_iter().map(|block| self.verifier.is_intact(block, in_flight));
         !futures_util::future::join_all(checks).await.contains(&false)
     }
 
@@ -305,6 +318,7 @@ impl Fetcher {
         self.await_result(id, finished).await
     }
 
+    /// Waits for the flight of the block `id` to end, unless the volume is unmounted first.
     async fn await_result(
         &self,
         id: Cid,
@@ -333,10 +347,12 @@ impl Fetcher {
             return true;
         }
 
+        // Every prefetch draws on the common budget, and a whole-file download also on its share.
         let mut permits = Vec::with_capacity(2);
         let count = permits_for(wanted.bytes).min(permits_for(Block::MAX_LEN as u64));
         let is_whole_file = kind == PrefetchKind::WholeFile;
-        let budgets = [Some(&self.permits), is_whole_file.then_some(&self.whole_file_permits)];
+        let budgets =
+            [Some(&self.prefetch_permits), is_whole_file.then_some(&self.whole_file_permits)];
         for budget in budgets.into_iter().flatten() {
             let Ok(permit) = Arc::clone(budget).try_acquire_many_owned(count) else { return false };
             permits.push(permit);
@@ -369,29 +385,24 @@ impl Fetcher {
                 flight.get().clone()
             }
             Entry::Vacant(vacant) => {
-                let (sender, finished) = watch::channel(None);
+                let (finished_sender, finished) = watch::channel(None);
                 let (verified_sender, verified) = watch::channel(None);
                 let urgent = Arc::new(watch::Sender::new(is_urgent));
-                let urgency = urgent.subscribe();
+                let urgent_receiver = urgent.subscribe();
                 let guard = FlightGuard {
                     fetcher: Arc::clone(self),
                     wanted,
-                    finished: sender,
+                    finished: finished_sender,
                     verified: verified_sender,
                     result: Err("the read was interrupted".to_owned()),
                     permits,
                 };
 
                 let flight = vacant.insert(Flight { finished, verified, urgent }).clone();
-                self.calls.bridge.spawn(run_flight(guard, urgency));
+                self.calls.bridge.spawn(run_flight(guard, urgent_receiver));
                 flight
             }
         }
-    }
-
-    /// Returns the local copy if it is intact.
-    fn local(&self, id: &Cid) -> Result<Option<Bytes>> {
-        absent_if_damaged(self.store.get(id))
     }
 
     /// Rereads and hashes every block of the local replica, and downloads those that are corrupt or
@@ -497,8 +508,10 @@ impl Fetcher {
         Ok(data)
     }
 
-    /// Reads a block from the local store, if its index lists it. Only then is a blocking thread
-    /// needed. Otherwise the downloads of neighbouring leaves stay together, and share a request.
+    /// Reads a block from the local store, if the store's index lists it.
+    ///
+    /// The index is checked first, so that an absent block needs no switch to a blocking thread.
+    /// The downloads of neighbouring leaves then start together, and can share a request.
     async fn recheck_local(&self, id: Cid) -> LocalCopy {
         if !matches!(self.store.contains(&id), Ok(true)) {
             return LocalCopy::Unavailable;
@@ -527,8 +540,9 @@ impl Fetcher {
         });
     }
 
-    /// Returns whether this node knows no leader and reaches no majority of the voters. Nothing
-    /// that its backends lack can arrive then.
+    /// Returns whether this node knows no leader and cannot reach a majority of the cluster's
+    /// voting stores. A block that its backends lack cannot arrive then, so waiting for it is
+    /// pointless.
     pub fn is_cut_off(&self) -> bool {
         let Some(set) = self.registry.voting.newest_set() else { return false };
         let reachable = set.voters.values().filter(|id| self.registry.get(id).is_some()).count();
@@ -556,7 +570,8 @@ impl Fetcher {
 
             let mut outcome =
                 HedgedRead::new(self, wanted, is_prefetch, urgent.clone()).run(sources).await;
-            // A failover rolls back data that is on no backend, so no peer may show it.
+            // Peers are tried only for a file that has a replica on a backend. Other data would be
+            // rolled back by a failover, so it must not be read from a peer.
             if let Some(peers) = self.registry.peers()
                 && outcome.result.is_err()
                 && replicas.is_replicated()
@@ -579,7 +594,8 @@ impl Fetcher {
         }
     }
 
-    /// Replaces a corrupt block on a backend for which no replica record is known.
+    /// Returns a task that replaces a corrupt block on a backend for which no replica record is
+    /// known.
     fn repair(&self, source: ReadSource, block: Block) -> impl Future<Output = ()> + use<> {
         let bridge = self.calls.bridge.clone();
         let ownership = self.registry.ownership();
@@ -593,14 +609,14 @@ impl Fetcher {
                     tracing::warn!(backend = %id, %cid, "replaced a corrupt block");
                     events.emit_many(EventKind::BlockRepaired, &id, [&cid], FOUND_BY_READER);
                 }
-                Ok(RepairOutcome::WasGood) => {
+                Ok(RepairOutcome::AlreadyIntact) => {
                     tracing::info!(
                         backend = %id,
                         %cid,
                         "a block was corrupted in transit; the stored copy is intact"
                     );
                 }
-                Ok(RepairOutcome::NotOurs) => {
+                Ok(RepairOutcome::NotOwner) => {
                     tracing::warn!(
                         backend = %id,
                         %cid,
@@ -627,9 +643,9 @@ enum LocalCopy {
 enum RepairOutcome {
     Replaced,
     /// A second read returned the correct bytes.
-    WasGood,
+    AlreadyIntact,
     /// Another session owns the backend, or this one has not claimed it yet.
-    NotOurs,
+    NotOwner,
 }
 
 /// Treats a corrupt or unreadable local block as absent.
@@ -662,14 +678,14 @@ async fn replace_corrupt_block(
     block: &Block,
 ) -> Result<RepairOutcome> {
     match backend.get(&block.cid, None).await {
-        Ok(data) if data == block.data => return Ok(RepairOutcome::WasGood),
+        Ok(data) if data == block.data => return Ok(RepairOutcome::AlreadyIntact),
         Ok(_) => {}
         Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {}
         Err(error) => return Err(error.into()),
     }
 
-    let Some(ownership) = ownership else { return Ok(RepairOutcome::NotOurs) };
-    let is_owner = {
+    let Some(ownership) = ownership else { return Ok(RepairOutcome::NotOwner) };
+    let ownership_check = {
         let own_bridge = bridge.clone();
         let id = id.clone();
         let backend = Arc::clone(backend);
@@ -677,8 +693,9 @@ async fn replace_corrupt_block(
             ownership.holds(&id, &Source { backend: &backend, bridge: &own_bridge })
         })
     };
-    if !is_owner.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {
-        return Ok(RepairOutcome::NotOurs);
+    let is_owner = ownership_check.await.map_err(std::io::Error::other)??;
+    if !is_owner {
+        return Ok(RepairOutcome::NotOwner);
     }
 
     discard_damaged(&**backend, &block.cid).await?;

@@ -31,11 +31,13 @@ use crate::runtime::WindowSlot;
 use crate::telemetry;
 use crate::types::Cid;
 
-/// The block or each backend's failure, and the backends whose corrupt copy needs direct repair.
+/// The outcome of a [`HedgedRead`].
 pub(crate) struct ReadOutcome {
+    /// The verified block, or a description of each backend's failure.
     pub result: Result<Bytes, String>,
+    /// The backends whose copy of the block is corrupt, and which the caller must repair.
     pub corrupt_sources: Vec<ReadSource>,
-    /// Covers the block's memory, unless it is a prefetch.
+    /// The block's reservation in the [`DemandBudget`]. A prefetch has none.
     pub memory: Option<OwnedSemaphorePermit>,
 }
 
@@ -50,14 +52,14 @@ struct Response {
 /// A request in flight to one backend.
 struct PendingRead {
     source: ReadSource,
-    since: Instant,
+    started_at: Instant,
 }
 
 /// The capacity that a prefetch holds on a backend.
 struct PrefetchAdmission {
     /// One of the backend's concurrent prefetch calls.
     prefetch_permit: OwnedSemaphorePermit,
-    /// A share of the backend's download window.
+    /// A share of the backend's download window, which limits the bytes in flight.
     slot: WindowSlot,
 }
 
@@ -139,6 +141,7 @@ impl<'r> HedgedRead<'r> {
         self.fetcher.hedges.earn();
 
         loop {
+            // With no request in flight, this is the first attempt, or all earlier ones failed.
             if outstanding.is_empty() {
                 let Some(source) = untried.next() else { break };
                 let mut slot = None;
@@ -154,9 +157,10 @@ impl<'r> HedgedRead<'r> {
                 outstanding.push(request(source, self.wanted, slot, budget));
             }
 
+            // Wait for a response. Try one more backend if the newest request is late or hangs.
             let Some(newest_request) = self.pending.last() else { break };
-            let late_at = newest_request.since + newest_request.source.hedge_after;
-            let hangs_at = newest_request.since + newest_request.source.timeout;
+            let late_at = newest_request.started_at + newest_request.source.hedge_after;
+            let hangs_at = newest_request.started_at + newest_request.source.timeout;
             let has_more_sources = untried.len() > 0;
             let is_urgent = *urgent.borrow();
             let response = tokio::select! {
@@ -206,7 +210,7 @@ impl<'r> HedgedRead<'r> {
     /// Ends the read with verified data. The backends that have not responded yet count as slow.
     fn succeed(self, data: Bytes, memory: Option<OwnedSemaphorePermit>) -> ReadOutcome {
         for slower in &self.pending {
-            let waited = slower.since.elapsed();
+            let waited = slower.started_at.elapsed();
             self.fetcher.registry.note_slow_read(&slower.source.id, self.wanted.bytes, waited);
         }
         ReadOutcome { result: Ok(data), corrupt_sources: self.corrupt_sources, memory }
@@ -239,7 +243,7 @@ impl<'r> HedgedRead<'r> {
     }
 
     fn add_pending(&mut self, source: &ReadSource) {
-        self.pending.push(PendingRead { source: source.clone(), since: Instant::now() });
+        self.pending.push(PendingRead { source: source.clone(), started_at: Instant::now() });
     }
 
     /// Removes a completed request. Returns true if an earlier request is still pending.
@@ -297,6 +301,7 @@ impl<'r> HedgedRead<'r> {
     /// the block is repaired immediately. In a cluster, the leader does either.
     fn schedule_repair(&mut self, source: ReadSource, root: Option<Cid>) {
         let suspects = &self.fetcher.suspects;
+        // A passive node does not write to the backends.
         if self.fetcher.registry.is_passive() {
             let cid = root.unwrap_or(self.wanted.cid).to_string();
             suspects.add_for_leader(Damage { backend: source.id, cid, is_replica: root.is_some() });

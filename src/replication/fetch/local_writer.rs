@@ -20,6 +20,7 @@ pub(crate) struct LocalWriter {
     store: Arc<LocalStore>,
     bridge: Bridge,
     state: Mutex<FlushState>,
+    /// Recent downloads for which the store had no space.
     unstored: UnstoredBlocks,
 }
 
@@ -29,9 +30,9 @@ struct FlushState {
     /// The latest write that must be flushed.
     newest: PackTicket,
     /// The latest write for which a flush has ended.
-    synced: PackTicket,
+    flushed: PackTicket,
     /// Whether a background flush is running.
-    syncing: bool,
+    is_flushing: bool,
 }
 
 impl LocalWriter {
@@ -50,7 +51,8 @@ impl LocalWriter {
     /// Tries to store a block that matches its CID.
     pub async fn store_verified(self: &Arc<Self>, block: Block) {
         let writer = Arc::clone(self);
-        if let Err(error) = self.bridge.spawn_blocking(move || writer.keep(&block)).await {
+        if let Err(error) = self.bridge.spawn_blocking(move || writer.store_or_buffer(&block)).await
+        {
             tracing::warn!(%error, "cannot store a downloaded block locally");
         }
     }
@@ -60,22 +62,25 @@ impl LocalWriter {
         if !block.is_intact() {
             return false;
         }
-        self.keep(block);
+        self.store_or_buffer(block);
         true
     }
 
     /// Stores a verified block, or keeps it in memory if the store has no space for it.
-    fn keep(self: &Arc<Self>, block: &Block) {
+    fn store_or_buffer(self: &Arc<Self>, block: &Block) {
+        // The blocks in memory are needed only while the store is full.
         if !self.unstored.is_empty() && self.store.has_room(Block::MAX_LEN as u64) {
             self.unstored.clear();
         }
 
         match self.store.keep(block) {
+            // The block replaces a corrupt or missing one, and must become durable.
             Ok(Kept::Repaired(ticket)) => {
                 telemetry::metrics().replication_repairs.inc();
-                self.sync_later(ticket);
+                self.schedule_flush(ticket);
             }
             Ok(Kept::Cached) => {}
+            // The store has no space for the block.
             Ok(Kept::PassedBy) => self.unstored.add(block),
             // The read still succeeds, and the next one retries the store.
             Err(error) => {
@@ -85,24 +90,24 @@ impl LocalWriter {
     }
 
     /// Schedules a background flush of the write with this `ticket`.
-    fn sync_later(self: &Arc<Self>, ticket: PackTicket) {
+    fn schedule_flush(self: &Arc<Self>, ticket: PackTicket) {
         let mut state = self.state.lock();
         state.newest = state.newest.max(ticket);
-        if !state.syncing {
-            state.syncing = true;
+        if !state.is_flushing {
+            state.is_flushing = true;
             let writer = Arc::clone(self);
-            self.bridge.spawn_blocking(move || writer.sync());
+            self.bridge.spawn_blocking(move || writer.flush_pending());
         }
     }
 
     /// Flushes until nothing is pending. Blocks that arrive during a flush share the next one.
-    fn sync(&self) {
+    fn flush_pending(&self) {
         loop {
             let newest = {
                 let mut state = self.state.lock();
-                debug_assert!(state.syncing, "a flush runs that was not announced");
-                if state.synced >= state.newest {
-                    state.syncing = false;
+                debug_assert!(state.is_flushing, "a flush runs that was not announced");
+                if state.flushed >= state.newest {
+                    state.is_flushing = false;
                     return;
                 }
                 state.newest
@@ -111,7 +116,7 @@ impl LocalWriter {
             if let Err(error) = self.store.sync(newest) {
                 tracing::warn!(%error, "cannot flush downloaded blocks; the backends still hold them");
             }
-            self.state.lock().synced = newest;
+            self.state.lock().flushed = newest;
         }
     }
 

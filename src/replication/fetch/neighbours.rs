@@ -1,7 +1,8 @@
 //! Downloads a block together with the other missing blocks of its pack.
 //!
-//! When the local store is refilled, files are requested in an order that is unrelated to their
-//! packs. Fetching them one by one, with readahead, would download the same ranges many times.
+//! A *pack* is an object on a backend that holds many blocks. When the local store is refilled,
+//! files are requested in an order that is unrelated to their packs. Fetching them one by one, with
+//! readahead, would download the same ranges many times.
 
 use crate::replication::error::ReplicationError;
 use crate::replication::policy::Strategy;
@@ -25,8 +26,9 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     let sources = shared.registry.sources(TYPICAL_BYTES, &replicas, by_cost);
     let Some(source) = sources.first() else { return Ok(()) };
     let id = &source.id;
-    let Some((backend, down)) = shared.registry.get_with_cancel(id) else { return Ok(()) };
+    let Some((backend, went_down)) = shared.registry.get_with_cancel(id) else { return Ok(()) };
     let Some(pack) = backend.pack_of(root) else { return Ok(()) };
+
     // Another thread may download the same pack while this one waits for the lock.
     let _lock = fetcher.pack_locks.lock(pack);
     if fetcher.is_here(root)? || !fetcher.has_room(TYPICAL_BYTES) {
@@ -35,7 +37,7 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
 
     // A block is skipped if the local index cannot be read. The download of its file reports that.
     let is_missing = |block: &Cid| fetcher.is_here(block).is_ok_and(|is_here| !is_here);
-    let blocks = shared.calls.until(down).wait(async {
+    let blocks = shared.calls.until(went_down).wait(async {
         // Waiting for a slot is not a stall: the downloads that occupy the slots have their own
         // timeouts.
         let slot = progress::paused(source.downloads.admit(TYPICAL_BYTES)).await;

@@ -1,4 +1,4 @@
-//! Lets one thread at a time download from a pack.
+//! Lets one thread at a time download from a pack, which is an object that holds many blocks.
 //!
 //! Such a download also stores the neighbouring blocks, so a thread that has waited for the lock
 //! often finds that its block has arrived.

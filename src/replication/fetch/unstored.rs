@@ -1,6 +1,7 @@
 //! The latest downloads for which the local store had no space.
 //!
-//! A leaf is read in several requests, each of which would otherwise download it again.
+//! An application reads one block of file data in several small requests. If the block were not
+//! kept in memory, each of them would download it again.
 
 use std::collections::VecDeque;
 
@@ -26,7 +27,7 @@ impl UnstoredBlocks {
 
     /// Remembers a verified block, and forgets the oldest ones beyond the limits.
     pub fn add(&self, block: &Block) {
-        // A slice would keep all of its download in memory.
+        // The data may be a slice of a larger download, all of which it would keep in memory.
         let copy = Block { cid: block.cid, data: Bytes::copy_from_slice(&block.data) };
 
         let mut blocks = self.blocks.lock();

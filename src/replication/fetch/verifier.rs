@@ -19,7 +19,8 @@ const MAX_THREADS: usize = 4;
 
 struct Request {
     block: Block,
-    is_intact: oneshot::Sender<bool>,
+    /// Receives whether the block matches its CID.
+    reply: oneshot::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -38,6 +39,7 @@ struct State {
 pub(crate) struct Verifier {
     bridge: Bridge,
     state: Mutex<State>,
+    /// Wakes the gathering thread when a block is queued.
     arrived: Condvar,
 }
 
@@ -51,8 +53,8 @@ impl Verifier {
     pub async fn is_intact(self: &Arc<Self>, block: Block, in_flight: usize) -> bool {
         let cid = block.cid;
         let batch_len = sha256::batch_len(block.data.len());
-        let (is_intact, verdict) = oneshot::channel();
-        let request = Request { block, is_intact };
+        let (reply, verdict) = oneshot::channel();
+        let request = Request { block, reply };
         // Hashing takes about 1 ms per MiB, so keep it off the async workers.
         if batch_len == 1 {
             self.bridge.spawn_blocking(move || verify(vec![request]));
@@ -108,13 +110,14 @@ impl Verifier {
     }
 }
 
+/// Hashes the blocks of a batch together, and replies to each request.
 fn verify(batch: Vec<Request>) {
     let blocks: Vec<_> =
         batch.iter().map(|request| (&request.block.cid, &*request.block.data)).collect();
     let verdicts = cid::verify_all(&blocks);
     for (request, verdict) in batch.into_iter().zip(verdicts) {
         // Sending fails only if the download was cancelled.
-        request.is_intact.send(verdict).unwrap_or_default();
+        request.reply.send(verdict).unwrap_or_default();
     }
 }
 

@@ -8,6 +8,12 @@
 //! The tree is always one manifest (its *head*) plus the consecutive records after it, as a
 //! recovery would load them. Both positions are stored in the transaction that applies their rows.
 //! In a cluster, the leader's *watermark* limits them to changes that no failover can take back.
+//! Those are the changes that have reached its whole *in-sync set*: the nodes' stores for which an
+//! acknowledgement waits.
+//!
+//! A checkpoint consists of a *base* with all rows of the metadata, and *deltas* with later
+//! changes. A record holds changed rows, and *patches*, which are edits of file data. A file whose
+//! newest data is only in the journal is read from its patches.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -37,21 +43,22 @@ use crate::types::{BackendId, Ino, VolumeId};
 
 /// The time for which a replaced writer's changes are ignored while its successor has published
 /// nothing.
-const TAKEOVER_HOLD: Duration = Duration::from_secs(10);
+const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
 /// Limits on the records that the leader has sent and no checkpoint covers yet.
 const MAX_RECEIVED_RECORDS: usize = 32_768;
 const MAX_RECEIVED_BYTES: u64 = 512 << 20;
 
 /// A reader of the tree, which caches parts of it.
 pub(crate) trait TreeReader {
-    /// An update begins, or has ended. Nothing that is read in between may stay cached.
+    /// Called with `true` before an update and with `false` after it. Nothing that is read in
+    /// between may stay cached.
     fn set_updating(&self, updating: bool);
 
-    /// The update in progress may change this inode.
+    /// Announces that the update in progress may change this inode.
     fn invalidate(&self, ino: Ino);
 
-    /// Runs `commit` while no read starts, and then reads the files that it returns from their
-    /// patches.
+    /// Runs `commit`, and starts no read meanwhile. `commit` returns the files that must be read
+    /// from their patches from then on.
     fn publish(&self, commit: &mut dyn FnMut() -> Result<PatchedFiles>) -> Result<()>;
 }
 
@@ -77,10 +84,11 @@ impl Scope<'_> {
 pub(crate) struct Poll<'p> {
     pub backends: &'p [(BackendId, Arc<dyn Backend>)],
     pub scope: Scope<'p>,
+    /// Runs the asynchronous backend calls from the updating thread.
     pub bridge: &'p Bridge,
     pub reader: Option<&'p dyn TreeReader>,
-    /// Whether the previous writer is fenced. Everything that it left is then applied, and every
-    /// backend must respond.
+    /// Whether this is the last update before a takeover, so that the previous writer is fenced.
+    /// Everything that it left is then applied, and every backend must respond.
     pub is_final: bool,
     /// Receives the failures of single backends.
     pub failed: &'p dyn Fn(&BackendId, &ReplicationError),
@@ -89,6 +97,7 @@ pub(crate) struct Poll<'p> {
 /// A follower's position and freshness.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FollowProgress {
+    /// The manifest that the tree was last updated to.
     pub head: Option<Head>,
     /// The last record of the head's writer that the tree contains, or 0.
     pub record: u64,
@@ -107,33 +116,39 @@ impl FollowProgress {
 
 /// The sessions that owned the backends when the followed writer's changes were first read.
 #[derive(Default)]
-struct Owners {
+struct KnownOwners {
     sessions: HashSet<String>,
+    /// The backends whose owner has been added to `sessions`.
     backends: HashSet<BackendId>,
+    /// Since when some backend has been owned by a session that is not in `sessions`.
     replaced_at: Option<Instant>,
 }
 
 /// The state that a follower carries from one update to the next. It is locked during an update.
 #[derive(Default)]
-pub(super) struct Tail {
+pub(super) struct FollowState {
+    /// What has been read from each backend. The backends are polled in parallel.
     cursors: BTreeMap<BackendId, Mutex<BackendCursor>>,
-    owners: Owners,
-    pub prefetch: mirror::Prefetch,
+    known_owners: KnownOwners,
+    pub base_download: mirror::BaseDownload,
+    /// The files that are read from their patches.
     files: PatchedFiles,
-    /// Some backend has been read in this session.
+    /// Whether some backend has been read since the follower was opened.
     has_polled: bool,
-    /// The tree is being turned into a writer's, and takes no more updates.
-    pub is_finished: bool,
+    /// Whether the tree is being turned into a writer's, and takes no more updates.
+    pub is_promoting: bool,
 }
 
 /// Keeps a read-only tree up to date with the checkpoints and journal records of another machine.
 ///
-/// Lock order: `tail`, then one of the others.
+/// Lock order: `state`, then one of the others.
 pub(crate) struct Follower {
     pub(super) namespace: Arc<Namespace>,
     volume: VolumeId,
+    /// The folder that holds the files of the followed checkpoint.
     pub(super) checkpoints: PathBuf,
-    pub(super) tail: Mutex<Tail>,
+    pub(super) state: Mutex<FollowState>,
+    /// The records that were downloaded from the backends.
     pub(super) spool: Mutex<RecordSpool>,
     /// The records that the leader sent here directly. They may have reached no backend, so only a
     /// takeover applies them.
@@ -149,8 +164,9 @@ struct RecordRun {
     last_record: u64,
 }
 
-/// Returns the last record of the manifest's own writer that it contains.
-fn position_of(manifest: &Manifest) -> u64 {
+/// Returns the sequence of the last journal record of the manifest's own writer that the checkpoint
+/// contains, or 0.
+fn last_record_in(manifest: &Manifest) -> u64 {
     manifest.versions.get(&manifest.writer.stream().to_string()).copied().unwrap_or(0)
 }
 
@@ -172,8 +188,9 @@ impl Follower {
         Ok(namespace.notes.read::<u64>(&Note::Following)?.is_some())
     }
 
-    /// Makes a tree a follower's. Unless it equals `loaded`, the first update replaces it, so its
-    /// changes must be on the backends.
+    /// Marks a tree as a follower's. `loaded` is the head from which the tree was just loaded, if
+    /// any. Without one, the first update replaces the whole tree, so its changes must be on the
+    /// backends already.
     pub fn begin(namespace: &Namespace, loaded: Option<&Head>) -> Result<(), MetadataError> {
         match loaded {
             Some(head) => {
@@ -183,7 +200,7 @@ impl Follower {
             None => namespace.notes.remove(&[Note::FollowedManifest])?,
         }
 
-        let record = loaded.map_or(0, |head| position_of(&head.manifest));
+        let record = loaded.map_or(0, |head| last_record_in(&head.manifest));
         namespace.notes.write(&Note::Following, &record)?;
         namespace.engine().persist()
     }
@@ -208,7 +225,7 @@ impl Follower {
             namespace,
             volume,
             checkpoints: checkpoints.to_owned(),
-            tail: Mutex::new(Tail { files, ..Tail::default() }),
+            state: Mutex::new(FollowState { files, ..FollowState::default() }),
             spool: Mutex::new(spool),
             received: Mutex::new(RecordSpool::open(&spool_dir(checkpoints).join("received"))?),
             progress: Mutex::new(progress),
@@ -224,21 +241,24 @@ impl Follower {
         self.progress.lock().clone()
     }
 
+    /// Returns whether the tree is being, or has been, turned into a writer's.
     pub fn is_finished(&self) -> bool {
-        self.tail.lock().is_finished
+        self.state.lock().is_promoting
     }
 
-    /// Returns the tombstones that were found since the last call.
+    /// Returns the tombstones that were found since the last call. A tombstone marks a backend that
+    /// the writer has removed from the volume.
     pub fn take_tombstones(&self) -> Vec<(BackendId, Tombstone)> {
-        let tail = self.tail.lock();
-        tail.cursors
+        let state = self.state.lock();
+        state
+            .cursors
             .iter()
             .filter_map(|(id, cursor)| Some((id.clone(), cursor.lock().tombstone.take()?)))
             .collect()
     }
 
     pub fn patched_files(&self) -> PatchedFiles {
-        self.tail.lock().files.clone()
+        self.state.lock().files.clone()
     }
 
     /// Notes that the writer had published nothing new at `time`.
@@ -270,7 +290,7 @@ impl Follower {
     /// that was acknowledged on the backends that responded, as of the call.
     pub fn update(&self, poll: &Poll<'_>) -> Result<bool> {
         let called_at = Instant::now();
-        let mut tail = self.tail.lock();
+        let mut state = self.state.lock();
         let progress = self.progress();
         // If another caller's update began after this call and has succeeded, it serves this one
         // too.
@@ -283,7 +303,7 @@ impl Follower {
         }
 
         let started_at = Instant::now();
-        let outcome = self.update_locked(&mut tail, poll);
+        let outcome = self.update_locked(&mut state, poll);
         let mut progress = self.progress.lock();
         progress.problem = match &outcome {
             Ok(problem) => problem.map(str::to_owned),
@@ -296,20 +316,21 @@ impl Follower {
         outcome.map(|problem| problem.is_none())
     }
 
-    /// Downloads the patches that the tree's files lack, and applies nothing newer. A power cut can
-    /// take them, because the spool is not synced.
+    /// Downloads the patches that the tree's files lack, and applies nothing newer. Patches can be
+    /// lost in a power cut, because the spool is not synced.
     pub fn restore_patches(&self, poll: &Poll<'_>) -> Result<()> {
-        let mut tail = self.tail.lock();
-        // A committed file whose patches are missing is not among the files.
-        let may_lack_some = !tail.has_polled && self.namespace.chains.count() > 0;
-        if tail.is_finished || !(may_lack_some || lacks_patches(&tail.files)) {
+        let mut state = self.state.lock();
+        // `state.files` omits a committed file whose patches are missing. Before the first poll,
+        // any file with a chain of patches may therefore lack some.
+        let may_lack_some = !state.has_polled && self.namespace.chains.count() > 0;
+        if state.is_promoting || !(may_lack_some || lacks_patches(&state.files)) {
             return Ok(());
         }
-        self.read_backends(&mut tail, poll)?;
+        self.read_backends(&mut state, poll)?;
 
         let mut reload = || {
-            tail.files = patched_files(&self.namespace, &self.spool.lock(), &tail.files)?;
-            Ok(tail.files.clone())
+            state.files = patched_files(&self.namespace, &self.spool.lock(), &state.files)?;
+            Ok(state.files.clone())
         };
         match poll.reader {
             Some(reader) => reader.publish(&mut reload),
@@ -318,18 +339,22 @@ impl Follower {
     }
 
     /// Performs one update. Returns the reason why the tree is still not current, if there is one.
-    fn update_locked(&self, tail: &mut Tail, poll: &Poll<'_>) -> Result<Option<&'static str>> {
-        if tail.is_finished {
+    fn update_locked(
+        &self,
+        state: &mut FollowState,
+        poll: &Poll<'_>,
+    ) -> Result<Option<&'static str>> {
+        if state.is_promoting {
             return Ok(Some("this node is becoming the writer"));
         }
 
-        let sources = self.read_backends(tail, poll)?;
+        let sources = self.read_backends(state, poll)?;
         if poll.is_final {
             self.spool_received()?;
         }
 
         let current = self.progress();
-        let newer = tail.next_head(current.head.as_ref(), poll);
+        let newer = state.next_head(current.head.as_ref(), poll);
         let watermark = poll.scope.watermark();
         let Some(head) = newer.as_ref().or(current.head.as_ref()) else {
             return Ok(Some("no backend has a checkpoint of the volume"));
@@ -337,12 +362,13 @@ impl Follower {
         let is_same_writer =
             current.head.as_ref().is_some_and(|old| old.manifest.writer == head.manifest.writer);
         if !is_same_writer {
-            tail.owners = Owners::default();
+            state.known_owners = KnownOwners::default();
         }
 
+        // Apply nothing more from a writer that has been replaced, except in a takeover.
         let is_replaced = match watermark {
             Some(mark) => mark.checkpoint == 0 || mark.stream != head.manifest.writer.stream(),
-            None => tail.is_writer_replaced(),
+            None => state.is_writer_replaced(),
         };
         if is_replaced && !poll.is_final {
             return Ok(Some(
@@ -350,8 +376,9 @@ impl Follower {
             ));
         }
 
+        // Collect the journal records to apply on top of the head.
         let start_after =
-            if newer.is_some() { position_of(&head.manifest) } else { current.record };
+            if newer.is_some() { last_record_in(&head.manifest) } else { current.record };
         // A watermark never takes back records that the tree already has.
         let last_applied = if is_same_writer { current.record } else { 0 };
         let last_allowed = watermark.map_or(u64::MAX, |mark| mark.record.max(last_applied));
@@ -362,46 +389,38 @@ impl Follower {
             return Ok(Some("journal records are missing"));
         }
 
-        if newer.is_some() || record != current.record || lacks_patches(&tail.files) {
+        if newer.is_some() || record != current.record || lacks_patches(&state.files) {
             let mut update = TreeUpdate { base: None, rows: RowSet::default(), notes: Vec::new() };
-            let base = self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
+            let base_dir =
+                self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
             if newer.is_some() {
+                // Deltas cannot undo records that the tree has applied, so that needs the base.
                 let reused = if loses_records {
                     None
                 } else {
-                    self.reusable_deltas(tail, &current, &head.manifest, &sources)?
+                    self.reusable_deltas(state, &current, &head.manifest, &sources)?
                 };
-                if reused.is_none() {
-                    tracing::info!(
-                        checkpoint = head.manifest.sequence,
-                        "comparing the tree with a base"
-                    );
-                    tail.prefetch.finish();
-                    update.base = Some(&base);
-                }
-
-                self.read_checkpoint(&head.manifest, reused, &sources, &mut update.rows)?;
-                let text = String::from_utf8_lossy(&head.bytes);
-                update.notes.push((Note::FollowedManifest, to_json(&text)?));
+                self.add_checkpoint(state, head, reused, &sources, &base_dir, &mut update)?;
             }
 
             for rows in journaled {
                 update.rows.add_journaled(decode_rows(&rows)?);
             }
             update.notes.push((Note::Following, to_json(&record)?));
-            self.apply(tail, poll.reader, &update, newer.as_ref(), record)?;
+            self.apply(state, poll.reader, &update, newer.as_ref(), record)?;
         }
 
-        let is_behind = self.is_behind(&head.manifest, record, watermark);
-        Ok(if is_behind {
-            Some("the next journal record needs an earlier record or a checkpoint")
-        } else {
-            lacks_patches(&tail.files).then_some("some files' latest changes are on no backend yet")
-        })
+        if self.is_behind(&head.manifest, record, watermark) {
+            return Ok(Some("the next journal record needs an earlier record or a checkpoint"));
+        }
+        if lacks_patches(&state.files) {
+            return Ok(Some("some files' latest changes are on no backend yet"));
+        }
+        Ok(None)
     }
 
-    /// Returns whether a tree at `manifest` and `record` is short of the watermark, or without one,
-    /// of a record in the spool.
+    /// Returns whether a tree at `manifest` and `record` has yet to reach the watermark. Without a
+    /// watermark, returns whether the spool has a later record.
     fn is_behind(&self, manifest: &Manifest, record: u64, watermark: Option<&Watermark>) -> bool {
         let checkpoint = manifest.sequence;
         match watermark {
@@ -419,17 +438,26 @@ impl Follower {
     }
 
     /// Polls the backends, and returns those that responded.
-    fn read_backends<'p>(&self, tail: &mut Tail, poll: &Poll<'p>) -> Result<Vec<Source<'p>>> {
+    fn read_backends<'p>(
+        &self,
+        state: &mut FollowState,
+        poll: &Poll<'p>,
+    ) -> Result<Vec<Source<'p>>> {
         for (id, _) in poll.backends {
-            tail.cursors.entry(id.clone()).or_default();
+            state.cursors.entry(id.clone()).or_default();
         }
 
         let source = |backend| Source { backend, bridge: poll.bridge };
-        let cursors = &tail.cursors;
+        let cursors = &state.cursors;
         let bridge = poll.bridge;
-        let last = poll.scope.watermark().map_or(u64::MAX, |mark| mark.checkpoint);
+        let last_checkpoint = poll.scope.watermark().map_or(u64::MAX, |mark| mark.checkpoint);
         let read = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
-            cursors[id].lock().poll(&Source { backend, bridge }, self.volume, &self.spool, last)
+            cursors[id].lock().poll(
+                &Source { backend, bridge },
+                self.volume,
+                &self.spool,
+                last_checkpoint,
+            )
         };
 
         let mut sources = Vec::new();
@@ -460,7 +488,7 @@ impl Follower {
             return Err(BackendError::new(ErrorKind::Unavailable, Tombstone::ONLY_REMOVED).into());
         }
 
-        tail.has_polled = true;
+        state.has_polled = true;
         Ok(sources)
     }
 
@@ -474,13 +502,12 @@ impl Follower {
     ) -> Result<RecordRun> {
         let mut rows = Vec::new();
         for record in self.spool.lock().after(manifest.writer.stream(), position) {
-            if record.header.previous != position
-                || record.header.sequence > last
-                || record.header.anchor > manifest.sequence
-            {
+            let follows_gap = record.header.previous != position;
+            let needs_newer_checkpoint = record.header.anchor > manifest.sequence;
+            if follows_gap || record.header.sequence > last || needs_newer_checkpoint {
                 break;
             }
-            // A copy, which does not keep the record's file data in memory.
+            // Copy the rows, because a slice would keep the record's file data in memory too.
             rows.push(Bytes::copy_from_slice(&record.read()?.rows));
             position = record.header.sequence;
         }
@@ -488,11 +515,12 @@ impl Follower {
         Ok(RecordRun { rows, last_record: position })
     }
 
-    /// Returns how many of the deltas of `new` the tree has, if the others lead to `new` without
-    /// its base. A new base is then downloaded in the background.
+    /// Returns how many deltas of `new` the tree already has, or `None` if the tree cannot reach
+    /// `new` through deltas alone. If a new base can be skipped, starts downloading it in the
+    /// background, for a later takeover.
     fn reusable_deltas(
         &self,
-        tail: &mut Tail,
+        state: &mut FollowState,
         current: &FollowProgress,
         new: &Manifest,
         sources: &[Source<'_>],
@@ -504,11 +532,13 @@ impl Follower {
             return Ok(None);
         }
 
-        tail.prefetch.start(&self.checkpoints, new, sources)?;
+        state.base_download.start(&self.checkpoints, new, sources)?;
         Ok(Some(0))
     }
 
-    /// Returns whether the deltas of `new` lead to it from the tree, although it has a new base.
+    /// Returns whether the tree can reach `new` through its deltas alone, although `new` has
+    /// another base. That is so if the delta that was written with the base continues the tree's
+    /// head.
     fn can_skip_base(
         &self,
         current: &FollowProgress,
@@ -525,23 +555,36 @@ impl Follower {
         Ok(continued_checkpoint(&path)? == Some(old.manifest.sequence))
     }
 
-    /// Downloads a checkpoint, and reads its deltas but the first `reused`.
-    fn read_checkpoint(
+    /// Downloads the checkpoint of `head`, and adds it to `update`.
+    ///
+    /// `reused` is the number of its deltas that the tree already has. `None` means that the deltas
+    /// are not enough, so that the base is downloaded too. `base_dir` is the folder of that base.
+    fn add_checkpoint<'u>(
         &self,
-        manifest: &Manifest,
+        state: &mut FollowState,
+        head: &Head,
         reused: Option<usize>,
         sources: &[Source<'_>],
-        rows: &mut RowSet,
+        base_dir: &'u Path,
+        update: &mut TreeUpdate<'u>,
     ) -> Result<()> {
+        let manifest = &head.manifest;
         if reused.is_none() {
+            tracing::info!(checkpoint = manifest.sequence, "comparing the tree with a base");
+            state.base_download.wait();
+            update.base = Some(base_dir);
             for file in &manifest.base.files {
                 mirror::fetch(&self.checkpoints, file, sources)?;
             }
         }
 
         for file in manifest.deltas.iter().skip(reused.unwrap_or(0)) {
-            rows.add_checkpointed(read_delta(&mirror::fetch(&self.checkpoints, file, sources)?)?);
+            let path = mirror::fetch(&self.checkpoints, file, sources)?;
+            update.rows.add_checkpointed(read_delta(&path)?);
         }
+
+        let text = String::from_utf8_lossy(&head.bytes);
+        update.notes.push((Note::FollowedManifest, to_json(&text)?));
         Ok(())
     }
 
@@ -549,14 +592,16 @@ impl Follower {
     /// one.
     fn apply(
         &self,
-        tail: &mut Tail,
+        state: &mut FollowState,
         reader: Option<&dyn TreeReader>,
         update: &TreeUpdate<'_>,
         newer: Option<&Head>,
         record: u64,
     ) -> Result<()> {
         let namespace = &self.namespace;
-        // The rows that are dirty now are in the new checkpoint, or the update marks them again.
+        // A *mark* flags a row as changed since the last checkpoint. The rows that are marked now
+        // are in the new checkpoint, or the update marks them again, so the present marks are
+        // cleared afterwards. The snapshot is taken only for the token that identifies them.
         let only_marked = true;
         let marks = match newer {
             Some(_) => Some(namespace.snapshot_rows(only_marked, &mut |_| Ok(()))?),
@@ -566,11 +611,11 @@ impl Follower {
         if let Some(reader) = reader {
             reader.set_updating(true);
         }
-        let published = self.publish(tail, reader, update, newer, record);
+        let committed = self.commit_update(state, reader, update, newer, record);
         if let Some(reader) = reader {
             reader.set_updating(false);
         }
-        published?;
+        committed?;
         failpoint::reach("follow.applied");
 
         if let Some(marks) = &marks {
@@ -584,9 +629,9 @@ impl Follower {
     }
 
     /// Prepares the transaction of an update, and commits it while the reader starts no read.
-    fn publish(
+    fn commit_update(
         &self,
-        tail: &mut Tail,
+        state: &mut FollowState,
         reader: Option<&dyn TreeReader>,
         update: &TreeUpdate<'_>,
         newer: Option<&Head>,
@@ -598,6 +643,7 @@ impl Follower {
                 reader.invalidate(ino);
             }
         };
+        // Committing consumes the transaction, so the `FnMut` below takes it out of an `Option`.
         let mut prepared = Some(namespace.updater.prepare_update(update, &invalidate)?);
 
         let mut commit = || {
@@ -612,8 +658,8 @@ impl Follower {
             progress.record = record;
             drop(progress);
 
-            tail.files = patched_files(namespace, &self.spool.lock(), &tail.files)?;
-            Ok(tail.files.clone())
+            state.files = patched_files(namespace, &self.spool.lock(), &state.files)?;
+            Ok(state.files.clone())
         };
         match reader {
             Some(reader) => reader.publish(&mut commit),
@@ -625,19 +671,19 @@ impl Follower {
     fn prune(&self, manifest: &Manifest) -> std::io::Result<()> {
         mirror::prune(&self.checkpoints, manifest)?;
         let stream = manifest.writer.stream();
-        let position = position_of(manifest);
+        let position = last_record_in(manifest);
         let obsolete = |record: &Header| {
             let covered = if record.stream == stream { position } else { manifest.sequence };
             record.sequence <= covered
         };
-        let live = self.namespace.chains.all().values().map(|chain| chain.id).collect();
-        self.spool.lock().prune(obsolete, &live)?;
-        self.received.lock().prune(obsolete, &live)
+        let live_chains = self.namespace.chains.all().values().map(|chain| chain.id).collect();
+        self.spool.lock().prune(obsolete, &live_chains)?;
+        self.received.lock().prune(obsolete, &live_chains)
     }
 }
 
-impl Tail {
-    /// Returns the head that should replace `current`.
+impl FollowState {
+    /// Returns the head that should replace `current`, or `None` to stay at it.
     fn next_head(&self, current: Option<&Head>, poll: &Poll<'_>) -> Option<Head> {
         let head_of = |cursor: &Mutex<BackendCursor>| cursor.lock().head.clone();
         let polled = poll.backends.iter().filter_map(|(id, _)| head_of(self.cursors.get(id)?));
@@ -659,12 +705,14 @@ impl Tail {
     /// first read. What that writer adds afterwards was never acknowledged, and its successor may
     /// lack it.
     fn is_writer_replaced(&mut self) -> bool {
-        let owners = &mut self.owners;
-        let is_overdue = owners.replaced_at.is_some_and(|time| time.elapsed() >= TAKEOVER_HOLD);
+        let owners = &mut self.known_owners;
+        // Once the wait has expired, the new owners are accepted as known.
+        let is_overdue = owners.replaced_at.is_some_and(|time| time.elapsed() >= TAKEOVER_WAIT);
         let mut is_replaced = false;
         for (id, cursor) in &self.cursors {
             let Some(owner) = cursor.lock().owner.clone() else { continue };
-            if owners.backends.insert(id.clone()) || is_overdue {
+            let is_first_owner_seen = owners.backends.insert(id.clone());
+            if is_first_owner_seen || is_overdue {
                 owners.sessions.insert(owner);
             } else {
                 is_replaced |= !owners.sessions.contains(&owner);
@@ -680,11 +728,12 @@ impl Tail {
 /// Returns the best of the backends' `heads` if it should replace `current`.
 fn choose_head(current: Option<&Head>, mut heads: Vec<Head>) -> Option<Head> {
     let Some(current) = current else { return ranked(heads).into_iter().next() };
-    let is_listed = heads.iter().any(|head| head.cid == current.cid);
+    let is_current_listed = heads.iter().any(|head| head.cid == current.cid);
     heads.retain(|head| {
-        // A lower number wins only if the backends were rolled back.
-        !Version::of(&head.manifest).is_in(&current.manifest.versions)
-            && (head.manifest.sequence > current.manifest.sequence || !is_listed)
+        let is_known = Version::of(&head.manifest).is_in(&current.manifest.versions);
+        // A lower sequence wins only if no backend has the current head as its newest any more,
+        // which means that the backends were rolled back.
+        !is_known && (head.manifest.sequence > current.manifest.sequence || !is_current_listed)
     });
     ranked(heads).into_iter().next()
 }
@@ -693,12 +742,13 @@ fn choose_head(current: Option<&Head>, mut heads: Vec<Head>) -> Option<Head> {
 /// the remaining deltas to the tree would not produce `new`.
 fn known_deltas(current: &FollowProgress, new: &Manifest) -> Option<usize> {
     let old = &current.head.as_ref()?.manifest;
-    let last = Version { writer: old.writer.stream().to_string(), sequence: current.record };
+    let last_record = Version { writer: old.writer.stream().to_string(), sequence: current.record };
     // Deltas cannot undo journal records, so `new` must include those that the tree has applied.
-    let has_records = old.writer == new.writer || current.record == 0 || last.is_in(&new.versions);
+    let has_records =
+        old.writer == new.writer || current.record == 0 || last_record.is_in(&new.versions);
     let shared = old.deltas.iter().zip(&new.deltas).take_while(|(old, new)| old == new).count();
     // Within one session, the deltas that are gone were merged into later ones.
     let is_successor = old.writer == new.writer && old.sequence < new.sequence;
-    (has_records && old.base == new.base && (shared == old.deltas.len() || is_successor))
-        .then_some(shared)
+    let covers_old_deltas = shared == old.deltas.len() || is_successor;
+    (has_records && old.base == new.base && covers_old_deltas).then_some(shared)
 }

@@ -75,11 +75,12 @@ pub(super) fn remove_manifests(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The background download of a base that the follower's tree does not need, but a takeover would.
+/// The background download of a base that the follower does not need now, but would need to become
+/// the writer.
 #[derive(Default)]
-pub(super) struct Prefetch(Option<JoinHandle<()>>);
+pub(super) struct BaseDownload(Option<JoinHandle<()>>);
 
-impl Prefetch {
+impl BaseDownload {
     /// Starts downloading the base of `manifest` into `dir`. Does nothing while an earlier base is
     /// being downloaded.
     pub fn start(
@@ -112,7 +113,7 @@ impl Prefetch {
     }
 
     /// Waits for the running download. Call this before downloading the base in another way.
-    pub fn finish(&mut self) {
+    pub fn wait(&mut self) {
         if self.0.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the download of a base has panicked");
         }

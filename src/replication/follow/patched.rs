@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::spool::{RecordSpool, Spooled};
+use super::spool::{RecordSpool, SpooledRecord};
 use crate::metadata::{Chain, InodeRecord, MetadataError, Namespace};
 use crate::store::StagedLeaves;
 use crate::types::{Cid, Ino};
@@ -19,11 +19,12 @@ use crate::types::{Cid, Ino};
 /// The files that must be read from their patches, by inode.
 pub(crate) type PatchedFiles = HashMap<Ino, Arc<PatchedFile>>;
 
-/// A range of the file that a record holds.
+/// A range of the patched file whose data is in a spooled journal record.
 #[derive(Debug, Clone)]
 struct Extent {
+    /// The offset in the patched file at which the range ends, exclusively.
     end: u64,
-    record: Arc<Spooled>,
+    record: Arc<SpooledRecord>,
     /// The position of the range's first byte in the record's file.
     offset: u64,
 }
@@ -35,6 +36,7 @@ pub(crate) struct PatchedFile {
     /// Whether the writer has committed the file since, so that the inode's row already describes
     /// this data.
     pub is_sealed: bool,
+    /// The size of the base content, in bytes.
     pub base_size: u64,
     /// Bytes at the start of the base that no patch has truncated.
     pub kept: u64,
@@ -59,9 +61,9 @@ impl PatchedFile {
             // back to back.
             let keep = edit.keep.min(edit.size);
             file.kept = file.kept.min(keep);
-            file.clear(keep, u64::MAX);
+            file.remove_range(keep, u64::MAX);
             for range in edit.ranges.iter().filter(|range| !range.is_empty()) {
-                file.clear(range.start, range.end);
+                file.remove_range(range.start, range.end);
                 let record = Arc::clone(&patch.record);
                 file.extents.insert(range.start, Extent { end: range.end, record, offset });
                 offset += range.end - range.start;
@@ -73,7 +75,7 @@ impl PatchedFile {
 
     /// Removes `start..end` from the extents. The parts of an extent that lie outside that range
     /// stay.
-    fn clear(&mut self, start: u64, end: u64) {
+    fn remove_range(&mut self, start: u64, end: u64) {
         while let Some((extent_start, extent)) =
             self.extents.range(..end).next_back().filter(|(_, extent)| extent.end > start)
         {
@@ -96,16 +98,18 @@ impl PatchedFile {
         self.chain.base
     }
 
-    /// Returns the leaves that may differ from those of the base, or `all` leaves.
+    /// Returns the indexes of the leaves (blocks of `leaf_size` bytes) that may differ from those
+    /// of the base. If `all` is set, the unchanged leaves are included too.
     pub fn changed_leaves(&self, leaf_size: u64, all: bool) -> StagedLeaves {
         let size = self.chain.size;
         let patched = self.extents.iter().map(|(start, extent)| *start..extent.end);
         // A leaf also changes if the truncation point or the end of the file lies inside it. The
         // empty range at such a position selects that leaf, and none if the position is on a leaf
         // boundary.
-        let ends = [if all { 0 } else { self.kept }..self.kept, size..size];
+        let up_to_truncation = if all { 0..self.kept } else { self.kept..self.kept };
+        let end_of_file = size..size;
         let data: BTreeSet<u64> = patched
-            .chain(ends)
+            .chain([up_to_truncation, end_of_file])
             .flat_map(|bytes| bytes.start / leaf_size..bytes.end.div_ceil(leaf_size))
             .collect();
 
@@ -185,6 +189,7 @@ pub(super) fn patched_files(
             inode => inode?,
         };
         let is_sealed = chain.is_sealed(&inode);
+        // Until the chain is sealed, the inode still describes the base.
         let base_size = if is_sealed {
             let Some(size) = sealed_base_size(namespace, &chain, &inode)? else { continue };
             size
@@ -196,6 +201,7 @@ pub(super) fn patched_files(
             before.get(&ino).filter(|old| old.chain == chain && old.is_sealed == is_sealed);
         let file =
             reuse_or_build(previous, || PatchedFile::new(chain, is_sealed, base_size, spool));
+        // A sealed file that lacks patches is read from its committed content instead.
         if !is_sealed || file.missing_since.is_none() {
             files.insert(ino, file);
         }

@@ -2,6 +2,9 @@
 //!
 //! The daemon implements [`Peers`]. The trait lets replication reach the other nodes and etcd
 //! without depending on the cluster's code.
+//!
+//! The *in-sync set* is the set of the nodes' stores for which the leader waits before it
+//! acknowledges a write. It always includes a majority of those stores.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -57,7 +60,8 @@ pub(crate) trait Peers: Send + Sync {
     /// Writes the set to etcd, if this node still leads there in the set's epoch. Blocks.
     fn commit_in_sync_set(&self, set: &InSyncSet) -> std::io::Result<()>;
 
-    /// Queries the leader for how much a follower may show. `None` sets no limit. Blocks.
+    /// Queries the leader for how much of its history a follower may apply. `None` sets no limit.
+    /// Blocks.
     fn watermark(&self) -> std::io::Result<Option<Watermark>>;
 
     /// Returns how many workers have the journal record `sequence`, or are expected to.

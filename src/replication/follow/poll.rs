@@ -1,7 +1,9 @@
 //! Reads the new manifests and journal records of one backend for a follower.
 //!
 //! A follower is a node that shows the changes of the volume's writer. A *manifest* describes a
-//! checkpoint, and the journal records after it are stored in *segments*.
+//! checkpoint, and the journal records after it are stored in *segments*. A backend finds its
+//! manifests through *names*, each of which points to a CID. A *fence* is a marker among the
+//! segments with which a new writer stops the previous one from appending.
 //!
 //! A [`BackendCursor`] remembers what has been read. While nothing is new, a poll costs only two
 //! concurrent listings.
@@ -28,6 +30,7 @@ const LIST_DEADLINE: Duration = Duration::from_secs(10);
 /// The part of a segment that has been read.
 #[derive(Default, Clone, Copy)]
 struct SegmentProgress {
+    /// The sequence of the last record that was added to the spool, or 0.
     last_record: u64,
     /// Whether the segment can gain no more records, so that it is not downloaded again.
     is_final: bool,
@@ -43,6 +46,7 @@ struct UnfinishedSegment {
 /// A follower's position on one backend, as of its last poll.
 #[derive(Default)]
 pub(super) struct BackendCursor {
+    /// The progress in each listed segment, by its name.
     segments: HashMap<String, SegmentProgress>,
     /// The CID of `head`. The manifest is read again when the newest name points to another.
     manifest_cid: Option<Cid>,
@@ -91,7 +95,7 @@ impl BackendCursor {
             self.owner_is_stale = true;
             self.head = match manifest_cid.map(|id| Head::read(source, &id)) {
                 Some(Ok(head)) => Some(head),
-                // This falls back on older names if the newest is damaged.
+                // `Heads::read` falls back on older manifests if the newest is damaged.
                 _ => Heads::read(source, &volume)?.newest,
             };
             self.manifest_cid = self.head.as_ref().map(|head| head.cid);
@@ -135,7 +139,7 @@ impl BackendCursor {
         let Some(store) = source.backend.journal() else { return Ok(()) };
         let unfinished = self.unfinished_segments(&listed);
         let wanted: Vec<Segment> = unfinished.iter().map(|entry| entry.segment).collect();
-        let mut has_successor = unfinished.iter().map(|entry| entry.has_successor);
+        let mut successor_flags = unfinished.iter().map(|entry| entry.has_successor);
 
         let mut remaining = wanted.as_slice();
         while !remaining.is_empty() {
@@ -144,8 +148,8 @@ impl BackendCursor {
             let downloads =
                 source.call(try_join_all(batch.iter().map(|segment| segment.read(store))))?;
 
-            for ((segment, decoded), is_closed) in
-                batch.iter().zip(downloads).zip(&mut has_successor)
+            for ((segment, decoded), has_successor) in
+                batch.iter().zip(downloads).zip(&mut successor_flags)
             {
                 let decoded = decoded?;
                 let stream = segment.id.stream;
@@ -159,9 +163,9 @@ impl BackendCursor {
                     }
                 }
 
-                // Only an object store's segments appear whole and never grow.
+                // A store in `Exclusive` mode creates each segment once and cannot extend it.
                 let is_whole = store.mode() == JournalMode::Exclusive && !decoded.is_torn;
-                progress.is_final = is_whole || is_closed;
+                progress.is_final = is_whole || has_successor;
             }
         }
 

@@ -1,7 +1,8 @@
 //! Compares a former writer's tree with the backends, and saves what only it has as a conflict.
 //!
 //! The *tree* is the local metadata, and a *pin* is a file's content with the record of its
-//! replicas.
+//! replicas. A [`Survey`] holds what was read from the reachable backends. A *conflict* is a
+//! checkpoint that is kept on the backends under a name of its own, beside the current history.
 //!
 //! The upload needs no ownership of the backends: it adds blocks and one conflict name, and deletes
 //! nothing. The grace period of garbage collection protects the blocks until the owner sees that
@@ -26,7 +27,8 @@ const BATCH_BYTES: usize = 4 << 20;
 /// Number of roots per presence query.
 const PRESENCE_BATCH: usize = 1000;
 
-/// Returns the pins whose recorded replicas a successor may not have reached.
+/// Returns the referenced pins that might not outlive this machine. They are on no backend or, in a
+/// cluster with voting stores, on no majority of those stores.
 fn unsettled_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>> {
     let mut pins = Vec::new();
     namespace.each_content(&mut |root, record| {
@@ -40,6 +42,7 @@ fn unsettled_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>> {
 
 /// Returns the pins whose data is neither on a surveyed backend nor described by the journal.
 fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
+    // Collect the contents that the journal's patches can reproduce.
     let mut journaled = std::collections::HashSet::new();
     for (ino, chain) in namespace.chains.all() {
         if let Some(inode) = namespace.tree.linked_inode(ino)?
@@ -53,7 +56,9 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
     let mut pins = unsettled_pins(namespace)?;
     pins.retain(|(root, _)| !journaled.contains(root));
 
-    // A successor rolls back what only a minority of the voters had.
+    // An unsettled pin that is on some backend is on only a minority of the voting stores. A new
+    // leader rolls such a pin back, so it is stranded. The others are stranded unless a backend
+    // turns out to have them.
     let (on_minority, unsent): (Vec<_>, Vec<_>) =
         pins.into_iter().partition(|(_, record)| record.is_elsewhere());
     let mut roots: Vec<Cid> = unsent.into_iter().map(|(root, _)| root).collect();
@@ -82,7 +87,7 @@ pub(crate) fn relation_to_backends(
 
     let Some(mut head) = survey.heads().into_iter().next() else { return Ok(Relation::Known) };
     if history.contains(&head.manifest) {
-        // A crash has lost changes here that the journal has.
+        // The checkpoint is known, so what this tree lacks is in the journal records after it.
         head = head.with_journal(&survey.read_journal().copy)?;
     }
 
@@ -105,15 +110,17 @@ pub(crate) fn preserve(
     let writable =
         || survey.backends.iter().filter(|surveyed| !surveyed.backend.capabilities().read_only);
 
-    // A new base is in nobody's history, and names no file of the previous owner's.
-    let base = true;
-    checkpointer.checkpoint(base)?;
+    // Write a full checkpoint (a base) instead of a delta. It is then in no other machine's
+    // history, and refers to no checkpoint file of the previous owner of the backends.
+    let force_base = true;
+    checkpointer.checkpoint(force_base)?;
     let manifest = match checkpointer.newest() {
         Some((manifest, _)) if writable().next().is_some() => manifest,
         _ => return Err(unavailable("no backend is writable".to_owned()).into()),
     };
     let head = Head::decode(manifest.encode()?.into())?;
 
+    // Upload the file data first, then the checkpoint, and last the name that refers to it.
     for (root, record) in unsettled_pins(&replicator.shared.namespace)? {
         // A pin that was already missing here has nothing to save.
         if !replicator.is_here(&root)? {
@@ -162,6 +169,7 @@ fn upload_content(replicator: &Replicator, source: &Source<'_>, root: &Cid) -> R
         &mut |id| replicator.fetch(id).map_err(to_walk_error),
         &mut |id, data| {
             let bytes: usize = batch.iter().map(|block| block.data.len()).sum();
+            // An inner node starts a new batch, so that its children are uploaded before it.
             if id.codec() != crate::types::cid::RAW || bytes >= BATCH_BYTES {
                 upload_batch(&mut batch).map_err(to_walk_error)?;
             }

@@ -3,6 +3,9 @@
 //! The tree may name file contents that the previous writer never uploaded. Those files are rolled
 //! back to an earlier content. Only the contents without a recorded replica are checked against the
 //! backends, so a takeover needs few requests.
+//!
+//! In a cluster, the *voters* are the nodes' own stores. The *in-sync set* is a majority or more of
+//! them, and the leader acknowledges a write only once all its members have it.
 
 use std::fs;
 use std::io::Write;
@@ -24,14 +27,15 @@ use crate::replication::recovery::rollback::{
 };
 use crate::replication::recovery::survey::Survey;
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
-use crate::types::BackendId;
+use crate::types::{BackendId, Cid};
 
-/// A new writer skips some inode numbers: a multiple of this that depends on its epoch. Two
+/// A new writer skips some inode numbers: a multiple of this that depends on its fencing epoch. Two
 /// successors of one writer therefore use different numbers.
 const INO_GAP: u64 = 1 << 20;
+/// The largest multiple of [`INO_GAP`] that is skipped.
 const INO_GAP_STEPS: u64 = 64;
 /// The number of content records that one transaction updates.
-const PAGE: usize = 1000;
+const RECORDS_PER_TRANSACTION: usize = 1000;
 
 /// The history that a promoted tree continues.
 struct Lineage {
@@ -41,7 +45,8 @@ struct Lineage {
 }
 
 impl Lineage {
-    /// Describes a tree at `manifest` that has its writer's records up to `last_record`, if not 0.
+    /// Describes a tree that has `manifest`, and its writer's journal records up to `last_record`.
+    /// That is 0 if it has none.
     fn of(manifest: &Manifest, last_record: u64) -> Self {
         let mut history = LocalHistory::of(manifest);
         let mut tip = Version::of(manifest);
@@ -72,21 +77,24 @@ impl Follower {
         absent_voters: Option<&[BackendId]>,
     ) -> Result<RolledBack> {
         let namespace = &self.namespace;
-        let mut tail = self.tail.lock();
+        let mut state = self.state.lock();
         let progress = self.progress();
         let head = progress.head.ok_or_else(|| ReplicationError::NoCheckpoint {
             location: "the backends".to_owned(),
             reason: format!("none found for volume {}", survey.volume),
         })?;
         let manifest = head.manifest.as_ref();
-        tail.prefetch.finish();
 
+        // Complete the local copy of the checkpoint, to which the new writer will add its deltas.
+        state.base_download.wait();
         let sources = survey.sources_of(&head);
         for file in manifest.files() {
             mirror::fetch(&self.checkpoints, file, &sources)?;
         }
 
-        tail.is_finished = true;
+        // Stop following. Without the note of the manifest, the next update after a crash replaces
+        // the whole tree.
+        state.is_promoting = true;
         namespace.notes.remove(&[Note::FollowedManifest])?;
         mirror::prune(&self.checkpoints, manifest)?;
         let epoch = survey.highest_epoch();
@@ -96,17 +104,21 @@ impl Follower {
         let rolled_back = self.roll_back_unsent(survey, &history, is_complete, absent_voters)?;
         self.adopt_events(manifest, survey)?;
 
+        // Record that the tree continues the previous writer's history.
         namespace.journal.note_covered(&tip)?;
         history.last_change = Some(tip);
         history.store(namespace)?;
         namespace.updater.reset_checkpoint(manifest.sequence)?;
         namespace.engine().persist()?;
 
+        // Install the manifest as this folder's own. The marker file says that its base came from
+        // another machine.
         fs::write(self.checkpoints.join(INHERITED), "")?;
         let name = format!("manifest-{:012}.json", manifest.sequence);
         replace_file(&self.checkpoints.join(name), &head.bytes, 0o644)?;
         failpoint::reach("follow.promoting");
 
+        // Removing this note is what makes the tree a writer's.
         namespace.notes.remove(&[Note::Following])?;
         namespace.engine().persist()?;
         Ok(rolled_back)
@@ -126,6 +138,7 @@ impl Follower {
             forget_minority_copies(namespace, absent)?;
         }
         let checked = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
+        // With voters, files may be removed below, so every backend must have responded.
         if absent_voters.is_some() && !checked.is_conclusive {
             return Err(ReplicationError::WentDown);
         }
@@ -137,12 +150,15 @@ impl Follower {
         let rolled_back =
             roll_back(namespace, &checked.unsent, &incomplete, &mut LossList::default())?;
         if absent_voters.is_some() && rolled_back.unsent.missing.count > 0 {
-            remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
+            // Data that is only in this machine's cache does not save a file.
+            let is_cached = |_: &Cid| Ok(false);
+            remove_unsent(namespace, is_cached, SystemClock.now())?;
         }
         Ok(rolled_back)
     }
 
-    /// Writes the patches of `history` where the filesystem replays them from.
+    /// Writes the spooled records of `history` that contain patches (edits of file data) to the
+    /// file from which the filesystem replays them.
     fn save_patches(&self, history: &LocalHistory) -> Result<SavedPatches> {
         let mut file = fs::File::create(self.checkpoints.join(PATCH_FILE))?;
         for record in self.spool.lock().all().filter(|record| !record.header.patches.is_empty()) {
@@ -161,6 +177,7 @@ impl Follower {
         let Some(first) = survey.backends.first() else { return Ok(()) };
         let namespace = &self.namespace;
         let dir = self.checkpoints.with_file_name("events");
+        // Delete the local events: first their rows in the metadata, and then their files.
         namespace.events_sealed(namespace.event_numbers().end)?;
         if dir.exists() {
             fs::remove_dir_all(&dir)?;
@@ -188,7 +205,7 @@ fn forget_minority_copies(namespace: &Namespace, absent: &[BackendId]) -> Result
         ControlFlow::Continue(())
     })?;
 
-    for page in roots.chunks(PAGE) {
+    for page in roots.chunks(RECORDS_PER_TRANSACTION) {
         namespace.update_contents(page, &mut |_, record, _| record.copies.clear())?;
     }
     Ok(())

@@ -25,13 +25,13 @@ pub(super) enum Durability {
 
 /// A record on the local disk. Its file is deleted only when nothing else refers to it.
 #[derive(Debug)]
-pub(super) struct Spooled {
+pub(super) struct SpooledRecord {
     path: PathBuf,
     pub header: Header,
     len: u64,
 }
 
-impl Spooled {
+impl SpooledRecord {
     pub fn read(&self) -> Result<Record, ReplicationError> {
         let damaged = || std::io::Error::other(format!("{} is damaged", self.path.display()));
         Ok(Record::decode(&fs::read(&self.path)?.into())?.ok_or_else(damaged)?)
@@ -45,7 +45,7 @@ impl Spooled {
 
 /// One patch of a record, and the offset of its data in the record's file.
 pub(super) struct SpooledPatch {
-    pub record: Arc<Spooled>,
+    pub record: Arc<SpooledRecord>,
     /// The patch's position in the record's header.
     position: usize,
     pub offset: u64,
@@ -60,8 +60,8 @@ impl SpooledPatch {
 /// A folder of records, indexed by stream and sequence, and by the chains that they patch.
 pub(super) struct RecordSpool {
     dir: PathBuf,
-    records: BTreeMap<RecordKey, Arc<Spooled>>,
-    /// The patches of each chain, by index.
+    records: BTreeMap<RecordKey, Arc<SpooledRecord>>,
+    /// The patches by the id of their chain, and then by their index in it.
     chains: HashMap<u64, BTreeMap<u64, SpooledPatch>>,
     bytes: u64,
 }
@@ -118,7 +118,7 @@ impl RecordSpool {
     fn index(&mut self, path: PathBuf, record: &Record) {
         let header = &record.header;
         let len = record.encoded.len() as u64;
-        let spooled = Arc::new(Spooled { path, header: header.clone(), len });
+        let spooled = Arc::new(SpooledRecord { path, header: header.clone(), len });
         // The record ends with the data of its patches, in order.
         let mut offset = len - record.data.len() as u64;
         for (position, patch) in header.patches.iter().enumerate() {
@@ -131,12 +131,16 @@ impl RecordSpool {
         self.records.insert(RecordKey::from(record), spooled);
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &Arc<Spooled>> {
+    pub fn all(&self) -> impl Iterator<Item = &Arc<SpooledRecord>> {
         self.records.values()
     }
 
     /// Returns the records of `stream` after `position`, in order.
-    pub fn after(&self, stream: WriterId, position: u64) -> impl Iterator<Item = &Arc<Spooled>> {
+    pub fn after(
+        &self,
+        stream: WriterId,
+        position: u64,
+    ) -> impl Iterator<Item = &Arc<SpooledRecord>> {
         self.records.range(RecordKey::after(stream, position)).map(|(_, record)| record)
     }
 
@@ -156,7 +160,7 @@ impl RecordSpool {
     ) -> std::io::Result<()> {
         // `records` has one reference to a record, and `chains` one for each patch. Any further
         // reference belongs to a reader.
-        let is_unused = |_: &_, record: &mut Arc<Spooled>| {
+        let is_unused = |_: &_, record: &mut Arc<SpooledRecord>| {
             let patches = &record.header.patches;
             obsolete(&record.header)
                 && patches.iter().all(|patch| !live.contains(&patch.chain))

@@ -7,6 +7,9 @@
 //! their grace period has expired. A *pin* is a file's content with the record of its replicas. A
 //! replica that is no longer wanted is *released*, and its blocks are deleted without a grace
 //! period.
+//!
+//! A *session* is one mount of the volume, and only the session that *owns* a backend may delete
+//! there. A backend is *reconciled* once the session has compared its history with the local one.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -19,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::condemned::{self, Condemned};
 use super::mark::Mark;
 use super::nodes::fetch_missing_roots;
-use super::sweep::{Owners, Sweep};
+use super::sweep::{PinsByBlock, Sweep};
 use super::tracker::Tracker;
 use crate::backends::{Backend, Topic};
 use crate::metadata::{ContentRecord, EventKind, MetadataError};
@@ -43,7 +46,8 @@ const BLOCKS_PER_PAGE: usize = 1000;
 /// Number of pins per confirmation request to the other locations.
 const CONFIRM_BATCH: usize = 256;
 
-/// The time limit for metadata uploads in flight, beyond those of checkpoints.
+/// The time limit for metadata uploads in flight, which is extended while a checkpoint is being
+/// uploaded. Also limits the wait for the backends to be reconciled.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The time limit for the checkpoint to reach the backend, while it is not being uploaded.
@@ -114,8 +118,10 @@ pub(super) struct Pass<'p> {
     pub(super) shared: &'p Shared,
     pub(super) id: &'p BackendId,
     pub(super) backend: Arc<dyn Backend>,
+    /// Records the blocks that concurrent uploads use, which must not be deleted.
     pub(super) tracker: &'p Tracker,
     pub(super) checkpointer: &'p Checkpointer,
+    /// Receives the counts so far.
     pub(super) progress: &'p dyn Fn(&Collected),
     pub(super) volume: VolumeId,
     setting: CollectSetting,
@@ -123,6 +129,7 @@ pub(super) struct Pass<'p> {
 
 /// The result of the mark phase.
 pub(super) struct Marked {
+    /// The blocks that must stay on the backend.
     pub live: Mark,
     /// The blocks of unreferenced pins that still record a replica on the backend.
     pub spared: Mark,
@@ -209,17 +216,19 @@ impl BackendCollector {
             setting,
         };
 
-        // The history on a backend that was just added must first be compared with the local one.
+        // A backend that was just added must first be reconciled. Start the thread that does so.
         self.checkpointer.serve_backends();
         pass.check_preconditions(mode)?;
         fetch_missing_roots(shared)?;
         if matches!(mode, CollectMode::Delete(_)) {
             pass.delete_old_names()?;
-            pass.end_old_whole_points()?;
+            pass.expire_whole_points()?;
         }
 
-        let _watch = tracker.watch().ok_or_else(|| refusal("another GC pass is running there"))?;
-        // Force senders to query every block that they rely on, so that the tracker sees it.
+        let _tracking =
+            tracker.begin_pass().ok_or_else(|| refusal("another GC pass is running there"))?;
+        // Forget which DAG nodes are known to be complete on the backend. Uploads must then query
+        // every block that they rely on, so that the tracker sees it.
         shared.complete_nodes.forget(id);
         pass.wait_for_uploads()?;
         failpoint::reach("collect.begun");
@@ -241,7 +250,7 @@ impl BackendCollector {
         Ok(report)
     }
 
-    /// Runs the steps of a pass that follow the mark. The backend's tracker must still be watching.
+    /// Runs the steps of a pass that follow the mark. The tracker must still be recording.
     fn delete_garbage(
         &self,
         pass: &Pass<'_>,
@@ -262,7 +271,7 @@ impl BackendCollector {
         let condemned_since = self.condemned_since(id);
         let Garbage { due, in_grace } =
             pass.list_garbage(&mut mark, &condemned_since, grace, &mut report)?;
-        pass.keep_unlisted(&mut mark, &due)?;
+        pass.mark_unlisted_pins(&mut mark, &due)?;
         failpoint::reach("collect.listed");
 
         // Persist the list before deleting, so that a crash does not restart the grace periods.
@@ -273,11 +282,12 @@ impl BackendCollector {
         let mut sweep = Sweep { pass, mark: &mut mark, spared: &spared };
         // A replica must stay complete as long as its root exists.
         for node in in_grace.iter().filter(|block| block.cid.codec() == cid::DAG_PB) {
-            sweep.keep(&node.cid)?;
+            sweep.mark_subtree(&node.cid)?;
         }
 
+        // These blocks belong to no released replica, so the map of their pins is empty.
         let mut remaining = in_grace;
-        remaining.extend(sweep.delete(due, &Owners::new(), &mut report)?);
+        remaining.extend(sweep.delete(due, &PinsByBlock::new(), &mut report)?);
         condemned::store(&self.dir, id, &remaining, now_s)?;
         failpoint::reach("collect.compacting");
 
@@ -415,7 +425,7 @@ impl Pass<'_> {
     fn wait_for_uploads(&self) -> Result<()> {
         let mut deadline =
             LevelDeadline::new(Patience::WhileUploading, UPLOAD_DEADLINE, &self.shared.clock);
-        while !self.tracker.is_quiet() {
+        while !self.tracker.has_no_uploads() {
             self.check_running()?;
             if deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id)) {
                 return Err(
@@ -429,8 +439,10 @@ impl Pass<'_> {
     }
 
     /// Writes a checkpoint and waits for it to reach the backend, so that the newest checkpoint
-    /// there references no unmarked block. A full backend may take it only after the pass, and
-    /// until then its checkpoint may name deleted files whose blocks are gone.
+    /// there references no unmarked block.
+    ///
+    /// A full backend is not waited for. It may accept the checkpoint only after the pass, and
+    /// until then its old checkpoint may name deleted files whose blocks are gone.
     fn write_checkpoint(&self) -> Result<()> {
         let sequence = self.checkpointer.write_local()?;
         self.await_checkpoint(sequence)
@@ -441,6 +453,7 @@ impl Pass<'_> {
         self.checkpointer.note_awaited(sequence);
         let mut deadline =
             LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE, &self.shared.clock);
+        // A full backend may still accept the checkpoint in its reserved space.
         let is_full = || {
             let locations = self.shared.registry.locations();
             locations.get(self.id).is_some_and(|location| location.state == BackendState::Full)
@@ -466,26 +479,30 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Ends the whole points that the backend need not keep. A *whole point* is a restore point of
-    /// which it has all data. All of them end if it now holds only a share of the files. Otherwise,
-    /// those end that precede the newest one that a checkpoint has recorded there.
-    fn end_old_whole_points(&self) -> Result<()> {
+    /// Stops retaining the data of the old whole points on the backend. A *whole point* is a
+    /// restore point for which the backend has all the data.
+    ///
+    /// If the backend no longer receives every file, all its whole points expire. Otherwise the
+    /// newest one that a checkpoint on the backend records is kept, and the older ones expire.
+    fn expire_whole_points(&self) -> Result<()> {
         let namespace = &self.shared.namespace;
         let points = namespace.points.list();
-        let marks = points.whole_on(self.id);
-        let Some((_, newest)) = marks.last() else { return Ok(()) };
+        let whole_points = points.whole_on(self.id);
+        let Some((_, newest)) = whole_points.last() else { return Ok(()) };
 
-        if self.holds_only_a_share()? {
+        if self.is_excluded_from_some_files()? {
             namespace.whole.forget(self.id)?;
             let detail = "it no longer gets every file, so it keeps no whole state";
             let events = &self.shared.options.events;
             events.emit_at(EventKind::SettingChanged, self.id, self.id.as_str(), detail);
             return Ok(());
         }
-        if marks.len() == 1 {
+        if whole_points.len() == 1 {
             return Ok(());
         }
 
+        // Record the newest point in a checkpoint on the backend, using its reserved space if the
+        // first attempt does not succeed.
         let sequence = self.checkpointer.write_local()?;
         self.await_checkpoint(sequence)?;
         if !is_recorded(self.checkpointer, newest) {
@@ -493,7 +510,7 @@ impl Pass<'_> {
             self.await_checkpoint(sequence)?;
         }
 
-        let recorded = marks.iter().rfind(|(_, mark)| is_recorded(self.checkpointer, mark));
+        let recorded = whole_points.iter().rfind(|(_, mark)| is_recorded(self.checkpointer, mark));
         let Some((point, _)) = recorded else { return Ok(()) };
         match namespace.whole.unmark_before(self.id, point.number) {
             // A newer point has taken its place meanwhile, and the next pass continues from there.
@@ -503,7 +520,7 @@ impl Pass<'_> {
     }
 
     /// Returns whether a policy keeps any referenced content off the backend.
-    fn holds_only_a_share(&self) -> Result<bool> {
+    fn is_excluded_from_some_files(&self) -> Result<bool> {
         let locations = self.shared.registry.locations();
         if !locations.gets_every_file(self.id, &self.shared.policies.base()) {
             return Ok(true);
@@ -561,8 +578,9 @@ impl Pass<'_> {
                         Some(report.next_due_s.map_or(due_s, |next| next.min(due_s)));
                     garbage.in_grace.push(block);
                 } else {
+                    // The list of condemned blocks is full, so this one waits for a later pass.
                     report.more = true;
-                    self.keep(mark, &cid)?;
+                    self.mark_subtree(mark, &cid)?;
                 }
             }
 
@@ -577,8 +595,9 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns the roots whose replica on the backend is released and safe to delete.
-    pub(super) fn collectable(&self, roots: &[Cid]) -> Result<HashSet<Cid>> {
+    /// Returns the roots whose replica on the backend is released and safe to delete, after the
+    /// other locations have confirmed that they still hold theirs.
+    pub(super) fn deletable_replicas(&self, roots: &[Cid]) -> Result<HashSet<Cid>> {
         let mut collectable = HashSet::new();
         for roots in roots.chunks(CONFIRM_BATCH) {
             let confirmed = executor::confirm(self.shared, self.id, roots)?;

@@ -2,7 +2,10 @@
 //!
 //! A *pin* is a file's content with the record of its replicas. Besides the blocks of referenced
 //! pins, the live blocks include those of work in progress, of retained earlier versions, and of
-//! the metadata that the backend's *names* point to.
+//! the metadata that the backend's *names* (its named pointers to blocks) refer to.
+//!
+//! A replica is *released* when it is no longer wanted on the backend. A content is *lost* if it
+//! has no good replica and one of its DAG nodes cannot be read.
 //!
 //! A missed block would be deleted, so every approximation here keeps too much.
 //! `src/docs/design/garbage-collection.md` lists what is live, and why.
@@ -27,10 +30,11 @@ use crate::types::{Cid, cid};
 
 /// Maximum number of released replicas handled per pass. The rest stay marked as live.
 const MAX_RELEASED: usize = 4096;
-/// More lost files than this stop a pass, wherever they are.
+/// The number of lost contents that a pass tolerates. One more stops it, even if only restore
+/// points have them.
 const MAX_LOST: usize = 100_000;
-/// The filter of spared blocks is sized for this fraction of all blocks. An undersized filter only
-/// spares more blocks than necessary.
+/// The filter of spared blocks (see [`Marked::spared`]) is sized for the number of all blocks
+/// divided by this. An undersized filter only spares more blocks than necessary.
 const SPARED_DIVISOR: u64 = 8;
 
 impl Pass<'_> {
@@ -52,7 +56,7 @@ impl Pass<'_> {
             let is_released = record.is_given_up_at(self.id) && !in_progress.contains(root);
             if record.refs == 0 {
                 if self.has_replica_record(record) {
-                    self.keep_readable(&mut spared, root)?;
+                    self.mark_readable_subtree(&mut spared, root)?;
                 }
             } else if is_released && released.len() < MAX_RELEASED {
                 released.push(ReleasedPin { root: *root, record: record.clone() });
@@ -65,8 +69,9 @@ impl Pass<'_> {
             return Err(self.refusal(reason));
         }
 
-        // A content can lose its last reference during the scan above, and become needed in the
-        // same transaction. Reading this list afterwards finds it in at least one of the two.
+        // A content can lose its last reference during the scan above, and become a retained
+        // version in the same transaction. The retained versions are read after the scan, so that
+        // at least one of the two steps finds it.
         self.mark_retained_versions(&mut mark)?;
         Ok(Marked { live: mark, spared, released })
     }
@@ -87,7 +92,7 @@ impl Pass<'_> {
 
         let unqueued = self.shared.unqueued_uploads.lock().clone();
         for root in &unqueued {
-            self.keep_readable(mark, root)?;
+            self.mark_readable_subtree(mark, root)?;
         }
 
         for (_, staged) in namespace.staged()? {
@@ -98,8 +103,8 @@ impl Pass<'_> {
         Ok(in_progress)
     }
 
-    /// Marks the needed contents that the backend keeps, or on whose blocks a local version
-    /// depends.
+    /// Marks the earlier file versions that are retained on the backend, and those whose local copy
+    /// depends on blocks there.
     fn mark_retained_versions(&self, mark: &mut Mark) -> Result<()> {
         let namespace = &self.shared.namespace;
         let retention = Retention::new(namespace, self.shared.registry.locations());
@@ -108,7 +113,7 @@ impl Pass<'_> {
             if retention.is_kept_on(self.id, root, needs)?
                 || self.is_unsent_edit(&retention, root, needs)?
             {
-                self.keep_readable(mark, root)?;
+                self.mark_readable_subtree(mark, root)?;
             }
             Ok::<(), ReplicationError>(())
         })
@@ -127,7 +132,8 @@ impl Pass<'_> {
         outcome
     }
 
-    /// Returns whether a version is kept only as local changes to blocks on the backends.
+    /// Returns whether a version is retained locally, but the local store has only its root and
+    /// changed blocks. Its other blocks must then stay on the backends.
     fn is_unsent_edit(
         &self,
         retention: &Retention<'_>,
@@ -155,13 +161,14 @@ impl Pass<'_> {
         lost: &mut HashSet<Cid>,
     ) -> Result<()> {
         let has_no_copy = record.is_some_and(|record| record.good_copies().next().is_none());
-        // A failed walk would leave its nodes in `mark` as completely marked.
+        // Try the walk on a scratch mark first. A failed walk would leave nodes in `mark` that
+        // count as completely marked, although their descendants are not.
         if has_no_copy
             && lost.len() < MAX_LOST
             && self.mark_content(&mut Mark::new(0), root).is_err()
         {
             lost.insert(*root);
-            return self.keep_readable(mark, root);
+            return self.mark_readable_subtree(mark, root);
         }
         self.mark_content(mark, root)
     }
@@ -172,7 +179,7 @@ impl Pass<'_> {
         let is_node = id.codec() == cid::DAG_PB;
         if self.tracker.is_touched(id) {
             if is_node && !mark.is_walked(id) {
-                self.keep(mark, id)?;
+                self.mark_subtree(mark, id)?;
             }
             return Ok(true);
         }
@@ -191,7 +198,7 @@ impl Pass<'_> {
     }
 
     /// Marks a block that stays on the backend, and all its descendants.
-    pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
+    pub(super) fn mark_subtree(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
         let source = self.source();
         mark.complete_dag(id, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
@@ -205,8 +212,8 @@ impl Pass<'_> {
         record.good_copies().any(|copy| copy.backend == *self.id)
     }
 
-    /// Like [`Pass::keep`], but skips missing and corrupt nodes.
-    fn keep_readable(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
+    /// Like [`Pass::mark_subtree`], but skips missing and corrupt nodes.
+    fn mark_readable_subtree(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
         let source = self.source();
         mark.partial_dag(id, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
@@ -223,20 +230,21 @@ impl Pass<'_> {
 
     /// Marks the blocks of each unreferenced pin whose root is not due for deletion. A listing may
     /// omit the root, and the replica record is removed only together with the root.
-    pub(super) fn keep_unlisted(&self, mark: &mut Mark, due: &[Condemned]) -> Result<()> {
+    pub(super) fn mark_unlisted_pins(&self, mark: &mut Mark, due: &[Condemned]) -> Result<()> {
         let due: HashSet<[u8; 32]> = due.iter().map(|block| condemned::key(&block.cid)).collect();
         self.try_each_content(|root, record| {
             if record.refs == 0
                 && self.has_replica_record(record)
                 && !due.contains(&condemned::key(root))
             {
-                self.keep_readable(mark, root)?;
+                self.mark_readable_subtree(mark, root)?;
             }
             Ok(())
         })
     }
 
-    /// Marks the blocks reachable from the volume's names: claims, checkpoints and event files.
+    /// Marks the blocks reachable from the volume's names: ownership records (claims), checkpoints
+    /// and event files.
     fn mark_names(&self, mark: &mut Mark) -> Result<()> {
         let source = self.source();
         let unresolved = |referrer: &str, error: &dyn std::fmt::Display| {
@@ -274,19 +282,19 @@ impl Pass<'_> {
                     .cid
                     .parse()
                     .map_err(|error| unresolved("the newest checkpoint", &error))?;
-                self.keep_readable(mark, &root)?;
+                self.mark_readable_subtree(mark, &root)?;
             }
         }
 
-        if self.shared.registry.peers().is_some() || !self.checkpointer.diverged_heads().is_empty()
-        {
+        let is_in_cluster = self.shared.registry.peers().is_some();
+        if is_in_cluster || !self.checkpointer.diverged_heads().is_empty() {
             // Keep the checkpoints that are preserved as conflicts. They hold a former leader's
             // unacknowledged changes, which it may have uploaded since this session last examined
             // the backend.
             for (_, head) in Heads::read(&source, &self.volume)?.conflicts {
                 mark.block(&head.cid);
                 for root in &head.manifest.roots()? {
-                    self.keep_readable(mark, root)?;
+                    self.mark_readable_subtree(mark, root)?;
                 }
             }
         }
@@ -309,9 +317,9 @@ impl Pass<'_> {
         report: &mut Collected,
     ) -> Result<()> {
         let roots: Vec<Cid> = released.iter().map(|pin| pin.root).collect();
-        let due = self.collectable(&roots)?;
+        let deletable = self.deletable_replicas(&roots)?;
         for root in &roots {
-            if due.contains(root) {
+            if deletable.contains(root) {
                 report.released_copies += 1;
             } else {
                 self.mark_content(mark, root)?;

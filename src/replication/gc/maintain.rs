@@ -2,6 +2,7 @@
 //!
 //! A pack is an object that holds many blocks. Maintenance updates the stored index of the packs,
 //! deletes those that have been replaced, and checks the structure of a few others at each step.
+//! That check is the *scrub*, and a *round* is one scrub of all packs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,14 +40,14 @@ struct WritableBackend {
 impl BackendCollector {
     /// Returns the backend if it takes writes now.
     fn writable(&self, id: &BackendId) -> Option<WritableBackend> {
-        let (backend, down) = self.shared.registry.get_with_cancel(id)?;
+        let (backend, went_down) = self.shared.registry.get_with_cancel(id)?;
         let locations = self.shared.registry.locations();
         let takes_writes =
             locations.get(id).is_some_and(|location| location.available && !location.paused);
         if !takes_writes || backend.capabilities().read_only {
             return None;
         }
-        Some(WritableBackend { backend, calls: self.shared.calls.until(down) })
+        Some(WritableBackend { backend, calls: self.shared.calls.until(went_down) })
     }
 
     /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any
@@ -72,8 +73,10 @@ impl BackendCollector {
         let note = Note::PackScrub(id);
         let now = self.shared.clock.now();
         let Some(mut round) = notes.read::<ScrubRound>(&note)? else {
-            // The empty name sorts before every pack, so that the round starts with the first one.
-            let next = (apart(created, now) >= IMMEDIATE_SCRUB_AGE).then(String::new);
+            // No round is stored yet. A young volume records a completed one, and so waits for one
+            // scrub period. An older one starts at the empty name, which sorts before every pack.
+            let volume_age = apart(created, now);
+            let next = (volume_age >= IMMEDIATE_SCRUB_AGE).then(String::new);
             return Ok(notes.write(&note, &ScrubRound { started: now, next })?);
         };
 
@@ -91,6 +94,7 @@ impl BackendCollector {
     pub(crate) fn scrub_packs(&self, id: &BackendId, after: &str) -> Result<ScrubStep> {
         let WritableBackend { backend, calls } =
             self.writable(id).ok_or(ReplicationError::WentDown)?;
+        // The scrub is part of the interface of backends that can store a block twice.
         let Some(copies) = backend.second_copies() else { return Ok(ScrubStep::default()) };
 
         self.shared.registry.activity().note();

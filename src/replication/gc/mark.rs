@@ -23,6 +23,7 @@ type NodeKey = [u8; 16];
 
 /// The set of live blocks found so far.
 pub struct Mark {
+    /// A Bloom filter of the marked blocks.
     marks: MarkSet,
     /// The nodes visited by walks that load every node. Unlike `marks`, this set is exact.
     fully_walked: HashSet<NodeKey>,
@@ -59,7 +60,8 @@ impl Mark {
                 continue;
             }
 
-            // An inline node is not remembered, because its digest is no hash.
+            // The CID of an inline node holds the node's data in place of a hash, so a prefix of it
+            // does not identify the node. Visits to such nodes are not recorded.
             let block = match inline_block(&id) {
                 Some(block) => Some(block),
                 None if self.record_visit(&id, partial) => load(&id)?,

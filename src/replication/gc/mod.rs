@@ -1,16 +1,17 @@
 //! Mark-and-sweep garbage collection on backends.
 //!
 //! A *pin* is a file's content with the record of its replicas. A replica is *released* when it is
-//! no longer wanted on its backend. A block is *condemned* when a pass first finds it unmarked.
+//! no longer wanted on its backend. A block is *condemned* when a pass first finds it unmarked. A
+//! *name* is an entry on a backend that points to a block, such as a checkpoint's manifest.
 //!
 //! A pass over one backend has these steps:
 //!
 //! 1. Start tracking the blocks that are uploaded or queried ([`Tracker`]), and wait for metadata
 //!    uploads in flight.
 //! 2. Mark the live blocks: referenced pins (except released replicas that can be deleted), work in
-//!    progress, what the list of needed contents keeps there, and everything reachable from this
-//!    volume's names on the backend. An unreadable node aborts the pass, unless only restore
-//!    points have its file (`lost_files`).
+//!    progress, the earlier file versions that are retained there, and everything reachable from
+//!    this volume's names on the backend. An unreadable DAG node aborts the pass, unless only
+//!    restore points have its file (`lost_files`).
 //! 3. Publish a checkpoint that references no dead block.
 //! 4. Delete released replicas, confirming the remaining replicas before each batch. Blocks shared
 //!    with an unreferenced pin that still records a replica on the backend are spared.

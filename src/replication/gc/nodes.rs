@@ -14,7 +14,7 @@ use crate::runtime::on_threads;
 use crate::types::{Cid, cid};
 
 /// Number of content records that are read at a time.
-const PAGE: usize = 1000;
+const RECORDS_PER_PAGE: usize = 1000;
 /// Concurrent downloads.
 pub(super) const CONCURRENCY: usize = 16;
 
@@ -45,12 +45,12 @@ impl NodeReader<'_> {
     }
 }
 
-/// Downloads the roots of files into the local store. After a recovery a cache has none, and the
-/// mark would wait for one after the other.
+/// Downloads the root nodes of all files into the local store. After a recovery, a local store that
+/// is a cache has none of them, and the mark phase would download them one at a time.
 pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationError> {
     let mut after = None;
     loop {
-        let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
+        let page = shared.namespace.contents_page(after.as_ref(), RECORDS_PER_PAGE)?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = Some(*last);
 
@@ -83,8 +83,8 @@ fn fetch_concurrently(shared: &Shared, roots: Vec<Cid>) -> bool {
     let fetcher = &shared.fetcher;
     on_threads(threads, || {
         while let Some(root) = next_root() {
-            let is_kept = fetcher.block(&root).and_then(|_| fetcher.is_here(&root));
-            if !matches!(is_kept, Ok(true)) {
+            let is_stored = fetcher.block(&root).and_then(|_| fetcher.is_here(&root));
+            if !matches!(is_stored, Ok(true)) {
                 *queue.lock() = None;
             }
         }

@@ -11,8 +11,8 @@ use super::collector::Pass;
 use crate::replication::error::Result;
 use crate::replication::history::{manifest_prefix, older_names};
 
-/// Number of manifests whose names stay. It is more than a publisher keeps, so that a pass usually
-/// finds nothing to do.
+/// Number of manifests whose names stay. The upload of checkpoints deletes old names too, and keeps
+/// fewer than this, so a pass usually finds nothing to do.
 const KEPT_MANIFESTS: usize = 32;
 const CONCURRENT_DELETIONS: usize = 16;
 

@@ -1,12 +1,13 @@
-//! Drives the compaction that brings an encrypted backend up to date with the keyring.
+//! Re-encrypts a backend's data after its keyring (the set of encryption keys) has changed.
 //!
-//! Compaction rewrites the backend's packs of blocks, and encrypts them with the current key as it
-//! does so. It runs in short steps, before each of which the session checks that it still owns the
-//! backend.
+//! File data is stored in *packs*, which are objects that hold many blocks. On an encrypted
+//! backend, [`Backend::compact`] stores the current keyring and rewrites packs with the current
+//! key. It runs in short steps. Only one mount of a volume, the backend's *owner*, may write there,
+//! so each step begins with a check that this mount is still the owner.
 //!
-//! Compaction never rewrites the journal, whose segments keep the key that they were written with.
-//! The journal is retired instead: the session ends its stream on the backend, takes a checkpoint,
-//! and deletes the segments that the backend's checkpoint has made obsolete.
+//! Compaction never rewrites the *journal*, the log of changes since the last metadata checkpoint.
+//! Its files keep the key that they were written with, so they are deleted instead, once a new
+//! checkpoint has made them obsolete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,11 @@ impl BackendCollector {
         Ok(self.shared.registry.get(id).ok_or_else(unreachable)?)
     }
 
+    /// Returns a handle through which this thread can make blocking calls to `backend`.
+    fn blocking_client<'b>(&'b self, backend: &'b Arc<dyn Backend>) -> Source<'b> {
+        Source { backend, bridge: &self.shared.calls.bridge }
+    }
+
     /// Stores the current keyring on a backend, and re-encrypts for a few seconds. Returns whether
     /// another step would make progress.
     pub(crate) fn reencrypt_step(&self, id: &BackendId) -> Result<bool> {
@@ -34,17 +40,17 @@ impl BackendCollector {
         }
         let backend = self.reachable_backend(id)?;
 
-        // The publisher thread claims the backend for this session while reconciling it. Start that
-        // thread and await the reconciliation, so that the ownership check follows the claim. The
-        // check also runs if the wait fails or times out.
+        // Each backend has a background thread, which takes ownership of the backend while it
+        // compares the backend's history with the local one. Start that thread and wait for it, so
+        // that the check below does not come too early. The check also runs if the wait fails or
+        // times out.
         self.checkpointer.serve_backends();
         self.checkpointer.await_backend(id);
 
-        let calls = &self.shared.calls;
-        let source = Source { backend: &backend, bridge: &calls.bridge };
-        self.checkpointer.verify_claim(id, &source)?;
+        self.checkpointer.verify_claim(id, &self.blocking_client(&backend))?;
 
-        calls.wait(backend.compact())
+        let has_more_work = self.shared.calls.wait(backend.compact())?;
+        Ok(has_more_work)
     }
 
     /// Re-encrypts a backend's packs step by step, until another step would make no progress. Calls
@@ -59,11 +65,14 @@ impl BackendCollector {
     /// Deletes a backend's journal, which is never rewritten, once a checkpoint covers it.
     pub(crate) fn retire_journal(&self, id: &BackendId) -> Result<()> {
         let backend = self.reachable_backend(id)?;
-        self.checkpointer.streams().end(id);
-        let base = false;
-        self.checkpointer.checkpoint_within(base, CHECKPOINT_DEADLINE)?;
 
-        let source = Source { backend: &backend, bridge: &self.shared.calls.bridge };
-        self.checkpointer.trim_journal(id, &source)
+        // Stop appending to the newest journal file, so that it can be deleted too.
+        self.checkpointer.streams().end(id);
+
+        // A checkpoint of only the changes is enough; it need not be a full one (a base).
+        let force_base = false;
+        self.checkpointer.checkpoint_within(force_base, CHECKPOINT_DEADLINE)?;
+
+        self.checkpointer.trim_journal(id, &self.blocking_client(&backend))
     }
 }

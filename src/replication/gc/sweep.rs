@@ -15,7 +15,6 @@ use super::mark::Mark;
 use super::nodes::CONCURRENCY;
 use crate::backends::Layout;
 use crate::content::{Node, inline_block, parse_node};
-
 use crate::replication::error::Result;
 use crate::replication::machine::DeletionCheck;
 use crate::runtime::{failpoint, in_parallel};
@@ -30,11 +29,11 @@ const RELEASE_GROUP_BLOCKS: usize = BATCH_OF_PACKS;
 
 /// Maps each block to the pins whose released replica contains it. A block without an entry is
 /// ordinary garbage.
-pub(super) type Owners = HashMap<Cid, Vec<Cid>>;
+pub(super) type PinsByBlock = HashMap<Cid, Vec<Cid>>;
 
 /// Returns the pins whose released replica contains `block`.
-fn pins_of<'o>(owners: &'o Owners, block: &Cid) -> &'o [Cid] {
-    owners.get(block).map_or(&[], Vec::as_slice)
+fn pins_of<'o>(pins_by_block: &'o PinsByBlock, block: &Cid) -> &'o [Cid] {
+    pins_by_block.get(block).map_or(&[], Vec::as_slice)
 }
 
 /// The deleting phase of one pass.
@@ -57,20 +56,26 @@ impl Sweep<'_> {
     ) -> Result<()> {
         let pass = self.pass;
         let roots: Vec<Cid> = released.iter().map(|pin| pin.root).collect();
-        let due = pass.collectable(&roots)?;
-        for ReleasedPin { root, record } in released.iter().filter(|pin| !due.contains(&pin.root)) {
+        let deletable = pass.deletable_replicas(&roots)?;
+        for ReleasedPin { root, record } in
+            released.iter().filter(|pin| !deletable.contains(&pin.root))
+        {
             pass.mark_content(self.mark, root)?;
+            // Queue the verification of the other replicas, so that a later pass can delete this
+            // one.
             pass.shared.machine.verify_others(root, record);
             report.waiting_copies += 1;
         }
 
         // Group small replicas, since a request costs the same for one block or many.
         let mut blocks = Vec::new();
-        let mut owners = Owners::new();
+        let mut pins_by_block = PinsByBlock::new();
         let mut group = Vec::new();
-        for ReleasedPin { root, record } in released.iter().filter(|pin| due.contains(&pin.root)) {
+        for ReleasedPin { root, record } in
+            released.iter().filter(|pin| deletable.contains(&pin.root))
+        {
             for block in self.blocks_of(root, record.tsize)? {
-                let pins = owners.entry(block.cid).or_default();
+                let pins = pins_by_block.entry(block.cid).or_default();
                 if pins.is_empty() {
                     blocks.push(block);
                 }
@@ -80,33 +85,33 @@ impl Sweep<'_> {
             group.push(*root);
             if blocks.len() >= RELEASE_GROUP_BLOCKS {
                 let blocks = std::mem::take(&mut blocks);
-                self.release(blocks, &std::mem::take(&mut owners), &group, report)?;
+                self.delete_replicas(blocks, &std::mem::take(&mut pins_by_block), &group, report)?;
                 group.clear();
             }
         }
 
-        self.release(blocks, &owners, &group, report)
+        self.delete_replicas(blocks, &pins_by_block, &group, report)
     }
 
     /// Deletes the replicas of a group of pins, and removes the records of those deleted
     /// completely.
-    fn release(
+    fn delete_replicas(
         &mut self,
         blocks: Vec<Condemned>,
-        owners: &Owners,
+        pins_by_block: &PinsByBlock,
         group: &[Cid],
         report: &mut Collected,
     ) -> Result<()> {
         let pass = self.pass;
         debug_assert_eq!(
             blocks.len(),
-            owners.len(),
+            pins_by_block.len(),
             "a released block is listed twice or has no pin"
         );
 
-        let kept = self.delete(blocks, owners, report)?;
+        let kept = self.delete(blocks, pins_by_block, report)?;
         let partly_kept: HashSet<&Cid> =
-            kept.iter().filter_map(|block| owners.get(&block.cid)).flatten().collect();
+            kept.iter().filter_map(|block| pins_by_block.get(&block.cid)).flatten().collect();
         let is_retained = |root: &&Cid| partly_kept.contains(root) || pass.tracker.is_touched(root);
         let gone: Vec<Cid> = group.iter().filter(|root| !is_retained(root)).copied().collect();
         pass.shared.machine.deleted(&gone, pass.id)?;
@@ -115,8 +120,11 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Returns a pin's blocks, nodes first. `tsize` is their total size. For a very large file, the
-    /// leaves are capped at the limit of one pass; the rest become orphans that a listing finds.
+    /// Returns a pin's blocks, inner nodes first. `tsize` is their total size. `since_s` is 0 in
+    /// each, because a released replica has no grace period.
+    ///
+    /// For a very large file, the leaves are capped at the limit of one pass. The rest become
+    /// ordinary garbage, which a listing finds.
     fn blocks_of(&self, root: &Cid, tsize: u64) -> Result<Vec<Condemned>> {
         let mut nodes = Vec::new();
         let mut leaves = Vec::new();
@@ -156,7 +164,7 @@ impl Sweep<'_> {
     pub fn delete(
         &mut self,
         blocks: Vec<Condemned>,
-        owners: &Owners,
+        pins_by_block: &PinsByBlock,
         report: &mut Collected,
     ) -> Result<Vec<Condemned>> {
         let (nodes, leaves): (Vec<_>, Vec<_>) =
@@ -170,7 +178,7 @@ impl Sweep<'_> {
 
         for generation in order.iter().map(Vec::as_slice).chain(std::iter::once(&leaves[..])) {
             for batch in generation.chunks(batch_len) {
-                kept.extend(self.delete_batch(batch, owners, report)?);
+                kept.extend(self.delete_batch(batch, pins_by_block, report)?);
                 (self.pass.progress)(report);
             }
         }
@@ -231,13 +239,13 @@ impl Sweep<'_> {
     fn delete_batch(
         &mut self,
         batch: &[Condemned],
-        owners: &Owners,
+        pins_by_block: &PinsByBlock,
         report: &mut Collected,
     ) -> Result<Vec<Condemned>> {
         let pass = self.pass;
         pass.check_ownership()?;
 
-        let due = self.prepare_deletion(batch, owners)?;
+        let due = self.prepare_deletion(batch, pins_by_block)?;
         failpoint::reach("collect.rows");
 
         let gone: HashSet<Cid> = if due.is_empty() {
@@ -249,15 +257,16 @@ impl Sweep<'_> {
         failpoint::reach("collect.deleted");
 
         let mut kept = Vec::new();
+        // The number of blocks of released replicas that stay because other pins share them.
         let mut of_others = 0;
         for block in batch {
             if gone.contains(&block.cid) {
                 report.deleted_blocks += 1;
                 report.deleted_bytes += block.bytes;
-            } else if !pins_of(owners, &block.cid).is_empty() && self.is_shared(&block.cid) {
+            } else if !pins_of(pins_by_block, &block.cid).is_empty() && self.is_shared(&block.cid) {
                 of_others += 1;
             } else {
-                self.keep(&block.cid)?;
+                self.mark_subtree(&block.cid)?;
                 kept.push(*block);
             }
         }
@@ -274,18 +283,22 @@ impl Sweep<'_> {
 
     /// Returns the blocks of a batch that may be deleted, after it has durably removed the replica
     /// records of the unreferenced pins among them.
-    fn prepare_deletion(&self, batch: &[Condemned], owners: &Owners) -> Result<Vec<Cid>> {
+    fn prepare_deletion(
+        &self,
+        batch: &[Condemned],
+        pins_by_block: &PinsByBlock,
+    ) -> Result<Vec<Cid>> {
         let pass = self.pass;
         let candidates: HashSet<Cid> =
-            batch.iter().flat_map(|block| pins_of(owners, &block.cid)).copied().collect();
-        let confirmed = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
+            batch.iter().flat_map(|block| pins_of(pins_by_block, &block.cid)).copied().collect();
+        let confirmed = pass.deletable_replicas(&candidates.into_iter().collect::<Vec<_>>())?;
 
         let mut due = Vec::new();
         let mut has_changed_records = false;
         for block in batch {
             // Keep blocks that other pins need, and all blocks of a replica whose release is no
             // longer confirmed.
-            let pins = pins_of(owners, &block.cid);
+            let pins = pins_of(pins_by_block, &block.cid);
             let is_needed = if pins.is_empty() {
                 self.mark.contains(&block.cid)
             } else {
@@ -299,7 +312,8 @@ impl Sweep<'_> {
             // replica. A referenced pin keeps its root, unless its replica is released.
             let check = pass.shared.machine.let_go(&block.cid, pass.id)?;
             has_changed_records |= check == DeletionCheck::Changed;
-            if check != DeletionCheck::Wanted || pins.contains(&block.cid) {
+            let is_released_root = pins.contains(&block.cid);
+            if check != DeletionCheck::Wanted || is_released_root {
                 due.push(block.cid);
             }
         }
@@ -318,7 +332,7 @@ impl Sweep<'_> {
     }
 
     /// Marks a block that stays on the backend, and all its descendants.
-    pub fn keep(&mut self, id: &Cid) -> Result<()> {
-        self.pass.keep(self.mark, id)
+    pub fn mark_subtree(&mut self, id: &Cid) -> Result<()> {
+        self.pass.mark_subtree(self.mark, id)
     }
 }

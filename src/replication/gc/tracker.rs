@@ -1,8 +1,8 @@
 //! Protects the blocks that uploads write or rely on while garbage collection runs.
 //!
-//! The mark phase cannot see concurrent uploads, and a sender skips blocks that the backend reports
-//! as present. The tracker therefore never deletes a block that was queried or uploaded since the
-//! pass began, and holds back such calls while a batch is being deleted.
+//! The mark phase cannot see concurrent uploads, and an upload skips blocks that the backend
+//! reports as present. The tracker therefore never deletes a *touched* block: one that was queried
+//! or uploaded since the pass began. It also holds back such calls while a batch is being deleted.
 //!
 //! A deletion that failed or got no response is *unconfirmed*, and may still take effect. For a
 //! while, queries and uploads of those blocks fail, so that no upload relies on one of them.
@@ -31,8 +31,8 @@ const MAX_UNCONFIRMED_DELETES: usize = 4096;
 /// Tracks the block accesses of one backend, across reopenings.
 #[derive(Debug, Default)]
 pub struct Tracker {
-    /// Held exclusively while a batch is deleted.
-    gate: tokio::sync::RwLock<()>,
+    /// Held exclusively while a batch is deleted, and shared while blocks are recorded as touched.
+    deletion_lock: tokio::sync::RwLock<()>,
     state: Mutex<State>,
     /// The number of metadata uploads in flight.
     uploads: AtomicUsize,
@@ -47,7 +47,7 @@ struct State {
 }
 
 /// Middleware that reports a backend's calls to its [`Tracker`].
-pub struct Tracked {
+pub struct TrackingMiddleware {
     tracker: Arc<Tracker>,
 }
 
@@ -67,11 +67,11 @@ impl Drop for Upload<'_> {
 
 /// Guard that keeps the tracker recording touched blocks.
 #[derive(Debug)]
-pub struct Watch<'t> {
+pub struct PassGuard<'t> {
     tracker: &'t Tracker,
 }
 
-impl Drop for Watch<'_> {
+impl Drop for PassGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.tracker.state.lock();
         debug_assert!(state.touched.is_some(), "a pass ended that was not being tracked");
@@ -82,28 +82,29 @@ impl Drop for Watch<'_> {
 impl Tracker {
     /// Wraps a backend so that its calls are tracked.
     pub fn wrap(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Arc<dyn Backend> {
-        Arc::new(Wrapped::new(backend, Tracked { tracker: Arc::clone(self) }))
+        Arc::new(Wrapped::new(backend, TrackingMiddleware { tracker: Arc::clone(self) }))
     }
 
-    /// Registers a metadata upload. A pass waits for it, so that its name is visible.
+    /// Registers a metadata upload until the guard is dropped. A pass waits for such uploads before
+    /// it marks, so that it finds their blocks through the names that they store last.
     pub fn upload(&self) -> Upload<'_> {
         self.uploads.fetch_add(1, Ordering::AcqRel);
         Upload { tracker: self }
     }
 
     /// Starts tracking for a GC pass. Returns `None` if a pass is already running.
-    pub fn watch(&self) -> Option<Watch<'_>> {
+    pub fn begin_pass(&self) -> Option<PassGuard<'_>> {
         let mut state = self.state.lock();
         if state.touched.is_some() {
             return None;
         }
         // Requesting the most entries yields the largest filter that the memory limit allows.
         state.touched = Some(MarkSet::new(u64::MAX, TOUCHED_BYTES));
-        Some(Watch { tracker: self })
+        Some(PassGuard { tracker: self })
     }
 
     /// Returns true if no metadata upload is in flight.
-    pub fn is_quiet(&self) -> bool {
+    pub fn has_no_uploads(&self) -> bool {
         self.uploads.load(Ordering::Acquire) == 0
     }
 
@@ -121,10 +122,10 @@ impl Tracker {
         backend: &dyn Backend,
         cids: &[Cid],
     ) -> Result<Vec<Cid>, BackendError> {
-        let _exclusive = self.gate.write().await;
+        let _exclusive = self.deletion_lock.write().await;
         let untouched: Vec<Cid> = {
             let state = self.state.lock();
-            // Without a watch, accesses are unknown, so nothing is deleted.
+            // Outside a pass, accesses are unknown, so nothing is deleted.
             let touched = |cid: &Cid| state.touched.as_ref().is_none_or(|set| set.contains(cid));
             cids.iter().filter(|cid| !touched(cid)).copied().collect()
         };
@@ -161,7 +162,7 @@ impl Tracker {
     /// Protects `cids` for the rest of the pass. Waits while a batch is being deleted, and fails if
     /// an unconfirmed deletion may still remove one of them.
     async fn touch(&self, cids: &[Cid]) -> Result<(), BackendError> {
-        let _shared = self.gate.read().await;
+        let _shared = self.deletion_lock.read().await;
         let state = self.state.lock();
         if let Some(touched) = &state.touched {
             for cid in cids {
@@ -185,7 +186,7 @@ impl Tracker {
 }
 
 #[async_trait]
-impl Around for Tracked {
+impl Around for TrackingMiddleware {
     async fn around<T: Send + 'static>(
         &self,
         _: Operation,
@@ -226,8 +227,8 @@ mod tests {
             "nothing is deleted without a watch"
         );
 
-        let watch = tracker.watch().unwrap();
-        assert!(tracker.watch().is_none(), "only one watch at a time");
+        let pass = tracker.begin_pass().unwrap();
+        assert!(tracker.begin_pass().is_none(), "only one watch at a time");
         tracked.presence(&[queried.cid]).await.unwrap();
         tracked.put(&put).await.unwrap();
         tracked.put_many(std::slice::from_ref(&known)).await.unwrap();
@@ -235,8 +236,8 @@ mod tests {
 
         let left = [true, true, true, false];
         assert_eq!(cids.map(|cid| inner.contains(&cid)), left);
-        drop(watch);
-        assert!(tracker.watch().is_some());
+        drop(pass);
+        assert!(tracker.begin_pass().is_some());
     }
 
     #[tokio::test]
@@ -247,19 +248,19 @@ mod tests {
         let late = block(1);
         let other = block(2);
         tracked.put(&late).await.unwrap();
-        let watch = tracker.watch().unwrap();
+        let pass = tracker.begin_pass().unwrap();
         inner.fail(Operation::DeleteMany, ErrorKind::Timeout);
         assert!(tracker.delete(&*tracked, &[late.cid]).await.is_err());
 
         inner.heal();
-        drop(watch);
+        drop(pass);
         assert!(tracked.put(&late).await.is_err(), "the delete may still be in flight");
         assert!(tracked.presence(&[late.cid]).await.is_err());
         tracked.put(&other).await.unwrap();
         assert_eq!(tracked.presence(&[other.cid]).await.unwrap(), [Presence::Present(10)]);
 
         // A later, confirmed deletion removes the uncertainty.
-        let _watch = tracker.watch().unwrap();
+        let _pass = tracker.begin_pass().unwrap();
         assert_eq!(tracker.delete(&*tracked, &[late.cid]).await.unwrap(), [late.cid]);
         tracked.put(&late).await.unwrap();
     }

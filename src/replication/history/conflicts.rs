@@ -112,7 +112,8 @@ impl Conflicts {
         self.unresolved.lock().clone()
     }
 
-    /// Returns whether `head` is the other side of a conflict, or an ancestor of one.
+    /// Returns whether `head` is the other side of a conflict, or an ancestor of one. Leftovers do
+    /// not count.
     pub fn contain(&self, head: &Manifest) -> bool {
         self.unresolved
             .lock()
@@ -135,7 +136,7 @@ impl Conflicts {
         self.add_named(&format!("-{LEFTOVER}"), head, sources)
     }
 
-    /// Like [`Self::add`], for a head that has a [`Conflict::name`].
+    /// Like [`Self::add`], for a head that a backend lists under `name`. See [`Conflict::name`].
     pub fn add_named(
         &self,
         name: &str,
@@ -148,8 +149,9 @@ impl Conflicts {
             !existing.is_leftover
                 && Version::of(&existing.head.manifest).is_in(&head.manifest.versions)
         };
-        let is_leftover = name.rsplit_once('-').is_some_and(|(_, end)| end == LEFTOVER)
-            && !self.unresolved.lock().iter().any(continues_conflict);
+        let is_named_leftover = name.rsplit_once('-').is_some_and(|(_, end)| end == LEFTOVER);
+        let is_leftover =
+            is_named_leftover && !self.unresolved.lock().iter().any(continues_conflict);
 
         // A leftover does not stand in for a real conflict, because it expires.
         let covers_head = |existing: &Conflict| {
@@ -181,6 +183,8 @@ impl Conflicts {
 
         replace_file(&conflict.dir.join(MANIFEST), &head.bytes, 0o600)?;
         self.unresolved.lock().push(conflict.clone());
+
+        // The new conflict replaces its ancestors, but only if its checkpoint is complete.
         if conflict.is_complete() {
             self.remove_where(|existing| {
                 existing.id != conflict.id && conflict.contains(&existing.head.manifest)

@@ -1,8 +1,11 @@
 //! Reads the manifests that a backend's names point to.
 //!
+//! A *manifest* lists the files of one metadata checkpoint: a *base* with all rows, and *deltas*
+//! with later changes. A *name* is an entry on a backend that points to a CID.
+//!
 //! A *head* is a manifest from which a history can be continued: the newest one on a backend, or a
 //! diverged one that was preserved as a conflict. The journal records after it can be applied to
-//! it.
+//! it. They hold changed rows, and *patches*, which are edits of file data.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -46,6 +49,7 @@ pub(crate) struct Head {
 /// The journal that was read for a head.
 #[derive(Debug, Clone)]
 pub(crate) struct AppliedJournal {
+    /// The records that were downloaded.
     copy: Arc<JournalCopy>,
     /// The manifest's last delta, if it was built from records. No backend has that file.
     delta: Option<Bytes>,
@@ -92,13 +96,15 @@ impl Head {
         journal.copy.has_inner_damage()
     }
 
-    /// Returns whether the patches of this head come from the journals of all surveyed backends.
+    /// Returns whether a journal was applied to this head, and no backend's part of it was left
+    /// unread.
     pub fn has_read_journals(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| !journal.copy.is_partial())
     }
 
     /// Downloads and decodes the manifest with the CID `id`.
     pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self> {
+        // A listing reports a name whose value is damaged with the CID of empty content.
         if *id == cid::of_nothing() {
             return Err(BackendError::new(ErrorKind::Corrupt, "the name is damaged").into());
         }
@@ -122,7 +128,7 @@ impl Head {
         self.download_tables(sources, dir, None)
     }
 
-    /// Like [`Self::download`], but does without the events if no source has them intact.
+    /// Like [`Self::download`], but omits the event log if no source has it intact.
     pub fn download_essentials(&self, sources: &[Source<'_>], dir: &Path) -> Result<()> {
         self.download_tables(sources, dir, Some(Table::Events))
     }

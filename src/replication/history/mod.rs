@@ -3,10 +3,10 @@
 //! A *manifest* describes one checkpoint, and a *head* is the newest manifest of a history. A
 //! *session* is one mount of the volume, and the *tree* is its local metadata.
 //!
-//! Every session writes its manifests under a new writer id, and each manifest carries a version
-//! vector of the sessions that it descends from. Histories are compared by these vectors. Sequence
-//! numbers only order the manifests of one history: an old copy of a volume folder reaches any
-//! number if it is used for long enough.
+//! Every session writes its manifests under a new writer id. Each manifest carries a *version
+//! vector*, which maps each session that it descends from to the last sequence number that it
+//! includes. Histories are compared by these vectors. Sequence numbers only order the manifests of
+//! one history: an old copy of a volume folder reaches any number if it is used for long enough.
 
 mod conflicts;
 mod heads;
@@ -71,11 +71,11 @@ pub(crate) enum Relation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BackendNote {
-    /// The id in its marker.
+    /// The random id that is stored on the backend to identify it, whatever its URL.
     pub marker: Option<Uuid>,
     /// Its URL, without credentials.
     pub url: Option<String>,
-    /// The session of this folder that last claimed it.
+    /// The session of this folder that last took ownership of the backend.
     pub claim: Option<String>,
     /// Its newest manifest.
     pub head: Option<Version>,
@@ -134,6 +134,7 @@ impl LocalHistory {
             vector: namespace.notes.read(&Note::Lineage)?.unwrap_or_default(),
             last_change: namespace.notes.read(&Note::LastChange)?.flatten(),
         };
+        // The stored history is current unless a release that stores none has written checkpoints.
         let is_current = known <= history.highest();
         if let Some(Version { writer, sequence }) = namespace.notes.read(&Note::LastRecord)? {
             history.merge(&[(writer, sequence)].into());
@@ -206,17 +207,16 @@ impl LocalHistory {
     /// checkpoint.
     pub fn relation(&self, head: &Manifest, dirty: bool) -> Relation {
         if self.contains(head) {
-            Relation::Known
-        } else if !dirty && self.last_change.as_ref().is_none_or(|last| last.is_in(&head.versions))
-        {
-            Relation::Ahead
-        } else {
-            Relation::Diverged
+            return Relation::Known;
         }
+
+        let has_last_change =
+            self.last_change.as_ref().is_none_or(|last| last.is_in(&head.versions));
+        if !dirty && has_last_change { Relation::Ahead } else { Relation::Diverged }
     }
 
-    /// Compares `head` with the tree. Changes that are in no local checkpoint do not diverge from a
-    /// head that has their journal records.
+    /// Compares `head` with the tree. Unlike [`Self::relation`], this does not count changes since
+    /// the last local checkpoint as diverged if `head` includes their journal records.
     pub fn relation_to(
         &self,
         head: &Manifest,
@@ -230,14 +230,17 @@ impl LocalHistory {
             return Ok(relation);
         }
 
+        // The uncommitted writes of each file must be in the journal too, as a chain of patches
+        // that ends at the file's current size and modification time.
         let all_journaled = namespace.staged()?.iter().all(|(ino, staged)| {
             namespace.chains.get(*ino).is_some_and(|chain| chain.ends_at(staged.size, staged.mtime))
         });
         Ok(if all_journaled { Relation::Ahead } else { Relation::Diverged })
     }
 
-    /// Returns whether files changed after the last checkpoint (and before the snapshot of
-    /// `until`). Creating the root directory of a new tree is not a change.
+    /// Returns whether files changed after the last checkpoint. If `until` is given, only the
+    /// changes before that token was taken count. Creating the root directory of a new tree is not
+    /// a change.
     pub fn has_marked_changes(
         &self,
         namespace: &Namespace,

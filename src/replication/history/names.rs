@@ -1,9 +1,11 @@
 //! The names under which a backend lists the manifests of a volume.
 //!
-//! Each manifest has the name `manifest-<sequence>`. The journal before the newest one is trimmed,
-//! so losing that name would lose changes. It therefore has a *second name*, which ends with a
-//! checksum of its value: a flipped bit can leave a valid CID, and the checksum shows which of two
-//! is right.
+//! A *manifest* describes one metadata checkpoint, and a *name* is an entry on a backend that
+//! points to a CID. Each manifest has the name `manifest-<sequence>`.
+//!
+//! The journal before the newest manifest is deleted, so losing its name would lose changes. It
+//! therefore has a *second name*, which ends with a checksum of the CID. A flipped bit can turn a
+//! CID into another valid one; if the two names disagree, the checksum shows which is right.
 
 use std::collections::BTreeMap;
 

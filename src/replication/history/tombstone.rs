@@ -1,4 +1,4 @@
-//! The mark that a writer leaves on a backend when it removes it from the volume.
+//! The *tombstone* that the volume's writer leaves on a backend which it removes from the volume.
 //!
 //! Its name, `manifest-<sequence>-removed`, is listed with the manifests, so looking for it costs
 //! no request. A later manifest cancels it: the backend was added again, or the removal was
@@ -25,7 +25,8 @@ pub(crate) struct BackendList {
     pub sequence: u64,
     /// The writer's URLs by id, without credentials.
     pub backends: BTreeMap<String, String>,
-    /// Marker ids, which tell a reused id from another address of the same backend.
+    /// The random id that is stored on each backend. It shows whether a backend id now stands for
+    /// other storage, or for the same storage at another address.
     pub markers: BTreeMap<BackendId, Uuid>,
 }
 

@@ -1,4 +1,7 @@
-//! Passes the damage that a node's reads have found to its cluster's leader, which repairs it.
+//! Reports damaged copies to a cluster's leader, which repairs them.
+//!
+//! Any node can find a corrupt or missing copy while it reads, but only the leader repairs copies
+//! on the backends. The other nodes queue each finding as a [`Damage`], and send it to the leader.
 
 use crate::replication::error::Result;
 use crate::replication::fetch::replica_locations::ReplicaLocations;
@@ -6,11 +9,11 @@ use crate::replication::replicator::Replicator;
 use crate::replication::scrub::suspects::Damage;
 use crate::types::{Block, Cid};
 
-/// The number of findings in one report.
+/// The maximum number of findings in one report.
 const MAX_REPORTED: usize = 64;
 
 impl Replicator {
-    /// Passes the next findings to `report`, and keeps them if it fails.
+    /// Passes the next queued findings to `report`. They stay queued if it fails.
     pub(crate) fn report_damage<E>(
         &self,
         report: impl FnOnce(&[Damage]) -> Result<(), E>,
@@ -18,7 +21,8 @@ impl Replicator {
         self.shared.fetcher.suspects.report(MAX_REPORTED, report)
     }
 
-    /// Treats another node's findings as this one's. Each copy is read again before it is replaced.
+    /// On the leader, repairs what another node has reported. Each copy is read again before it is
+    /// replaced.
     pub(crate) fn repair_reported(&self, found: &[Damage]) {
         for damage in found.iter().take(MAX_REPORTED) {
             if let Err(error) = self.repair_one(damage) {
@@ -29,6 +33,7 @@ impl Replicator {
         self.shared.scheduler.notify();
     }
 
+    /// Queues the verification of a damaged replica, or repairs a single block at once.
     fn repair_one(&self, damage: &Damage) -> Result<()> {
         let fetcher = &self.shared.fetcher;
         let cid: Cid = damage.cid.parse().map_err(std::io::Error::other)?;
