@@ -1,7 +1,9 @@
 //! Simulates the loss of one or more locations, one pin record at a time and without I/O.
 //!
 //! A *location* is a backend or the local store, and a *pin* is a file's content with the record of
-//! its replicas.
+//! its replicas. A pin's policy sets a minimum and a target number of replicas.
+//!
+//! Create a [`Loss`], pass every pin to [`Loss::add`], and read the totals from its fields.
 //!
 //! Surviving locations keep their current state, and a lost local store is replaced by an empty
 //! disk. Re-replication is forecast by the planner, and consumes free space as it proceeds.
@@ -74,12 +76,13 @@ pub enum Harm {
 #[derive(Debug)]
 pub struct Loss {
     /// The lost locations.
-    gone: Vec<BackendId>,
+    lost_locations: Vec<BackendId>,
     /// The locations as they are now.
     before: Locations,
     /// The surviving locations, whose free space shrinks as the simulation places replicas.
     after: Locations,
     now: Timestamp,
+    /// Maximum age of a verification that allows the planner to release another replica.
     proof_age: Duration,
     /// Number of pins examined.
     pub contents: u64,
@@ -123,7 +126,7 @@ impl Loss {
     pub fn new(gone: &[BackendId], moment: &Moment<'_>) -> Self {
         let locations = moment.places;
         Self {
-            gone: gone.to_vec(),
+            lost_locations: gone.to_vec(),
             now: moment.now,
             proof_age: moment.proof_age,
             before: locations.clone(),
@@ -147,10 +150,11 @@ impl Loss {
         self.contents += 1;
         let min = usize::from(policy.min);
         let target = usize::from(policy.target);
+        // Replicas in the same failure domain count as one.
         let replicas_before = self.before.held(&record.copies, policy.distinct).len();
         if replicas_before == 0 {
             // Data held only by the local cache is lost with the cache.
-            if self.gone.iter().any(BackendId::is_local) && self.before.is_local_cache() {
+            if self.lost_locations.iter().any(BackendId::is_local) && self.before.is_local_cache() {
                 self.lost.add(record);
                 self.list_affected(Harm::Lost, root);
             } else {
@@ -160,14 +164,15 @@ impl Loss {
         }
 
         let mut surviving = record.clone();
-        surviving.copies.retain(|copy| !self.gone.contains(&copy.backend));
+        surviving.copies.retain(|copy| !self.lost_locations.contains(&copy.backend));
         if surviving.copies.len() == record.copies.len() {
+            // None of the lost locations has a replica.
             return;
         }
 
-        let held = self.after.held(&surviving.copies, policy.distinct);
-        let falls_below_min = held.len() < min && replicas_before >= min;
-        let falls_below_target = held.len() < target && replicas_before >= target;
+        let replicas_after = self.after.held(&surviving.copies, policy.distinct).len();
+        let falls_below_min = replicas_after < min && replicas_before >= min;
+        let falls_below_target = replicas_after < target && replicas_before >= target;
         if falls_below_min {
             self.below_min.add(record);
         }
@@ -192,7 +197,7 @@ impl Loss {
             self.list_affected(harm, root);
         }
 
-        if !held.is_empty() {
+        if replicas_after > 0 {
             self.forecast_repair(root, &surviving, policy);
         }
     }
@@ -326,9 +331,9 @@ impl Loss {
     /// Returns the number of surviving locations that are reachable.
     #[must_use]
     pub fn left(&self) -> usize {
-        let gone = |id: &BackendId| self.gone.contains(id);
-        let survives =
-            |location: &&Candidate| location.state != BackendState::Down && !gone(&location.id);
+        let survives = |location: &&Candidate| {
+            location.state != BackendState::Down && !self.lost_locations.contains(&location.id)
+        };
         self.after.all.iter().filter(survives).count()
     }
 }

@@ -3,7 +3,8 @@
 //! The replication queue moves only the present contents of files. Before a backend is removed, the
 //! earlier versions that only it holds must be moved too, or they would be lost with it.
 //!
-//! A *listed* restore point is one that users can see. Only the versions in those are moved.
+//! A *location* is a backend or the local store. A *listed* restore point is one that users can
+//! see. Only the versions in those are moved.
 
 use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;
@@ -33,7 +34,7 @@ impl<'e> Evacuation<'e> {
     }
 
     /// Visits the unreferenced contents of listed points that have a replica at one of `locations`.
-    fn each_version_at(
+    fn for_each_version_at(
         &self,
         locations: &[BackendId],
         visit: &mut dyn FnMut(&Cid, &ContentRecord),
@@ -59,7 +60,7 @@ impl<'e> Evacuation<'e> {
         };
 
         let mut tally = VersionTally::default();
-        self.each_version_at(locations, &mut |_, record| {
+        self.for_each_version_at(locations, &mut |_, record| {
             if !record.good_copies().any(|copy| is_remaining(&copy.backend)) {
                 tally.versions += 1;
                 tally.bytes = tally.bytes.saturating_add(record.size);
@@ -68,8 +69,9 @@ impl<'e> Evacuation<'e> {
         Ok(tally)
     }
 
-    /// Copies the versions that no other backend has off `from`, preferably to `successor`. Without
-    /// any backend that takes them, they go to the local store. Returns what only `from` still has.
+    /// Copies the versions of which `from` is the only backend to another one, preferably
+    /// `successor`. If no backend accepts them, they go to the local store. Returns the versions
+    /// that still depend on `from` afterwards.
     pub fn run(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
         copy_in_rounds(
             || self.plan(from, successor),
@@ -88,15 +90,17 @@ impl<'e> Evacuation<'e> {
         let is_readable = locations.get(from).is_some_and(|location| location.readable);
 
         let mut round = Round::default();
-        self.each_version_at(std::slice::from_ref(from), &mut |root, record| {
-            let is_elsewhere =
+        self.for_each_version_at(std::slice::from_ref(from), &mut |root, record| {
+            let is_on_other_backend =
                 locations.lasting_holders(record).any(|location| location.id != *from);
-            if round.is_full() || is_elsewhere || !(is_readable || record.is_here()) {
+            let is_in_local_store = record.is_here();
+            let has_source = is_readable || is_in_local_store;
+            if round.is_full() || is_on_other_backend || !has_source {
                 return;
             }
 
             let backend = sole_destination(self.shared, &locations, root, record, successor);
-            let local = if record.is_here() { None } else { locations.local_replica() };
+            let local = if is_in_local_store { None } else { locations.local_replica() };
             if let Some(index) = backend.or(local) {
                 round.add(&locations.all[index].id, root);
             }

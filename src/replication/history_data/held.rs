@@ -1,11 +1,12 @@
 //! Replicates the earlier versions of files in held restore points, as their policies require.
 //!
-//! A *hold* protects a restore point from expiry.
+//! A *restore point* is an earlier state of the tree, and a *hold* protects one from expiry.
 //!
-//! The replication queue covers only referenced contents, and a hold does not always take
-//! references. The automatic hold after a mass change takes none, because that would download
-//! everything that was deleted and count it in the status. A user's hold takes none to a version
-//! that only a cache has.
+//! The replication queue covers only the contents (file versions) whose reference count is above
+//! zero, and a hold does not always increment that count. The automatic hold after a mass change
+//! never does, because that would download everything that was deleted and count it in the status.
+//! A user's hold does not for a version that only a cache has. This module uploads the versions
+//! that the queue therefore leaves out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ const MAX_PASS_INTERVAL: Duration = Duration::from_hours(1);
 /// The inputs of a pass. A change calls for another pass.
 #[derive(Default, PartialEq, Eq)]
 struct PassInputs {
+    /// The numbers of the held restore points.
     held_points: Vec<u64>,
     /// The backends that take uploads.
     backends: Vec<BackendId>,
@@ -38,6 +40,7 @@ pub(crate) struct HeldCopies {
     shared: Arc<Shared>,
     last_inputs: PassInputs,
     last_start: Instant,
+    /// The thread of the latest pass, which may have finished.
     pass: Option<JoinHandle<()>>,
 }
 
@@ -110,10 +113,10 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
         // A cache has no replica records. If its index cannot be read, the upload reports that.
         let is_cached = || shared.fetcher.is_here(root).unwrap_or(true);
         let has_source = || record.good_copies().any(|copy| is_readable(&copy.backend));
-        let destinations = destinations(shared, &locations, root, &record);
+        let destinations = choose_destinations(shared, &locations, root, &record);
         if !destinations.is_empty() && (has_source() || is_cached()) {
-            for number in destinations {
-                round.add(&locations.all[number].id, root);
+            for index in destinations {
+                round.add(&locations.all[index].id, root);
             }
         }
         Ok::<(), MetadataError>(())
@@ -122,7 +125,7 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
 }
 
 /// Returns the indexes of the backends that would get a copy if a file referred to the content.
-fn destinations(
+fn choose_destinations(
     shared: &Shared,
     locations: &Locations,
     root: &Cid,
@@ -134,20 +137,22 @@ fn destinations(
         locations.lasting_holders(record).filter_map(|location| locations.number(&location.id));
     let holders: Vec<usize> = holders.collect();
 
-    let lacks_copy = |number: &usize| {
-        let location = &locations.all[*number];
-        !holders.contains(number)
+    let lacks_copy = |index: &usize| {
+        let location = &locations.all[*index];
+        !holders.contains(index)
             && location.takes(bytes)
             && locations.gets_every_file(&location.id, &policy)
     };
+    // Backends that get every file come first, regardless of the policy's number of copies.
     let mut chosen: BTreeSet<usize> =
         locations.complete.iter().copied().filter(lacks_copy).collect();
 
     let mut covered = DomainSet::default();
-    for number in holders.iter().chain(&chosen).copied().chain(locations.local_replica()) {
-        covered.insert(locations.domain(number, policy.distinct));
+    for index in holders.iter().chain(&chosen).copied().chain(locations.local_replica()) {
+        covered.insert(locations.domain(index, policy.distinct));
     }
 
+    // Add backends until the copies are in as many failure domains as the policy's target.
     let wanted = Wanted {
         root,
         bytes,

@@ -1,9 +1,14 @@
-//! Keeps the data of earlier states where it is needed.
+//! Stores the data of earlier file versions where it is needed.
 //!
-//! The replication queue covers only referenced contents. `retention` decides where the others are
-//! kept, `held` replicates those of held points, `sole_copies` moves them off a local store that is
-//! filling up, `evacuation` moves them off a backend that is leaving, and `whole` maintains the
-//! last whole state of each backend.
+//! A *content* is the data of one version of a file, and a *restore point* is an earlier state of
+//! the whole tree. The replication queue covers only the contents that a file refers to now. These
+//! modules look after the others:
+//!
+//! - `retention` decides which locations must keep them.
+//! - `held` replicates those of the restore points that are protected from expiry.
+//! - `sole_copies` uploads them from a local store that is filling up.
+//! - `evacuation` copies them off a backend that is about to be removed.
+//! - `whole` keeps, for each backend, a restore point of which that backend has all data.
 
 mod backlog;
 pub(super) mod evacuation;

@@ -1,8 +1,16 @@
 //! Decides which locations must keep a content that no file refers to any more.
 //!
-//! Such a content may still be needed: by a restore point, as the fallback of a file whose new
-//! content is not uploaded yet, or as the base of patches in the journal. Each reason is a
-//! [`Need`], and each binds different locations.
+//! A *content* is the data of one version of a file, identified by its root CID, and a *location*
+//! is a backend or the local store. An unreferenced content may still be needed, and each reason is
+//! a [`Need`]:
+//!
+//! - `Listed`, `Held`: it is in a restore point that users can see, or that must not expire.
+//! - `Whole`: it is in the last restore point of which some backend has all data.
+//! - `Goal`: it is in the restore point that some backend is catching up to.
+//! - `Fallback`: a recovery uses it if the file's new content, its *successor*, cannot be found.
+//! - `ChainBase`: the journal has edits that must be applied to it.
+//!
+//! Each reason binds different locations.
 
 use std::sync::Arc;
 
@@ -11,8 +19,7 @@ use crate::replication::machine::Locations;
 use crate::store::MarkSet;
 use crate::types::{BackendId, Cid};
 
-/// Contents per transaction.
-const BATCH: usize = 1024;
+const CONTENTS_PER_TRANSACTION: usize = 1024;
 /// A set of needed contents is a filter with false positives, each of which keeps a content that
 /// could go. It is sized for this many times the number of contents, to make them rare.
 const NEEDED_SET_FACTOR: u64 = 4;
@@ -35,7 +42,8 @@ impl<'r> Retention<'r> {
         Self { namespace, locations }
     }
 
-    /// Returns whether a content is not yet wherever its policy puts it.
+    /// Returns whether the replication of a content is unfinished: no backend has it, it has too
+    /// few copies, an unreachable backend that gets every file lacks it, or it is still queued.
     pub fn is_waiting(&self, root: &Cid) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(false) };
         // Nothing is queued for an unplugged disk, so the backends that get every file are checked
@@ -64,8 +72,11 @@ impl<'r> Retention<'r> {
                 Need::ChainBase => true,
                 Need::Listed | Need::Held => has_copy,
                 Need::Whole(backend) => has_copy && backend == id,
-                Need::Goal(backend) => has_copy && (backend == id || self.lacks(backend, &record)),
-                Need::Fallback { successor } => has_copy && self.awaits(id, successor)?,
+                // Other backends keep their copies as sources until `backend` has one.
+                Need::Goal(backend) => {
+                    has_copy && (backend == id || self.lacks_trusted_copy(backend, &record))
+                }
+                Need::Fallback { successor } => has_copy && self.awaits_upload(id, successor)?,
             };
             if is_kept {
                 return Ok(true);
@@ -74,8 +85,9 @@ impl<'r> Retention<'r> {
         Ok(false)
     }
 
-    /// Removes a backend's replica records of its fallbacks, and of the versions in listed points
-    /// that another backend has too, so that its garbage collection frees them.
+    /// Frees space on a backend by removing its replica records of fallbacks, and of the versions
+    /// in listed points that another backend has too. Its garbage collection then deletes their
+    /// blocks.
     pub fn abandon_earlier_versions(&self, id: &BackendId) -> Result<(), MetadataError> {
         let needed = &self.namespace.needed;
         let pins = self.namespace.stats().pins;
@@ -96,7 +108,7 @@ impl<'r> Retention<'r> {
             if !indispensable.contains(root) && self.is_kept_on(id, root, needs)? {
                 batch.push(*root);
             }
-            if batch.len() == BATCH {
+            if batch.len() == CONTENTS_PER_TRANSACTION {
                 self.forget_replicas(id, &std::mem::take(&mut batch))?;
             }
             Ok::<(), MetadataError>(())
@@ -117,15 +129,15 @@ impl<'r> Retention<'r> {
                 .lasting_holders(&record)
                 .any(|location| location.id != *id && location.readable)
         };
-        let is_elsewhere = self.namespace.content(root)?.is_some_and(is_on_another);
+        let is_redundant = self.namespace.content(root)?.is_some_and(is_on_another);
 
-        let mut binding = needs.to_vec();
-        binding.retain(|need| match need {
+        let mut binding_needs = needs.to_vec();
+        binding_needs.retain(|need| match need {
             Need::Fallback { .. } => false,
-            Need::Listed | Need::Held => !is_elsewhere,
+            Need::Listed | Need::Held => !is_redundant,
             Need::Whole(_) | Need::Goal(_) | Need::ChainBase => true,
         });
-        self.is_kept_on(id, root, &binding)
+        self.is_kept_on(id, root, &binding_needs)
     }
 
     fn forget_replicas(&self, id: &BackendId, roots: &[Cid]) -> Result<(), MetadataError> {
@@ -159,18 +171,18 @@ impl<'r> Retention<'r> {
         let is_reachable = self.locations.lasting_holders(record).any(|location| location.readable);
         needs.iter().any(|need| match need {
             Need::Listed | Need::Held => !is_reachable,
-            Need::Goal(backend) => self.lacks(backend, record),
+            Need::Goal(backend) => self.lacks_trusted_copy(backend, record),
             Need::Whole(_) | Need::Fallback { .. } | Need::ChainBase => false,
         })
     }
 
     /// Returns whether a backend has no replica that counts, or that will count once it is back.
-    fn lacks(&self, id: &BackendId, record: &ContentRecord) -> bool {
+    fn lacks_trusted_copy(&self, id: &BackendId, record: &ContentRecord) -> bool {
         !self.locations.has_trusted_copy(record, id)
     }
 
     /// Returns whether a backend lacks a content that is still being replicated.
-    fn awaits(&self, id: &BackendId, root: &Cid) -> Result<bool, MetadataError> {
+    fn awaits_upload(&self, id: &BackendId, root: &Cid) -> Result<bool, MetadataError> {
         let has_copy = self.namespace.content(root)?.is_some_and(|record| has_copy_at(&record, id));
         Ok(!has_copy && self.is_waiting(root)?)
     }

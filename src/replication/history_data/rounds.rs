@@ -18,6 +18,7 @@ const MAX_COPIES_PER_ROUND: usize = 8192;
 #[derive(Default)]
 pub(super) struct Round {
     roots: BTreeMap<BackendId, BTreeSet<Cid>>,
+    /// The total size of the sets in `roots`.
     copies: usize,
 }
 

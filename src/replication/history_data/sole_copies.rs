@@ -26,6 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Uploads the versions that only the local store has, in background passes that run one at a time.
 pub(crate) struct SoleCopies {
     shared: Arc<Shared>,
+    /// The thread of the latest pass, which may have finished.
     pass: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -56,10 +57,7 @@ impl SoleCopies {
         }
 
         let shared = Arc::clone(&self.shared);
-        let work = move || match copy_in_rounds(
-            || plan(&shared),
-            |backend, roots| upload(&shared, backend, roots),
-        ) {
+        let work = move || match run_pass(&shared) {
             Ok(()) | Err(ReplicationError::ShuttingDown) => {}
             Err(error) => tracing::warn!(%error, "cannot upload the data of the restore points"),
         };
@@ -86,13 +84,19 @@ impl SoleCopies {
     }
 }
 
+/// Uploads each sole copy to one backend.
+fn run_pass(shared: &Shared) -> Result<(), ReplicationError> {
+    copy_in_rounds(|| plan(shared), |backend, roots| upload(shared, backend, roots))
+}
+
 fn is_sole_copy(
     shared: &Shared,
     root: &Cid,
     record: &ContentRecord,
     needs: &[Need<'_>],
 ) -> Result<bool, MetadataError> {
-    // A version with deltas can be rebuilt from them, and they are replicated like files.
+    // A version that is also stored as differences (*deltas*) from another content can be rebuilt
+    // from them, and they are replicated like files.
     Ok(needs.contains(&Need::Listed)
         && record.refs == 0
         && !record.is_elsewhere()
@@ -114,6 +118,7 @@ fn destination(
     sole_destination(shared, locations, root, record, None)
 }
 
+/// Chooses a backend for each of the next sole copies.
 fn plan(shared: &Shared) -> Result<Round, MetadataError> {
     let locations = shared.registry.locations();
     let mut round = Round::default();
@@ -124,9 +129,9 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
             && is_sole_copy(shared, root, &record, needs)?
             // If the store's index cannot be read, the upload reports that.
             && shared.fetcher.is_here(root).unwrap_or(true)
-            && let Some(number) = destination(shared, &locations, root, &record)
+            && let Some(index) = destination(shared, &locations, root, &record)
         {
-            round.add(&locations.all[number].id, root);
+            round.add(&locations.all[index].id, root);
         }
 
         Ok::<(), MetadataError>(())

@@ -13,7 +13,8 @@ use crate::types::{BackendId, Cid};
 /// Contents per batch, which is recorded in one transaction.
 const BATCH: usize = 64;
 
-/// Shows the contents of a batch to garbage collection until their replicas are recorded.
+/// A guard that registers the contents of a batch as being uploaded. Garbage collection reads that
+/// list, because their replicas are not recorded yet.
 struct InFlight<'s> {
     shared: &'s Shared,
     roots: &'s [Cid],
@@ -88,7 +89,8 @@ fn tasks_for(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<Vec<Task>
             continue;
         }
 
-        // Unlike a repair, a plain upload would trust the blocks of a damaged or suspect replica.
+        // If the backend has a replica that was not released (given up for deletion), it is damaged
+        // or suspect. A plain upload would trust its blocks, and a repair does not.
         let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
         let is_suspect = copies.any(|copy| copy.state != CopyState::Released);
         let job = if is_suspect { Job::Repair } else { Job::Send };

@@ -1,14 +1,18 @@
 //! Advances the *whole point* of each backend: the newest restore point of which it has all data.
 //!
-//! A backend gets metadata at once and data later, so the newest state on one that lags has gaps.
-//! Its garbage collection therefore keeps its whole point, until it has the next one:
+//! A *restore point* is an earlier state of the tree, and a *content* is the data of one version of
+//! a file. A backend gets metadata at once and contents later, so the newest state on a backend
+//! that lags has gaps. Its garbage collection therefore keeps the data of its whole point, until
+//! the backend has reached the next one in these steps:
 //!
 //! 1. The newest point becomes the backend's *goal*.
 //! 2. The replication queue uploads the contents that were referenced at that time.
 //! 3. Those that were *superseded* first, because their files changed again, have left that queue.
 //!    They are uploaded here, unless a newer goal makes that unnecessary.
-//! 4. The point gets the backend's mark. The next checkpoint records that on the backend, and only
-//!    then does the previous whole point end.
+//! 4. The point is *marked* as whole on the backend. The next checkpoint (a copy of the metadata)
+//!    records the mark on the backend, and only then is the previous whole point given up.
+//!
+//! Messages and the manual call the whole point the backend's "last whole state".
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -35,14 +39,13 @@ use crate::store::LocalStore;
 use crate::types::{BackendId, ByteSize, Cid, Timestamp};
 
 /// A backend that lacks more contents than this gets no goal until it has caught up further.
-const MAX_AWAITED: u64 = 16_384;
-/// Superseded contents per upload.
-const MAX_UPLOADED: usize = 4096;
+const MAX_AWAITED_CONTENTS: u64 = 16_384;
+const MAX_CONTENTS_PER_UPLOAD: usize = 4096;
 /// The longest time for which newer goals are tried, before superseded contents are uploaded.
 const MAX_UPLOAD_DELAY: Duration = Duration::from_mins(10);
 /// The longest pause between two scans of the versions or of the queue for one backend.
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(30);
-/// Data that is kept only for a goal may take this part of the local disk, or of a cache.
+/// Data that is kept only for a goal may fill a tenth of the local disk, or a quarter of a cache.
 const DISK_DIVISOR: u64 = 10;
 const CACHE_DIVISOR: u64 = 4;
 
@@ -53,11 +56,14 @@ pub(in crate::replication) fn is_recorded(checkpointer: &Checkpointer, mark: &Wh
 
 /// A backend's progress towards its next whole point. Times are those of the points' clock.
 struct GoalProgress {
-    /// The backend's `trusted_since` at the last step. A change invalidates `awaited`.
+    /// The backend's `trusted_since` at the last step: verifications before that time do not count.
+    /// If it changes, the backend may have lost data, so `awaited` is out of date.
     trusted_since: Timestamp,
     /// The time at which the backend was first found behind the newest point.
     behind_since_s: u64,
+    /// The earliest time of the next scan for contents that the backend lacks.
     next_scan_s: u64,
+    /// What the replication queue has yet to upload for the goal, or `None` if that is unknown.
     awaited: Option<AwaitedContents>,
     /// The running upload of superseded contents. Its result is whether it has stored any.
     upload: Option<JoinHandle<bool>>,
@@ -79,7 +85,8 @@ impl GoalProgress {
     }
 }
 
-/// The referenced contents that a backend lacked after the moment of its goal.
+/// The referenced contents that a backend lacked at some time after its goal was created. They are
+/// removed from the end as the backend receives them.
 struct AwaitedContents {
     /// The number of the goal's restore point.
     goal: u64,
@@ -88,15 +95,16 @@ struct AwaitedContents {
 
 /// The contents of a point that have been superseded, and that a backend lacks.
 #[derive(Default)]
-struct Missing {
-    /// The first of these contents.
+struct MissingContents {
+    /// At most [`MAX_CONTENTS_PER_UPLOAD`] of these contents.
     roots: HashSet<Cid>,
+    /// The stored size of the missing contents, including those that do not fit in `roots`.
     bytes: u64,
     /// Whether one of the contents is stored nowhere, so that the point can never be whole.
     is_lost: bool,
 }
 
-impl Missing {
+impl MissingContents {
     fn is_empty(&self) -> bool {
         self.roots.is_empty() && !self.is_lost
     }
@@ -137,7 +145,8 @@ impl WholePoints {
         });
         let Some((point, _)) = found else { return Ok(None) };
 
-        // A damaged replica may be one of that point's.
+        // Any damaged replica could belong to that point, so the point is no longer known to be
+        // whole.
         if self.has_damaged_replica(id)? {
             return Ok(None);
         }
@@ -176,6 +185,7 @@ impl WholePoints {
         let is_empty = self.namespace().stats().files == 0;
 
         for location in self.ready_backends(&locations) {
+            // An empty volume needs a whole point only to replace an earlier one.
             if (!is_empty || !points.whole_on(&location.id).is_empty())
                 && self.has_caught_up(&location.id)?
             {
@@ -192,19 +202,19 @@ impl WholePoints {
 
         for location in self.ready_backends(&locations) {
             let points = self.namespace().points.list();
-            if let Some(newest) = next_point(&points, location)
+            if let Some(newest) = next_point_to_mark(&points, location)
                 && self.has_caught_up(&location.id)?
-                && self.missing(&locations, &location.id, newest.number)?.is_empty()
+                && self.missing_contents(&locations, &location.id, newest.number)?.is_empty()
             {
-                self.mark(location, newest.number)?;
+                self.mark_whole(location, newest.number)?;
                 progress_by_backend.remove(&location.id);
             }
         }
         Ok(())
     }
 
-    /// Takes the next step for each backend. It waits for none of them. `interval` is that of the
-    /// periodic points.
+    /// Takes the next step for each backend, without waiting for any of them. `interval` is the
+    /// time between two periodic restore points.
     pub fn step(&self, interval: Duration) -> Result<()> {
         let mut progress_by_backend = self.progress_by_backend.lock();
         let locations = self.shared.registry.locations();
@@ -217,13 +227,13 @@ impl WholePoints {
             if !is_ready && points.goal_of(&location.id).is_none() {
                 continue;
             }
-            let Some(newest) = next_point(&points, location) else { continue };
+            let Some(newest) = next_point_to_mark(&points, location) else { continue };
 
             let progress = progress_by_backend.entry(location.id.clone()).or_insert_with(|| {
                 GoalProgress::new(location.trusted_since, points.clock.seconds())
             });
 
-            let mut step = Step {
+            let mut step = GoalStep {
                 whole: self,
                 locations: &locations,
                 location,
@@ -232,11 +242,13 @@ impl WholePoints {
                 progress,
             };
             match step.run(newest, is_ready) {
-                Ok(true) => {
+                Ok(StepOutcome::Marked) => {
                     progress_by_backend.remove(&location.id);
                 }
-                // The point has just been removed, and the next step takes another.
-                Ok(false) | Err(ReplicationError::Metadata(MetadataError::NotFound)) => {}
+                // `NotFound` means that the point has just been removed. The next step takes
+                // another.
+                Ok(StepOutcome::Pending)
+                | Err(ReplicationError::Metadata(MetadataError::NotFound)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -252,14 +264,15 @@ impl WholePoints {
         self.namespace().whole.forget(id)
     }
 
-    /// Returns the size of the contents that a backend's whole point has, and no file.
+    /// Returns the size of the contents in a backend's whole point that no file refers to any more.
     pub fn superseded_bytes(&self, id: &BackendId) -> Result<u64, MetadataError> {
         let namespace = self.namespace();
         let points = namespace.points.list();
         let Some((point, _)) = points.whole_on(id).first().copied() else { return Ok(0) };
 
         let mut bytes = 0u64;
-        namespace.whole.each_changed_content(point.number, &|_| Ok(false), &mut |root| {
+        let has_blocks = |_: &Cid| Ok(false);
+        namespace.whole.each_changed_content(point.number, &has_blocks, &mut |root| {
             let record = namespace.content(root)?.filter(|record| record.refs == 0);
             bytes = bytes.saturating_add(record.map_or(0, |record| record.stored_bytes()));
             Ok(())
@@ -275,23 +288,28 @@ impl WholePoints {
         }
 
         let policy = self.shared.policies.base();
-        let being_checked = registry.backend_table().read().returned();
+        let awaiting_return_check = registry.backend_table().read().returned();
         let is_ready = |location: &&Candidate| {
             !location.id.is_local()
                 && location.readable
                 && !location.given_up
                 && location.state != BackendState::ReadOnly
                 && locations.gets_every_file(&location.id, &policy)
-                && !being_checked.contains(&location.id)
+                && !awaiting_return_check.contains(&location.id)
                 && self.checkpointer.is_reconciled(&location.id)
         };
         locations.all.iter().filter(is_ready).collect()
     }
 
     /// Returns what a backend lacks of the files that have changed since a point.
-    fn missing(&self, locations: &Locations, id: &BackendId, point: u64) -> Result<Missing> {
+    fn missing_contents(
+        &self,
+        locations: &Locations,
+        id: &BackendId,
+        point: u64,
+    ) -> Result<MissingContents> {
         let namespace = self.namespace();
-        let mut missing = Missing::default();
+        let mut missing = MissingContents::default();
         if namespace.points.is_current(point)? {
             return Ok(missing);
         }
@@ -311,7 +329,7 @@ impl WholePoints {
                 None => missing.is_lost = true,
             }
 
-            if missing.roots.len() < MAX_UPLOADED {
+            if missing.roots.len() < MAX_CONTENTS_PER_UPLOAD {
                 missing.roots.insert(*root);
             }
             Ok(())
@@ -326,10 +344,12 @@ impl WholePoints {
         record.good_copies().next().is_some() || self.store.contains(root).unwrap_or(true)
     }
 
-    /// Marks point `number` as whole on a backend. The mark that a checkpoint has recorded there
-    /// stays, and so does one that may be on its way. Otherwise, on a busy volume, each mark would
-    /// be replaced before it was recorded.
-    fn mark(&self, location: &Candidate, number: u64) -> Result<()> {
+    /// Marks point `number` as whole on a backend.
+    ///
+    /// Two earlier marks stay: the newest one that a checkpoint has recorded on the backend, and
+    /// the next one if a checkpoint that is under way may have it. Otherwise, on a busy volume,
+    /// each mark would be replaced before it was recorded.
+    fn mark_whole(&self, location: &Candidate, number: u64) -> Result<()> {
         let namespace = self.namespace();
         let points = namespace.points.list();
         let last_started_checkpoint = namespace.noted_checkpoint()?;
@@ -367,7 +387,7 @@ impl WholePoints {
 }
 
 /// Returns the newest point, if it is later than the backend's whole point and worth marking.
-fn next_point<'p>(points: &'p Points, location: &Candidate) -> Option<&'p RestorePoint> {
+fn next_point_to_mark<'p>(points: &'p Points, location: &Candidate) -> Option<&'p RestorePoint> {
     let newest = points.newest_finished()?;
     let is_wanted = match points.whole_on(&location.id).last() {
         Some((point, mark)) => {
@@ -378,6 +398,7 @@ fn next_point<'p>(points: &'p Points, location: &Candidate) -> Option<&'p Restor
     is_wanted.then_some(newest)
 }
 
+/// Returns the text of the alarm for a backend that cannot keep up with the changes.
 fn outpaced_message(id: &BackendId) -> String {
     format!(
         "Files change faster than backend \"{id}\" receives them, so its last whole state does not \
@@ -385,22 +406,31 @@ fn outpaced_message(id: &BackendId) -> String {
     )
 }
 
+/// The result of one [`GoalStep`].
+enum StepOutcome {
+    /// The goal has been marked as whole.
+    Marked,
+    /// The backend needs further steps.
+    Pending,
+}
+
 /// One step of one backend towards its goal.
-struct Step<'s> {
+struct GoalStep<'s> {
     whole: &'s WholePoints,
     locations: &'s Locations,
     location: &'s Candidate,
     points: &'s Points,
+    /// The time between two periodic restore points.
     interval: Duration,
     progress: &'s mut GoalProgress,
 }
 
-impl Step<'_> {
+impl GoalStep<'_> {
     /// Advances the backend as far as is possible now. `newest` is the next candidate for its whole
-    /// point. Returns whether a point has been marked as whole.
-    fn run(&mut self, newest: &RestorePoint, is_ready: bool) -> Result<bool> {
+    /// point, and `is_ready` says whether it is among [`WholePoints::ready_backends`].
+    fn run(&mut self, newest: &RestorePoint, is_ready: bool) -> Result<StepOutcome> {
         if self.is_uploading() {
-            return Ok(false);
+            return Ok(StepOutcome::Pending);
         }
         if self.progress.trusted_since != self.location.trusted_since {
             self.progress.trusted_since = self.location.trusted_since;
@@ -408,22 +438,25 @@ impl Step<'_> {
         }
 
         let goal = self.points.goal_of(&self.location.id).unwrap_or(newest);
-        if !is_ready || !self.has_queued_contents(goal.number)? {
-            self.wait(goal, is_ready)?;
-            return Ok(false);
+        if !is_ready || !self.has_received_queued_contents(goal.number)? {
+            self.supervise_waiting_goal(goal, is_ready)?;
+            return Ok(StepOutcome::Pending);
         }
 
+        // If files have changed since the goal, their superseded contents must be found by a scan.
+        // While that is not due yet, keep the goal, and keep the volume from going idle.
         let is_current = self.whole.namespace().points.is_current(goal.number)?;
         if !is_current && !self.try_begin_scan() {
             self.whole.shared.registry.activity().note();
             self.set_goal(goal.number)?;
-            return Ok(false);
+            return Ok(StepOutcome::Pending);
         }
 
-        let missing = self.whole.missing(self.locations, &self.location.id, goal.number)?;
+        let missing =
+            self.whole.missing_contents(self.locations, &self.location.id, goal.number)?;
         if missing.is_empty() {
-            self.whole.mark(self.location, goal.number)?;
-            return Ok(true);
+            self.whole.mark_whole(self.location, goal.number)?;
+            return Ok(StepOutcome::Marked);
         }
 
         // A newer point may need no upload at all, so those are tried for some time.
@@ -439,7 +472,7 @@ impl Step<'_> {
         } else {
             self.set_goal(newest.number)?;
         }
-        Ok(false)
+        Ok(StepOutcome::Pending)
     }
 
     /// Collects the result of a finished upload. Returns whether one is still running.
@@ -490,7 +523,7 @@ impl Step<'_> {
     }
 
     /// Returns whether the backend has every content that has been referenced ever since the goal.
-    fn has_queued_contents(&mut self, goal: u64) -> Result<bool> {
+    fn has_received_queued_contents(&mut self, goal: u64) -> Result<bool> {
         let namespace = self.whole.namespace();
         let id = &self.location.id;
 
@@ -499,13 +532,14 @@ impl Step<'_> {
         } else if self.progress.awaited.as_ref().is_none_or(|awaited| awaited.goal != goal) {
             self.progress.awaited = None;
             if self.points.clock.seconds() >= self.progress.next_scan_s {
-                let lacking = namespace.whole.lacking_contents(id, MAX_AWAITED)?;
+                let lacking = namespace.whole.lacking_contents(id, MAX_AWAITED_CONTENTS)?;
                 self.progress.awaited = lacking.map(|roots| AwaitedContents { goal, roots });
             }
         }
         let Some(awaited) = &mut self.progress.awaited else { return Ok(false) };
 
-        // A content that has lost its references is among the goal's versions, if the goal has it.
+        // A content that has lost its references need not be awaited. If the goal has it, it is
+        // found and uploaded with the other superseded contents.
         while let Some(root) = awaited.roots.last() {
             let record = namespace.content(root)?;
             if record.is_some_and(|record| {
@@ -518,9 +552,10 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Keeps the goal within its budget while the backend receives the queued contents or is
-    /// offline, and reports a backend that has no space for them.
-    fn wait(&mut self, goal: &RestorePoint, is_ready: bool) -> Result<()> {
+    /// Handles a backend that is still receiving the queued contents, or is not ready. Drops a goal
+    /// that is unattainable or keeps too much local data, and raises an alarm if the backend has no
+    /// space or does not catch up.
+    fn supervise_waiting_goal(&mut self, goal: &RestorePoint, is_ready: bool) -> Result<()> {
         let id = &self.location.id;
         if is_ready && self.progress.awaited.is_some() {
             self.set_goal(goal.number)?;
@@ -531,8 +566,9 @@ impl Step<'_> {
             return Ok(());
         }
 
+        // An unlisted point is hidden from users, and keeps its data only for the sake of backends.
         if goal.is_unlisted && goal.goal_of.contains(id) {
-            let missing = self.whole.missing(self.locations, id, goal.number)?;
+            let missing = self.whole.missing_contents(self.locations, id, goal.number)?;
             if missing.is_lost || missing.bytes > self.whole.goal_budget()? {
                 self.whole.namespace().whole.set_goal(id, None)?;
                 if is_ready {
@@ -553,7 +589,7 @@ impl Step<'_> {
     fn watch_backlog(&mut self) {
         let id = &self.location.id;
         let lacking = self.whole.namespace().whole.lacking_count(id);
-        if lacking <= MAX_AWAITED {
+        if lacking <= MAX_AWAITED_CONTENTS {
             return;
         }
 
@@ -566,7 +602,8 @@ impl Step<'_> {
     }
 
     /// Returns an alarm's text if the whole point is what keeps the present files off the backend.
-    /// If they would not fit without it either, nothing may suggest abandoning it.
+    /// Returns `None` if they would not fit without it either, so that the user is not led to
+    /// abandon it in vain.
     fn obstruction_message(&self) -> Result<Option<String>> {
         let superseded = self.whole.superseded_bytes(&self.location.id)?;
         let free = self.location.free_bytes().unwrap_or(0);
@@ -586,7 +623,7 @@ impl Step<'_> {
     fn lacking_bytes(&self) -> Result<u64> {
         let namespace = self.whole.namespace();
         let id = &self.location.id;
-        let Some(roots) = namespace.whole.lacking_contents(id, MAX_AWAITED)? else {
+        let Some(roots) = namespace.whole.lacking_contents(id, MAX_AWAITED_CONTENTS)? else {
             // There are too many to list, so compare the backend with the one that holds the most.
             let stored = namespace.stats().backends;
             let largest = stored.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);

@@ -25,8 +25,8 @@ use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, failpoint};
 use crate::types::BackendId;
 
-/// Segments that take appends are filled with zeros, so that a flush changes no filesystem
-/// metadata. Their size doubles within these bounds.
+/// A segment that takes appends is preallocated with zeros, so that flushing an append changes no
+/// filesystem metadata. Each segment is twice as long as the previous one, within these bounds.
 const PREALLOCATE_MIN: u64 = 64 << 10;
 const PREALLOCATE_MAX: u64 = 2 << 20;
 
@@ -63,7 +63,8 @@ impl Appender {
                 Ok(segment) => {
                     failpoint::reach("journal.record.stored");
                     open = Some(segment);
-                    streams.stored(&batch);
+                    streams.note_stored(&batch);
+                    // Start on the next encryption now, while no caller waits for it.
                     if let Some(cipher) =
                         batch.target.backend.journal().and_then(JournalStore::cipher)
                     {
@@ -79,7 +80,7 @@ impl Appender {
                         );
                         self.shared.registry.failed(&self.id, error);
                     }
-                    streams.fail(&self.id);
+                    streams.note_write_failed(&self.id);
                 }
             }
         }
@@ -98,6 +99,7 @@ impl Appender {
 
         let calls = self.shared.calls.until(batch.target.down.clone());
         let store = batch.target.backend.journal().ok_or(ReplicationError::WentDown)?;
+        // A run begins only once the checkpointer has compared the backend's history with its own.
         if open.is_none() && !self.checkpointer.await_backend(&self.id) {
             return Err(ReplicationError::WentDown);
         }
@@ -138,8 +140,9 @@ impl BatchWrite<'_> {
         let used = open.used + data.len() as u64;
         let name = open.segment.id.name();
         let next = open.segment.id.plus(1);
-        self.appender.checkpointer.streams().writing(self.batch, open.segment);
+        self.appender.checkpointer.streams().note_write_started(self.batch, open.segment);
 
+        // The append counts only if the next segment, which would be a fence, does not exist.
         let is_appended = self.calls.wait(self.store.append_to_segment(
             &name,
             open.used,
@@ -147,7 +150,7 @@ impl BatchWrite<'_> {
             &next.name(),
         ))?;
         if !is_appended {
-            return self.fail_as_taken(next);
+            return self.fail_because_name_is_taken(next);
         }
         Ok(OpenSegment { used, ..*open })
     }
@@ -165,18 +168,19 @@ impl BatchWrite<'_> {
             data.resize(preallocated_len(previous, used) as usize, 0);
         }
 
-        // A run's first segment is numbered after the last record of its first batch. Each later
-        // segment adds one to the number and at least one record, so no number exceeds that of the
-        // last record. A new run therefore cannot reuse a number.
+        // The first segment of a run takes the sequence of the last record in its batch as its
+        // number. Each later segment adds one to the number and at least one record, so no segment
+        // number exceeds the sequence of the last record. A new run therefore cannot reuse a
+        // number.
         let first_id = checkpointer.segment_id(self.batch.run.stored);
         let id = previous.map_or(first_id, |previous| previous.segment.id.plus(1));
         let segment = Segment { id, len: data.len() as u64 };
         let data = Bytes::from(data);
-        checkpointer.streams().writing(self.batch, segment);
+        checkpointer.streams().note_write_started(self.batch, segment);
 
         let start = shared.clock.instant();
-        if !create_segment_once(&self.calls, store, &id.name(), &data)? {
-            return self.fail_as_taken(id);
+        if !create_segment_idempotently(&self.calls, store, &id.name(), &data)? {
+            return self.fail_because_name_is_taken(id);
         }
         if store.mode() != JournalMode::Append {
             let duration = shared.clock.instant().duration_since(start);
@@ -210,7 +214,7 @@ impl BatchWrite<'_> {
 
     /// Fails because the name of the segment `id` is taken. That is normally a new owner's fence,
     /// which the check of the claim reports.
-    fn fail_as_taken(&self, id: SegmentId) -> Result<OpenSegment, ReplicationError> {
+    fn fail_because_name_is_taken(&self, id: SegmentId) -> Result<OpenSegment, ReplicationError> {
         self.verify_claim()?;
         let location = self.batch.target.backend.location();
         let text = format!("{location} already has the journal segment {}", id.name());
@@ -227,7 +231,7 @@ fn preallocated_len(previous: Option<&OpenSegment>, used: u64) -> u64 {
 
 /// Creates a segment, and returns whether it now holds `data`. It may exist already because the
 /// response to an earlier attempt was lost.
-fn create_segment_once(
+fn create_segment_idempotently(
     calls: &BackendCalls,
     store: &dyn JournalStore,
     name: &str,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::record::{Decoded, with_checksum};
+use super::record::{Decoded, encode_parts};
 use crate::metadata::checkpoint::decode_rows;
 
 /// Parses `input` as a segment, and as the header, rows and data of a record, separated by NULs.
@@ -11,8 +11,8 @@ use crate::metadata::checkpoint::decode_rows;
 /// Panics if a parser does, or if a record does not survive being encoded again.
 pub fn fuzz_journal(input: &[u8]) {
     let mut parts = input.splitn(3, |byte| *byte == 0);
-    // The checksum would reject every mutation.
-    let record = with_checksum(std::array::from_fn(|_| parts.next().unwrap_or_default()));
+    // Compute a valid checksum, because otherwise the parser would reject every mutated input.
+    let record = encode_parts(std::array::from_fn(|_| parts.next().unwrap_or_default()));
     let record = record.unwrap_or_default();
     for segment in [Bytes::copy_from_slice(input), [&record, input, &record].concat().into()] {
         let Ok(decoded) = Decoded::of(segment) else { continue };
@@ -40,7 +40,7 @@ mod tests {
             .replace("\\x00", "\0")
             .replace("\\n", "\n");
         let parts: Vec<&[u8]> = seed.split('\0').map(str::as_bytes).collect();
-        let decoded = Decoded::of(with_checksum(parts.try_into().unwrap()).unwrap()).unwrap();
+        let decoded = Decoded::of(encode_parts(parts.try_into().unwrap()).unwrap()).unwrap();
         assert!(!decode_rows(&decoded.records[0].rows).unwrap().is_empty());
         fuzz_journal(seed.as_bytes());
     }

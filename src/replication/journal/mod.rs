@@ -1,9 +1,10 @@
-//! The replicated journal, which separates durability from content addressing. See
-//! `src/docs/design/writes.md`.
+//! The replicated journal: a write-ahead log on the backends, which makes a write durable there
+//! before its data has been hashed and uploaded as blocks. See `src/docs/design/writes.md`.
 //!
-//! An acknowledgement writes one `record` to each backend. It holds the metadata rows that changed
-//! since the previous record, and the changed bytes of the files that callers wait for. Hashing,
-//! block uploads and checkpoints follow in the background, and make the records obsolete.
+//! Before a write is acknowledged, one `record` is sent to each backend. It holds the metadata rows
+//! that changed since the previous record, and the changed bytes of the files that callers wait
+//! for. Hashing, block uploads and checkpoints (copies of the metadata) follow in the background,
+//! and make the records obsolete.
 //!
 //! A session's records form a *stream*, which each backend stores in `segments`. The `writer`
 //! captures records, `streams` queues them per backend, and an `appender` thread stores them.

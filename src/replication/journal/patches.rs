@@ -1,8 +1,12 @@
 //! The file data of a downloaded journal, kept beside its checkpoint until it is replayed.
 //!
-//! A chain is replayed only with all of its patches. If some are missing, its file awaits them.
-//! Once the journal of every backend has been read, the chain is shortened to the patches that
-//! exist.
+//! A *patch* is one edit of a file's data, and a *chain* is the sequence of patches to one file
+//! since its last commit. A recovery saves the journal records that have patches in one file, which
+//! this module indexes.
+//!
+//! A chain is replayed only with all of its patches. If some are missing, the replay of its file is
+//! postponed, because another backend may have them. Once the journal of every backend has been
+//! read, the chain is *settled*: it is shortened to the patches that exist.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -18,7 +22,7 @@ use crate::types::Ino;
 /// The name of the file in a checkpoint folder. It is a concatenation of records.
 pub(crate) const PATCH_FILE: &str = "patches";
 
-/// An edit, and the offset of its data in the file.
+/// An edit, and the offset of its data in the patch file.
 pub(crate) struct SavedEdit {
     pub edit: Edit,
     offset: u64,
@@ -57,6 +61,7 @@ impl SavedPatches {
             position += bytes.len() as u64;
 
             let record = Record::decode(&bytes.into())?.ok_or_else(damaged)?;
+            // The data of the patches is the last part of a record.
             let mut offset = position - record.data.len() as u64;
             for patch in record.header.patches {
                 let chain = saved.chains.entry(patch.chain).or_default();
@@ -99,8 +104,9 @@ impl SavedPatches {
         Ok(unreplayed.filter(|(_, chain)| !self.has_all_of(chain)).map(|(ino, _)| ino).collect())
     }
 
-    /// Makes a file's chain end with the last patch that is here, and returns it. A chain without a
-    /// patch is removed. If patches are missing, the caller must know that no backend has them.
+    /// Shortens a file's chain to the patches that were saved, and returns the new chain. If none
+    /// was saved, removes the chain and returns `None`. If patches are missing, the caller must
+    /// know that no backend has them.
     pub fn settle(
         &self,
         chains: &Chains,

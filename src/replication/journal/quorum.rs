@@ -1,4 +1,8 @@
 //! Describes the copies of a journal record that an acknowledgement requires.
+//!
+//! The *level* of a policy says how many copies of file data a write waits for. Copies in one
+//! failure domain count as one. An `fsync` also waits for the *metadata quorum*, the number of
+//! failure domains that must have the metadata.
 
 use crate::replication::machine::{Candidate, LevelProgress, Locations};
 use crate::replication::policy::{Policy, Strategy};
@@ -24,6 +28,8 @@ impl Quorum {
             policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
         let is_allowed =
             policy.tiers.is_empty() && !policy.exclude.contains(&location.id) && !has_zero_weight;
+
+        // An unavailable backend gets no records now, so its free space does not matter.
         is_allowed && (!location.available || (!location.draining && location.takes(bytes)))
     }
 }

@@ -1,5 +1,9 @@
 //! Downloads the journal, and turns the records after a checkpoint into one more delta.
 //!
+//! A *checkpoint* is a copy of the metadata: a base, later *deltas* of changed rows, and a
+//! *manifest* that lists them. The journal has the changes since, as records in files called
+//! *segments*.
+//!
 //! A *stream* is the journal of one writer session. Each record names its predecessor, and its
 //! *anchor*: the oldest checkpoint to which it can be applied. A segment of the journal is *torn*
 //! if its end cannot be decoded.
@@ -55,11 +59,14 @@ impl From<&Record> for RecordKey {
 /// The intact records of one or more backends, in a temporary file.
 #[derive(Debug, Default)]
 pub(crate) struct JournalCopy {
+    /// Created when the first record is added.
     file: Option<File>,
+    /// The length of `file`.
     len: u64,
     /// The byte range of each record in the file.
     records: BTreeMap<RecordKey, Range<u64>>,
-    /// For each stream, the records that are followed by a damaged one, or 0 for its start.
+    /// For each stream, the sequences of the records that are followed by damage. 0 stands for
+    /// damage before the first record.
     torn_after: BTreeMap<WriterId, BTreeSet<u64>>,
     /// The records that were seen after damage in a segment, with what they change.
     after_damage: BTreeMap<RecordKey, Changed>,
@@ -173,10 +180,10 @@ impl JournalCopy {
     /// Applies the records that follow `manifest`, up to the first one that is missing.
     pub fn tail(&self, manifest: &Manifest) -> Result<Tail> {
         let stream = manifest.writer.stream();
+        // The sequence of the last record that is in the checkpoint or is known to be usable.
         let mut position = manifest.versions.get(&stream.to_string()).copied().unwrap_or(0);
-        let mut tail = Tail::default();
         let mut usable = Vec::new();
-        let mut last = None;
+        let mut last_header = None;
         let mut problem = None;
         for (_, extent) in self.records.range(RecordKey::after(stream, position)) {
             let header = self.read(extent)?.header;
@@ -191,22 +198,23 @@ impl JournalCopy {
 
             position = header.sequence;
             usable.push(extent);
-            last = Some(header);
+            last_header = Some(header);
         }
 
         let last_tear = self.torn_after.get(&stream).and_then(BTreeSet::last);
         if problem.is_none() && last_tear.is_some_and(|tear| *tear >= position) {
             problem = Some("is incomplete");
         }
-        tail.damage = problem.map(|problem| {
+        let damage = problem.map(|problem| {
             format!("the journal after record {position}: the next record {problem}")
         });
-        tail.lost = self.lost_after(stream, position)?;
+        let lost = self.lost_after(stream, position)?;
 
-        if let Some(last) = last {
-            tail.applied = Some(self.apply(manifest, &usable, &last)?);
-        }
-        Ok(tail)
+        let applied = match last_header {
+            Some(last) => Some(self.apply(manifest, &usable, &last)?),
+            None => None,
+        };
+        Ok(Tail { applied, damage, lost })
     }
 
     /// Returns `manifest` with one more delta, built from the records at `extents`. `last` is the
@@ -256,7 +264,8 @@ impl JournalCopy {
             for (index, (_, extent)) in self.records.range(later).enumerate() {
                 let record = self.read(extent)?;
                 if index == 0 && record.header.previous == position {
-                    // This one waits for a checkpoint that was still being uploaded.
+                    // The next record is intact, so nothing is lost to damage. It is unusable only
+                    // because the checkpoint that it needs was still being uploaded.
                     return Ok(None);
                 }
                 lost.get_or_insert_default().add(&Changed::from_record(&record));
@@ -266,8 +275,8 @@ impl JournalCopy {
         Ok(lost)
     }
 
-    /// Returns whether damage has cost a record that others follow, on every backend that was read.
-    /// Unlike a torn end, a crash does not explain that.
+    /// Returns whether a record in the middle of a stream is damaged or missing on every backend
+    /// that was read. A crash explains a torn end of a stream, but not that.
     pub fn has_inner_damage(&self) -> Result<bool> {
         if self.after_damage.keys().any(|key| !self.records.contains_key(key)) {
             return Ok(true);
@@ -286,7 +295,9 @@ impl JournalCopy {
         Ok(false)
     }
 
-    /// Saves the patches of the history `versions` in the checkpoint folder `dir`.
+    /// Saves the records that have *patches* (edits of file data) in the checkpoint folder `dir`.
+    /// `versions` maps each stream to its last record that belongs to the recovered history. Later
+    /// records and other streams are left out.
     pub fn save_patches(&self, versions: &BTreeMap<String, u64>, dir: &Path) -> Result<()> {
         if self.records.is_empty() {
             return Ok(());
@@ -320,10 +331,11 @@ struct AddedEntry {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Changed {
     inodes: BTreeSet<Ino>,
-    /// The ids of the patched chains. A patch names only its chain, not its file.
+    /// The ids of the patched *chains*, each of which is the sequence of edits to one file. A patch
+    /// names only its chain, not its file.
     chains: BTreeSet<u64>,
     /// The directory entries that the records add, by the inode that each one names.
-    names: BTreeMap<Ino, AddedEntry>,
+    added_entries: BTreeMap<Ino, AddedEntry>,
 }
 
 impl Changed {
@@ -337,7 +349,9 @@ impl Changed {
                     changed.inodes.insert(ino);
                 }
                 Change::Dentry(parent, name, Some(entry)) => {
-                    changed.names.insert(entry.ino, AddedEntry { parent, name, kind: entry.kind });
+                    changed
+                        .added_entries
+                        .insert(entry.ino, AddedEntry { parent, name, kind: entry.kind });
                 }
                 _ => {}
             }
@@ -348,23 +362,25 @@ impl Changed {
     fn add(&mut self, other: &Self) {
         self.inodes.extend(&other.inodes);
         self.chains.extend(&other.chains);
-        self.names.extend(other.names.clone());
+        self.added_entries.extend(other.added_entries.clone());
     }
 
     /// Returns the paths of the files that the records create. A path starts with `.../` if the
     /// name of a directory is lost too.
     pub fn created_paths(&self, namespace: &Namespace) -> Result<Vec<Vec<u8>>> {
         let mut paths = Vec::new();
-        for (ino, AddedEntry { parent, name, kind }) in &self.names {
+        for (ino, AddedEntry { parent, name, kind }) in &self.added_entries {
             if *kind == FileKind::Directory || namespace.tree.linked_inode(*ino)?.is_some() {
                 continue;
             }
 
+            // Walk up through the directories that only these records have, collecting the names in
+            // reverse.
             let mut parts = vec![name.as_bytes()];
             let mut ancestor = *parent;
-            // Renames can make these names form a cycle.
-            while let Some(directory) = self.names.get(&ancestor)
-                && parts.len() <= self.names.len()
+            // Renames can make the entries form a cycle, so the length of the path is limited.
+            while let Some(directory) = self.added_entries.get(&ancestor)
+                && parts.len() <= self.added_entries.len()
             {
                 parts.push(directory.name.as_bytes());
                 ancestor = directory.parent;

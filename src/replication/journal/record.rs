@@ -1,5 +1,9 @@
 //! The encoding of a journal record; see `src/docs/reference/journal-format.md`.
 //!
+//! A record holds the changes to a volume since the previous record of the same *stream*, which is
+//! the journal of one writer session. Backends store records back to back in files called
+//! *segments*.
+//!
 //! A record consists of a fixed prefix and three parts: a JSON [`Header`], the changed metadata
 //! rows, and the file data of its patches. The prefix has the magic, a SHA-256 checksum of all that
 //! follows it, and four little-endian `u32`s: the format and the lengths of the three parts.
@@ -41,7 +45,9 @@ impl Edit {
 /// file since its last commit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Patch {
+    /// The id of the chain.
     pub chain: u64,
+    /// The position in the chain, from 0.
     pub index: u64,
     #[serde(flatten)]
     pub edit: Edit,
@@ -52,20 +58,22 @@ pub(crate) struct Patch {
 pub(crate) struct Header {
     /// The stream of the session that wrote the record.
     pub stream: WriterId,
+    /// The number of this record. It rises within a stream, but not always by one.
     pub sequence: u64,
     /// The sequence of the stream's previous record, or 0.
     pub previous: u64,
     /// The oldest checkpoint to which the rows can be applied.
     pub anchor: u64,
     pub created: Timestamp,
-    /// The volume's number of files and their total size.
+    /// The number of files in the volume.
     pub files: u64,
+    /// The total size of those files.
     pub bytes: u64,
     pub patches: Vec<Patch>,
 }
 
-/// Joins a record's header, rows and data behind their prefix.
-pub(super) fn with_checksum(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
+/// Encodes a record from its header, rows and data, by putting the prefix in front of them.
+pub(super) fn encode_parts(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
     let mut prefix = [&MAGIC[..], &[0; CHECKSUM_LEN], &FORMAT.to_le_bytes()].concat();
     for part in parts {
         prefix.extend(u32::try_from(part.len()).map_err(std::io::Error::other)?.to_le_bytes());
@@ -82,7 +90,7 @@ pub(super) fn with_checksum(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
 impl Header {
     /// Encodes a record. `data` holds the ranges of all patches, in order.
     pub fn encode(&self, rows: &[u8], data: &[u8]) -> std::io::Result<Bytes> {
-        with_checksum([&serde_json::to_vec(self)?[..], rows, data])
+        encode_parts([&serde_json::to_vec(self)?[..], rows, data])
     }
 
     /// Returns whether all ranges lie within their files, and add up to the length of `data`.
@@ -114,6 +122,7 @@ pub(crate) struct Record {
 /// The format and the lengths of a record's parts.
 pub(super) struct Prefix {
     format: u32,
+    /// The lengths of the header, the rows and the data.
     lengths: [usize; 3],
 }
 
@@ -187,7 +196,8 @@ impl Decoded {
         Ok(Self::ending_with(records, segment))
     }
 
-    /// Like [`Self::of`], for the envelopes in a segment of an encrypted backend.
+    /// Like [`Self::of`], for a segment of an encrypted backend. That is a series of encrypted
+    /// *envelopes*, each of which holds one or more records.
     pub fn of_encrypted(
         mut segment: Bytes,
         cipher: &dyn RecordCipher,

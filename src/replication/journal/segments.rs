@@ -21,10 +21,11 @@ const FENCE: &[u8] = b"fenced\n";
 pub(super) const MAX_SEGMENT_BYTES: u64 = 128 << 20;
 /// Each round of fencing covers this many more numbers than the one before, because a busy writer
 /// takes the next numbers while the listing is in transit.
-const FENCE_SPAN: u64 = 8;
-/// Rounds after which fencing a writer that keeps ahead is abandoned.
-const FENCE_ROUNDS: u64 = 16;
-/// Reads after which damage is attributed to the segment and not to the network.
+const EXTRA_FENCES_PER_ROUND: u64 = 8;
+/// Fencing fails if the previous writer is still ahead of the fences after this many rounds.
+const MAX_FENCE_ROUNDS: u64 = 16;
+/// A segment that cannot be decoded is read this many times, before the damage is attributed to the
+/// segment and not to the network.
 const READ_ATTEMPTS: usize = 3;
 
 /// Identifies a segment: one object or file on a backend that holds consecutive records of a
@@ -100,7 +101,8 @@ impl Segment {
             };
 
             // Bytes that change between reads are being written, and are not damage.
-            if *first_undecoded_tail.get_or_insert_with(|| torn.rest.clone()) != torn.rest {
+            let first_tail = first_undecoded_tail.get_or_insert_with(|| torn.rest.clone());
+            if *first_tail != torn.rest {
                 torn.rest.clear();
             }
             best = std::cmp::max_by_key(best, torn, |decoded| decoded.records.len());
@@ -132,37 +134,40 @@ pub(crate) fn last_record(
     stream: WriterId,
 ) -> Result<u64> {
     let Some(store) = source.backend.journal() else { return Ok(0) };
-    for segment in
-        listed.iter().rev().filter(|segment| segment.id.stream == stream && !segment.is_fence())
-    {
-        if let Some(record) = source.call(segment.read(store))??.records.last() {
+    let has_records = |segment: &&Segment| segment.id.stream == stream && !segment.is_fence();
+    for segment in listed.iter().rev().filter(has_records) {
+        let decoded = source.call(segment.read(store))??;
+        if let Some(record) = decoded.records.last() {
             return Ok(record.header.sequence);
         }
     }
     Ok(0)
 }
 
-/// Ends every stream but `own`, and returns the final listing. `verify` must fail unless this
-/// session owns the backend. It runs after each listing, so no later owner's stream is fenced.
+/// Fences every stream but `own`, and returns the final listing.
+///
+/// `verify_ownership` must fail unless this session owns the backend. It runs between each listing
+/// and the fences for it, so the stream of a later owner is never fenced.
 pub(crate) fn fence_others(
     source: &Source<'_>,
     volume: VolumeId,
     own: Option<WriterId>,
-    verify: &dyn Fn() -> Result<()>,
+    verify_ownership: &dyn Fn() -> Result<()>,
 ) -> Result<Vec<Segment>> {
     let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };
-    for round in 0..FENCE_ROUNDS {
+    for round in 0..MAX_FENCE_ROUNDS {
         let listed = list(source, volume)?;
         let streams = listed.chunk_by(|a, b| a.id.stream == b.id.stream);
-        let open: Vec<_> =
+        let unfenced_ends: Vec<_> =
             streams.filter_map(unfenced_end).filter(|id| Some(id.stream) != own).collect();
-        if open.is_empty() {
+        if unfenced_ends.is_empty() {
             return Ok(listed);
         }
 
-        verify()?;
-        for end in open {
-            let names: Vec<_> = (1..=1 + round * FENCE_SPAN).map(|n| end.plus(n).name()).collect();
+        verify_ownership()?;
+        let fence_count = 1 + round * EXTRA_FENCES_PER_ROUND;
+        for end in unfenced_ends {
+            let names: Vec<_> = (1..=fence_count).map(|n| end.plus(n).name()).collect();
             let fences =
                 names.iter().map(|name| store.create_segment(name, Bytes::from_static(FENCE)));
             source.call(futures_util::future::try_join_all(fences))?;

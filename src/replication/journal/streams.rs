@@ -4,9 +4,10 @@
 //! some of its records. Each backend has a queue of records, which an *appender* thread writes.
 //!
 //! Records are not retried. A backend that misses one ends its *run* of consecutive records, and
-//! starts another later. The new run counts once a checkpoint has bridged the gap. Even then it
-//! lacks the start of any earlier *chain* (the edits to a file since its last commit), so it counts
-//! only for the chains that began within it.
+//! starts another later. A recovery can use the new run only once the backend has a checkpoint (a
+//! copy of the metadata) that covers the missed records. Even then the run lacks the start of any
+//! earlier *chain* (the edits to a file since its last commit), so it protects only the chains that
+//! began within it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,7 +33,7 @@ const MAX_QUEUED_BYTES: usize = 16 << 20;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A segment counts as at least this large, so that the size limit also bounds their number.
 const MIN_SEGMENT_WEIGHT: u64 = 16 << 10;
-/// A paced backend gets its queue at once from this size on.
+/// The queue of a paced backend (see [`Target::pace`]) is written without delay from this size on.
 const MAX_PACED_BYTES: usize = 4 << 20;
 /// The number of segments per deletion request.
 const DELETE_BATCH: usize = 256;
@@ -51,9 +52,9 @@ pub(super) struct Target {
 /// An unbroken sequence of records that one backend has received.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Run {
-    /// The run begins with the record that follows this one.
+    /// The sequence of the record just before the run.
     pub after: u64,
-    /// The last record that is durable on the backend.
+    /// The sequence of the last record that is durable on the backend, or 0 if there is none yet.
     pub stored: u64,
     /// The oldest checkpoint to which that record can be applied.
     pub anchor: u64,
@@ -73,7 +74,7 @@ struct ActiveRun {
     down: Cancel,
     /// The run as far as it is durable.
     run: Run,
-    /// The run with the records in flight and in `queue`.
+    /// The run as it will be once the records in flight and those in `queue` are stored.
     queued: Run,
     queue: Vec<Bytes>,
     pace: Duration,
@@ -137,7 +138,7 @@ struct Stream {
     /// This session's segments that have not been trimmed, oldest first.
     written: Vec<WrittenSegment>,
     /// The total size of `written`, with each segment counted as at least [`MIN_SEGMENT_WEIGHT`].
-    bytes: u64,
+    weighted_bytes: u64,
     /// The segments of other sessions.
     foreign: Vec<SegmentId>,
 }
@@ -147,11 +148,12 @@ impl Stream {
     fn obsolete_segments(&self, trim: Trim) -> Vec<SegmentId> {
         let mut obsolete = if trim.foreign { self.foreign.clone() } else { Vec::new() };
 
-        // The newest entry may still be in flight, so the last stored one marks the end.
+        // The segment with the last stored record stays until the session ends, so that a new owner
+        // finds the stream and fences it. Later segments may still be in flight, so they stay too.
         let last_stored = self.active.as_ref().map(|active| active.run.stored);
         for written in &self.written {
-            let is_end = last_stored.is_some_and(|stored| written.last_record >= stored);
-            if written.last_record <= trim.through && (trim.is_final || !is_end) {
+            let is_at_end_of_run = last_stored.is_some_and(|stored| written.last_record >= stored);
+            if written.last_record <= trim.through && (trim.is_final || !is_at_end_of_run) {
                 obsolete.push(written.segment.id);
             }
         }
@@ -175,13 +177,13 @@ pub(crate) struct Streams {
     clock: Arc<dyn Clock>,
     by_backend: Mutex<BTreeMap<BackendId, Stream>>,
     /// Wakes the appenders.
-    queued: Condvar,
+    appender_wakeup: Condvar,
     /// Wakes the callers that wait for a record to be stored.
     progress: watch::Sender<()>,
     /// Set when a run has ended, because chains may then have fewer copies than were acknowledged.
     interrupted: AtomicBool,
     /// The newest record that a caller needs on the paced backends.
-    needed: AtomicU64,
+    urgent_record: AtomicU64,
     pub(super) write_times: WriteTimes,
 }
 
@@ -190,10 +192,10 @@ impl Streams {
         Self {
             clock,
             by_backend: Mutex::default(),
-            queued: Condvar::new(),
+            appender_wakeup: Condvar::new(),
             progress: watch::Sender::default(),
             interrupted: AtomicBool::new(false),
-            needed: AtomicU64::new(0),
+            urgent_record: AtomicU64::new(0),
             write_times: WriteTimes::default(),
         }
     }
@@ -220,26 +222,33 @@ impl Streams {
     pub(super) fn bytes(&self) -> u64 {
         let streams = self.by_backend.lock();
         let running = streams.values().filter(|stream| stream.active.is_some());
-        running.map(|stream| stream.bytes).max().unwrap_or(0)
+        running.map(|stream| stream.weighted_bytes).max().unwrap_or(0)
     }
 
     /// Ends the runs that cannot continue at `targets`. Returns whether any run has ended since the
     /// last call.
     pub(super) fn take_interrupted(&self, targets: &[Target]) -> bool {
         for stream in self.by_backend.lock().values_mut() {
-            self.end_if(stream, |active| !targets.iter().any(|target| active.continues_at(target)));
+            self.end_run_if(stream, |active| {
+                !targets.iter().any(|target| active.continues_at(target))
+            });
         }
         self.interrupted.swap(false, Ordering::AcqRel)
     }
 
-    /// Requests that every journaled file be committed, as after the end of a run.
+    /// Requests that every file with edits in the journal be committed, which is called *sealing*
+    /// it. The next [`Self::take_interrupted`] returns true, as it does after the end of a run.
     pub fn request_sealing(&self) {
         self.interrupted.store(true, Ordering::Release);
     }
 
-    /// Ends the stream's run if `ends` returns true for it. Returns whether it did.
-    fn end_if(&self, stream: &mut Stream, ends: impl FnOnce(&mut ActiveRun) -> bool) -> bool {
-        let ended = stream.active.take_if(ends).is_some();
+    /// Ends the stream's run if `should_end` returns true for it. Returns whether it did.
+    fn end_run_if(
+        &self,
+        stream: &mut Stream,
+        should_end: impl FnOnce(&mut ActiveRun) -> bool,
+    ) -> bool {
+        let ended = stream.active.take_if(should_end).is_some();
         if ended {
             self.interrupted.store(true, Ordering::Release);
             self.progress.send_replace(());
@@ -250,44 +259,44 @@ impl Streams {
     /// Ends every run, because a record was lost before it was queued.
     pub(super) fn end_all(&self) {
         for stream in self.by_backend.lock().values_mut() {
-            self.end_if(stream, |_| true);
+            self.end_run_if(stream, |_| true);
         }
     }
 
     /// Ends a backend's run, so that its last segment can be trimmed.
     pub fn end(&self, id: &BackendId) {
         if let Some(stream) = self.by_backend.lock().get_mut(id) {
-            self.end_if(stream, |_| true);
+            self.end_run_if(stream, |_| true);
         }
     }
 
     /// Ends a backend's run after a failed write.
-    pub(super) fn fail(&self, id: &BackendId) {
+    pub(super) fn note_write_failed(&self, id: &BackendId) {
         if let Some(stream) = self.by_backend.lock().get_mut(id) {
             stream.failed_at = Some(self.clock.instant());
-            self.end_if(stream, |_| true);
+            self.end_run_if(stream, |_| true);
         }
     }
 
-    /// Queues a record. Calls `start` if the backend has no appender.
+    /// Queues a record. Calls `start_appender` if the backend has no appender.
     pub(super) fn push(
         &self,
         target: &Target,
         header: &Header,
         record: &Bytes,
-        start: impl FnOnce() -> std::io::Result<()>,
+        start_appender: impl FnOnce() -> std::io::Result<()>,
     ) -> std::io::Result<()> {
         debug_assert!(header.sequence > header.previous, "a record's sequence did not rise");
 
         let mut streams = self.by_backend.lock();
         let stream = streams.entry(target.id.clone()).or_default();
         if !stream.has_appender {
-            start()?;
+            start_appender()?;
             stream.has_appender = true;
         }
 
         // Start a new run if the backend was reopened, has missed a record, or is too far behind.
-        self.end_if(stream, |active| {
+        self.end_run_if(stream, |active| {
             !active.continues_at(target)
                 || active.queued.stored != header.previous
                 || active.queued_bytes() > MAX_QUEUED_BYTES
@@ -300,17 +309,17 @@ impl Streams {
         Ok(())
     }
 
-    /// Wakes the appenders.
-    pub(super) fn notify(&self) {
+    /// Makes the appenders look at their queues again.
+    pub(super) fn wake_appenders(&self) {
         // An appender holds the lock from its check until it waits, so it cannot miss this.
         drop(self.by_backend.lock());
-        self.queued.notify_all();
+        self.appender_wakeup.notify_all();
     }
 
     /// Makes the paced backends write the records up to `record` now.
-    pub(super) fn hurry(&self, record: u64) {
-        if self.needed.fetch_max(record, Ordering::AcqRel) < record {
-            self.notify();
+    pub(super) fn expedite(&self, record: u64) {
+        if self.urgent_record.fetch_max(record, Ordering::AcqRel) < record {
+            self.wake_appenders();
         }
     }
 
@@ -329,7 +338,7 @@ impl Streams {
             };
 
             let now = self.clock.instant();
-            let pause = active.remaining_pause(self.needed.load(Ordering::Acquire), now);
+            let pause = active.remaining_pause(self.urgent_record.load(Ordering::Acquire), now);
             if !active.queue.is_empty() && pause.is_none() {
                 active.last_write = Some(now);
                 let target = Target {
@@ -349,27 +358,27 @@ impl Streams {
             drop(backend);
             match pause {
                 Some(pause) => {
-                    self.queued.wait_for(&mut streams, pause);
+                    self.appender_wakeup.wait_for(&mut streams, pause);
                 }
-                None => self.queued.wait(&mut streams),
+                None => self.appender_wakeup.wait(&mut streams),
             }
         }
     }
 
     /// Notes a write before it starts, so that the segment is trimmed even if the write fails.
-    pub(super) fn writing(&self, batch: &Batch, segment: Segment) {
+    pub(super) fn note_write_started(&self, batch: &Batch, segment: Segment) {
         let mut streams = self.by_backend.lock();
         let stream = streams.entry(batch.target.id.clone()).or_default();
         let written = WrittenSegment { segment, last_record: batch.run.stored };
         let is_append = stream.written.pop_if(|last| last.segment.id == segment.id).is_some();
         if !is_append {
-            stream.bytes += written.weight();
+            stream.weighted_bytes += written.weight();
         }
         stream.written.push(written);
     }
 
     /// Notes that a batch is durable, unless its run has ended meanwhile.
-    pub(super) fn stored(&self, batch: &Batch) {
+    pub(super) fn note_stored(&self, batch: &Batch) {
         let mut streams = self.by_backend.lock();
         let active = streams.get_mut(&batch.target.id).and_then(|stream| stream.active.as_mut());
         if let Some(active) = active.filter(|active| active.run.after == batch.run.after) {
@@ -388,7 +397,10 @@ impl Streams {
     }
 
     /// Compares a backend's listing with what was written there, and ends the run if a segment is
-    /// missing or has the wrong length. Must not run concurrently with [`Self::trim`].
+    /// missing or has the wrong length. Also remembers the segments of streams other than `own`,
+    /// for trimming. Returns the listing.
+    ///
+    /// Must not run concurrently with [`Self::trim`].
     pub fn audit(
         &self,
         id: &BackendId,
@@ -412,11 +424,13 @@ impl Streams {
             .map(|segment| segment.id)
             .collect();
 
-        let is_lost = stream.written.iter().any(|WrittenSegment { segment, last_record }| {
-            run.is_some_and(|run| (run.after + 1..=run.stored).contains(last_record))
-                && !listed_own.contains(&(segment.id.number, segment.len))
-        });
-        if self.end_if(stream, |_| is_lost) {
+        let is_missing = |WrittenSegment { segment, last_record }: &WrittenSegment| {
+            let counts_as_stored =
+                run.is_some_and(|run| (run.after + 1..=run.stored).contains(last_record));
+            counts_as_stored && !listed_own.contains(&(segment.id.number, segment.len))
+        };
+        let is_lost = stream.written.iter().any(is_missing);
+        if self.end_run_if(stream, |_| is_lost) {
             tracing::error!(
                 backend = %id,
                 "journal segments are missing; replicating their files again"
@@ -442,7 +456,7 @@ impl Streams {
             if let Some(stream) = self.by_backend.lock().get_mut(id) {
                 stream.foreign.retain(|segment| !batch.contains(segment));
                 stream.written.retain(|written| !batch.contains(&written.segment.id));
-                stream.bytes = stream.written.iter().map(WrittenSegment::weight).sum();
+                stream.weighted_bytes = stream.written.iter().map(WrittenSegment::weight).sum();
             }
         }
 
@@ -476,7 +490,7 @@ mod tests {
         streams.by_backend.lock().insert(id.clone(), Stream::default());
         assert!(!streams.is_backing_off(&id));
 
-        streams.fail(&id);
+        streams.note_write_failed(&id);
         clock.advance(RETRY_DELAY.saturating_sub(Duration::from_millis(1)));
         assert!(streams.is_backing_off(&id));
 

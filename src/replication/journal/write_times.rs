@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use crate::types::BackendId;
 
-/// Smaller writes say nothing about a link, and cost less than the requests for a pack.
+/// Writes up to this size say nothing about the speed of a link, and cost less than the requests
+/// that would upload their data as blocks.
 const SMALL_BYTES: u64 = 32 << 10;
 /// A write's *transfer time* is its duration minus the latency of a request. It is slow if it
 /// exceeds the latency of one more request by this much.
@@ -18,15 +19,17 @@ const TOLERANCE: Duration = Duration::from_millis(20);
 /// A link is slow once consecutive slow transfers have taken this long.
 const MIN_SLOW_TIME: Duration = Duration::from_secs(2);
 /// A measurement expires after this time. The next large journal write provides a new one.
-const VALIDITY: Duration = Duration::from_mins(30);
+const MEASUREMENT_LIFETIME: Duration = Duration::from_mins(30);
 
 /// The measurements of the connection to one backend.
 struct Link {
-    /// The shortest write so far, which stands for the latency of a request.
-    shortest: Duration,
-    /// The sums over the latest slow writes. The time excludes `shortest`.
+    /// The latency of a request, estimated as the duration of the shortest write so far.
+    latency: Duration,
+    /// The total size of the latest consecutive slow writes.
     slow_bytes: u64,
+    /// The total transfer time of those writes, which excludes `latency`.
     slow_time: Duration,
+    /// The time of the last slow write.
     measured_at: Instant,
 }
 
@@ -39,7 +42,7 @@ impl Link {
     }
 
     fn is_slow(&self, transfer_time: Duration) -> bool {
-        transfer_time > self.shortest + TOLERANCE
+        transfer_time > self.latency + TOLERANCE
     }
 }
 
@@ -52,16 +55,18 @@ impl WriteTimes {
     pub fn record(&self, id: &BackendId, bytes: u64, duration: Duration, now: Instant) {
         let mut links = self.0.lock();
         let unmeasured =
-            Link { shortest: duration, slow_bytes: 0, slow_time: Duration::ZERO, measured_at: now };
+            Link { latency: duration, slow_bytes: 0, slow_time: Duration::ZERO, measured_at: now };
         let link = links.entry(id.clone()).or_insert(unmeasured);
-        link.shortest = link.shortest.min(duration);
-        let transfer_time = duration.saturating_sub(link.shortest);
+        link.latency = link.latency.min(duration);
+        let transfer_time = duration.saturating_sub(link.latency);
         if bytes <= SMALL_BYTES {
             return;
         }
 
         // The sums cover only an unbroken series of recent slow writes.
-        if !link.is_slow(transfer_time) || now.duration_since(link.measured_at) > VALIDITY {
+        if !link.is_slow(transfer_time)
+            || now.duration_since(link.measured_at) > MEASUREMENT_LIFETIME
+        {
             link.slow_bytes = 0;
             link.slow_time = Duration::ZERO;
         }
@@ -78,7 +83,7 @@ impl WriteTimes {
         self.0.lock().get(id).is_some_and(|link| {
             bytes > SMALL_BYTES
                 && link.slow_time >= MIN_SLOW_TIME
-                && now.duration_since(link.measured_at) <= VALIDITY
+                && now.duration_since(link.measured_at) <= MEASUREMENT_LIFETIME
                 && link.is_slow(link.transfer_time(bytes))
         })
     }
@@ -103,6 +108,6 @@ mod tests {
 
         write(1_000_000, 560);
         assert!(times.is_slow_for(&id, 60_000, now) && !times.is_slow_for(&id, 40_000, now));
-        assert!(!times.is_slow_for(&id, 1_000_000, now + 2 * VALIDITY));
+        assert!(!times.is_slow_for(&id, 1_000_000, now + 2 * MEASUREMENT_LIFETIME));
     }
 }

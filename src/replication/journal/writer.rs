@@ -1,12 +1,20 @@
-//! Captures records, and waits until enough backends have them.
+//! Writes the journal: collects changes into records, and waits until enough backends have them.
 //!
 //! A *record* holds the metadata rows that have changed since the previous one, and *patches* of
-//! file data. The patches to one file since its last commit form a *chain*. A record can be applied
-//! only on top of a checkpoint that is at least its *anchor*. Records and checkpoints share one
-//! sequence of numbers. A backend's *run* is the unbroken series of records that it has received.
+//! file data. The patches to one file since its last commit form a *chain*. The records of one
+//! writer session form its *stream*, and a backend's *run* is the unbroken series of them that it
+//! has received.
+//!
+//! A *checkpoint* is a copy of all metadata. Records and checkpoints share one sequence of numbers,
+//! and a record can be applied only on top of a checkpoint that is at least its *anchor*.
 //!
 //! One caller at a time builds a record for all that have arrived (group commit). A record leaves
 //! the machine only after the local metadata is durable, so a backend is never ahead of its owner.
+//!
+//! A cluster adds one of two requirements. Either the other nodes, called *workers*, get copies of
+//! the records. Or the nodes' own disks are backends, called *voters* or *voting stores*, and a
+//! write waits for the *in-sync set*: a majority or more of them, which has every acknowledged
+//! write.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,11 +45,12 @@ use crate::runtime::{Cancel, Worker, failpoint};
 use crate::types::{BackendId, Cid, Ino, WriterId};
 
 /// Beyond these limits, file data bypasses the journal. They bound the work of a recovery.
-const MAX_BYTES: u64 = 256 << 20;
+const MAX_JOURNAL_BYTES: u64 = 256 << 20;
 const MAX_CHAINS: usize = 8192;
 const MAX_PENDING_BYTES: usize = 8 << 20;
-/// The usual default of `gather=`. A kind of backend with a longer default is paced.
-const DEFAULT_DELAY: Duration = Duration::from_secs(1);
+/// The usual default of the backend option `gather=`, which delays small uploads to batch them. A
+/// kind of backend with a longer default is *paced*: its journal writes are batched too.
+const DEFAULT_GATHER_DELAY: Duration = Duration::from_secs(1);
 /// Waiters also poll at this interval, because a backend that goes down does not wake them.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -52,8 +61,8 @@ pub(crate) struct Ticket {
     record: u64,
     /// The oldest checkpoint to which that record can be applied.
     anchor: u64,
-    /// If set, the caller also needs the patches after this record, so a checkpoint is no
-    /// substitute.
+    /// If set, the caller also needs the patches in all records after the one with this sequence. A
+    /// checkpoint has no patches, so it cannot replace those records.
     patches_after: Option<u64>,
 }
 
@@ -97,22 +106,24 @@ struct Holders {
 
 /// The patches for the next record.
 #[derive(Default)]
-struct Pending {
+struct PendingPatches {
     patches: Vec<Patch>,
+    /// The file data of `patches`, in order.
     data: Vec<u8>,
-    /// Counts the captures that have begun.
+    /// The number of captures that have begun. A *capture* collects the changes for one record.
     captures: u64,
 }
 
 /// The last successful capture of changes, whose ticket is shared by all callers that it covers.
 #[derive(Default)]
 struct LastCapture {
-    capture: u64,
+    /// The position of this capture in the count of [`PendingPatches::captures`].
+    number: u64,
     ticket: Ticket,
 }
 
-static BUILT: Rank = Rank::first("the journal's last record");
-static PENDING: Rank = BUILT.then("the journal's pending patches");
+static LAST_CAPTURE: Rank = Rank::first("the journal's last record");
+static PENDING: Rank = LAST_CAPTURE.then("the journal's pending patches");
 
 /// The writing side of a volume's replicated journal. A caller adds file data with
 /// [`Journal::add_patch`], gets a [`Ticket`] from [`Journal::flush`], and passes that to
@@ -120,10 +131,12 @@ static PENDING: Rank = BUILT.then("the journal's pending patches");
 pub(crate) struct Journal {
     shared: Arc<Shared>,
     checkpointer: Arc<Checkpointer>,
-    pending: OrderedMutex<Pending>,
-    built: OrderedMutex<LastCapture>,
-    /// The highest record and anchor of any acknowledgement.
-    acknowledged: AtomicU64,
+    pending: OrderedMutex<PendingPatches>,
+    /// Locked by the one caller that builds a record for the group.
+    last_capture: OrderedMutex<LastCapture>,
+    /// The highest record of any acknowledged ticket.
+    acknowledged_record: AtomicU64,
+    /// The highest anchor of any acknowledged ticket.
     acknowledged_anchor: AtomicU64,
     stop: Cancel,
 }
@@ -139,9 +152,9 @@ impl Journal {
         Arc::new(Self {
             shared: Arc::clone(&replicator.shared),
             checkpointer: Arc::clone(checkpointer),
-            pending: OrderedMutex::new(&PENDING, Pending::default()),
-            built: OrderedMutex::new(&BUILT, LastCapture::default()),
-            acknowledged: AtomicU64::new(0),
+            pending: OrderedMutex::new(&PENDING, PendingPatches::default()),
+            last_capture: OrderedMutex::new(&LAST_CAPTURE, LastCapture::default()),
+            acknowledged_record: AtomicU64::new(0),
             acknowledged_anchor: AtomicU64::new(0),
             stop: Cancel::default(),
         })
@@ -150,7 +163,7 @@ impl Journal {
     /// Ends the stream. Later acknowledgements use checkpoints.
     pub fn stop(&self) {
         self.stop.cancel();
-        self.checkpointer.streams().notify();
+        self.checkpointer.streams().wake_appenders();
     }
 
     /// Returns the reachable, writable backends that have a journal.
@@ -177,8 +190,9 @@ impl Journal {
             return None;
         }
 
-        // Such a kind allows few requests, and a write takes several.
-        let is_paced = kind_named(backend.kind()).is_some_and(|kind| kind.gather > DEFAULT_DELAY);
+        // A kind of backend with a long delay allows few requests, and each write takes several.
+        let is_paced =
+            kind_named(backend.kind()).is_some_and(|kind| kind.gather > DEFAULT_GATHER_DELAY);
         let pace = if is_paced {
             location.settings.gather.unwrap_or_default() / 2
         } else {
@@ -231,8 +245,9 @@ impl Journal {
         self.requirements(targets, &[], quorum).into_iter().all(Requirement::is_met)
     }
 
-    /// Returns the metadata quorum of a cluster, in which the reachable workers count too. They
-    /// only add to the copies on the backends, where the fencing check is.
+    /// Returns the metadata quorum of a cluster, in which the reachable workers count too. It is
+    /// required in addition to the copies on the backends, and never replaces them, because only a
+    /// write to a backend detects that another session has taken over.
     fn worker_quorum(
         &self,
         stored: &[Target],
@@ -251,7 +266,8 @@ impl Journal {
         Some(Requirement::new(devices + workers.stored, want, reachable))
     }
 
-    /// Returns a number that changes whenever a backend stores a record or a checkpoint.
+    /// Returns a number that changes whenever a backend stores a record or a checkpoint, or the
+    /// size of the in-sync set changes. Its value has no other meaning.
     pub fn published(&self) -> u64 {
         let streams = self.checkpointer.streams();
         let records: u64 = self
@@ -261,10 +277,10 @@ impl Journal {
             .map(|run| run.stored)
             .sum();
         let locations = self.shared.registry.locations();
-        let members = self.shared.registry.voting.in_sync().len() as u64;
+        let in_sync_stores = self.shared.registry.voting.in_sync().len() as u64;
         let checkpoints: u64 =
             locations.all.iter().map(|location| self.checkpointer.held_by(&location.id)).sum();
-        members + records + checkpoints
+        in_sync_stores + records + checkpoints
     }
 
     /// Waits until [`Journal::published`] differs from `previous`.
@@ -283,8 +299,8 @@ impl Journal {
     /// Returns the last record that a recovery from a backend would apply.
     fn usable_record(&self, target: &Target) -> Option<u64> {
         let run = self.checkpointer.streams().run_at(target)?;
-        let held = self.checkpointer.held_by(&target.id);
-        (held > run.after && held >= run.anchor).then_some(run.stored)
+        let checkpoint = self.checkpointer.held_by(&target.id);
+        (checkpoint > run.after && checkpoint >= run.anchor).then_some(run.stored)
     }
 
     /// Returns the position in this session's history that the whole in-sync set has, or `None` if
@@ -299,7 +315,7 @@ impl Journal {
         let record = stores.iter().map(record_at).min()?.unwrap_or(0);
         Some(Watermark {
             stream: self.stream_id(),
-            record: record.max(self.acknowledged.load(Ordering::Acquire)),
+            record: record.max(self.acknowledged_record.load(Ordering::Acquire)),
             checkpoint: stores.iter().map(|id| self.checkpointer.held_by(id)).min()?,
             stores,
         })
@@ -338,7 +354,7 @@ impl Journal {
         let locations = self.shared.registry.locations();
         let total = self.bytes() + bytes;
         let mut backends = locations.all.iter().filter(|location| !location.id.is_local());
-        total < MAX_BYTES
+        total < MAX_JOURNAL_BYTES
             && self.shared.namespace.chains.count() < MAX_CHAINS
             && self.pending.lock().data.len() < MAX_PENDING_BYTES
             && backends
@@ -346,14 +362,17 @@ impl Journal {
             && self.can_reach_quorum(&self.ready_targets(), quorum)
     }
 
-    /// Returns the replication progress of a content, without the replicas that need an audit. None
-    /// counts until a majority of the voters and all reachable members of the in-sync set have it.
+    /// Returns the replication progress of a content, or `None` if the content is unknown. Replicas
+    /// whose last check is too old do not count.
+    ///
+    /// With voting stores, no replica counts until a majority of the voters and all reachable
+    /// members of the in-sync set have the content.
     pub fn progress(&self, root: &Cid, policy: &Policy) -> Result<Option<LevelProgress>> {
         let shared = &self.shared;
-        let age = shared.machine.options().dedup_proof;
+        let max_check_age = shared.machine.options().dedup_proof;
         let now = shared.clock.now();
         let Some(mut record) = shared.namespace.content(root)? else { return Ok(None) };
-        record.copies.retain(|copy| !is_aged(copy, age, now));
+        record.copies.retain(|copy| !is_aged(copy, max_check_age, now));
 
         let locations = shared.registry.locations();
         let progress = LevelProgress::of_write(&record, policy, &locations);
@@ -368,6 +387,7 @@ impl Journal {
             shared.registry.get(id).is_some() && !has_good_copy(&record, id, &locations)
         };
         if awaited.iter().any(is_pending) || !shared.namespace.db.is_settled(&record) {
+            // Report the level as not met, whatever the other backends have.
             return Ok(Some(LevelProgress { have: 0, want: 1, ..progress }));
         }
         Ok(Some(LevelProgress { want: progress.want.min(progress.reachable), ..progress }))
@@ -418,15 +438,18 @@ impl Journal {
     /// ticket also covers `chain`.
     pub fn flush(&self, chain: Option<&Chain>) -> Result<Ticket> {
         let captures_begun = self.pending.lock().captures;
-        let mut built = self.built.lock();
+        let mut last_capture = self.last_capture.lock();
         let targets = self.ready_targets();
         let streams = self.checkpointer.streams();
         // A capture that began after this call already has the caller's changes.
-        if built.capture <= captures_begun {
-            match self.build(&targets) {
+        if last_capture.number <= captures_begun {
+            match self.capture_and_queue(&targets) {
                 Ok(next) => {
-                    debug_assert!(next.capture > built.capture, "captures were built out of order");
-                    *built = next;
+                    debug_assert!(
+                        next.number > last_capture.number,
+                        "captures were built out of order"
+                    );
+                    *last_capture = next;
                 }
                 Err(error) => {
                     streams.end_all();
@@ -435,43 +458,48 @@ impl Journal {
             }
         }
 
-        let ticket = Ticket { patches_after: chain.map(|chain| chain.after), ..built.ticket };
-        drop(built);
+        let ticket =
+            Ticket { patches_after: chain.map(|chain| chain.after), ..last_capture.ticket };
+        drop(last_capture);
 
         // A record counts only on top of a checkpoint that is at least its anchor, and that covers
         // the gap before its run. Write one if there is none yet.
-        let gaps =
+        let checkpoints_for_gaps =
             targets.iter().filter_map(|target| streams.run_at(target)).map(|run| run.after + 1);
         let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
-        if gaps.fold(ticket.anchor, u64::max) > newest {
+        let required = checkpoints_for_gaps.fold(ticket.anchor, u64::max);
+        if required > newest {
             self.checkpointer.write_local()?;
         }
         Ok(ticket)
     }
 
     /// Captures the changes since the last record, makes them durable locally, and queues their
-    /// record for `targets`. The caller holds the `built` lock.
-    fn build(&self, targets: &[Target]) -> Result<LastCapture> {
-        debug_assert!(self.built.is_locked(), "a record is built outside the group commit");
+    /// record for `targets`. The caller holds the `last_capture` lock.
+    fn capture_and_queue(&self, targets: &[Target]) -> Result<LastCapture> {
+        debug_assert!(self.last_capture.is_locked(), "a record is built outside the group commit");
 
         let namespace = &self.shared.namespace;
         let streams = self.checkpointer.streams();
-        let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
+        let oldest_checkpoint =
+            targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
 
         let mut pending = self.pending.lock();
         pending.captures += 1;
+        let has_patches = !pending.patches.is_empty();
         let capture =
-            namespace.journal.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
+            namespace.journal.capture_record(oldest_checkpoint.unwrap_or(0), has_patches)?;
         let patches = std::mem::take(&mut pending.patches);
         let data = std::mem::take(&mut pending.data);
         let ticket =
             Ticket { record: capture.sequence, anchor: capture.anchor, patches_after: None };
-        let built = LastCapture { capture: pending.captures, ticket };
+        let built = LastCapture { number: pending.captures, ticket };
         drop(pending);
         failpoint::reach("journal.record.captured");
 
         namespace.engine().persist()?;
         if capture.sequence == capture.previous {
+            // No change needs a new record.
             return Ok(built);
         }
         failpoint::reach("journal.record.persisted");
@@ -494,7 +522,7 @@ impl Journal {
             streams.push(target, &header, &record, || self.start_appender(&target.id))?;
         }
 
-        streams.notify();
+        streams.wake_appenders();
         if let Some(peers) = self.workers()
             && !targets.is_empty()
         {
@@ -504,7 +532,8 @@ impl Journal {
     }
 
     fn start_appender(&self, id: &BackendId) -> std::io::Result<()> {
-        // A backend that was just added needs a publisher for the anchor.
+        // A backend that was just added has no thread yet that uploads checkpoints to it. Start
+        // one, because records are of no use without their anchor.
         self.checkpointer.serve_backends();
         let appender = Appender {
             shared: Arc::clone(&self.shared),
@@ -529,7 +558,7 @@ impl Journal {
         let mut voters = VoterWait::new(&self.shared.registry, &quorum.policy);
 
         let receipt = loop {
-            let set_changed = voting.changed();
+            let in_sync_set_changed = voting.changed();
             self.shared.registry.refuse_if_fenced()?;
 
             let Some(Holders { stored, expected }) = self.holders_of(ticket) else {
@@ -544,7 +573,7 @@ impl Journal {
             requirements.extend(self.worker_quorum(&stored, ticket, quorum));
 
             let is_cluster = workers.is_some();
-            self.hurry_paced_if_needed(ticket, quorum, &stored, expected, is_cluster);
+            self.expedite_paced_if_needed(ticket, quorum, &stored, expected, is_cluster);
 
             let waited = self.shared.clock.instant().duration_since(start);
             let is_late = waited >= self.shared.options.level_deadline;
@@ -570,20 +599,20 @@ impl Journal {
                 _ = records.changed() => {}
                 _ = checkpoints.changed() => {}
                 Some(Ok(())) = OptionFuture::from(workers.as_mut().map(Receiver::changed)) => {}
-                () = set_changed => {}
+                () = in_sync_set_changed => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         };
 
         self.acknowledged_anchor.fetch_max(ticket.anchor, Ordering::AcqRel);
-        self.acknowledged.fetch_max(ticket.record, Ordering::AcqRel);
+        self.acknowledged_record.fetch_max(ticket.record, Ordering::AcqRel);
         failpoint::reach("journal.record.acknowledged");
         Ok(receipt)
     }
 
     /// Makes the paced backends, which delay their writes, store a ticket now. That happens only in
     /// a cluster, or if the quorum cannot be reached without them.
-    fn hurry_paced_if_needed(
+    fn expedite_paced_if_needed(
         &self,
         ticket: Ticket,
         quorum: &Quorum,
@@ -598,7 +627,7 @@ impl Journal {
         expected.retain(|target| target.pace.is_zero());
         let without_paced = self.requirements(stored, &expected, quorum);
         if is_cluster || !without_paced.into_iter().all(Requirement::is_attainable) {
-            self.checkpointer.streams().hurry(ticket.record);
+            self.checkpointer.streams().expedite(ticket.record);
         }
     }
 
@@ -627,15 +656,16 @@ impl Journal {
     /// Returns whether a backend has everything that was acknowledged through the journal: the
     /// patches of each chain, or else the rows that have ended it.
     pub fn is_complete_at(&self, id: &BackendId) -> bool {
-        let record = self.acknowledged.load(Ordering::Acquire);
+        let record = self.acknowledged_record.load(Ordering::Acquire);
         let anchor = self.acknowledged_anchor.load(Ordering::Acquire);
         let target = self.targets().into_iter().find(|target| target.id == *id);
         let run = target.as_ref().and_then(|target| self.checkpointer.streams().run_at(target));
         let checkpoint = self.checkpointer.held_by(id);
 
         let applied = target.and_then(|target| self.usable_record(&target));
-        let copied = checkpoint.max(applied.unwrap_or(0));
-        let patches_after = self.shared.namespace.chains.oldest_in(copied);
+        let metadata_position = checkpoint.max(applied.unwrap_or(0));
+        // A recovery from that metadata needs the patches of the chains that it lists.
+        let patches_after = self.shared.namespace.chains.oldest_in(metadata_position);
         let patches_after = patches_after.filter(|after| *after < record);
         record == 0 || Ticket { record, anchor, patches_after }.is_stored(run, checkpoint)
     }
@@ -682,20 +712,24 @@ impl Journal {
     pub fn batching_delay(&self) -> Option<Duration> {
         let locations = self.shared.registry.locations();
         let delay = |target: &Target| locations.get(&target.id)?.settings.gather;
-        self.ready_targets().iter().map(|target| delay(target).unwrap_or(DEFAULT_DELAY)).min()
+        self.ready_targets()
+            .iter()
+            .map(|target| delay(target).unwrap_or(DEFAULT_GATHER_DELAY))
+            .min()
     }
 
-    /// Returns the size of the journal on a backend.
+    /// Returns the size of the journal on the backend where it is largest.
     pub fn bytes(&self) -> u64 {
         self.checkpointer.streams().bytes()
     }
 
     /// Returns whether the journal should be trimmed before the next periodic checkpoint.
     pub fn is_large(&self) -> bool {
-        self.bytes() > MAX_BYTES / 2
+        self.bytes() > MAX_JOURNAL_BYTES / 2
     }
 
-    /// Returns whether a backend has dropped out of the stream since the last call.
+    /// Returns whether, since the last call, the run of a backend has ended or
+    /// [`Self::request_sealing`] has asked for commits.
     pub fn take_interrupted(&self) -> bool {
         self.checkpointer.streams().take_interrupted(&self.targets())
     }

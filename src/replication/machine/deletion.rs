@@ -11,9 +11,10 @@ use crate::types::{BackendId, Cid};
 /// Whether a root may be deleted from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeletionCheck {
-    /// The content is referenced, possibly by a new write.
+    /// The content is referenced, possibly by a new write, so it must not be deleted.
     Wanted,
-    /// The content is unreferenced and has no replica recorded on the backend.
+    /// The content may be deleted: it is unreferenced, and has no unreleased replica on the
+    /// backend.
     Gone,
     /// Like `Gone`, but the replica was just released. That change must be durable before any block
     /// is deleted.
@@ -34,12 +35,12 @@ impl Machine {
 
         // A write may refer to the content again at any time, so the transaction repeats the check.
         let mut check = DeletionCheck::Gone;
-        let is_held =
+        let is_unreleased_replica =
             |copy: &&mut CopyRecord| copy.backend == *id && copy.state != CopyState::Released;
         self.namespace.update_contents(&[*root], &mut |_, record, _| {
             check = if record.refs > 0 { DeletionCheck::Wanted } else { DeletionCheck::Gone };
             if check == DeletionCheck::Gone
-                && let Some(copy) = record.copies.iter_mut().find(is_held)
+                && let Some(copy) = record.copies.iter_mut().find(is_unreleased_replica)
             {
                 copy.state = CopyState::Released;
                 check = DeletionCheck::Changed;

@@ -1,10 +1,16 @@
 //! Runs migration jobs, which move replicas between backends.
 //!
-//! A job replaces a backend, migrates contents from one backend to another, or rebalances a tier.
-//! The last two scan the contents, and work on a bounded *window* of them at a time.
+//! A *content* is the data of a file, and a *tier* is a named group of backends. There are three
+//! kinds of job:
 //!
-//! Each step admits contents to a bounded window, drops the finished ones and detects when nothing
-//! is left. The planner schedules the uploads, verifications and releases.
+//! - A *replacement* waits until a backend that is being replaced can be removed.
+//! - A *migration* moves contents from one backend to another.
+//! - A *rebalancing* moves contents from the overfull backends of a tier to the underfull ones.
+//!
+//! The last two scan the contents, and work on a bounded *window* of them at a time. Each step
+//! drops the finished contents from the window, admits new ones, and detects when nothing is left.
+//! The replication planner reads the window, and schedules the uploads, the verifications and the
+//! removal of the old replicas.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -29,12 +35,12 @@ const MAX_PAGES_PER_STEP: usize = 32;
 /// Delay before rescanning when all remaining contents are waiting for a backend.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Number of finished jobs whose reports are kept.
-const MAX_FINISHED: usize = 16;
+const MAX_FINISHED_REPORTS: usize = 16;
 /// A backend is overfull if it exceeds its fair share by this percentage of its capacity.
 const IMBALANCE_PERCENT: u64 = 5;
 
 /// The bytes of replicas on a backend, and the capacity that is available to the volume there.
-struct Fill<'l> {
+struct BackendFill<'l> {
     id: &'l BackendId,
     stored: u128,
     capacity: u128,
@@ -48,16 +54,17 @@ struct ContentMove {
 }
 
 /// Returns the excess or deficit of each backend in an unbalanced tier. Fair shares are
-/// proportional to capacity.
+/// proportional to capacity. `held` has the number and the bytes of the replicas on each backend.
 fn fill_levels(locations: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLevel> {
-    let mut tiers: BTreeMap<Option<&str>, Vec<Fill<'_>>> = BTreeMap::new();
+    let mut tiers: BTreeMap<Option<&str>, Vec<BackendFill<'_>>> = BTreeMap::new();
     for backend in &locations.all {
         if backend.id.is_local() || !backend.available || backend.draining || !backend.durable {
             continue;
         }
         let stored = held.get(&backend.id).map_or(0, |(_, bytes)| *bytes);
         if let Some(capacity) = backend.room.filter(|capacity| *capacity > 0) {
-            let fill = Fill { id: &backend.id, stored: stored.into(), capacity: capacity.into() };
+            let fill =
+                BackendFill { id: &backend.id, stored: stored.into(), capacity: capacity.into() };
             tiers.entry(backend.settings.tier.as_deref()).or_default().push(fill);
         }
     }
@@ -66,9 +73,11 @@ fn fill_levels(locations: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) ->
     for tier in tiers.into_values() {
         let total_stored: u128 = tier.iter().map(|fill| fill.stored).sum();
         let total_capacity: u128 = tier.iter().map(|fill| fill.capacity).sum();
-        let share =
-            |fill: &Fill<'_>| fill.capacity.saturating_mul(total_stored) / total_capacity.max(1);
-        let margin = |fill: &Fill<'_>| fill.capacity.saturating_mul(IMBALANCE_PERCENT.into()) / 100;
+        let share = |fill: &BackendFill<'_>| {
+            fill.capacity.saturating_mul(total_stored) / total_capacity.max(1)
+        };
+        let margin =
+            |fill: &BackendFill<'_>| fill.capacity.saturating_mul(IMBALANCE_PERCENT.into()) / 100;
         if tier.iter().all(|fill| fill.stored <= share(fill) + margin(fill)) {
             continue;
         }
@@ -87,7 +96,7 @@ fn fill_levels(locations: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) ->
 }
 
 /// Returns whether a job has stalled so recently that it should not scan again yet.
-fn is_pausing(job: &MigrationJob, now: Timestamp) -> bool {
+fn is_in_retry_pause(job: &MigrationJob, now: Timestamp) -> bool {
     job.stalled_at.is_some_and(|stalled| stalled <= now && since(stalled, now) < RETRY_PAUSE)
 }
 
@@ -100,7 +109,7 @@ impl Machine {
         let rows = self.namespace.move_records()?;
         let mut migrations = self.migrations.lock();
         *migrations = rows.into_iter().map(|(number, row)| (number, self.new_job(row))).collect();
-        self.set_pairs(&migrations);
+        self.publish_successors(&migrations);
         Ok(())
     }
 
@@ -118,15 +127,16 @@ impl Machine {
         job
     }
 
-    /// Tells placement the source and the successor of each job that covers the whole volume.
-    fn set_pairs(&self, migrations: &BTreeMap<u32, MigrationJob>) {
+    /// Tells the planner which backend takes over from which, for each job that covers the whole
+    /// volume and not only the files below a directory.
+    fn publish_successors(&self, migrations: &BTreeMap<u32, MigrationJob>) {
         let volume_wide = migrations.values().filter(|job| job.record.below.is_none());
         let pairs =
             volume_wide.filter_map(|job| job.record.from.clone().zip(job.record.to.clone()));
         self.backend_table.write().change_moves(|moves| moves.set_pairs(pairs.collect()));
     }
 
-    /// Returns the active migration jobs, each with the report of its latest scan.
+    /// Returns the number and the record of each active job, with the report of its latest scan.
     #[must_use]
     pub fn moves(&self) -> Vec<(u32, MoveRecord, MoveReport)> {
         let migrations = self.migrations.lock();
@@ -156,7 +166,7 @@ impl Machine {
         let number = last.max(ended).map_or(1, |last| last.saturating_add(1));
         self.namespace.set_move(number, Some(record))?;
         migrations.insert(number, self.new_job(record.clone()));
-        self.set_pairs(&migrations);
+        self.publish_successors(&migrations);
         Ok(number)
     }
 
@@ -169,7 +179,7 @@ impl Machine {
         let mut migrations = self.migrations.lock();
         self.namespace.set_move(number, None)?;
         let Some(ended) = migrations.remove(&number) else { return Ok(()) };
-        self.set_pairs(&migrations);
+        self.publish_successors(&migrations);
         self.keep_final_report(number, &ended);
 
         if ended.record.kind == MoveKind::Replace {
@@ -190,7 +200,7 @@ impl Machine {
     fn keep_final_report(&self, number: u32, job: &MigrationJob) {
         let mut reports = self.ended.lock();
         reports.insert(number, (job.record.clone(), job.last_report.clone()));
-        while reports.len() > MAX_FINISHED {
+        while reports.len() > MAX_FINISHED_REPORTS {
             reports.pop_first();
         }
     }
@@ -204,7 +214,8 @@ impl Machine {
         let mut job = MigrationJob::new(record.clone());
         let moment = self.moment(&locations);
         job.levels = fill_levels(&locations, &self.namespace.stats().backends);
-        self.visit_contents(record, &mut None, usize::MAX, &mut |root, content| {
+        let mut cursor = None;
+        self.visit_contents(record, &mut cursor, usize::MAX, &mut |root, content| {
             self.evaluate_move(&mut job, root, content, &moment);
             true
         })?;
@@ -239,20 +250,23 @@ impl Machine {
         Ok(reports)
     }
 
-    /// Visits the contents in a job's scope, resuming from `after`, until `visit` returns false.
+    /// Visits the contents in a job's scope, until `visit` returns false or `max_pages` pages of
+    /// metadata have been read. The cursor `after` is the last content that has been dealt with.
     /// Returns true, with `after` set to `None`, once all have been visited.
+    ///
+    /// A job that is limited to a directory ignores both `after` and `max_pages`.
     fn visit_contents(
         &self,
         record: &MoveRecord,
         after: &mut Option<Cid>,
-        pages: usize,
+        max_pages: usize,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<bool, MetadataError> {
         if let Some(directory) = record.below {
             return self.visit_contents_below(directory, visit);
         }
 
-        for _ in 0..pages {
+        for _ in 0..max_pages {
             let page = self.namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
             if page.is_empty() {
                 *after = None;
@@ -337,6 +351,7 @@ impl Machine {
                 *job.scan_report.waits.entry(reason).or_default() += 1;
                 return None;
             }
+            // The new replica has yet to be uploaded, or the old one to be released.
             Stage::Send | Stage::Leave => {}
         }
 
@@ -355,7 +370,8 @@ impl Machine {
         let mut changed = self.prune_window(job, &mut moves, &moment)?;
 
         let now = self.clock.now();
-        if !job.running && moves.is_empty() && !is_pausing(job, now) {
+        if !job.running && moves.is_empty() && !is_in_retry_pause(job, now) {
+            // Begin a new scan.
             job.running = true;
             job.after = None;
             job.added = 0;
@@ -369,6 +385,7 @@ impl Machine {
 
         if !changed.is_empty() {
             self.backend_table.write().change_moves(|current| *current = moves);
+            // Bring the replication queue up to date with the new window.
             self.reconcile_all(&changed)?;
             self.queues.lock().request_regular_scan();
         }
@@ -387,6 +404,7 @@ impl Machine {
         let record = job.record.clone();
         let mut after = job.after;
         let mut added = Vec::new();
+        // Returns whether the scan should go on, which it does until the window is full.
         let mut admit = |root: &Cid, content: &ContentRecord| {
             if moves.of(root).is_some() {
                 return true;
@@ -410,8 +428,8 @@ impl Machine {
         // A tree walk cannot resume; it restarts from the top.
         if is_complete || record.below.is_some() {
             job.running = false;
-            let is_idle = job.scan_report.waits.is_empty() && is_complete;
-            job.scan_report.finished = job.added == 0 && moves.is_empty() && is_idle;
+            let has_nothing_waiting = job.scan_report.waits.is_empty() && is_complete;
+            job.scan_report.finished = job.added == 0 && moves.is_empty() && has_nothing_waiting;
             job.stalled_at = (job.added == 0).then_some(now);
         }
         job.last_report = job.scan_report.clone();
@@ -466,7 +484,7 @@ impl Machine {
         let source_lost = locations.get(&from).is_none_or(|backend| backend.given_up);
         let now = self.clock.now();
         if copies > 0 && source_lost {
-            if is_pausing(job, now) {
+            if is_in_retry_pause(job, now) {
                 return Ok(());
             }
 
@@ -480,6 +498,7 @@ impl Machine {
             }
         }
 
+        // Whatever has left the backend since the last check counts as moved.
         job.record.contents += job.last_report.contents.saturating_sub(report.contents);
         job.record.bytes =
             job.record.bytes.saturating_add(job.last_report.bytes.saturating_sub(report.bytes));
@@ -531,8 +550,8 @@ impl Machine {
             }
         }
 
-        let possible = locations.configured(&verified, &policy);
-        verified.len() < usize::from(policy.target).min(possible)
+        let possible_domains = locations.configured(&verified, &policy);
+        verified.len() < usize::from(policy.target).min(possible_domains)
             || record.pin == PinState::BelowMin
     }
 
@@ -547,21 +566,23 @@ impl Machine {
     }
 }
 
-/// Chooses an overfull source and an underfull destination for a content.
+/// Chooses an overfull source and an underfull destination in the same tier for a content, and
+/// updates `levels` for that move.
 fn choose_rebalancing_move(
     levels: &mut [FillLevel],
     content: &Content<'_>,
     moment: &Moment<'_>,
 ) -> Option<ContentMove> {
     let bytes = content.record.size;
-    let held = |id: &BackendId| content.record.good_copies().any(|copy| copy.backend == *id);
+    let has_replica = |id: &BackendId| content.record.good_copies().any(|copy| copy.backend == *id);
     let tier = |id: &BackendId| moment.places.get(id)?.settings.tier.clone();
-    let from = levels.iter().position(|level| level.excess >= bytes.max(1) && held(&level.id))?;
+    let from =
+        levels.iter().position(|level| level.excess >= bytes.max(1) && has_replica(&level.id))?;
     let mut destinations: Vec<usize> =
         (0..levels.len()).filter(|index| levels[*index].deficit >= bytes).collect();
     // Prefer a destination that already has a replica, which needs no upload.
     destinations.sort_by_key(|index| {
-        (!held(&levels[*index].id), std::cmp::Reverse(levels[*index].deficit))
+        (!has_replica(&levels[*index].id), std::cmp::Reverse(levels[*index].deficit))
     });
 
     for to in destinations {

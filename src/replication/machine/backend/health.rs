@@ -1,11 +1,15 @@
 //! Tracks whether a backend is reachable, as a circuit breaker. The caller supplies the time.
 //!
 //! A backend moves from `up` to `degraded` at the first transient error, and to `down` after
-//! several in a row. A successful probe restores it. A flapping backend must pass more probes
-//! before it is used again. A backend that is unreachable for longer than the grace period is
-//! presumed lost (`given_up`): its replicas stop counting, and after it returns each one counts
-//! again only once it has been verified. Where a verifier runs, it first checks the backend as a
-//! whole (`scrub::return_check`), and that rule applies only if it finds damage.
+//! several in a row. A successful probe restores it. A *flapping* backend, which goes down again
+//! soon after it has returned, must pass more probes before it is used again.
+//!
+//! The replicas on an unreachable backend keep counting as copies for a *grace period*. After that,
+//! the backend is presumed lost (`given_up`), and they stop counting.
+//!
+//! If such a backend returns, it is *distrusted*: each replica counts again only once it has been
+//! verified. Where a verifier runs, it first checks the backend as a whole (the *return check*, in
+//! `scrub::return_check`), and the backend is distrusted only if that finds damage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,9 +27,9 @@ use crate::types::Timestamp;
 const FAILURES_TO_DOWN: u32 = 5;
 /// Number of failures that one timeout counts as. A timeout has already cost a long wait, so two in
 /// a row mark the backend down; one of them may be a probe.
-const FAILURES_OF_A_TIMEOUT: u32 = 3;
+const FAILURES_PER_TIMEOUT: u32 = 3;
 /// A backend that throttles requests is up, unless none has succeeded for this long.
-const THROTTLE_PATIENCE: Duration = Duration::from_mins(1);
+const MAX_THROTTLED_TIME: Duration = Duration::from_mins(1);
 /// A backend that fails again within this window needs more successful probes to return.
 const FLAP_WINDOW: Duration = Duration::from_mins(15);
 /// Verification failures at least this far apart are treated as separate outages.
@@ -66,7 +70,7 @@ pub struct Health {
     pub latencies: [u64; BUCKETS],
     /// Error counts by kind since startup.
     pub errors: BTreeMap<ErrorKind, u64>,
-    /// The source of `last_error`, while that is set.
+    /// The specific cause of `last_error`, if it has one. Meaningless while `last_error` is empty.
     condition: Option<Condition>,
     /// Consecutive transient failures, with a timeout counted several times.
     failures: u32,
@@ -76,9 +80,10 @@ pub struct Health {
     successes: u32,
     /// Number of repeated outages; reset after a `FLAP_WINDOW` without one.
     flaps: u32,
+    /// The time at which the backend was last marked down.
     last_down: Timestamp,
     /// The verification failures since the last successful read.
-    unreadable: Option<FailureSpan>,
+    verify_failures: Option<FailureSpan>,
     pub(super) return_check: ReturnCheck,
 }
 
@@ -155,7 +160,7 @@ impl Health {
             successes: 0,
             flaps: 0,
             last_down: Timestamp::default(),
-            unreadable: None,
+            verify_failures: None,
             return_check: ReturnCheck::Disabled,
         }
     }
@@ -176,8 +181,9 @@ impl Health {
     /// Returns the request latency and the additional time per MiB. Zero means unknown.
     #[must_use]
     pub fn pace(&self) -> (Duration, Duration) {
-        let read = self.speed.expected(1 << 20).map(|total| total.saturating_sub(self.latency));
-        (self.latency, self.send_mib.max(read.unwrap_or_default()))
+        let read_time_per_mib =
+            self.speed.expected(1 << 20).map(|total| total.saturating_sub(self.latency));
+        (self.latency, self.send_mib.max(read_time_per_mib.unwrap_or_default()))
     }
 
     /// Returns the trust level used to order reads.
@@ -197,7 +203,7 @@ impl Health {
             self.state = BackendState::Up;
         }
         self.failures = 0;
-        self.unreadable = None;
+        self.verify_failures = None;
     }
 
     /// Records a successful probe. Probes update the latency only until the first read is measured.
@@ -232,6 +238,7 @@ impl Health {
         self.condition = error.source_as().copied();
     }
 
+    /// Returns whether the last error was a missing encryption key.
     pub(crate) fn lacks_key(&self) -> bool {
         !self.last_error.is_empty() && self.condition == Some(Condition::MissingKey)
     }
@@ -277,7 +284,8 @@ impl Health {
         (takes_writes(previous_state) && !takes_writes(new_state)).then_some(HealthChange::Lost)
     }
 
-    /// Records a failed request to a backend that is down. A refusal counts as a response.
+    /// Records a failed request to a backend that is down. A refusal to write shows that the
+    /// backend is reachable, and so counts as a successful probe.
     fn failed_while_down(&mut self, error: &BackendError, now: Timestamp) -> Option<HealthChange> {
         self.note_error(error);
         let state = match error.kind {
@@ -307,13 +315,13 @@ impl Health {
         self.away_since = Some(now);
     }
 
-    /// Counts a transient failure. Throttling reaches the limit only after [`THROTTLE_PATIENCE`].
+    /// Counts a transient failure. Throttling reaches the limit only after [`MAX_THROTTLED_TIME`].
     fn count_failure(&mut self, kind: ErrorKind, now: Timestamp) {
         if self.failures == 0 {
             self.failing_since = now;
         }
-        self.failures += if kind == ErrorKind::Timeout { FAILURES_OF_A_TIMEOUT } else { 1 };
-        if kind == ErrorKind::Throttled && since(self.failing_since, now) < THROTTLE_PATIENCE {
+        self.failures += if kind == ErrorKind::Timeout { FAILURES_PER_TIMEOUT } else { 1 };
+        if kind == ErrorKind::Throttled && since(self.failing_since, now) < MAX_THROTTLED_TIME {
             self.failures = self.failures.min(FAILURES_TO_DOWN - 1);
         }
     }
@@ -324,7 +332,7 @@ impl Health {
     /// grace period. Once verifications have failed for the whole grace period without a success,
     /// the backend counts as unreachable since the first failure.
     pub fn unread(&mut self, grace: Duration, now: Timestamp) {
-        let first = match self.unreadable {
+        let first = match self.verify_failures {
             Some(FailureSpan { first, last })
                 if first <= now && last <= now && since(last, now) < VERIFY_FAILURE_GAP =>
             {
@@ -332,7 +340,7 @@ impl Health {
             }
             _ => now,
         };
-        self.unreadable = Some(FailureSpan { first, last: now });
+        self.verify_failures = Some(FailureSpan { first, last: now });
         if since(first, now) >= grace {
             self.state = BackendState::Down;
             self.successes = 0;
@@ -343,7 +351,7 @@ impl Health {
 
     /// Records that a replica was read, whether valid or corrupt.
     pub fn read(&mut self) {
-        self.unreadable = None;
+        self.verify_failures = None;
     }
 
     /// Records a successful probe or write. `state` is the state that the backend can now enter.
@@ -380,7 +388,7 @@ impl Health {
         self.flaps = 0;
         self.doubt = PenaltyScore::default();
         self.last_down = Timestamp::default();
-        self.unreadable = None;
+        self.verify_failures = None;
         self.state = state;
         self.last_error.clear();
     }
@@ -391,7 +399,7 @@ impl Health {
         self.end_return_check();
     }
 
-    /// Requests the check after a return, or distrusts all replicas if such checks are disabled.
+    /// Requests a return check, or distrusts all replicas if such checks are disabled.
     pub(super) fn require_return_check(&mut self, now: Timestamp) {
         match self.return_check {
             ReturnCheck::Disabled => self.distrust(now),
@@ -404,6 +412,7 @@ impl Health {
         self.flaps = 0;
     }
 
+    /// Ends a pending return check, because it has passed or is no longer needed.
     pub(super) fn end_return_check(&mut self) {
         if self.return_check == ReturnCheck::Pending {
             self.return_check = ReturnCheck::NotNeeded;

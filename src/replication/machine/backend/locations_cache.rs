@@ -1,4 +1,7 @@
-//! Caches the planner's snapshot of the locations, which every result and every scan needs.
+//! Caches the snapshot of all backends and the local store that the replication planner reads.
+//!
+//! The snapshot is needed for every result that is recorded and for every scan, so it is rebuilt
+//! only after the backend table has changed.
 
 use std::sync::Arc;
 

@@ -14,7 +14,7 @@ use crate::types::{BackendId, Timestamp};
 /// Free bytes that a full backend needs before it accepts writes again, so that its state does not
 /// flap with each block.
 const SPACE_AFTER_FULL: u64 = 64 << 20;
-/// A small backend needs only its capacity divided by this, which is 5%.
+/// A small backend needs less: its capacity divided by this, which is 5%.
 const SPACE_AFTER_FULL_DIVISOR: u64 = 20;
 
 /// Properties that an open backend reports.
@@ -48,20 +48,22 @@ pub struct Member {
     pub(super) open: bool,
     /// Whether the backend gets a copy of everything.
     pub(super) complete: bool,
+    /// The options of a disk that may be unplugged, or `None` for any other backend.
     pub(super) removable: Option<Removable>,
     /// Whether the last attempt to open the backend found its disk absent, as opposed to failing.
     pub(super) is_absent: bool,
     /// Lowest free space seen since contents that did not fit were last rescheduled.
     pub(super) least_free: Option<u64>,
     /// The bytes of the replicas that the backend holds now.
-    pub(super) held: u64,
-    /// The value of `held` at the last usage report.
-    pub(super) held_then: u64,
+    pub(super) replica_bytes: u64,
+    /// The value of `replica_bytes` at the last usage report.
+    pub(super) replica_bytes_at_report: u64,
     /// Requests and egress in the current month.
     pub(super) spent: MonthlyUsage,
 }
 
 impl Member {
+    /// Sets the URL, and the fields that are derived from its options.
     pub(super) fn set_url(&mut self, url: String) {
         self.removable = Removable::of(&url);
         self.complete = UrlOptions::of(&url).complete == Some(true)
@@ -73,7 +75,8 @@ impl Member {
         self.is_absent
     }
 
-    /// Returns `max_away=`, if this is a removable disk that is unplugged and expected to return.
+    /// Returns how long the disk may stay unplugged (its option `max_away=`), if this is a
+    /// removable disk that is unplugged and expected to return.
     pub(super) fn allowed_absence(&self) -> Option<Duration> {
         if !self.is_absent || self.record.draining {
             return None;
@@ -81,15 +84,16 @@ impl Member {
         self.removable.map(|disk| disk.max_away)
     }
 
-    /// Returns how long a removable disk has been unplugged, unless it is overdue.
+    /// Returns how long a removable disk has been unplugged, unless that exceeds its allowed
+    /// absence.
     pub(crate) fn unplugged_for(&self, now: Timestamp) -> Option<Duration> {
         let elapsed = since(self.health.away_since?, now);
         (elapsed < self.allowed_absence()?).then_some(elapsed)
     }
 
-    /// Returns how long the backend's replicas count in the current outage. That is the volume's
-    /// `usual` grace period, which `max_away=` may extend for an unplugged disk. An absent disk
-    /// that is being drained gets none.
+    /// Returns the *grace period*: how long the backend's replicas still count as copies in the
+    /// current outage. That is the volume's `usual` period, which `max_away=` may extend for an
+    /// unplugged disk. An absent disk that is being drained (emptied for removal) gets none.
     pub(super) fn grace(&self, usual: Duration) -> Duration {
         if self.is_absent && self.record.draining {
             // The user is replacing a disk that is gone.
@@ -99,7 +103,7 @@ impl Member {
     }
 
     /// Returns the state that the backend enters when it responds.
-    pub(super) fn state(&self) -> BackendState {
+    pub(super) fn state_when_reachable(&self) -> BackendState {
         let capacity = self.usage.capacity_bytes;
         let required_free_bytes = capacity.map_or(SPACE_AFTER_FULL, |total| {
             SPACE_AFTER_FULL.min(total / SPACE_AFTER_FULL_DIVISOR)
@@ -120,18 +124,18 @@ impl Member {
     /// backend reports no usage, this is the size of its replicas.
     #[must_use]
     pub fn used(&self) -> u64 {
-        let added = self.held.saturating_sub(self.held_then);
-        self.usage.used_bytes.map_or(self.held, |used| used.saturating_add(added))
+        let added = self.replica_bytes.saturating_sub(self.replica_bytes_at_report);
+        self.usage.used_bytes.map_or(self.replica_bytes, |used| used.saturating_add(added))
     }
 
     /// Returns used plus free bytes at the last usage report. This includes released replicas that
     /// are not yet deleted, so it does not vary while replicas migrate.
     pub(super) fn usable_bytes(&self) -> Option<u64> {
-        let used = self.usage.used_bytes.unwrap_or(self.held_then);
+        let used = self.usage.used_bytes.unwrap_or(self.replica_bytes_at_report);
         self.usage.available_bytes.map(|free| free.saturating_add(used))
     }
 
-    /// Returns whether usage has reached the stop threshold, which blocks new replicas.
+    /// Returns whether usage has reached the configured `stop_bytes`, which blocks new replicas.
     #[must_use]
     pub fn stopped(&self) -> bool {
         self.settings.stop_bytes.is_some_and(|stop| self.used() >= stop)
@@ -140,7 +144,7 @@ impl Member {
     /// Returns the monthly storage cost of the replicas on this backend.
     #[must_use]
     pub fn cost(&self) -> Micros {
-        self.settings.price.of_month(self.held)
+        self.settings.price.of_month(self.replica_bytes)
     }
 
     /// Returns the cost of egress and requests so far this month.

@@ -8,7 +8,7 @@ use crate::types::Timestamp;
 const SECONDS_PER_DAY: i64 = 86_400;
 /// Minimum elapsed time assumed by a forecast, in seconds. The first hours of a month hold too
 /// little data to extrapolate from.
-const MIN_ELAPSED: i64 = SECONDS_PER_DAY;
+const MIN_ELAPSED_SECONDS: i64 = SECONDS_PER_DAY;
 
 /// The days from 1 March of the year 0 to 1970-01-01.
 const DAYS_TO_UNIX_EPOCH: i64 = 719_468;
@@ -26,7 +26,8 @@ pub struct MonthlyUsage {
     pub requests: u64,
 }
 
-/// Returns the days from 1970-01-01 to the first of `month` in the proleptic Gregorian calendar.
+/// Returns the days from 1970-01-01 to the first of `month`, which is counted from January of the
+/// year 0 in the proleptic Gregorian calendar.
 fn first_day(month: i64) -> i64 {
     // Start the year in March, so that the leap day is its last day.
     let year = (month - 2).div_euclid(12);
@@ -77,7 +78,7 @@ impl MonthlyUsage {
         }
         let start = first_day(self.month) * SECONDS_PER_DAY;
         let length = (first_day(self.month + 1) * SECONDS_PER_DAY - start).max(1);
-        let elapsed = (now.seconds - start).clamp(MIN_ELAPSED, length);
+        let elapsed = (now.seconds - start).clamp(MIN_ELAPSED_SECONDS, length);
         let Micros(so_far) = self.cost(price);
         let total = u128::from(so_far) * u128::from(length.unsigned_abs())
             / u128::from(elapsed.unsigned_abs());

@@ -55,7 +55,7 @@ const BYTES_PER_GB: u128 = 1_000_000_000;
 
 /// The sort key of a source, with the most important criterion first. Lower is better.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Rank<'r> {
+struct SortKey<'r> {
     lacks_replica: bool,
     trust: Trust,
     /// The quantized read time, or the price under the `cost` strategy.
@@ -86,10 +86,10 @@ impl Source<'_> {
     }
 
     /// Returns the sort key; lower is better.
-    fn rank(&self, bytes: u64, by_cost: bool) -> Rank<'_> {
-        let time_step = u128::from(half_doublings(self.ranking_time_us()));
+    fn rank(&self, bytes: u64, by_cost: bool) -> SortKey<'_> {
+        let time_step = u128::from(quantize_time(self.ranking_time_us()));
         let cost = self.cost(bytes);
-        Rank {
+        SortKey {
             lacks_replica: self.holds == Holds::No,
             trust: self.trust,
             primary: if by_cost { cost } else { time_step },
@@ -103,7 +103,7 @@ impl Source<'_> {
 
 /// Quantizes a time in steps of about the square root of two. All times below one millisecond share
 /// a step.
-fn half_doublings(micros: u64) -> u32 {
+fn quantize_time(micros: u64) -> u32 {
     let micros = micros.max(1000);
     let doublings = micros.ilog2();
     // The bit below the highest one is set from 1.5 times a power of two on, which approximates the

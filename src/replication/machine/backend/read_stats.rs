@@ -4,6 +4,9 @@
 //! first and large blocks the second, both as moving averages. The deviation from the estimate is
 //! averaged too. A response that is more than four deviations late is an outlier, as in TCP's
 //! retransmission timeout (RFC 6298).
+//!
+//! The trust level follows from a penalty score, which each faulty read raises and which decays
+//! over time.
 
 use std::time::Duration;
 
@@ -42,7 +45,7 @@ pub struct Speed {
     /// Mean deviation from the estimate, in microseconds.
     deviation_us: u64,
     /// Number of reads measured.
-    answers: u64,
+    samples: u64,
     /// Time of the last response.
     updated_at: Timestamp,
 }
@@ -73,20 +76,22 @@ impl Speed {
             let transfer = took.saturating_sub(self.latency_us.unwrap_or(0));
             let sample_us_per_mib = u128::from(transfer) * u128::from(MIB) / u128::from(bytes);
             let sample_us_per_mib = u64::try_from(sample_us_per_mib).unwrap_or(MAX_MICROS);
-            self.transfer_us_per_mib = if self.transfer_us_per_mib == 0 {
+            let average = if self.transfer_us_per_mib == 0 {
                 sample_us_per_mib
             } else {
                 moving_average(self.transfer_us_per_mib, sample_us_per_mib)
-            }
-            .max(1);
+            };
+            // Zero stands for no measurement.
+            self.transfer_us_per_mib = average.max(1);
         }
 
-        self.answers = self.answers.saturating_add(1);
+        self.samples = self.samples.saturating_add(1);
         self.updated_at = now;
     }
 
     /// Records that another backend responded first after `waited`, which is therefore a lower
-    /// bound on this read's time.
+    /// bound on this read's time. If that is longer than expected, the read counts as having taken
+    /// twice as long.
     pub fn late(&mut self, bytes: u64, waited: Duration, now: Timestamp) {
         if self.expected(bytes).is_none_or(|expected| waited > expected) {
             self.answered(bytes, waited.saturating_mul(2), now);
@@ -96,11 +101,11 @@ impl Speed {
     /// Returns whether no read has been measured yet.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
-        self.answers == 0
+        self.samples == 0
     }
 
     fn expected_us(&self, bytes: u64) -> Option<u64> {
-        if self.answers == 0 {
+        if self.samples == 0 {
             return None;
         }
         let transfer = u128::from(self.transfer_us_per_mib) * u128::from(bytes) / u128::from(MIB);
@@ -147,7 +152,7 @@ impl Speed {
     /// Returns the number of reads measured.
     #[must_use]
     pub fn answers(&self) -> u64 {
-        self.answers
+        self.samples
     }
 }
 

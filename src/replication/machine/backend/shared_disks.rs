@@ -1,4 +1,7 @@
 //! Makes the planner treat filesystems on one physical disk as one failure domain.
+//!
+//! A *failure domain* is storage that fails as a unit, so the copies in one count as a single copy.
+//! Two partitions of a disk are different devices, and would otherwise count as two.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +19,7 @@ pub(crate) struct SharedDisks {
 impl SharedDisks {
     /// Returns `location` with its device domain and its durability corrected.
     pub(super) fn applied_to(&self, mut location: Candidate) -> Candidate {
+        // The domains of a location are its device, host, site and provider, in that order.
         let device = &mut location.domains[0];
         location.durable &= location.id.is_local() || !self.volatile.contains(device);
         if let Some(first) = self.merged.get(device) {

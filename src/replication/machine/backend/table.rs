@@ -3,7 +3,8 @@
 //! The table performs no I/O; the caller supplies the time and reports successes and failures. The
 //! planner reads an immutable [`Locations`] snapshot of it. Two counters tell the scheduler when to
 //! plan again: `epoch` when more work may be possible, and `losses` when replicas may have stopped
-//! counting.
+//! counting. A replica *counts* as a copy until its backend has been unreachable for the *grace
+//! period*. The backend is then presumed lost, or *given up*; see the `health` module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,9 +24,9 @@ use crate::replication::machine::time::since;
 use crate::types::{BackendId, Timestamp};
 
 /// Minimum gain in free space, in bytes, that triggers a rescan of the queue.
-const SPACE_STEP: u64 = 1 << 20;
+const MIN_SPACE_GAIN: u64 = 1 << 20;
 /// The gain must also exceed the lowest free space divided by this, which is 5%.
-const SPACE_STEP_DIVISOR: u64 = 20;
+const MIN_SPACE_GAIN_DIVISOR: u64 = 20;
 
 /// The access that this session has to its backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +43,7 @@ pub(crate) enum BackendAccess {
 pub struct BackendTable {
     /// The local store's device, host, site and provider.
     local_domains: [String; 4],
+    /// How long the replicas on an unreachable backend keep counting.
     grace: Duration,
     members: BTreeMap<BackendId, Member>,
     /// Incremented when more work may have become possible.
@@ -59,18 +61,18 @@ pub struct BackendTable {
     /// Monthly cost ceiling, in millionths of a currency unit.
     ceiling: Option<Micros>,
     /// Whether the local store is a cache.
-    cache: bool,
+    is_local_cache: bool,
     shared_disks: SharedDisks,
     /// The stores that vote in a cluster, or are being filled to do so.
     voters: BTreeSet<BackendId>,
     access: BackendAccess,
-    /// The state in which a new backend starts.
-    return_check: ReturnCheck,
+    /// The state of the return check with which a new backend starts.
+    initial_return_check: ReturnCheck,
     snapshot: LocationsCache,
 }
 
 /// Returns the saturating sum of `costs`.
-fn total(costs: impl IntoIterator<Item = Micros>) -> Micros {
+fn total_cost(costs: impl IntoIterator<Item = Micros>) -> Micros {
     Micros(costs.into_iter().fold(0, |sum: u64, Micros(cost)| sum.saturating_add(cost)))
 }
 
@@ -107,11 +109,11 @@ impl BackendTable {
             paused: false,
             moves: Arc::default(),
             ceiling: None,
-            cache: false,
+            is_local_cache: false,
             shared_disks: SharedDisks::default(),
             voters: BTreeSet::new(),
             access: BackendAccess::Write,
-            return_check: ReturnCheck::Disabled,
+            initial_return_check: ReturnCheck::Disabled,
             snapshot: LocationsCache::default(),
         }
     }
@@ -119,14 +121,14 @@ impl BackendTable {
     /// Sets whether the local store is a cache, whose data does not count as a replica. Must be
     /// called before any planning.
     pub fn set_local_cache(&mut self, cache: bool) {
-        self.cache = cache;
+        self.is_local_cache = cache;
         self.invalidate();
     }
 
     /// Returns whether the local store is a cache.
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
-        self.cache
+        self.is_local_cache
     }
 
     pub(crate) fn set_shared_disks(&mut self, shared: SharedDisks) {
@@ -161,14 +163,14 @@ impl BackendTable {
         if let Some(member) = self.members.get_mut(id) {
             member.health.distrust(now);
             self.losses += 1;
-            self.update_record(id);
+            self.update_health_record(id);
         }
     }
 
     /// Makes a backend that returns after the grace period be checked as a whole, instead of
     /// replica by replica. Call this before backends are added, and only if the verifier will run.
     pub(crate) fn enable_return_checks(&mut self) {
-        self.return_check = ReturnCheck::NotNeeded;
+        self.initial_return_check = ReturnCheck::NotNeeded;
     }
 
     /// Returns the backends that have returned after the grace period, and are not checked yet.
@@ -183,7 +185,7 @@ impl BackendTable {
     pub(crate) fn pass_return_check(&mut self, id: &BackendId) {
         if let Some(member) = self.members.get_mut(id) {
             member.health.end_return_check();
-            self.update_record(id);
+            self.update_health_record(id);
         }
     }
 
@@ -216,7 +218,7 @@ impl BackendTable {
         };
         let kind = kind_of(&url).to_owned();
         let mut health = Health::unknown(&record, now);
-        health.return_check = self.return_check;
+        health.return_check = self.initial_return_check;
         health.proven(self.newest_verifications.get(&id).copied().unwrap_or_default());
 
         let mut member = Member {
@@ -237,8 +239,8 @@ impl BackendTable {
             },
             open: false,
             least_free: None,
-            held: 0,
-            held_then: 0,
+            replica_bytes: 0,
+            replica_bytes_at_report: 0,
             spent: MonthlyUsage::default(),
         };
         member.set_url(url);
@@ -323,8 +325,8 @@ impl BackendTable {
             member.health.forget_flaps();
         }
 
-        // A disk within its allowed absence is not lost. It may be marked so from earlier settings,
-        // or because it left before its last check had ended.
+        // A disk within its allowed absence is not lost. It may be marked as lost because of
+        // earlier settings, or because it was unplugged before its last return check had ended.
         if member.health.given_up && member.unplugged_for(now).is_some() {
             member.health.given_up = false;
             member.health.require_return_check(now);
@@ -334,7 +336,7 @@ impl BackendTable {
         if has_changed {
             self.epoch += 1;
             self.invalidate();
-            self.update_record(id);
+            self.update_health_record(id);
         }
     }
 
@@ -363,13 +365,14 @@ impl BackendTable {
         let Some(member) = self.members.get_mut(id).filter(|member| member.open) else {
             return false;
         };
-        let state = member.state();
+        let state = member.state_when_reachable();
         let previous_state = member.health.state;
         let old_view = member.health.planner_view();
         let absence = member.health.away_since.map(|start| since(start, now));
         let is_back = member.health.reached(state, now) == Some(HealthChange::Back);
         let new_state = member.health.state;
-        // A removable disk is not presumed lost by then, but is checked like any other backend.
+        // A removable disk may be away for longer than the usual grace period without being
+        // presumed lost. It then still needs the return check that any other backend would get.
         if member.removable.is_some() && new_state != previous_state && absence >= Some(self.grace)
         {
             member.health.require_return_check(now);
@@ -383,7 +386,7 @@ impl BackendTable {
         if is_back || (previous_state == BackendState::Down && new_state != previous_state) {
             self.epoch += 1;
         }
-        self.update_record(id);
+        self.update_health_record(id);
         is_back
     }
 
@@ -407,7 +410,7 @@ impl BackendTable {
         if previous_state == BackendState::Down && new_state != previous_state {
             self.epoch += 1;
         }
-        self.update_record(id);
+        self.update_health_record(id);
         change == Some(HealthChange::Lost)
     }
 
@@ -418,12 +421,12 @@ impl BackendTable {
         let Some(member) = self.members.get_mut(id) else { return false };
         let previous_state = member.health.state;
         member.health.unread(grace, now);
-        let lost = member.health.state != previous_state;
-        if lost {
+        let went_down = member.health.state != previous_state;
+        if went_down {
             self.invalidate();
         }
-        self.update_record(id);
-        lost
+        self.update_health_record(id);
+        went_down
     }
 
     /// Records that a replica was read, whether valid or corrupt.
@@ -451,7 +454,7 @@ impl BackendTable {
             self.invalidate();
         }
         for id in &given_up {
-            self.update_record(id);
+            self.update_health_record(id);
         }
         self.losses += given_up.len() as u64;
         given_up
@@ -526,11 +529,11 @@ impl BackendTable {
         member.facts = facts;
         member.open = true;
         member.is_absent = false;
-        let state = member.state();
+        let state = member.state_when_reachable();
         member.health.recovered(state, now);
         self.epoch += 1;
         self.losses += 1;
-        self.update_record(id);
+        self.update_health_record(id);
         true
     }
 
@@ -541,7 +544,7 @@ impl BackendTable {
         let Some(member) = self.members.get_mut(id) else { return };
         let has_grown = match (member.least_free, usage.available_bytes) {
             (Some(least), Some(free)) => {
-                free > least + (least / SPACE_STEP_DIVISOR).max(SPACE_STEP)
+                free > least + (least / MIN_SPACE_GAIN_DIVISOR).max(MIN_SPACE_GAIN)
             }
             (Some(_), None) => true,
             (None, _) => false,
@@ -554,7 +557,7 @@ impl BackendTable {
 
         let was_stopped = member.stopped();
         member.usage = usage;
-        member.held_then = member.held;
+        member.replica_bytes_at_report = member.replica_bytes;
         if has_grown || (was_stopped && !member.stopped()) {
             self.epoch += 1;
         }
@@ -567,8 +570,8 @@ impl BackendTable {
         for (id, member) in &mut self.members {
             let was_stopped = member.stopped();
             let bytes = held.get(id).map_or(0, |(_, bytes)| *bytes);
-            has_changed |= bytes != member.held;
-            member.held = bytes;
+            has_changed |= bytes != member.replica_bytes;
+            member.replica_bytes = bytes;
             has_resumed |= was_stopped && !member.stopped();
         }
 
@@ -596,31 +599,31 @@ impl BackendTable {
     #[must_use]
     pub fn costs(&self) -> (Micros, Option<Micros>) {
         let costs = self.members.values().flat_map(|member| [member.cost(), member.used_up()]);
-        (total(costs), self.ceiling)
+        (total_cost(costs), self.ceiling)
     }
 
     /// Returns the cost of egress and requests so far this month.
     #[must_use]
     pub fn used_up(&self) -> Micros {
-        total(self.members.values().map(Member::used_up))
+        total_cost(self.members.values().map(Member::used_up))
     }
 
     /// Extrapolates the total cost to the end of the month.
     #[must_use]
     pub fn forecast(&self, now: Timestamp) -> Micros {
         let traffic = |member: &Member| member.spent.forecast(&member.settings.price, now);
-        total(self.members.values().flat_map(|member| [member.cost(), traffic(member)]))
+        total_cost(self.members.values().flat_map(|member| [member.cost(), traffic(member)]))
     }
 
     /// Returns whether costs exceed the ceiling, in which case cheaper backends are preferred.
-    fn is_thrifty(&self) -> bool {
+    fn exceeds_cost_ceiling(&self) -> bool {
         let (costs, ceiling) = self.costs();
         ceiling.is_some_and(|ceiling| costs > ceiling)
     }
 
     /// Adds `(requests, bytes read)` per backend. Counters from a past month are reset first.
     pub fn spend(&mut self, used: &[(BackendId, (u64, u64))], now: Timestamp) {
-        let was_thrifty = self.is_thrifty();
+        let exceeded_ceiling = self.exceeds_cost_ceiling();
         for member in self.members.values_mut() {
             member.spent.turn(now);
         }
@@ -632,7 +635,7 @@ impl BackendTable {
             spent.bytes_out = spent.bytes_out.saturating_add(*bytes_out);
         }
 
-        if self.is_thrifty() != was_thrifty {
+        if self.exceeds_cost_ceiling() != exceeded_ceiling {
             self.invalidate();
         }
     }
@@ -656,7 +659,7 @@ impl BackendTable {
 
     /// Copies a backend's health into its record, and marks the record for saving if it has
     /// changed.
-    fn update_record(&mut self, id: &BackendId) {
+    fn update_health_record(&mut self, id: &BackendId) {
         let Some(member) = self.members.get_mut(id) else { return };
         let health = &member.health;
         let record = BackendRecord {
@@ -694,7 +697,7 @@ impl BackendTable {
             id: BackendId::local(),
             domains: self.local_domains.clone(),
             durable: true,
-            cache: self.cache,
+            cache: self.is_local_cache,
             state: BackendState::Up,
             readable: true,
             available: true,
@@ -742,7 +745,7 @@ impl BackendTable {
             .map(|location| self.without_stale_device(self.shared_disks.applied_to(location)));
         let mut locations = Locations::new(candidates.collect());
         locations.moves = Arc::clone(&self.moves);
-        locations.thrifty = self.is_thrifty();
+        locations.thrifty = self.exceeds_cost_ceiling();
 
         let unplugged =
             self.members.iter().filter(|(_, member)| member.allowed_absence().is_some());
@@ -754,8 +757,8 @@ impl BackendTable {
         locations
     }
 
-    /// Makes an absent disk a failure domain of its own, because the next disk gets its device
-    /// number.
+    /// Makes an absent disk a failure domain of its own. Its domain is named after its last device
+    /// number, which the next disk to be plugged in may get.
     fn without_stale_device(&self, mut location: Candidate) -> Candidate {
         let device = &mut location.domains[0];
         let is_absent = self.members.get(&location.id).is_some_and(|member| member.is_absent);
