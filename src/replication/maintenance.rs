@@ -2,8 +2,8 @@
 //!
 //! A *pin* is a file's content with the record of its replicas.
 //!
-//! The probes and the sweep do the same work periodically. These operations do it at once and on
-//! the caller's thread, so that a command can report the result.
+//! Background threads do the same work periodically. These operations do it at once and on the
+//! caller's thread, so that a command can report the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,12 +38,15 @@ impl Replicator {
 
         let create = false;
         let deadline = spec.open_deadline(OPEN_DEADLINE, create);
-        let opened =
-            calls.bridge.wait_unless_stalled(deadline, opening).unwrap_or_else(|timeout| {
+        let opened = match calls.bridge.wait_unless_stalled(deadline, opening) {
+            Ok(opened) => opened,
+            Err(timeout) => {
                 let message = format!("{timeout}; check whether the backend's disk is hanging");
                 Err(BackendError::new(ErrorKind::Timeout, message))
-            });
+            }
+        };
 
+        // Refuse a backend that was ejected, or that is an alias of another.
         let opened = self.shared.registry.admit(&spec.id, opened)?;
         let backend = wrap::for_spec(opened, calls.deadline, spec);
         calls.wait(backend.probe())?;
@@ -128,12 +131,14 @@ impl Replicator {
     /// Finds out now whether a directory's disk has been plugged in or unplugged.
     pub(crate) fn probe_disk(&self, id: &BackendId) {
         let registry = &self.shared.registry;
+        // If the backend is in service, a request shows whether its disk is still there.
         if let Some(backend) = registry.get(id)
             && let Err(ReplicationError::Backend(error)) = self.shared.calls.wait(backend.usage())
         {
             registry.failed(id, &error);
         }
 
+        // If it is out of service, its disk may have been plugged in again.
         if registry.get(id).is_none() {
             self.probe_now(id);
             if registry.get(id).is_some() {
@@ -152,8 +157,8 @@ impl Replicator {
         !disks.is_empty()
     }
 
-    /// Returns whether the queue only waits for a disk to be plugged in. Only the
-    /// head of the queue is searched for failures elsewhere.
+    /// Returns whether replication is held up only by removable disks that are unplugged. Failures
+    /// on other backends are looked for in the first [`QUEUE_SAMPLE`] rows of the queue only.
     pub(crate) fn awaits_only_disks(&self) -> bool {
         let shared = &self.shared;
         if !shared.registry.awaits_only_disks() {
@@ -169,7 +174,7 @@ impl Replicator {
     pub(crate) fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
         let registry = &self.shared.registry;
-        // A flapping backend needs several successful probes.
+        // A backend that fails intermittently must pass up to `MOST_ANSWERS` probes to return.
         for _ in 0..MOST_ANSWERS {
             match self.reopen(&spec) {
                 Ok(backend) => registry.succeeded(id, Some(backend)),
@@ -192,10 +197,10 @@ impl Replicator {
         let shared = &self.shared;
         in_parallel(&shared.registry.specs(), |spec| {
             let id = &spec.id;
-            let Some((backend, down)) = shared.registry.get_with_cancel(id) else {
+            let Some((backend, cancelled_when_down)) = shared.registry.get_with_cancel(id) else {
                 return;
             };
-            match shared.calls.until(down).wait(backend.usage()) {
+            match shared.calls.until(cancelled_when_down).wait(backend.usage()) {
                 Ok(usage) => shared.registry.set_usage(id, usage),
                 Err(ReplicationError::Backend(error)) => {
                     shared.registry.failed(id, &error);

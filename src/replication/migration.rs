@@ -58,7 +58,8 @@ impl Replicator {
         self.persist_backend(id)
     }
 
-    /// Advances the migration jobs by one step and returns the progress of each.
+    /// Advances the migration jobs by one step. Returns the number, description and progress of
+    /// each.
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.

@@ -1,10 +1,18 @@
-//! Keeps replicas of contents and metadata on the backends.
+//! Keeps replicas of file data and metadata on the backends.
 //!
-//! A `policy` states which replicas are wanted. The durable queue, whose rows are written in the
-//! same transaction as a new root, records what is missing. The `machine` performs no I/O: it
-//! tracks backend health, compares desired and actual replicas, and orders the work by risk.
-//! `send` uploads blocks in post-order through one queue per backend, `scrub` verifies them,
-//! `fetch` reads a block from any good replica, and `checkpoint` replicates the metadata.
+//! A file's data, called a *content*, is a DAG of blocks that is identified by its root CID. A
+//! durable queue records which contents lack replicas. A content's row in that queue is written in
+//! the same transaction as its root. [`Replicator`] is the entry point.
+//!
+//! - `policy` states which replicas are wanted.
+//! - `machine` tracks backend health, compares desired and actual replicas, and orders the work by
+//!   risk. It performs no I/O.
+//! - `send` uploads blocks, children before their parents, through one queue per backend.
+//! - `scrub` verifies replicas, and `gc` deletes the blocks that are no longer needed.
+//! - `fetch` reads a block from any good replica, and `cache` evicts blocks from the local store.
+//! - `checkpoint` replicates the metadata, and `journal` the small changes since a checkpoint.
+//! - `ownership` ensures that only one mount writes to the backends.
+//! - `recovery` rebuilds a lost volume from its backends.
 //!
 //! A crash repeats work and never loses it. A slow or unreachable backend delays neither another
 //! backend nor a read that another can serve. `src/docs/internals/replication.md` describes the

@@ -13,8 +13,10 @@ use crate::types::BackendId;
 /// it does not miss a notification sent during the check.
 #[derive(Debug, Default)]
 pub(super) struct Notifier {
+    /// The number of notifications so far.
     generation: Mutex<u64>,
     changed: Condvar,
+    /// Tracks whether the volume is in use. See [`Self::with_activity`].
     activity: Option<Activity>,
 }
 
@@ -42,7 +44,9 @@ impl Notifier {
     }
 
     /// Blocks until a notification newer than `seen_generation` arrives or the timeout expires.
-    /// One from [`Self::with_activity`] sleeps until the next activity while the volume is idle.
+    ///
+    /// While the volume is idle, a notifier created by [`Self::with_activity`] ignores both
+    /// arguments, and waits in [`Activity::sleep`] instead.
     pub fn wait(&self, seen_generation: u64, timeout: Duration) {
         if self.activity.as_ref().is_some_and(Activity::sleep) {
             return;
@@ -59,6 +63,7 @@ impl Notifier {
 pub(super) struct WorkerNotifiers(Mutex<HashMap<BackendId, Arc<Notifier>>>);
 
 impl WorkerNotifiers {
+    /// Returns the notifier of a backend's workers, creating it on first use.
     pub fn of(&self, backend: &BackendId) -> Arc<Notifier> {
         Arc::clone(self.0.lock().entry(backend.clone()).or_default())
     }

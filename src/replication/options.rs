@@ -14,7 +14,8 @@ pub struct ReplicatorOptions {
     pub parallel_rounds: usize,
     /// Timeout of one backend call.
     pub call_deadline: Duration,
-    /// How long a close or fsync waits for its consistency level before the write is degraded.
+    /// How long a `close` or `fsync` waits for the number of replicas that the policy's level
+    /// requires. After that, the write fails or succeeds with fewer, as the policy says.
     pub level_deadline: Duration,
     /// Options of the replication state machine.
     pub machine: MachineOptions,

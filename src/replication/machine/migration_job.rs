@@ -27,8 +27,9 @@ pub struct MoveReport {
 /// In-memory state of an active migration job.
 #[derive(Debug, Clone)]
 pub(super) struct MigrationJob {
+    /// The job's description, as it is stored in the metadata.
     pub(super) record: MoveRecord,
-    /// Cursor of the running scan over all contents.
+    /// The last content that the running scan has visited.
     pub(super) after: Option<Cid>,
     /// Whether a scan is in progress.
     pub(super) running: bool,
@@ -59,7 +60,8 @@ impl MigrationJob {
     }
 }
 
-/// A backend's deviation from its fair share of a tier.
+/// A backend's deviation from its fair share of the bytes in its tier (a named group of backends).
+/// Shares are proportional to capacity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FillLevel {
     pub(super) id: BackendId,

@@ -1,15 +1,27 @@
 //! The replication core: a deterministic state machine without I/O.
 //!
-//! Its inputs are a clock, the content and queue records, and reports of successes, failures and
-//! completed work. It decides which replica to upload, repair, verify or release next, riskiest
-//! first. The executor owns all threads, sockets and disks, which lets the simulator drive the same
-//! code through years of failures. The core starts no threads, never sleeps and draws its random
-//! numbers from a seed.
+//! A *content* is a file's data, and a *replica* is a copy of it on a backend or in the local
+//! store. The core decides which replica to upload, repair, verify or release next, starting with
+//! the contents that are most at risk. Its inputs are a clock, the content and queue records, and
+//! reports of successes, failures and completed work.
 //!
-//! Locking: other locks may be taken while holding `stepping`, `migrations`, `recording` or
-//! `saving`. Three of the rest nest, in the order `requested`, `queues`, `watched`. `options` may
-//! be read while `sweep` or `verifications` is held. No lock is taken while holding `ended`,
-//! `backend_table`, `random` or `samples`, apart from the table's own cache.
+//! The code that drives the core (the *executor*) owns all threads, sockets and disks, which lets
+//! the simulator run the same code through years of failures. The core starts no threads, never
+//! sleeps and draws its random numbers from a seed.
+//!
+//! Start reading at [`Machine`] in `state`. `planning` decides what one content needs, `queue`
+//! orders the resulting tasks, and `scheduling` connects both to the metadata. `backend` tracks the
+//! health of each backend.
+//!
+//! # Lock order
+//!
+//! The locks are fields of [`Machine`].
+//!
+//! - Other locks may be taken while holding `stepping`, `migrations`, `recording` or `saving`.
+//! - `requested`, `queues` and `watched` nest, in that order.
+//! - `options` may be read while `sweep` or `verifications` is held.
+//! - No lock is taken while holding `ended`, `backend_table`, `random` or `samples`, apart from the
+//!   table's own cache.
 
 pub(super) mod backend;
 mod deletion;

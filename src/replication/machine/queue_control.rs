@@ -75,7 +75,8 @@ impl Machine {
     ) -> Result<(u64, Option<Cid>), MetadataError> {
         let page = self.namespace.queue_page(after, limit)?;
         let last = page.last().map(|(root, _)| *root);
-        // The following scan overrides retry delays, so only cancelled rows need a write.
+        // The scan that follows a retry of the whole queue ignores retry delays, so only cancelled
+        // rows need a write.
         let cancelled = page.iter().filter(|(_, row)| row.cancelled);
         let roots: Vec<Cid> = cancelled.map(|(root, _)| *root).collect();
         self.retry(&roots)?;

@@ -4,6 +4,9 @@
 //! work. Newly submitted roots, and the rows that a *scan* finds due, are planned into tasks. Job
 //! outcomes are written back to the records, with a retry backoff per backend. A periodic *sweep*
 //! replans all contents, including those without a row.
+//!
+//! A content is identified by its *root* CID. Its *pin state* compares its number of replicas with
+//! the policy. To *reconcile* it is to plan it and store the result in its record and row.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -13,7 +16,7 @@ use super::planning::job::{Job, Plan};
 use super::planning::locations::{Candidate, Locations, Standing};
 use super::planning::outcome::{Outcome, apply};
 use super::planning::planner::{Content, Moment, Verdict, plan};
-use super::queue::scans::{Scan, Scanned};
+use super::queue::scans::{Scan, ScanResult};
 use super::queue::task::Task;
 use super::state::Machine;
 use super::sweep::Sweep;
@@ -83,7 +86,7 @@ pub(super) fn is_cancelled(row: &QueueRecord, now: Timestamp) -> bool {
 
 /// Adds a record of the failures on `id` to a queue row, and returns its index. In a full row, it
 /// displaces the record whose backoff ends first.
-fn add_try_record(row: &mut QueueRecord, id: &BackendId, now: Timestamp) -> usize {
+fn add_failure_record(row: &mut QueueRecord, id: &BackendId, now: Timestamp) -> usize {
     if row.tries.len() >= QueueRecord::TRIES
         && let Some(first) = (0..row.tries.len()).min_by_key(|index| row.tries[*index].not_before)
     {
@@ -123,6 +126,7 @@ impl Machine {
     pub(super) fn plan_due(&self) -> Result<(), MetadataError> {
         let roots = self.queues.lock().take_incoming(PLAN_BATCH);
         self.plan_all(&roots)?;
+
         let start = self.clock.now();
         let Some(scan) = self.queues.lock().scans().begin(start) else { return Ok(()) };
         let scanned = self.scan(scan);
@@ -137,7 +141,7 @@ impl Machine {
                 Ok(())
             }
             Err(error) => {
-                queues.scans().failed(scan, now, since(start, now));
+                queues.scans().end_failed(scan, now, since(start, now));
                 Err(error)
             }
         }
@@ -151,37 +155,40 @@ impl Machine {
         let locations = self.locations();
         let mut without_jobs = Vec::new();
         for root in roots {
-            if !self.plan_one(root, &locations)? {
+            let needs_reconciling = self.plan_one(root, &locations)?;
+            if needs_reconciling {
                 without_jobs.push(*root);
             }
         }
         self.reconcile_all(&without_jobs)
     }
 
-    /// Plans a content and enqueues its tasks. Returns false if the plan has no jobs, so that the
-    /// caller updates its row. A deleted or cancelled content is not planned, and yields true.
+    /// Plans a content and enqueues its tasks. Returns true if the plan has no jobs, in which case
+    /// the caller must reconcile the content. A deleted or cancelled content is skipped.
     ///
     /// Backends in retry backoff are skipped. A content requested through `ask_for` ignores the
     /// backoff and has its aged replicas audited.
     fn plan_one(&self, root: &Cid, locations: &Locations) -> Result<bool, MetadataError> {
-        let Some(record) = self.namespace.content(root)? else { return Ok(true) };
+        let Some(record) = self.namespace.content(root)? else { return Ok(false) };
         if record.refs == 0 {
-            return Ok(true);
+            return Ok(false);
         }
 
         let row = self.namespace.queue_row(root)?;
         if row.as_ref().is_some_and(|row| is_cancelled(row, self.clock.now())) {
-            return Ok(true);
+            return Ok(false);
         }
 
         let moment = self.moment(locations);
         let plan = self.plan(root, &record, &moment).plan;
+        let has_jobs = matches!(plan, Plan::Act(_));
         let hurry = false;
-        Ok(self.enqueue_planned(root, &record, row.as_ref(), plan, &moment, hurry))
+        self.enqueue_planned(root, &record, row.as_ref(), plan, &moment, hurry);
+        Ok(!has_jobs)
     }
 
-    /// Like `plan_one`, for a content already planned from these rows. With `hurry`, it ignores the
-    /// retry backoff.
+    /// Enqueues the tasks of `plan`, which was made from `record`, as [`Self::plan_one`] describes.
+    /// With `hurry`, it ignores the retry backoff.
     fn enqueue_planned(
         &self,
         root: &Cid,
@@ -190,10 +197,10 @@ impl Machine {
         plan: Plan,
         moment: &Moment<'_>,
         hurry: bool,
-    ) -> bool {
-        let (mut jobs, has_jobs) = match plan {
-            Plan::Act(jobs) => (jobs, true),
-            Plan::Satisfied | Plan::Stuck(_) => (Vec::new(), false),
+    ) {
+        let mut jobs = match plan {
+            Plan::Act(jobs) => jobs,
+            Plan::Satisfied | Plan::Stuck(_) => Vec::new(),
         };
         let is_requested = self.take_request(root);
         if !hurry
@@ -217,7 +224,6 @@ impl Machine {
         if !jobs.is_empty() {
             self.assign(root, record, Risk::of(record, row), jobs, moment.places);
         }
-        has_jobs
     }
 
     /// Removes the jobs whose backend is in retry backoff, and returns the earliest retry time.
@@ -257,7 +263,8 @@ impl Machine {
     /// it is replanned.
     fn take_request(&self, root: &Cid) -> bool {
         let mut requested = self.requested.lock();
-        !requested.is_empty() && self.queues.lock().in_hand(root) == 0 && requested.remove(root)
+        let has_tasks = || self.queues.lock().in_hand(root) > 0;
+        !requested.is_empty() && !has_tasks() && requested.remove(root)
     }
 
     /// Queues verification of the replicas whose last check is too old to justify collecting a
@@ -283,6 +290,8 @@ impl Machine {
         let locations = self.locations();
         let moment = self.moment(&locations);
         let mut evictable = HashSet::new();
+
+        // The closure may run again after a conflict, so it must also undo an earlier decision.
         let _recording = self.recording.lock();
         self.namespace.update_contents(&roots, &mut |root, record, _| {
             let policy = self.policy_of(record);
@@ -318,8 +327,8 @@ impl Machine {
         }
     }
 
-    /// Queues the jobs, except those on a paused backend and the writes that this session may not
-    /// do.
+    /// Queues the jobs, except those on a paused backend. If this process may not write to the
+    /// backends, they get only verifications and audits.
     fn assign(
         &self,
         root: &Cid,
@@ -341,13 +350,13 @@ impl Machine {
     }
 
     /// Enqueues the durable rows that are due, riskiest first, until the queues are full.
-    fn scan(&self, scan: Scan) -> Result<Scanned, MetadataError> {
-        let Scan { whole, hurry } = scan;
+    fn scan(&self, scan: Scan) -> Result<ScanResult, MetadataError> {
+        let Scan { full, hurry } = scan;
         let locations = self.locations();
         let budget = self.queues.lock().room();
         let now = self.clock.now();
         let moment = self.moment(&locations);
-        let mut scanned = Scanned::default();
+        let mut scanned = ScanResult::default();
         let mut after = None;
         loop {
             let page = self.namespace.waiting_page(after.as_deref())?;
@@ -380,6 +389,7 @@ impl Machine {
                 let plan = self.plan(root, &record, &moment).plan;
                 match &plan {
                     Plan::Satisfied => without_jobs.push(*root),
+                    // The row of a stuck content is rewritten only if the reason has changed.
                     Plan::Stuck(reason) if row.last_error != *reason => without_jobs.push(*root),
                     Plan::Stuck(_) => {}
                     Plan::Act(_) => {
@@ -394,7 +404,7 @@ impl Machine {
             // A partial scan ends at the first page that has rows to examine but yields no task.
             let is_fruitless =
                 scanned.examined > before_page.examined && scanned.enqueued == before_page.enqueued;
-            if !whole && is_fruitless {
+            if !full && is_fruitless {
                 scanned.incomplete = true;
                 scanned.stopped_early = true;
             }
@@ -531,12 +541,13 @@ impl Machine {
         let roots: Vec<Cid> = outcomes.iter().map(|(root, _)| *root).collect();
         let locations = self.locations();
 
-        // Verifications count from their backend's `trusted_since`, so persist that first.
+        // Whether a verification counts depends on its backend's `trusted_since`. Save that first.
         self.save_backends()?;
         let moment = self.moment(&locations);
         let holds_copies = locations.get(id).is_some_and(Candidate::holds_copies);
         let mut earliest_retry: Option<Timestamp> = None;
-        let mut due: HashMap<Cid, bool> = HashMap::new();
+        // Whether each content has more work that is due at once.
+        let mut is_due: HashMap<Cid, bool> = HashMap::new();
         let mut superseded_audits: HashSet<Cid> = HashSet::new();
         let max_verification_age = self.options().dedup_proof.min(self.options().scrub_period);
         {
@@ -574,13 +585,13 @@ impl Machine {
                 if let Some(until) = delayed_until {
                     earliest_retry = Some(earliest_retry.map_or(until, |first| first.min(until)));
                 }
-                due.insert(*root, row.is_some() && delayed_until.is_none());
+                is_due.insert(*root, row.is_some() && delayed_until.is_none());
             })?;
 
             // Schedule follow-up work, such as the next tier or a release, immediately.
             let mut queues = self.queues.lock();
             for (root, _) in outcomes {
-                queues.follows(root, due.get(root).copied().unwrap_or(false));
+                queues.follows(root, is_due.get(root).copied().unwrap_or(false));
             }
         }
 
@@ -663,7 +674,7 @@ impl Machine {
         record.max = policy.max;
         record.pin = verdict.pin;
 
-        let (mut jobs, stuck) = match verdict.plan {
+        let (mut jobs, stuck_reason) = match verdict.plan {
             Plan::Satisfied => {
                 *row = None;
                 return;
@@ -683,13 +694,13 @@ impl Machine {
         }
 
         row.cancelled = false;
-        row.tries.retain(|tries| moment.places.get(&tries.backend).is_some());
+        row.tries.retain(|failure| moment.places.get(&failure.backend).is_some());
         let backoff_end = match attempt {
             Some(attempt) => self.record_attempt(row, attempt, &jobs, now),
             None => None,
         };
         if backoff_end.is_none()
-            && let Some(reason) = stuck
+            && let Some(reason) = stuck_reason
         {
             row.last_error = reason;
         }
@@ -716,17 +727,18 @@ impl Machine {
         now: Timestamp,
     ) -> Option<Timestamp> {
         let Attempt { id, error, backs_off, verified } = attempt;
-        // The verification did not count, because the clock was set back.
+        // If the plan asks for the verification that has just succeeded, that one did not count,
+        // because the clock was set back. Back off instead of repeating it at once.
         let must_verify_again =
             verified && jobs.iter().any(|(backend, job)| backend == id && *job == Job::Verify);
-        let index = row.tries.iter().position(|tries| tries.backend == *id);
+        let index = row.tries.iter().position(|failure| failure.backend == *id);
         if let Some(error) = &error {
             row.last_error.clone_from(error);
         } else if !must_verify_again && let Some(index) = index {
             // This backend succeeded; keep reporting the failures of the others.
             row.tries.remove(index);
-            let latest = row.tries.iter().max_by_key(|tries| tries.not_before);
-            row.last_error = latest.map(|tries| tries.error.clone()).unwrap_or_default();
+            let latest = row.tries.iter().max_by_key(|failure| failure.not_before);
+            row.last_error = latest.map(|failure| failure.error.clone()).unwrap_or_default();
         }
 
         if !backs_off && !must_verify_again {
@@ -734,16 +746,16 @@ impl Machine {
         }
 
         row.attempts = row.attempts.saturating_add(1);
-        let index = index.unwrap_or_else(|| add_try_record(row, id, now));
-        let tries = row.tries.get_mut(index)?;
-        tries.attempts = tries.attempts.saturating_add(1);
-        tries.not_before = plus(now, self.backoff(tries.attempts));
-        tries.error = error.unwrap_or_default();
-        Some(tries.not_before)
+        let index = index.unwrap_or_else(|| add_failure_record(row, id, now));
+        let failure = row.tries.get_mut(index)?;
+        failure.attempts = failure.attempts.saturating_add(1);
+        failure.not_before = plus(now, self.backoff(failure.attempts));
+        failure.error = error.unwrap_or_default();
+        Some(failure.not_before)
     }
 
-    /// Stores the reason in the queue rows of stuck contents, and deletes the rows of satisfied
-    /// ones.
+    /// Reconciles each of `roots`. This stores the reason in the queue rows of stuck contents, and
+    /// deletes the rows of satisfied ones.
     pub(crate) fn reconcile_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
         if roots.is_empty() {
             return Ok(());

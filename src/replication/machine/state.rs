@@ -4,9 +4,10 @@
 //! release. A *scan* reads the durable queue for work that is due, and a *sweep* replans all
 //! contents.
 //!
-//! The executor drives the [`Machine`]. It calls [`Machine::turn`] to plan the work that is due,
-//! takes tasks with [`Machine::take`], and reports their outcomes with [`Machine::record`]. The
-//! sibling modules add the operations on the queue, on verification and on migrations.
+//! An *executor*, which does the actual I/O, drives the [`Machine`]. It calls [`Machine::turn`] to
+//! plan the work that is due, takes tasks with [`Machine::take`], and reports their outcomes with
+//! [`Machine::record`]. The sibling modules add the operations on the queue, on verification and on
+//! migrations.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -43,7 +44,7 @@ pub struct MachineOptions {
     pub probe_interval: Duration,
     /// Interval between probes of an unreachable backend.
     pub retry_interval: Duration,
-    /// Maximum scrub read rate, in bytes per second.
+    /// Maximum read rate of the scrub (the periodic verification of replicas), in bytes per second.
     pub scrub_bytes_per_second: u64,
     /// Initial and maximum retry delay for a content.
     pub backoff: (Duration, Duration),
@@ -96,7 +97,9 @@ pub struct Tick {
 /// The values of [`BackendTable::epoch`] and [`BackendTable::losses`] at one time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct TableCounters {
+    /// Increases when more work may have become possible.
     epoch: u64,
+    /// Increases when some replicas may have stopped counting.
     losses: u64,
 }
 
@@ -108,10 +111,13 @@ impl TableCounters {
 
 /// The replication state machine.
 pub struct Machine {
+    /// The volume's metadata, which has the content records and the durable queue.
     pub(super) namespace: Arc<Namespace>,
+    /// The settings and health of each backend.
     pub(super) backend_table: Arc<RwLock<BackendTable>>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) options: RwLock<Arc<MachineOptions>>,
+    /// The replication policies to which content records refer.
     pub(super) policies: Arc<PolicyBook>,
     pub(super) queues: Mutex<BackendQueues>,
     pub(super) sweep: Mutex<Sweep>,
@@ -119,21 +125,23 @@ pub struct Machine {
     pub(super) migrations: Mutex<ActiveMigrations>,
     /// The reports of the most recently finished migration jobs.
     pub(super) ended: Mutex<FinishedMigrations>,
-    /// Prevents a migration job from starting or ending during a step.
+    /// Held while the migration jobs are advanced, so that none starts or ends meanwhile.
     pub(super) stepping: Mutex<()>,
     /// The seeded source of backoff jitter and samples.
     pub(super) random: Mutex<fastrand::Rng>,
-    /// Contents written by a file since they were last planned.
+    /// Contents passed to [`Machine::ask_for`] since they were last planned.
     pub(super) requested: Mutex<HashSet<Cid>>,
+    /// When each location's next random sample of replicas is to be verified.
     pub(super) samples: Mutex<SampleSchedule>,
     /// The backend table's epoch and loss counters at the last tick.
     last_counters: Mutex<TableCounters>,
     /// Outcomes of the contents that a caller is watching.
     pub(super) watched: Mutex<HashMap<Cid, Vec<(BackendId, Outcome)>>>,
-    /// Serializes result transactions, which would conflict on the same contents.
+    /// Serializes the transactions that update content records, which would otherwise conflict.
     pub(super) recording: Mutex<()>,
     /// Ensures that backend records are written in the order in which they changed.
     saving: Mutex<()>,
+    /// Set by [`Machine::stop`].
     pub(super) stopped: AtomicBool,
 }
 
@@ -293,6 +301,7 @@ impl Machine {
         if previous != counters {
             self.request_sweep();
         }
+        // A snapshot or a restore can add queue rows without submitting their contents.
         if self.namespace.catalog.take_requeued() {
             self.queues.lock().request_regular_scan();
         }
@@ -303,6 +312,7 @@ impl Machine {
         planned?;
 
         self.sample(now)?;
+        // Each step runs only if the earlier ones have no more work.
         tick.more =
             self.sweep_page()? || self.search_verifications()? || self.queues.lock().has_incoming();
         Ok(tick)

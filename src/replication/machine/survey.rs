@@ -1,5 +1,7 @@
 //! Surveys and heals contents at an administrator's request.
 //!
+//! A *content* is a file's data. Its policy sets a *minimum* and a *target* number of replicas.
+//!
 //! A survey plans each content without changing anything, and groups the blocked ones by their
 //! reason. Healing also makes the unhealthy contents due at once; the scheduler then does the work.
 
@@ -57,7 +59,8 @@ pub struct SurveyCounts {
 pub struct VerificationCounts {
     /// Replicas that are verified and count.
     pub good: u64,
-    /// Replicas not verified since the backend was last trusted.
+    /// Replicas that are not verified yet, must be verified again, or are at a location whose
+    /// copies do not count.
     pub waiting: u64,
     /// Replicas known to be corrupt or lost.
     pub bad: u64,
@@ -91,6 +94,8 @@ impl SurveyCounts {
         self.below_min += u64::from(verdict.pin == PinState::BelowMin);
         self.below_target += u64::from(verdict.pin == PinState::BelowTarget);
         let is_below_target = matches!(verdict.pin, PinState::BelowMin | PinState::BelowTarget);
+
+        // Find out why the content is blocked, and return if it is not.
         let reason = match &verdict.plan {
             Plan::Act(_) => {
                 self.due += 1;
@@ -125,7 +130,9 @@ impl Machine {
     /// # Errors
     /// Fails if the metadata cannot be read.
     pub fn survey(&self, roots: &[Cid], counts: &mut SurveyCounts) -> Result<(), MetadataError> {
-        self.find_unhealthy(roots, &self.moment(&self.locations()), counts).map(drop)
+        let locations = self.locations();
+        self.find_unhealthy(roots, &self.moment(&locations), counts)?;
+        Ok(())
     }
 
     /// Like [`Machine::survey`]. Returns the contents that need work, or whose stored state is

@@ -1,8 +1,11 @@
 //! Selects the replicas to verify.
 //!
 //! A replica is due if it was only acknowledged by its backend, if its backend was unreachable for
-//! too long, or if its last verification is older than the scrub period. The sweep and upload
-//! results queue these replicas. A daily random sample of each location detects widespread damage
+//! too long, or if its last verification is older than the scrub period. Such replicas are queued
+//! after an upload, and by the *sweep*, a periodic pass over all contents (the data of files).
+//!
+//! The queue is bounded. If it overflows, a *search* of the content records later finds the
+//! replicas that were dropped. A daily random *sample* of each location detects widespread damage
 //! early.
 
 use std::time::Duration;
@@ -17,17 +20,20 @@ use crate::metadata::{ContentRecord, CopyRecord, CopyState, MetadataError, Verif
 use crate::types::{BackendId, Cid, Timestamp, cid};
 
 /// Contents per page of the search for replicas that did not fit in the queue.
-const SEARCH_PAGE: usize = 256;
+const SEARCH_PAGE_LEN: usize = 256;
 
 /// Interval between samples of a location.
 const SAMPLE_INTERVAL: Duration = Duration::from_hours(24);
 /// Delay from startup to the first sample.
 const FIRST_SAMPLE_DELAY: Duration = Duration::from_hours(1);
-/// Page size, and maximum number of pages, of the search for a sample.
-const SAMPLE_PAGE: usize = 256;
-const SAMPLE_PAGES: usize = 16;
+/// Contents per page when collecting a sample.
+const SAMPLE_PAGE_LEN: usize = 256;
+/// Maximum pages read for one half of a sample.
+const MAX_SAMPLE_PAGES: usize = 16;
 
-/// Returns whether a replica lacks the kind of check with which its location is scrubbed.
+/// Returns whether a replica lacks the kind of check that its location is configured for: a full
+/// read, or an *audit*, which checks that all blocks exist and reads only some. A `Claimed` replica
+/// is one that the backend reports, but that has not been read in full.
 fn is_unverified(copy: &CopyRecord, location: &Candidate) -> bool {
     let is_claimed = copy.state == CopyState::Claimed;
     let is_audited = copy.method == VerifyMethod::Audit;
@@ -44,8 +50,8 @@ pub(crate) fn due<'r>(
     period: Duration,
 ) -> impl Iterator<Item = &'r BackendId> {
     record.copies.iter().filter_map(move |copy| {
-        let (number, standing) = moment.places.standing(copy)?;
-        let location = &moment.places.all[number];
+        let (index, standing) = moment.places.standing(copy)?;
+        let location = &moment.places.all[index];
         let is_due = match standing {
             Standing::Stale => true,
             Standing::Good => is_unverified(copy, location) || apart(copy.at, moment.now) >= period,
@@ -79,7 +85,7 @@ impl Machine {
             verifications.after
         };
 
-        let page = self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?;
+        let page = self.namespace.contents_page(after.as_ref(), SEARCH_PAGE_LEN)?;
         let locations = self.locations();
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             self.queue_verifications(root, record, &locations);
@@ -138,6 +144,7 @@ impl Machine {
         let locations = self.locations();
         for id in self.take_due_samples(&locations, now) {
             let limit = self.options().sample_contents.div_ceil(2);
+            // A single-block content has the raw codec, and a larger one DAG-PB.
             for codec in [cid::RAW, cid::DAG_PB] {
                 let mut random_digest = [0; 32];
                 self.random.lock().fill(&mut random_digest);
@@ -178,8 +185,8 @@ impl Machine {
     ) -> Result<(), MetadataError> {
         let mut after = Some(*from);
         let mut found = 0;
-        for _ in 0..SAMPLE_PAGES {
-            let page = self.namespace.contents_page(after.as_ref(), SAMPLE_PAGE)?;
+        for _ in 0..MAX_SAMPLE_PAGES {
+            let page = self.namespace.contents_page(after.as_ref(), SAMPLE_PAGE_LEN)?;
             let mut verifications = self.verifications.lock();
             for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
                 let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);

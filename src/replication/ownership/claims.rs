@@ -1,7 +1,8 @@
 //! The names by which sessions claim ownership of a backend.
 //!
 //! A *session* is one mount of the volume. It stores a *claim* on each backend, under the name
-//! `volumes/<volume>/life-<epoch>-<session>`. The claim with the highest epoch owns the backend.
+//! `volumes/<volume>/life-<epoch>-<session>`. The *epoch* is a counter that increases with each
+//! change of owner, and the claim with the highest epoch owns the backend.
 //!
 //! A *ping*, `volumes/<volume>/life-ping-<session>`, requests the owner to show that it is alive.
 //! Claims and pings share a prefix, so that one listing returns both.
@@ -10,6 +11,7 @@ use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, VolumeId};
 
+/// Returns the prefix that the names of a volume's claims and pings share.
 pub(crate) fn prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/life-")
 }
@@ -41,8 +43,10 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
+    /// Lists the claims and pings of `volume` on the backend that `source` accesses.
     pub fn read(source: &Source<'_>, volume: &VolumeId) -> Result<Self, ReplicationError> {
-        Ok(Self::parse(volume, source.call(source.backend.names(&prefix(volume)))?))
+        let names = source.call(source.backend.names(&prefix(volume)))?;
+        Ok(Self::parse(volume, names))
     }
 
     /// Parses a listing. Ignores foreign files, such as the conflict copies of a sync tool.

@@ -1,8 +1,10 @@
 //! Enforces a single writer per volume through ownership claims and fencing.
 //!
-//! A *session* is one mount of the volume. Its *claim* is a name on a backend, which has an epoch
-//! and points to an *owner record* that describes the session. A session is *fenced* once another
-//! has a higher claim. The *heads* are the newest checkpoint manifests on a backend.
+//! A *session* is one mount of the volume. Its *claim* is a named entry on a backend, which points
+//! to an *owner record* that describes the session. Claims are ordered by their *epoch*, a counter
+//! that increases with each change of owner. A session is *fenced*, and must stop writing, once
+//! another has a higher claim. A *manifest* lists the parts of a metadata checkpoint, and the
+//! *heads* are the newest manifests on a backend.
 //!
 //! A session owns a backend while it has the highest claim there. It acquires a backend by writing
 //! a higher claim and listing the claims again, so if two sessions race, at least one sees the
@@ -11,7 +13,10 @@
 //! manifest, or the old owner finds that it is fenced.
 //!
 //! Safety depends on this protocol alone. Liveness checks only decide whether to acquire a backend
-//! without an explicit takeover.
+//! without an explicit takeover. An owner on another host is checked with a *ping*: an entry on the
+//! backend, which the owner answers by rewriting its record when it next polls its claim.
+//!
+//! Methods that access a backend take its `id`, and a [`Source`] through which they call it.
 
 mod claims;
 mod record;
@@ -44,13 +49,14 @@ const PING_SLACK: Duration = Duration::from_secs(3);
 const PING_POLL: Duration = Duration::from_millis(500);
 
 /// Returns the value of a claim that has no record: the CID of a block that is never stored.
-fn no_record(session: &str) -> Cid {
+fn placeholder_record(session: &str) -> Cid {
     cid::of_raw(session.as_bytes())
 }
 
 /// The details that a session publishes in its owner record.
 pub(crate) struct Description {
     pub host: Host,
+    /// The path of the volume's directory on that host.
     pub folder: String,
     /// Returns the settings that a recovery should restore.
     pub settings: Box<dyn Fn() -> serde_json::Value + Send + Sync>,
@@ -73,6 +79,7 @@ struct HeldClaim {
     epoch: u64,
     /// The value of the claim, which no other session's claim has.
     record: Cid,
+    /// The settings in the owner record, kept to detect when they change.
     settings: serde_json::Value,
     is_released: bool,
 }
@@ -89,17 +96,19 @@ enum ClaimStatus {
 /// The claims of one writer session.
 pub(crate) struct Ownership {
     volume: VolumeId,
+    /// The random ID of this session.
     session: String,
     /// If `None`, the session publishes no record, and others never wait for it.
     description: Option<Description>,
     /// The longest interval between two checks of a claim.
-    poll: Duration,
+    max_poll_interval: Duration,
     /// Whether backends are acquired even from a running owner.
     take_over: bool,
     /// The epoch of an elected leader, which it uses for every claim.
     elected: Option<u64>,
     /// Shows other sessions on this host that this one is running.
     beacon: Mutex<Option<Beacon>>,
+    /// The claim that this session last wrote on each backend.
     held: Mutex<HashMap<BackendId, HeldClaim>>,
     /// Orders the writes of each backend's record, so that older settings never replace newer ones.
     publishing: Mutex<HashMap<BackendId, Arc<Mutex<()>>>>,
@@ -114,7 +123,7 @@ impl Ownership {
             volume,
             session: Uuid::new_v4().simple().to_string(),
             description: None,
-            poll: MAX_POLL,
+            max_poll_interval: MAX_POLL,
             take_over: false,
             elected: None,
             beacon: Mutex::default(),
@@ -124,7 +133,8 @@ impl Ownership {
         }
     }
 
-    /// Creates a session. With `take_over`, it also acquires backends from live owners.
+    /// Creates a session that checks its claims at least every `poll`. With `take_over`, it also
+    /// acquires backends from live owners.
     pub fn new(
         volume: VolumeId,
         description: Description,
@@ -134,11 +144,12 @@ impl Ownership {
         let anonymous = Self::anonymous(volume);
         let beacon = Mutex::new(Some(Beacon::bind(&anonymous.session)?));
         let description = Some(description);
-        let poll = poll.min(MAX_POLL);
-        Ok(Self { description, poll, take_over, beacon, ..anonymous })
+        let max_poll_interval = poll.min(MAX_POLL);
+        Ok(Self { description, max_poll_interval, take_over, beacon, ..anonymous })
     }
 
-    /// Makes this the session of a cluster's leader. It replaces the claims of lower epochs only.
+    /// Makes this the session of the cluster leader that was elected at `epoch`, if one is given.
+    /// Such a session replaces the claims of lower epochs only.
     pub fn elected(self, epoch: Option<u64>) -> Self {
         Self { elected: epoch, ..self }
     }
@@ -149,16 +160,16 @@ impl Ownership {
 
     /// Returns the interval between claim checks while the volume is in use.
     pub fn poll(&self) -> Duration {
-        self.poll.min(ACTIVE_POLL)
+        self.max_poll_interval.min(ACTIVE_POLL)
     }
 
     /// Returns the longest interval between claim checks, which the owner record promises to
     /// others.
     pub fn idle_poll(&self) -> Duration {
-        self.poll
+        self.max_poll_interval
     }
 
-    /// Makes other sessions on this host see this one as ended.
+    /// Closes the liveness socket, so that other sessions on this host see this one as ended.
     pub fn retire(&self) {
         self.beacon.lock().take();
     }
@@ -241,21 +252,26 @@ impl Ownership {
         Ok(self.state(id, &self.claims(id, source)?) == ClaimState::Held)
     }
 
-    /// Claims a backend above the `listed` claims, and removes those.
+    /// Claims a backend like [`Self::claim`], and then removes the lower claims.
     pub fn acquire(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<()> {
-        self.remove_lower(source, &self.claim(id, source, listed)?)
+        let claims = self.claim(id, source, listed)?;
+        self.remove_lower(source, &claims)
     }
 
-    /// Claims a backend above the `listed` claims. Returns the claims that it has afterwards.
+    /// Writes this session's claim on a backend, whose `listed` claims the caller has just read.
+    /// Returns the claims that the backend has afterwards.
     ///
     /// # Errors
-    /// `Fenced` if another session claimed it at the same time and won. If a first claim is below
-    /// that of a session that has ended, `listed` was wrong: the claim is withdrawn, and the error
-    /// is transient.
+    /// Returns `Fenced` if another session has a higher claim, as after a race that it won.
+    ///
+    /// If this is the session's first claim there, and the higher one is marked as released, its
+    /// owner has finished and `listed` must have been incomplete. This session then forgets its own
+    /// claim and returns a transient error, so that the caller can start over.
     pub fn claim(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<Claims> {
-        // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
-        let renewed = self.held_epoch(id);
+        // A vanished claim is previous_epoch at its old epoch, so that it cannot undo a takeover.
+        let previous_epoch = self.held_epoch(id);
 
+        // An elected leader must not displace a leader of the same or a later election.
         if let Some(epoch) = self.elected
             && let Some(claim) = listed.highest()
             && claim.epoch >= epoch
@@ -266,7 +282,7 @@ impl Ownership {
         }
 
         let next_epoch = listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
-        let epoch = renewed.or(self.elected).unwrap_or(next_epoch);
+        let epoch = previous_epoch.or(self.elected).unwrap_or(next_epoch);
         self.publish(id, source, epoch, ClaimStatus::Active)?;
         for claim in &listed.all {
             self.supersede(claim);
@@ -274,7 +290,7 @@ impl Ownership {
 
         // Listing again shows a session that has claimed the backend at the same time.
         let claims = self.claims(id, source)?;
-        if renewed.is_none()
+        if previous_epoch.is_none()
             && let ClaimState::Lost(winner) = self.state(id, &claims)
             && matches!(OwnerRecord::read(source, winner), Ok(Some(owner)) if owner.released)
         {
@@ -313,7 +329,8 @@ impl Ownership {
         if published.is_none_or(|published| published == self.settings()) {
             return Ok(());
         }
-        self.refresh(id, source, &self.verify(id, source)?)
+        let claims = self.verify(id, source)?;
+        self.refresh(id, source, &claims)
     }
 
     /// Marks the claim as released, so that the next owner need not wait for a ping.
@@ -329,9 +346,9 @@ impl Ownership {
     /// Withdraws the release of a claim that is still held, as on an ejected disk that has
     /// returned.
     pub fn resume(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
-        let released =
+        let released_epoch =
             self.held.lock().get(id).filter(|held| held.is_released).map(|held| held.epoch);
-        let Some(epoch) = released else { return Ok(()) };
+        let Some(epoch) = released_epoch else { return Ok(()) };
         self.publish(id, source, epoch, ClaimStatus::Active)
     }
 
@@ -347,7 +364,7 @@ impl Ownership {
         epoch: u64,
         status: ClaimStatus,
     ) -> Result<()> {
-        let released = status == ClaimStatus::Released;
+        let is_released = status == ClaimStatus::Released;
         let lock = Arc::clone(self.publishing.lock().entry(id.clone()).or_default());
         let _publishing = lock.lock();
         let settings = self.settings();
@@ -355,7 +372,7 @@ impl Ownership {
 
         let name = claim_name(&self.volume, epoch, &self.session);
         source.call(source.backend.put_name(&name, &value))?;
-        let claim = HeldClaim { epoch, record: value, settings, is_released: released };
+        let claim = HeldClaim { epoch, record: value, settings, is_released };
         self.held.lock().insert(id.clone(), claim);
         Ok(())
     }
@@ -368,13 +385,15 @@ impl Ownership {
         settings: &serde_json::Value,
         status: ClaimStatus,
     ) -> Result<Cid> {
-        let Some(description) = &self.description else { return Ok(no_record(&self.session)) };
+        let Some(description) = &self.description else {
+            return Ok(placeholder_record(&self.session));
+        };
         let record = OwnerRecord {
             host: description.host.clone(),
             pid: std::process::id(),
             folder: description.folder.clone(),
             updated: Timestamp::from_system(SystemTime::now()),
-            poll_ms: self.poll.as_millis() as u64,
+            poll_ms: self.max_poll_interval.as_millis() as u64,
             released: status == ClaimStatus::Released,
             settings: settings.clone(),
         };
@@ -382,9 +401,9 @@ impl Ownership {
         let block = Block::raw(serde_json::to_vec(&record).map_err(std::io::Error::other)?.into());
         match source.call(source.backend.put(&block)) {
             Ok(()) => Ok(block.cid),
-            // A full backend must stay claimable, or it could never be collected.
+            // A full backend must stay claimable, because only its owner may delete from it.
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Full => {
-                Ok(no_record(&self.session))
+                Ok(placeholder_record(&self.session))
             }
             Err(error) => Err(error),
         }
@@ -393,7 +412,8 @@ impl Ownership {
     /// Returns the record of the session that made `claim`, if it is known to be running and this
     /// session may not take over from it. An owner on another host is pinged through the backend.
     ///
-    /// `own_sessions` were started from this volume directory. `on_wait` is called before a ping.
+    /// `own_sessions` are the IDs of the sessions that were started from this volume directory.
+    /// `on_wait` is called before a ping, with the owner's record and the timeout.
     pub fn live_owner(
         &self,
         source: &Source<'_>,
@@ -429,13 +449,14 @@ impl Ownership {
             return Ok(None);
         }
 
-        // A failed poll is retried soon, so there is no need to wait for a second long interval.
+        // Allow for two polls by the owner, in case the first fails. A failed poll is retried soon,
+        // so the second interval is the short one.
         let poll = Duration::from_millis(record.poll_ms).min(MAX_POLL);
         let timeout = poll + poll.min(ACTIVE_POLL) + PING_SLACK;
         on_wait(&record, timeout);
 
         let ping = ping_name(&self.volume, &self.session);
-        source.call(source.backend.put_name(&ping, &no_record(&self.session)))?;
+        source.call(source.backend.put_name(&ping, &placeholder_record(&self.session)))?;
         let response = self.await_response(source, claim, timeout, shutdown);
         source.discard_name(&ping)?;
         response

@@ -17,9 +17,11 @@ use crate::replication::error::ReplicationError;
 use crate::runtime::Shutdown;
 use crate::types::{Timestamp, cid, printable};
 
-/// Number of connection attempts, since the socket of a killed process outlives it briefly.
-const EXIT_TRIES: u32 = 10;
-const EXIT_PAUSE: Duration = Duration::from_millis(30);
+/// Number of successful connections after which a session counts as running. One is not enough,
+/// because the socket of a killed process outlives it briefly.
+const LIVENESS_PROBES: u32 = 10;
+/// The pause after each of those connections.
+const LIVENESS_PROBE_PAUSE: Duration = Duration::from_millis(30);
 
 /// The host that a session runs on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +42,7 @@ impl Host {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default();
 
-        // The id itself is confidential: machine-id(5).
+        // Only a hash is published, because machine-id(5) asks to keep the ID confidential.
         let machine_id = read("/etc/machine-id");
         let machine = if machine_id.is_empty() {
             String::new()
@@ -62,6 +64,7 @@ impl Host {
         if self.boot.is_empty() || other.boot.is_empty() {
             return None;
         }
+        // The same boot ID means the same running kernel.
         if self.boot == other.boot {
             return (self.network == other.network).then(|| Beacon::is_bound(session));
         }
@@ -94,7 +97,9 @@ impl OwnerRecord {
     /// Reads a claim's record. Returns `None` if it is damaged or the session published none, as
     /// with earlier releases.
     pub fn read(source: &Source<'_>, claim: &Claim) -> Result<Option<Self>, ReplicationError> {
-        if claim.record == super::no_record(&claim.session) || claim.record == cid::of_nothing() {
+        if claim.record == super::placeholder_record(&claim.session)
+            || claim.record == cid::of_nothing()
+        {
             return Ok(None);
         }
         match source.block(&claim.record) {
@@ -129,7 +134,8 @@ impl Beacon {
     /// killed has had time to exit.
     fn is_bound(session: &str) -> bool {
         let connect = || UnixDatagram::unbound()?.connect_addr(&Self::address(session)?);
-        let pause = Shutdown::default();
-        (0..EXIT_TRIES).all(|_| connect().is_ok() && !pause.wait(EXIT_PAUSE))
+        // Nothing triggers this shutdown signal, so waiting for it is a plain sleep.
+        let timer = Shutdown::default();
+        (0..LIVENESS_PROBES).all(|_| connect().is_ok() && !timer.wait(LIVENESS_PROBE_PAUSE))
     }
 }

@@ -2,7 +2,8 @@
 //! Performs no I/O.
 //!
 //! A write waits until enough *failure domains* hold it. A domain is storage that fails as a unit,
-//! so copies in the same domain count once. A write that succeeds with fewer is *degraded*.
+//! so copies in the same domain count once. The policy's *level* says how many are enough. A write
+//! that succeeds with fewer is *degraded*.
 
 use super::level::LevelProgress;
 use super::locations::{DomainSet, Locations};
@@ -76,15 +77,20 @@ impl Waiter {
         Self { on_degraded, is_late: false, would_be_stranded: false }
     }
 
-    /// Decides on a change that must meet all `requirements`. If degraded writes are queued, it
-    /// waits for every reachable domain; otherwise it fails as soon as one is unattainable.
+    /// Decides on a change that must meet all `requirements`.
+    ///
+    /// With [`OnDegraded::Queue`], the caller waits as long as another reachable domain may still
+    /// receive the change. With [`OnDegraded::Fail`], the write fails as soon as one requirement
+    /// cannot be met.
     #[must_use]
     pub fn decide(self, requirements: &[Requirement]) -> Decision {
         let mut unmet = requirements.iter().filter(|requirement| !requirement.is_met());
         let unattainable = unmet.clone().find(|requirement| !requirement.is_attainable());
-        let Some(reported) = unattainable.or(unmet.clone().next()) else {
+        let first_unmet = unmet.clone().next();
+        let Some(reported) = unattainable.or(first_unmet) else {
             return Decision::Succeed;
         };
+
         let is_worth_waiting = match self.on_degraded {
             OnDegraded::Fail => unattainable.is_none(),
             OnDegraded::Queue => unmet.any(|requirement| requirement.have < requirement.reachable),
@@ -98,12 +104,14 @@ impl Waiter {
         }
     }
 
+    /// Returns whether the write may succeed although a requirement is not met.
     pub(crate) fn accepts_degraded(self) -> bool {
         self.on_degraded == OnDegraded::Queue && !self.would_be_stranded
     }
 }
 
-/// Returns the failure domains of the local replica and of those `backends` that hold replicas.
+/// Returns the failure domains of `backends` and of the local store. Locations whose copies cannot
+/// count, such as a cache, are left out.
 pub(crate) fn domains_of<'b>(
     locations: &Locations,
     backends: impl IntoIterator<Item = &'b BackendId>,

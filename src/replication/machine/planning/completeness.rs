@@ -1,4 +1,9 @@
 //! Decides whether a policy gives a backend every file, or only a share. Performs no I/O.
+//!
+//! A backend with every file can restore the volume alone. It gets them all if it is configured
+//! with `complete=1`, or if the policy's *target* (the number of copies to keep) is so high that
+//! placement needs every eligible location. Copies count once per *failure domain*, which is
+//! storage that fails as a unit.
 
 use super::locations::{Candidate, DomainSet, Locations, Standing};
 use crate::metadata::{ContentRecord, CopyRecord};
@@ -8,12 +13,12 @@ use crate::types::BackendId;
 
 /// Returns whether placement may choose a location, now or after an outage.
 fn is_eligible(location: &Candidate, policy: &Policy) -> bool {
-    let is_weightless =
+    let has_zero_weight =
         policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
     let takes_copies = location.state != BackendState::ReadOnly && !location.draining;
 
     location.holds_copies()
-        && (location.id.is_local() || (takes_copies && !is_weightless))
+        && (location.id.is_local() || (takes_copies && !has_zero_weight))
         && !policy.exclude.contains(&location.id)
 }
 
@@ -25,6 +30,7 @@ impl Locations {
         let location = Candidate { state: BackendState::Up, ..self.all[index].clone() };
         // A backend that is configured as complete gets every file, regardless of the target.
         if self.complete.contains(&index) {
+            // A cluster's voting store keeps its replicas even while it is being drained.
             let is_leaving = location.draining && !self.voters.contains(id);
             return location.holds_copies() && !is_leaving && !policy.exclude.contains(id);
         }
@@ -32,12 +38,12 @@ impl Locations {
             return false;
         }
 
-        self.has_no_rival(index, policy)
+        self.is_always_chosen(index, policy)
     }
 
     /// Returns whether the policy's target is so high that placement never has to choose between
     /// the eligible location with this `index` and another.
-    fn has_no_rival(&self, index: usize, policy: &Policy) -> bool {
+    fn is_always_chosen(&self, index: usize, policy: &Policy) -> bool {
         let own_domain = self.domain(index, policy.distinct);
         let mut domains = DomainSet::default();
         let mut eligible_count = 1;
@@ -52,7 +58,8 @@ impl Locations {
             }
         }
 
-        // Only the local store's own domain gets more than one copy.
+        // A domain normally gets one copy, so backends that share one compete for it. Only the
+        // local store's own domain gets more.
         let target = usize::from(policy.target);
         let local_domain = self.local_replica().map(|local| self.domain(local, policy.distinct));
         if shares_domain {
@@ -61,7 +68,8 @@ impl Locations {
         domains.len() <= target
     }
 
-    /// Returns whether a backend has a replica that counts, or will count once it is back.
+    /// Returns whether a backend has a good replica that needs no new verification in order to
+    /// count. The backend need not be reachable now.
     pub(crate) fn has_trusted_copy(&self, record: &ContentRecord, id: &BackendId) -> bool {
         let trusted_since = self.get(id).map(|location| location.trusted_since);
         let is_trusted =

@@ -1,5 +1,7 @@
 //! Predicts a content's final placement by running the planner repeatedly and assuming that every
 //! job succeeds. Performs no I/O.
+//!
+//! A *content* is a file's data, and a *location* is a backend or the local store.
 
 use super::job::{Job, Plan};
 use super::outcome::{Outcome, apply};
@@ -27,7 +29,8 @@ pub struct Forecast {
     pub record: ContentRecord,
     /// The final verdict: satisfied or stuck.
     pub end: Verdict,
-    /// Reason why each backend gets no further replica, including backends that have one by then.
+    /// The index of each backend among the locations, with the reason why it gets no further
+    /// replica. This includes the backends that have one by then.
     pub passed_over: Vec<(usize, &'static str)>,
 }
 
@@ -44,12 +47,12 @@ pub fn forecast(content: &Content<'_>, moment: &Moment<'_>) -> Forecast {
     let mut round = 0;
     loop {
         let current = Content { record: &record, ..*content };
-        let end = plan(&current, moment);
-        let jobs = match &end.plan {
+        let verdict = plan(&current, moment);
+        let jobs = match &verdict.plan {
             Plan::Act(jobs) if round < max_rounds => jobs.clone(),
             _ => {
                 let passed_over = passed_over(&current, moment);
-                return Forecast { steps, record, end, passed_over };
+                return Forecast { steps, record, end: verdict, passed_over };
             }
         };
 

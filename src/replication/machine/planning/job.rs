@@ -1,4 +1,7 @@
 //! The jobs that the planner can order, and the plan that it returns for a content.
+//!
+//! A *content* is a file's data, stored as a DAG of blocks. A *replica* is a copy of it at one
+//! *location*, which is a backend or the local store.
 
 use crate::types::BackendId;
 use crate::types::macros::named_enum;
@@ -17,7 +20,8 @@ named_enum! {
         /// Check that all blocks exist and read a sample. Used when the last verification is too
         /// old for a newly written file to rely on.
         Audit = "audit",
-        /// Release the replica after confirming the ones that remain.
+        /// Stop keeping the replica, after confirming the ones that remain. Garbage collection
+        /// deletes its blocks later.
         Release = "release",
     }
 }

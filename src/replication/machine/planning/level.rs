@@ -2,7 +2,7 @@
 //!
 //! The *level* says how many replicas a write waits for. Replicas are counted by failure domain, so
 //! two on storage that fails together count once. The `TIERED` level counts only those in the
-//! policy's first tier.
+//! policy's first *tier*, which is a named group of backends.
 
 use super::locations::{DomainSet, Locations, Standing};
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
@@ -34,14 +34,15 @@ impl LevelProgress {
             return progress;
         }
 
-        let mut refilled = record.clone();
-        refilled.copies.push(CopyRecord {
+        // Count the local replica as if its download had finished.
+        let mut with_local = record.clone();
+        with_local.copies.push(CopyRecord {
             backend: BackendId::local(),
             state: CopyState::Verified,
             at: Timestamp::default(),
             method: VerifyMethod::Written,
         });
-        Self { have: Self::of(Some(&refilled), policy, locations).have, ..progress }
+        Self { have: Self::of(Some(&with_local), policy, locations).have, ..progress }
     }
 
     /// Computes the progress of `record`. `None` stands for a content that exists only locally.
@@ -60,6 +61,7 @@ impl LevelProgress {
 
         let size = record.map_or(0, ContentRecord::stored_bytes);
         let target = usize::from(policy.target);
+        // The domains to aim for: the target or those already held, but no more than are eligible.
         let selected = locations.configured(&held, policy).min(target.max(held.len()));
         let want = policy.copies_to_wait_for(selected, local.is_some());
         if policy.level == Level::Tiered

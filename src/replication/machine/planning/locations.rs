@@ -4,6 +4,9 @@
 //! Replicas count once per failure domain, so most questions about a content come down to a set of
 //! domains. [`Locations`] numbers the locations and their domains, which makes such a set a
 //! [`DomainSet`] of bits. Nothing here performs I/O.
+//!
+//! A location's *number* is its index in [`Locations::all`]. A *content* is a file's data. A
+//! backend is *drained* to move all replicas off it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -40,13 +43,14 @@ pub struct Candidate {
     pub space: Option<(u64, u64)>,
     /// Capacity available to this volume, if known: used plus free bytes at one point in time.
     pub room: Option<u64>,
-    /// Whether usage has reached the stop threshold.
+    /// Whether usage has reached the backend's `stop=` threshold, so that it gets no new replicas.
     pub stopped: bool,
     /// Whether the backend is being drained.
     pub draining: bool,
     /// Whether the user has paused work on this location.
     pub paused: bool,
-    /// Whether the backend has been unreachable for longer than the grace period.
+    /// Whether the backend is presumed lost, because it has been unreachable for longer than the
+    /// grace period. Its replicas do not count.
     pub given_up: bool,
     /// Verifications before this time do not count.
     pub trusted_since: Timestamp,
@@ -77,17 +81,19 @@ pub struct DomainSet {
 pub struct Locations {
     /// The locations, in no particular order.
     pub all: Vec<Candidate>,
-    /// Queried for every planned replica. A fast hash is safe because users choose the IDs.
+    /// Maps an ID to its index in `all`. It is queried for every planned replica, so it uses a fast
+    /// hash. That is safe because only the volume's users choose the IDs.
     index: HashMap<BackendId, usize, FxBuildHasher>,
-    /// Failure domain numbers of each location.
-    numbers: Vec<[usize; 4]>,
+    /// The failure domain numbers of each location in `all`, indexed by [`Domain`].
+    domain_numbers: Vec<[usize; 4]>,
     /// Replicas being migrated.
     pub moves: Arc<Moves>,
-    /// Whether costs exceed the ceiling, in which case cheaper backends are preferred.
+    /// Whether costs exceed the monthly ceiling, in which case cheaper backends are preferred.
     pub thrifty: bool,
     /// Indices of the backends with `complete=1`, which get a copy of everything.
     pub(crate) complete: Vec<usize>,
-    /// The voting stores of a cluster. They are complete, and release no replica.
+    /// The voting stores of a cluster, which are its nodes' own disks. They get a copy of
+    /// everything, and release no replica.
     pub(crate) voters: BTreeSet<BackendId>,
     /// Indices of the removable disks that are not plugged in.
     pub(crate) unplugged: Vec<usize>,
@@ -206,15 +212,17 @@ impl Locations {
         let min = usize::from(policy.min).max(1);
         let with_min_copies = free[free.len().checked_sub(min)?];
 
-        // For all copies: the `largest` backends can hold only one copy each, so the others must
-        // have space for the remaining copies. That bounds the result for each value of `largest`,
-        // and so does the free space of each backend that gets every file.
+        // Now find how much fits with the target number of copies. Set aside the `largest` backends
+        // with the most free space. Each of them can hold only one copy, so the rest must share the
+        // other `copies - largest`. Every value of `largest` thus gives an upper bound, and so does
+        // the free space of each backend that gets every file.
         let copies = usize::from(policy.target).clamp(min, free.len());
         let shared_by_rest = |largest: usize| {
             free[..free.len() - largest].iter().sum::<u64>() / (copies - largest) as u64
         };
         let complete = self.complete.iter().map(|number| &self.all[*number]).filter(is_writable);
-        let with_all_copies = (0..copies).map(shared_by_rest).chain(complete.map(free_at)).min()?;
+        let upper_bounds = (0..copies).map(shared_by_rest).chain(complete.map(free_at));
+        let with_all_copies = upper_bounds.min()?;
 
         Some(with_all_copies.max(with_min_copies))
     }
@@ -241,7 +249,7 @@ impl Locations {
             .enumerate()
             .map(|(number, location)| (location.id.clone(), number))
             .collect();
-        Self { all, index, numbers, ..Self::default() }
+        Self { all, index, domain_numbers: numbers, ..Self::default() }
     }
 
     /// Returns whether the local store is a cache.
@@ -271,7 +279,7 @@ impl Locations {
     /// Returns the number of the location's failure domain of the given kind.
     #[must_use]
     pub fn domain(&self, number: usize, kind: Domain) -> usize {
-        self.numbers.get(number).map_or(0, |numbers| numbers[kind as usize])
+        self.domain_numbers.get(number).map_or(0, |numbers| numbers[kind as usize])
     }
 
     /// Returns the location's device domain, or `None` if replicas there cannot count.
@@ -331,17 +339,19 @@ impl Locations {
         })
     }
 
-    /// Counts the failure domains of `held` and of the locations that the policy and `counts`
-    /// allow.
+    /// Counts the failure domains in `held`, plus those of the locations that may hold a replica
+    /// under `policy` and for which `include` returns true.
     pub(crate) fn count_domains(
         &self,
         held: &DomainSet,
         policy: &Policy,
-        counts: impl Fn(&Candidate) -> bool,
+        include: impl Fn(&Candidate) -> bool,
     ) -> usize {
         let mut domains = held.clone();
         for (number, location) in self.all.iter().enumerate() {
-            if location.holds_copies() && !policy.exclude.contains(&location.id) && counts(location)
+            if location.holds_copies()
+                && !policy.exclude.contains(&location.id)
+                && include(location)
             {
                 domains.insert(self.domain(number, policy.distinct));
             }
@@ -361,6 +371,7 @@ impl Locations {
                 continue;
             }
 
+            // `stats.trusted` omits the replicas last checked before `trusted_since`.
             counts.stale += copies.saturating_sub(verified + claimed);
             if location.draining {
                 counts.draining += verified + claimed;

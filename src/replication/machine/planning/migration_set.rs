@@ -17,8 +17,9 @@ pub struct Moves {
     /// `(source, successor)` pairs. A source is the last choice for new replicas, and its successor
     /// is the first choice for the missing replicas of its contents.
     pairs: Vec<(BackendId, BackendId)>,
-    /// Distinct `(source, destination)` routes. `window` maps each content to an index into it.
+    /// The distinct `(source, destination)` routes of the contents in the window.
     routes: Vec<(BackendId, BackendId)>,
+    /// Maps the root CID of each content being migrated to its index in `routes`.
     window: HashMap<Cid, usize>,
 }
 

@@ -1,7 +1,11 @@
-//! Decides how far the migration of one content has come. The stage is derived from the current
-//! replicas, so a crash at any step neither repeats nor loses work. The new replica is written
-//! first, then verified, and then the old one is released under the usual rules. The policy takes
-//! precedence over a migration job.
+//! Decides how far the migration of one content (a file's data) has come.
+//!
+//! A migration moves a replica from a source backend to a destination. The new replica is written
+//! first, then verified, and then the old one is released under the usual rules. The replication
+//! policy takes precedence: a replica stays if moving it would violate the policy.
+//!
+//! The stage is not stored. It is derived from the current replicas, so a crash at any step neither
+//! repeats nor loses work.
 
 use super::locations::{Candidate, DomainSet, Standing};
 use super::planner::{Content, Moment, is_active, of_tier};
@@ -26,6 +30,8 @@ pub enum Stage {
     Leave,
 }
 
+// These reasons appear as keys in JSON output, so their wording is fixed. In them, a "place" is a
+// backend and "proven" means verified.
 const BACKEND_REMOVED: &str = "its place is not the volume's any more";
 const LOCAL_COPY: &str = "the local store has its own copy";
 const EXCLUDED_BY_POLICY: &str = "its policy wants no copy there";
@@ -90,9 +96,9 @@ impl Content<'_> {
             return Stage::Stays("the source backend has complete=1");
         }
 
-        let weightless = self.policy.strategy == Strategy::Custom
+        let has_zero_weight = self.policy.strategy == Strategy::Custom
             && self.policy.weights.get(&destination.id).is_some_and(|weight| *weight == 0);
-        if weightless || !destination.durable || self.is_unwanted(destination, moment) {
+        if has_zero_weight || !destination.durable || self.is_unwanted(destination, moment) {
             return Stage::Stays(EXCLUDED_BY_POLICY);
         }
 
@@ -149,10 +155,10 @@ impl Content<'_> {
             return Err(BELOW_TARGET);
         }
 
-        let active = |rule: &&TierRule| {
+        let applies = |rule: &&TierRule| {
             tier == Some(rule.tier.as_str()) && is_active(rule, self.record, moment.now)
         };
-        for rule in policy.tiers.iter().filter(active) {
+        for rule in policy.tiers.iter().filter(applies) {
             let mut in_tier = remaining
                 .iter()
                 .copied()

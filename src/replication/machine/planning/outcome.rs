@@ -1,4 +1,7 @@
 //! Job outcomes and their effect on a content record. Performs no I/O.
+//!
+//! A *content* is a file's data. Its record has one entry for each *location* (a backend or the
+//! local store) that has or had a replica, with the replica's state and the time of its last check.
 
 use super::locations::Standing;
 use super::planner::{Content, Moment};
@@ -24,8 +27,9 @@ pub enum Outcome {
     Released(Vec<BackendId>),
 }
 
-/// Applies an outcome to `record`, and returns false if nothing changed. A replica is released only
-/// if the confirmed replicas suffice according to the current record.
+/// Applies `result`, the outcome of a job at one location, to `record`. Returns false if nothing
+/// changed. A replica is released only if the confirmed replicas suffice according to the current
+/// record.
 pub fn apply(
     root: &Cid,
     record: &mut ContentRecord,
@@ -60,7 +64,8 @@ pub fn apply(
         return false;
     }
 
-    // Keep verification times ordered even if the clock was set back.
+    // An entry from before `trusted_since` does not count. Make sure that this one does, even if
+    // the clock was set back.
     let trusted_since = moment.places.get(id).map_or(moment.now, |location| location.trusted_since);
     let at = moment.now.max(trusted_since);
     record.copies.retain(|copy| copy.backend != *id);

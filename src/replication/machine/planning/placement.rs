@@ -1,5 +1,8 @@
 //! Placement decides where new replicas are stored, and which replica is released first.
 //!
+//! A *content* is a file's data, identified by its CID. A *failure domain* is storage that fails as
+//! a unit. Locations are referred to by their index in [`Locations::all`].
+//!
 //! The policy's strategy gives each backend a [`Rank`], and rendezvous hashing of the content's CID
 //! spreads contents over the backends that tie. [`choose`] then takes the best backends that can
 //! accept a replica, at most one per failure domain. Nothing here performs I/O.
@@ -44,9 +47,9 @@ pub struct Wanted<'w> {
     pub copies: usize,
     /// If set, only backends of this tier are eligible.
     pub tier: Option<&'w str>,
-    /// A backend that replaces one that has or had a replica.
+    /// The index of the backend that replaces one that has or had a replica.
     pub successor: Option<usize>,
-    /// Backends whose tier accepts no content of this age.
+    /// Indices of the backends whose tier accepts no content of this age.
     pub untimely: &'w [usize],
 }
 
@@ -89,7 +92,9 @@ impl StableHash {
 
 /// Ranks locations for one content, hashing its CID only once.
 pub struct Ranking<'r> {
+    /// The hash of the content's CID.
     hash: StableHash,
+    /// The content's stored size.
     bytes: u64,
     policy: &'r Policy,
 }
@@ -97,8 +102,8 @@ pub struct Ranking<'r> {
 /// Weighted rendezvous hashing: contents spread in proportion to the weights, and adding or
 /// removing a backend moves only its own share.
 #[expect(clippy::cast_precision_loss, reason = "weights need no more than 52 bits")]
-fn rendezvous(root: StableHash, id: &BackendId, weight: u64) -> f64 {
-    let hash = root.update(id.as_str().as_bytes()).finish();
+fn rendezvous(root_hash: StableHash, id: &BackendId, weight: u64) -> f64 {
+    let hash = root_hash.update(id.as_str().as_bytes()).finish();
     // The top 52 bits give a uniform number strictly between 0 and 1. The score below makes a
     // backend's chance of being highest proportional to its weight.
     let uniform = ((hash >> 12) as f64 + 0.5) / (1u64 << 52) as f64;
@@ -115,7 +120,8 @@ fn free_tenths(location: &Candidate) -> u64 {
 
 /// Returns the transfer time for `bytes` on a log2 scale in units of 250 µs, so that small
 /// differences are ignored.
-fn slowness(location: &Candidate, bytes: u64) -> u64 {
+fn transfer_time_class(location: &Candidate, bytes: u64) -> u64 {
+    // `mebibyte` is the time per MiB, and the shift divides by one MiB.
     let transfer = location.mebibyte.as_micros().saturating_mul(bytes.into()) >> 20;
     let took = location.latency.as_micros().saturating_add(transfer);
     let quarter_millis = u64::try_from(took / 250).unwrap_or(u64::MAX);
@@ -125,7 +131,7 @@ fn slowness(location: &Candidate, bytes: u64) -> u64 {
 /// Estimates the monthly cost per GB, assuming that a tenth of the data is read back. Uploading
 /// costs one request per content of `bytes` bytes (at least 1 KiB), which is spread over twelve
 /// months.
-fn cost(location: &Candidate, bytes: u64) -> u64 {
+fn monthly_cost(location: &Candidate, bytes: u64) -> u64 {
     let Price { gb_month: Micros(storage), gb_out: Micros(egress), request: Micros(per_request) } =
         location.settings.price;
     let requests = per_request.saturating_mul(1_000_000_000 / bytes.max(1 << 10));
@@ -153,9 +159,9 @@ impl<'r> Ranking<'r> {
     /// Creates a ranking for a content of `bytes` bytes.
     #[must_use]
     pub fn new(root: &Cid, bytes: u64, policy: &'r Policy) -> Self {
-        let mut id = Vec::with_capacity(40);
-        cid::append(root, &mut id);
-        Self { hash: StableHash::EMPTY.update(&id), bytes, policy }
+        let mut cid_bytes = Vec::with_capacity(40);
+        cid::append(root, &mut cid_bytes);
+        Self { hash: StableHash::EMPTY.update(&cid_bytes), bytes, policy }
     }
 
     /// Returns the rank of a location under the policy's strategy.
@@ -167,14 +173,16 @@ impl<'r> Ranking<'r> {
 
         match self.policy.strategy {
             Strategy::Balanced => by_weight(free_tenths(location)),
-            Strategy::Cost => by_penalty(cost(location, self.bytes)),
+            Strategy::Cost => by_penalty(monthly_cost(location, self.bytes)),
             Strategy::Priority => by_penalty(u64::from(location.settings.priority)),
             Strategy::Size if self.bytes >= LARGE_CONTENT_BYTES => {
                 // Rank by log2 of the free space; hashing spreads the ties.
                 let free = location.free_bytes().unwrap_or(0);
                 by_penalty(u64::from(free.leading_zeros()))
             }
-            Strategy::Performance | Strategy::Size => by_penalty(slowness(location, self.bytes)),
+            Strategy::Performance | Strategy::Size => {
+                by_penalty(transfer_time_class(location, self.bytes))
+            }
             Strategy::Custom => {
                 let weight = self.policy.weights.get(&location.id).copied().unwrap_or(1);
                 by_weight(u64::from(weight))
@@ -183,12 +191,15 @@ impl<'r> Ranking<'r> {
     }
 }
 
-/// The sort criteria that take precedence over the rank, the most important first. Lower is better.
+/// The sort criteria that take precedence over the rank, the most important first.
+///
+/// The lowest value wins and `false` sorts first, so each field names a drawback.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate criterion")]
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Preference {
+    /// Repairing a damaged replica is preferred to uploading a new one.
     has_no_damaged_copy: bool,
-    is_no_successor: bool,
+    is_not_successor: bool,
     /// Zero unless costs exceed the ceiling. Above it, price outweighs the fields below.
     price: u64,
     is_migration_source: bool,
@@ -199,7 +210,7 @@ struct Preference {
 
 /// A backend with the criteria by which it is sorted.
 struct RankedBackend<'l> {
-    number: usize,
+    index: usize,
     preference: Preference,
     rank: Rank,
     id: &'l BackendId,
@@ -214,23 +225,23 @@ fn best_first(wanted: &Wanted<'_>, damaged: &[usize], locations: &Locations) -> 
     let policy = wanted.policy;
     let ranking = Ranking::new(wanted.root, wanted.bytes, policy);
     let mut ranked = Vec::new();
-    for (number, backend) in locations.all.iter().enumerate() {
+    for (index, backend) in locations.all.iter().enumerate() {
         if backend.id.is_local() {
             continue;
         }
 
         let is_listed = policy.tiers.iter().any(|rule| is_in_tier(backend, &rule.tier));
         let preference = Preference {
-            has_no_damaged_copy: !damaged.contains(&number),
-            is_no_successor: wanted.successor != Some(number),
-            price: if locations.thrifty { cost(backend, wanted.bytes) } else { 0 },
+            has_no_damaged_copy: !damaged.contains(&index),
+            is_not_successor: wanted.successor != Some(index),
+            price: if locations.thrifty { monthly_cost(backend, wanted.bytes) } else { 0 },
             is_migration_source: locations.moves.is_retiring(&backend.id),
             is_not_preferred: !policy.prefer.contains(&backend.id),
             is_outside_policy_tiers: !policy.tiers.is_empty() && !is_listed,
             has_recent_errors: backend.state != BackendState::Up,
         };
         ranked.push(RankedBackend {
-            number,
+            index,
             preference,
             rank: ranking.of(backend),
             id: &backend.id,
@@ -240,7 +251,7 @@ fn best_first(wanted: &Wanted<'_>, damaged: &[usize], locations: &Locations) -> 
     ranked.sort_by(|a, b| {
         a.preference.cmp(&b.preference).then(a.rank.order(&b.rank)).then(a.id.cmp(b.id))
     });
-    ranked.into_iter().map(|backend| backend.number).collect()
+    ranked.into_iter().map(|backend| backend.index).collect()
 }
 
 /// Selects the backends that should get a replica now. `covered` holds the domains that have one or
@@ -264,25 +275,25 @@ pub fn choose(
     let policy = wanted.policy;
     let mut covered = covered.clone();
     let mut choice = Choice::default();
-    for number in best_first(wanted, damaged, locations) {
-        let domain = locations.domain(number, policy.distinct);
-        if let Some(reason) = ineligibility(wanted, number, &locations.all[number]) {
-            choice.passed_over.push((number, reason));
+    for index in best_first(wanted, damaged, locations) {
+        let domain = locations.domain(index, policy.distinct);
+        if let Some(reason) = why_ineligible(wanted, index, &locations.all[index]) {
+            choice.passed_over.push((index, reason));
         } else if covered.contains(domain) {
-            choice.passed_over.push((number, DOMAIN_TAKEN));
+            choice.passed_over.push((index, DOMAIN_TAKEN));
         } else if covered.len() >= wanted.copies {
-            choice.passed_over.push((number, NOT_NEEDED));
+            choice.passed_over.push((index, NOT_NEEDED));
         } else {
             covered.insert(domain);
-            choice.selected.push(number);
+            choice.selected.push(index);
         }
     }
 
     choice
 }
 
-/// Returns the first reason why the location with this `number` cannot take the replica, if any.
-fn ineligibility(wanted: &Wanted<'_>, number: usize, location: &Candidate) -> Option<&'static str> {
+/// Returns the first reason why the location with this `index` cannot take the replica, if any.
+fn why_ineligible(wanted: &Wanted<'_>, index: usize, location: &Candidate) -> Option<&'static str> {
     let policy = wanted.policy;
     let has_zero_weight = policy.strategy == Strategy::Custom
         && policy.weights.get(&location.id).is_some_and(|weight| *weight == 0);
@@ -302,7 +313,7 @@ fn ineligibility(wanted: &Wanted<'_>, number: usize, location: &Candidate) -> Op
         _ if location.stopped => "above its stop threshold (stop=)",
         _ if lacks_space => "too little space",
         _ if is_in_other_tier => "in another tier",
-        _ if wanted.untimely.contains(&number) => "its tier does not hold files of this age",
+        _ if wanted.untimely.contains(&index) => "its tier does not hold files of this age",
         _ => return None,
     };
     Some(reason)
@@ -321,6 +332,7 @@ pub fn certain<'p>(
         covered.insert(locations.domain(local, policy.distinct));
     }
 
+    // Run placement for an arbitrary CID, and check below that the CID made no difference.
     let root = &Cid::default();
     let copies = usize::from(policy.target);
     let wanted =
@@ -328,14 +340,14 @@ pub fn certain<'p>(
     let Choice { selected, passed_over } = choose(&wanted, &covered, &[], locations);
 
     // A rival is a backend that might have been chosen for another CID.
-    let is_rival = |(number, reason): &(usize, &str)| {
-        let beside_local = covered.contains(locations.domain(*number, policy.distinct));
+    let is_rival = |(index, reason): &(usize, &str)| {
+        let beside_local = covered.contains(locations.domain(*index, policy.distinct));
         *reason == NOT_NEEDED || (*reason == DOMAIN_TAKEN && !beside_local)
     };
     if !policy.tiers.is_empty() || passed_over.iter().any(is_rival) {
         return None;
     }
 
-    let chosen = selected.into_iter().map(|number| &locations.all[number]);
+    let chosen = selected.into_iter().map(|index| &locations.all[index]);
     Some(chosen.filter(|location| location.takes(bytes)).collect())
 }

@@ -1,8 +1,10 @@
 //! The planner: compares a content's desired and actual replicas, and returns the jobs to run.
 //!
 //! A *content* is a file's data, identified by its root CID. Its policy wants replicas in a number
-//! of distinct *failure domains*. Locations are referred to by their `number`, which is their index
-//! in [`Locations::all`].
+//! of distinct *failure domains*, each of which is storage that fails as a unit. The policy gives a
+//! minimum, a *target* and a maximum for that number. It may also have *tier* rules, which ask for
+//! replicas on a named group of backends while the content has a certain age. A *location* is a
+//! backend or the local store, and is referred to by its index in [`Locations::all`].
 //!
 //! Write-through, healing, draining, trimming and tiering all follow from this one comparison,
 //! which performs no I/O. No replica is released while an attainable one is missing, and a release
@@ -13,6 +15,7 @@
 //! cache may drop its blocks.
 
 use std::fmt::Write as _;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use super::job::{Job, Plan};
@@ -64,20 +67,22 @@ pub enum Dirty {
 /// A content's replication state and the resulting plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// State by number of distinct good replicas, including those due for release.
+    /// How `copies` compares with the policy's minimum, target and maximum.
     pub pin: PinState,
-    /// Number of distinct good replicas.
+    /// Number of failure domains with a good replica, including replicas due for release.
     pub copies: usize,
     /// The work to do.
     pub plan: Plan,
 }
 
-/// A content's replicas, grouped by standing.
+/// A content's replicas, grouped by what the planner should do with them. Each `usize` is the index
+/// of a location.
 struct ClassifiedCopies<'c> {
     /// Domains of all good copies.
     held: DomainSet,
     /// Replicas that count towards the target.
     kept: Vec<KeptCopy<'c>>,
+    /// Domains of the replicas in `kept`.
     kept_domains: DomainSet,
     /// Good replicas at locations that should have none.
     leaving: Vec<usize>,
@@ -91,7 +96,7 @@ struct ClassifiedCopies<'c> {
 #[derive(Clone, Copy)]
 struct KeptCopy<'c> {
     /// The index of its location.
-    number: usize,
+    index: usize,
     copy: &'c CopyRecord,
 }
 
@@ -131,10 +136,12 @@ impl<'c> Content<'c> {
         }
 
         let locations = moment.places;
-        let is_wrong_age = self.is_outside_tier_age(location, moment.now)
-            && !locations
-                .number(&location.id)
-                .is_some_and(|number| locations.complete.contains(&number));
+        // Age limits do not apply to a backend with `complete=1`, and a cluster's voting store
+        // keeps its replicas even while it is being drained.
+        let is_complete = || {
+            locations.number(&location.id).is_some_and(|index| locations.complete.contains(&index))
+        };
+        let is_wrong_age = self.is_outside_tier_age(location, moment.now) && !is_complete();
         let is_draining = location.draining && !locations.voters.contains(&location.id);
         is_draining || is_wrong_age || self.policy.exclude.contains(&location.id)
     }
@@ -142,7 +149,8 @@ impl<'c> Content<'c> {
     /// Returns whether `location` is in a tier that should hold no replica at this content's age.
     pub(crate) fn is_outside_tier_age(&self, location: &Candidate, now: Timestamp) -> bool {
         let mut rules = self.policy.tiers.iter().filter(|rule| of_tier(location, &rule.tier));
-        rules.clone().next().is_some() && !rules.any(|rule| is_active(rule, self.record, now))
+        let has_rule = rules.clone().next().is_some();
+        has_rule && !rules.any(|rule| is_active(rule, self.record, now))
     }
 
     fn classify(&self, moment: &Moment<'_>) -> ClassifiedCopies<'c> {
@@ -156,27 +164,27 @@ impl<'c> Content<'c> {
             damaged: Vec::new(),
         };
 
-        let moved = match self.migration(moment) {
+        let migrated_from = match self.migration(moment) {
             Some(Migration { from, stage: Stage::Leave, .. }) => Some(from),
             _ => None,
         };
         for copy in &self.record.copies {
-            let Some((number, standing)) = locations.standing(copy) else { continue };
+            let Some((index, standing)) = locations.standing(copy) else { continue };
             match standing {
                 Standing::Good => {
-                    let domain = locations.domain(number, self.policy.distinct);
+                    let domain = locations.domain(index, self.policy.distinct);
                     classified.held.insert(domain);
-                    if (moved == Some(number) || self.is_unwanted(&locations.all[number], moment))
-                        && !locations.voters.contains(&copy.backend)
-                    {
-                        classified.leaving.push(number);
+                    let should_leave = migrated_from == Some(index)
+                        || self.is_unwanted(&locations.all[index], moment);
+                    if should_leave && !locations.voters.contains(&copy.backend) {
+                        classified.leaving.push(index);
                     } else {
-                        classified.kept.push(KeptCopy { number, copy });
+                        classified.kept.push(KeptCopy { index, copy });
                         classified.kept_domains.insert(domain);
                     }
                 }
-                Standing::Stale => classified.stale.push(number),
-                Standing::Bad => classified.damaged.push(number),
+                Standing::Stale => classified.stale.push(index),
+                Standing::Bad => classified.damaged.push(index),
                 Standing::Uncounted | Standing::Released => {}
             }
         }
@@ -184,7 +192,7 @@ impl<'c> Content<'c> {
         classified
     }
 
-    /// Returns this content's migration, if it is in the window and both backends exist.
+    /// Returns this content's migration, if one is in progress and both backends exist.
     fn migration(&self, moment: &Moment<'_>) -> Option<Migration> {
         let locations = moment.places;
         let (from, to) = locations.moves.of(self.root)?;
@@ -206,10 +214,10 @@ impl<'c> Content<'c> {
         moment: &Moment<'_>,
     ) -> DomainSet {
         let mut domains = DomainSet::default();
-        for KeptCopy { number, copy } in &classified.kept {
-            let location = &moment.places.all[*number];
-            if !ignored.contains(number) && Self::is_fresh_verification(copy, location, moment) {
-                domains.insert(moment.places.domain(*number, self.policy.distinct));
+        for KeptCopy { index, copy } in &classified.kept {
+            let location = &moment.places.all[*index];
+            if !ignored.contains(index) && Self::is_fresh_verification(copy, location, moment) {
+                domains.insert(moment.places.domain(*index, self.policy.distinct));
             }
         }
         domains
@@ -222,8 +230,8 @@ impl<'c> Content<'c> {
         let mut aged = Vec::new();
         for copy in &self.record.copies {
             if is_aged(copy, age, moment.now)
-                && let Some((number, Standing::Good)) = moment.places.standing(copy)
-                && moment.places.all[number].readable
+                && let Some((index, Standing::Good)) = moment.places.standing(copy)
+                && moment.places.all[index].readable
             {
                 aged.push(copy.backend.clone());
             }
@@ -240,15 +248,16 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let classified = content.classify(moment);
     let copies = classified.held.len();
     let pin = judge(policy.min, policy.target, policy.max, copies);
-    let mut builder = PlanBuilder::begin(content, moment, &classified);
-    builder.fetch_local();
-    builder.reverify();
+
+    let mut builder = PlanBuilder::new(content, moment, &classified);
+    builder.restore_local();
+    builder.verify_stale();
     builder.migrate();
     builder.fill_complete();
 
-    if builder.fill_tiers() {
+    if builder.fill_tiers().is_continue() {
         builder.fill_target();
-        builder.repair();
+        builder.repair_damaged();
         builder.fill_beside_local();
     }
 
@@ -256,12 +265,14 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let plan = if !jobs.is_empty() {
         Plan::Act(jobs)
     } else if let Some(reason) = builder.stuck_reason() {
-        // Do not wait for a replica that the policy's own `max` makes impossible.
+        // Releases normally wait until no replica is missing. They do not wait for one that the
+        // policy's own `max` makes impossible.
         match content.plan_releases(&classified, moment) {
             act @ Plan::Act(_) if record.refs > 0 && builder.is_blocked_by_max() => act,
             _ => Plan::Stuck(reason),
         }
     } else if record.refs == 0 {
+        // Nothing refers to the content, so no releases are planned for it.
         Plan::Satisfied
     } else {
         content.plan_releases(&classified, moment)
@@ -273,7 +284,7 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
 #[must_use]
 pub fn passed_over(content: &Content<'_>, moment: &Moment<'_>) -> Vec<(usize, &'static str)> {
     let classified = content.classify(moment);
-    let builder = PlanBuilder::begin(content, moment, &classified);
+    let builder = PlanBuilder::new(content, moment, &classified);
     let copies = usize::from(content.policy.target).max(builder.covered.len());
     builder.choose(copies, None).passed_over
 }
@@ -295,12 +306,12 @@ struct PlanBuilder<'w> {
     tier_shortfall: Option<String>,
     /// Whether some tier that lacks replicas can eventually get them.
     is_tier_attainable: bool,
-    /// A backend with `complete=1` that lacks a copy and cannot take one now.
-    incomplete: Option<usize>,
+    /// The index of a backend with `complete=1` that lacks a copy and cannot take one now.
+    blocked_complete_backend: Option<usize>,
 }
 
 impl<'w> PlanBuilder<'w> {
-    fn begin(
+    fn new(
         content: &'w Content<'w>,
         moment: &'w Moment<'w>,
         classified: &'w ClassifiedCopies<'w>,
@@ -310,27 +321,27 @@ impl<'w> PlanBuilder<'w> {
             moment,
             classified,
             covered: classified.kept_domains.clone(),
-            holding: classified.kept.iter().map(|kept| kept.number).collect(),
+            holding: classified.kept.iter().map(|kept| kept.index).collect(),
             jobs: Vec::new(),
             passed_over: Vec::new(),
             tier_shortfall: None,
             is_tier_attainable: false,
-            incomplete: None,
+            blocked_complete_backend: None,
         }
     }
 
-    /// Plans a job that gives the location with this `number` a good replica.
-    fn add(&mut self, number: usize, job: Job) {
-        debug_assert!(!self.holding.contains(&number), "a location gets a second replica");
+    /// Plans a job that gives the location with this `index` a good replica.
+    fn add(&mut self, index: usize, job: Job) {
+        debug_assert!(!self.holding.contains(&index), "a location gets a second replica");
         let locations = self.moment.places;
-        self.covered.insert(locations.domain(number, self.content.policy.distinct));
-        self.holding.push(number);
-        self.jobs.push((locations.all[number].id.clone(), job));
+        self.covered.insert(locations.domain(index, self.content.policy.distinct));
+        self.holding.push(index);
+        self.jobs.push((locations.all[index].id.clone(), job));
     }
 
     /// Restores the local replica. If no good replica exists to download, a damaged local one is
     /// verified again in case it is intact after all.
-    fn fetch_local(&mut self) {
+    fn restore_local(&mut self) {
         let Some(local) = self.moment.places.local_replica() else { return };
         let has_source = !self.classified.held.is_empty();
         if !self.holding.contains(&local)
@@ -341,17 +352,17 @@ impl<'w> PlanBuilder<'w> {
     }
 
     /// Verifies stale replicas, which is cheaper than uploading new ones.
-    fn reverify(&mut self) {
+    fn verify_stale(&mut self) {
         let locations = self.moment.places;
-        for number in &self.classified.stale {
-            let location = &locations.all[*number];
+        for index in &self.classified.stale {
+            let location = &locations.all[*index];
             if self.covered.len() < usize::from(self.content.policy.target)
                 && location.readable
                 && !self.content.is_unwanted(location, self.moment)
-                && !self.covered.contains(locations.domain(*number, self.content.policy.distinct))
+                && !self.covered.contains(locations.domain(*index, self.content.policy.distinct))
             {
                 let audit = location.settings.scrub == Scrub::Audit;
-                self.add(*number, if audit { Job::Audit } else { Job::Verify });
+                self.add(*index, if audit { Job::Audit } else { Job::Verify });
             }
         }
     }
@@ -378,19 +389,20 @@ impl<'w> PlanBuilder<'w> {
 
     /// Plans a job for each location that placement has selected.
     fn add_chosen(&mut self, choice: Choice) {
-        for number in choice.selected {
-            // If no good replica is known, an upload discovers any unrecorded data (recovery
-            // restores older records), and a bad replica is verified again in case the fault
-            // occurred in transit.
-            let nothing_known = self.classified.held.is_empty() && self.classified.stale.is_empty();
-            let job = if !self.classified.damaged.contains(&number) {
+        for index in choice.selected {
+            // Jobs are planned even if no good replica is known. An upload may find that the
+            // backend already has the data, because a recovery restores older records. A bad
+            // replica is verified again, in case the fault occurred in transit.
+            let has_no_known_replica =
+                self.classified.held.is_empty() && self.classified.stale.is_empty();
+            let job = if !self.classified.damaged.contains(&index) {
                 Job::Send
-            } else if nothing_known {
+            } else if has_no_known_replica {
                 Job::Verify
             } else {
                 Job::Repair
             };
-            self.add(number, job);
+            self.add(index, job);
         }
         self.passed_over = choice.passed_over;
     }
@@ -402,9 +414,9 @@ impl<'w> PlanBuilder<'w> {
 
         // Do not create a replica that would be released immediately.
         let mut untimely = Vec::new();
-        for (number, location) in self.moment.places.all.iter().enumerate() {
+        for (index, location) in self.moment.places.all.iter().enumerate() {
             if content.is_outside_tier_age(location, now) {
-                untimely.push(number);
+                untimely.push(index);
             }
         }
 
@@ -423,15 +435,19 @@ impl<'w> PlanBuilder<'w> {
     /// Returns the successor of a replaced backend that has or had a replica.
     fn successor(&self) -> Option<usize> {
         let locations = self.moment.places;
-        let former = self.content.record.copies.iter();
-        let former = former.filter(|copy| copy.state != CopyState::Released);
-        former
+        let copies = &self.content.record.copies;
+        copies
+            .iter()
+            .filter(|copy| copy.state != CopyState::Released)
             .filter_map(|copy| locations.moves.successor(&copy.backend))
             .find_map(|id| locations.number(id))
     }
 
-    /// Plans the replicas of each tier in order. Returns false if later replicas must wait.
-    fn fill_tiers(&mut self) -> bool {
+    /// Plans the replicas of each tier in order.
+    ///
+    /// At the `Tiered` and `Progressive` levels, one tier is filled at a time. The result is then
+    /// `Break` once a tier has got jobs, and further replicas are left to a later plan.
+    fn fill_tiers(&mut self) -> ControlFlow<()> {
         let policy = self.content.policy;
         let in_order = matches!(policy.level, Level::Tiered | Level::Progressive);
         for rule in &policy.tiers {
@@ -441,11 +457,11 @@ impl<'w> PlanBuilder<'w> {
 
             let planned = self.fill_tier(rule);
             if in_order && planned > 0 {
-                return false;
+                return ControlFlow::Break(());
             }
         }
 
-        true
+        ControlFlow::Continue(())
     }
 
     /// Plans the replicas that one tier rule lacks, and returns how many. Notes a shortfall if
@@ -483,13 +499,13 @@ impl<'w> PlanBuilder<'w> {
     fn domains_in_tier(&self, rule: &TierRule) -> DomainSet {
         let policy = self.content.policy;
         let locations = self.moment.places;
-        let mut have = DomainSet::default();
-        for number in
-            self.holding.iter().filter(|number| of_tier(&locations.all[**number], &rule.tier))
-        {
-            have.insert(locations.domain(*number, policy.distinct));
+        let mut domains = DomainSet::default();
+        for &index in &self.holding {
+            if of_tier(&locations.all[index], &rule.tier) {
+                domains.insert(locations.domain(index, policy.distinct));
+            }
         }
-        have
+        domains
     }
 
     /// Returns how many more replicas tier rules may add. Any above `max` would be trimmed and
@@ -497,25 +513,29 @@ impl<'w> PlanBuilder<'w> {
     fn tier_capacity(&self) -> usize {
         let policy = self.content.policy;
         let locations = self.moment.places;
-        let active = |rule: &&TierRule| is_active(rule, self.content.record, self.moment.now);
-        let needed = policy.tiers.iter().filter(active);
-        let needed = needed.map(|rule| self.domains_in_tier(rule).len().min(rule.copies.into()));
+        let mut needed_by_tiers = 0;
+        for rule in &policy.tiers {
+            if is_active(rule, self.content.record, self.moment.now) {
+                needed_by_tiers += self.domains_in_tier(rule).len().min(rule.copies.into());
+            }
+        }
+
         let local =
-            self.holding.iter().filter(|number| locations.all[**number].id.is_local()).count();
-        usize::from(policy.max).saturating_sub(needed.sum::<usize>() + local)
+            self.holding.iter().filter(|index| locations.all[**index].id.is_local()).count();
+        usize::from(policy.max).saturating_sub(needed_by_tiers + local)
     }
 
     /// Returns whether the tier has a backend that could take a replica if it were reachable.
     fn tier_has_candidate(&self, tier: &str, have: &DomainSet) -> bool {
         let locations = self.moment.places;
         let policy = self.content.policy;
-        locations.all.iter().enumerate().any(|(number, location)| {
+        locations.all.iter().enumerate().any(|(index, location)| {
             of_tier(location, tier)
                 && location.state != BackendState::ReadOnly
                 && !location.draining
                 && !policy.exclude.contains(&location.id)
-                && !have.contains(locations.domain(number, policy.distinct))
-                && !self.covered.contains(locations.domain(number, policy.distinct))
+                && !have.contains(locations.domain(index, policy.distinct))
+                && !self.covered.contains(locations.domain(index, policy.distinct))
         })
     }
 
@@ -530,20 +550,20 @@ impl<'w> PlanBuilder<'w> {
 
     /// Repairs bad replicas in place even when the target is met, up to `max`. This costs only the
     /// transfer of the bad blocks.
-    fn repair(&mut self) {
+    fn repair_damaged(&mut self) {
         let policy = self.content.policy;
         let locations = self.moment.places;
-        for number in &self.classified.damaged {
-            let location = &locations.all[*number];
+        for index in &self.classified.damaged {
+            let location = &locations.all[*index];
             if self.holding.len() < usize::from(policy.max)
                 && !self.classified.held.is_empty()
                 && !location.id.is_local()
                 && location.readable
                 && location.takes(0)
                 && !self.content.is_unwanted(location, self.moment)
-                && !self.covered.contains(locations.domain(*number, policy.distinct))
+                && !self.covered.contains(locations.domain(*index, policy.distinct))
             {
-                self.add(*number, Job::Repair);
+                self.add(*index, Job::Repair);
             }
         }
     }
@@ -569,7 +589,8 @@ impl<'w> PlanBuilder<'w> {
         let have = self.classified.kept_domains.len();
         let target = usize::from(policy.target);
         if !self.is_below_attainable_target() && self.tier_shortfall.is_none() {
-            let id = &locations.all[self.incomplete?].id;
+            let index = self.blocked_complete_backend?;
+            let id = &locations.all[index].id;
             return Some(format!("{id} has complete=1 and cannot take a copy now"));
         }
 
@@ -578,8 +599,8 @@ impl<'w> PlanBuilder<'w> {
         if let Some(tier) = &self.tier_shortfall {
             write!(reason, "; {tier}").unwrap_or_default();
         }
-        for (number, cause) in &self.passed_over {
-            write!(reason, "; {}: {cause}", locations.all[*number].id).unwrap_or_default();
+        for (index, cause) in &self.passed_over {
+            write!(reason, "; {}: {cause}", locations.all[*index].id).unwrap_or_default();
         }
         Some(reason)
     }

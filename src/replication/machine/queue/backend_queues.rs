@@ -1,9 +1,19 @@
 //! The in-memory window of the durable replication queue. The caller supplies the time.
 //!
-//! The queue has one row in the metadata for each content that needs work, written in the same
-//! transaction as the content's root. This bounded window holds newly submitted roots and one task
-//! queue per backend, riskiest first ([`Risk`], which also orders the rows). Work that does not fit
-//! is left to the next scan of the rows. A slow backend fills only its own queue.
+//! A *content* is a file's data, identified by its *root* CID. The durable queue has one *row* in
+//! the metadata for each content that needs work, written in the same transaction as the content's
+//! root. This bounded window holds newly submitted roots and one task queue per backend, riskiest
+//! first ([`Risk`], which also orders the rows). Work that does not fit is left to the next *scan*
+//! of the rows. A slow backend fills only its own queue.
+//!
+//! A content passes through these steps:
+//!
+//! 1. [`BackendQueues::submit`] adds its root to those that await planning.
+//! 2. The scheduler gets it from [`BackendQueues::take_incoming`], plans its tasks, and queues them
+//!    with [`BackendQueues::assign`].
+//! 3. Each backend's workers call [`BackendQueues::take`], run the tasks, and report that with
+//!    [`BackendQueues::done`].
+//! 4. When its last task ends, the content is submitted again if it needs more work.
 //!
 //! An *express* batch holds very small tasks that would otherwise wait behind large uploads. One
 //! extra worker per backend takes only such batches.
@@ -27,17 +37,20 @@ use crate::types::{BackendId, Cid, Timestamp};
 const MAX_INCOMING: usize = 16_384;
 /// Maximum tasks per backend queue. A scan finds the rest.
 const MAX_QUEUE_LEN: usize = 8_192;
-/// Maximum contents per batch.
-const BATCH_CONTENTS: usize = 64;
+/// Maximum contents per batch on a backend without a batching delay.
+const MAX_UNDELAYED_BATCH_CONTENTS: usize = 64;
 /// Maximum bytes per batch. A larger content is processed alone.
 const BATCH_BYTES: u64 = 4 << 20;
-/// Maximum bytes per express batch. It shares the line with the uploads in flight.
+/// Maximum bytes per express batch. It shares the bandwidth with the uploads in flight.
 const EXPRESS_BYTES: u64 = 1 << 20;
-/// A longer wait for the bandwidth limit is left to the express worker, which has a rate of its
-/// own.
+/// If the bandwidth limit holds the regular workers back for longer than this, the express worker
+/// takes the very small tasks that callers are blocked on. It does not wait for that limit.
 const EXPRESS_WAIT: Duration = Duration::from_secs(2);
-/// The worker that takes only express batches, so that one is free for them.
+/// The number of the worker that takes only express batches, so that one is always free for them.
 pub(crate) const EXPRESS_WORKER: usize = usize::MAX;
+
+/// The number of the worker that takes only small tasks, so that large ones never block them.
+const SMALL_TASK_WORKER: usize = 0;
 
 /// A scan may enqueue this many rows even if every queue is full.
 const MIN_SCAN_ROWS: usize = MAX_QUEUE_LEN / 8;
@@ -90,9 +103,9 @@ struct BackendQueue {
     /// Total bytes of the queued tasks.
     queued_bytes: u64,
     /// Moving average of one worker's throughput, in bytes per second.
-    rate: f64,
+    worker_rate: f64,
     /// Number of running batches. `running` holds their tasks.
-    batches: usize,
+    running_batches: usize,
     running: HashMap<Cid, Task>,
 }
 
@@ -113,6 +126,7 @@ pub struct Work {
 /// The in-memory window of the queue: submitted roots and the per-backend task queues.
 #[derive(Debug, Default)]
 pub struct BackendQueues {
+    /// Submitted roots that await planning, oldest first.
     incoming: VecDeque<Cid>,
     /// The same roots as `incoming`, for look-ups.
     submitted: HashSet<Cid>,
@@ -177,7 +191,7 @@ impl BackendQueues {
 
     /// Ends the long batching delays for a few seconds. Returns whether one holds anything back.
     pub(crate) fn flush(&mut self, now: Timestamp) -> bool {
-        self.awaited.flushed = Some(now);
+        self.awaited.flushed_at = Some(now);
         self.by_backend
             .values()
             .any(|queue| queue.batcher.max_delay >= LONG_DELAY && !queue.small.is_empty())
@@ -265,7 +279,8 @@ impl BackendQueues {
         self.len() == 0
     }
 
-    /// Adds the tasks of one content to their backends' queues.
+    /// Adds the tasks of one content to their backends' queues. If the content still has earlier
+    /// tasks, nothing is added, and it is planned again once those have ended.
     pub fn assign(&mut self, risk: Risk, tasks: &[(BackendId, Task)]) {
         if let Some((_, task)) = tasks.first()
             && self.busy.contains_key(&task.root)
@@ -289,7 +304,9 @@ impl BackendQueues {
             if queue.len() >= MAX_QUEUE_LEN {
                 // Drop the least urgent task and leave it to a scan.
                 queue.overflowed = true;
-                let Some(last) = queue.last().filter(|last| key < *last) else { continue };
+                let Some(last) = queue.least_urgent_key().filter(|last| key < *last) else {
+                    continue;
+                };
                 let Some(least_urgent) = queue.remove(&last) else { continue };
                 displaced.push(least_urgent.root);
             }
@@ -335,8 +352,8 @@ impl BackendQueues {
         self.by_backend.entry(id.clone()).or_default().paused = paused;
     }
 
-    /// Records whether a content needs more work after a result. If so, it is replanned when its
-    /// last task ends, whichever worker runs that task.
+    /// Records whether more work is `due` for a content after the result of a task. If so, it is
+    /// replanned when its last task ends, whichever worker runs that task.
     pub fn follows(&mut self, root: &Cid, due: bool) {
         if !due {
             self.needs_follow_up.remove(root);
@@ -422,8 +439,12 @@ impl BackendQueues {
     pub fn ready(&mut self, now: Timestamp) -> Vec<BackendId> {
         let mut ready = Vec::new();
         for (id, queue) in &mut self.by_backend {
-            let held_until =
-                queue.batcher.peek(queue.small.values(), BATCH_BYTES, &self.awaited, now);
+            let held_until = queue.batcher.peek_hold_until(
+                queue.small.values(),
+                BATCH_BYTES,
+                &self.awaited,
+                now,
+            );
             let has_due_batch = !queue.small.is_empty() && held_until.is_none();
             if !queue.paused && (has_due_batch || !queue.large.is_empty()) {
                 ready.push(id.clone());
@@ -448,14 +469,16 @@ impl BackendQueues {
             return Taken::Later(until);
         }
 
-        let blocking = self.blocking.roots().filter_map(|root| self.busy.get(root));
-        let blocking = blocking.map(|busy| busy.key);
+        // The keys of the tasks on which a `close` or `fsync` is blocked.
+        let blocking =
+            self.blocking.roots().filter_map(|root| self.busy.get(root)).map(|busy| busy.key);
         let mut held_until = None;
         let taken = if worker == EXPRESS_WORKER {
-            let is_overdrawn = limited_until.is_some_and(|until| since(now, until) > EXPRESS_WAIT);
-            queue.take_express(blocking, is_overdrawn)
+            let is_throttled = limited_until.is_some_and(|until| since(now, until) > EXPRESS_WAIT);
+            queue.take_express(blocking, is_throttled)
         } else {
-            held_until = queue.batcher.until(queue.small.values(), BATCH_BYTES, &self.awaited, now);
+            held_until =
+                queue.batcher.hold_until(queue.small.values(), BATCH_BYTES, &self.awaited, now);
             let taken = queue.take_ahead_of_backlog(blocking, worker);
             if taken.is_empty() {
                 queue.take_most_urgent(worker, held_until.is_some())
@@ -467,14 +490,13 @@ impl BackendQueues {
 
         if queue.overflowed && queue.len() < REFILL_BELOW_LEN {
             queue.overflowed = false;
-            self.scans.refill();
+            self.scans.request_partial();
         }
 
-        match held_until {
-            Some(until) if taken.is_empty() => Taken::Later(until),
-            _ if taken.is_empty() => Taken::Empty,
-            _ => Taken::Tasks(taken),
+        if !taken.is_empty() {
+            return Taken::Tasks(taken);
         }
+        held_until.map_or(Taken::Empty, Taken::Later)
     }
 
     /// Returns whether a scan has been requested.
@@ -487,7 +509,7 @@ impl BackendQueues {
     /// contents must be replanned.
     pub fn done(&mut self, id: &BackendId, roots: &[Cid]) -> bool {
         if let Some(queue) = self.by_backend.get_mut(id) {
-            queue.batches = queue.batches.saturating_sub(1);
+            queue.running_batches = queue.running_batches.saturating_sub(1);
             for root in roots {
                 queue.running.remove(root);
             }
@@ -524,7 +546,9 @@ impl BackendQueues {
         let queue = self.by_backend.entry(id.clone()).or_default();
         #[expect(clippy::cast_precision_loss, reason = "a rate is rounded for people")]
         let rate = bytes as f64 / took.as_secs_f64().max(0.001);
-        queue.rate = if queue.rate == 0.0 { rate } else { queue.rate * 0.9 + rate * 0.1 };
+        // The first measurement starts the moving average.
+        queue.worker_rate =
+            if queue.worker_rate == 0.0 { rate } else { queue.worker_rate * 0.9 + rate * 0.1 };
     }
 
     /// Returns a backend's queued tasks, queued bytes and bytes per second (0 if unknown).
@@ -532,7 +556,7 @@ impl BackendQueues {
     pub fn lane(&self, id: &BackendId) -> (usize, u64, f64) {
         self.by_backend
             .get(id)
-            .map_or((0, 0, 0.0), |queue| (queue.len(), queue.queued_bytes, queue.rate))
+            .map_or((0, 0, 0.0), |queue| (queue.len(), queue.queued_bytes, queue.worker_rate))
     }
 
     /// Returns the backlog and throughput of each backend queue.
@@ -580,7 +604,7 @@ impl BackendQueue {
     /// Returns the throughput of all workers, capped at the bandwidth limit.
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
     fn bytes_per_second(&self) -> f64 {
-        let rate = self.rate * self.batches.max(1) as f64;
+        let rate = self.worker_rate * self.running_batches.max(1) as f64;
         self.bandwidth.map_or(rate, |limit| rate.min(limit as f64))
     }
 
@@ -609,7 +633,7 @@ impl BackendQueue {
     }
 
     /// Returns the key of the least urgent task.
-    fn last(&self) -> Option<TaskKey> {
+    fn least_urgent_key(&self) -> Option<TaskKey> {
         let last = |tasks: &Tasks| tasks.last_key_value().map(|(key, _)| *key);
         last(&self.small).max(last(&self.large))
     }
@@ -631,7 +655,7 @@ impl BackendQueue {
     /// Records that a worker runs `tasks`, which have left the queue, and charges them to the
     /// bandwidth limit.
     fn start_batch(&mut self, tasks: &[Task]) {
-        self.batches += usize::from(!tasks.is_empty());
+        self.running_batches += usize::from(!tasks.is_empty());
         self.running.extend(tasks.iter().map(|task| (task.root, *task)));
         let bytes: u64 = tasks.iter().map(|task| task.bytes).sum();
         self.queued_bytes = self.queued_bytes.saturating_sub(bytes);
@@ -647,21 +671,23 @@ impl BackendQueue {
         self.running.values().map(|task| task.bytes).sum()
     }
 
-    /// Takes very small tasks among `keys`, if large uploads would hold them up.
+    /// Takes very small tasks among `keys`, if they would otherwise be held up: by large uploads in
+    /// flight, or by a long wait for the bandwidth limit (`is_throttled`).
     fn take_express(
         &mut self,
         keys: impl Iterator<Item = TaskKey>,
-        is_overdrawn: bool,
+        is_throttled: bool,
     ) -> Vec<Task> {
         let is_tiny =
             |key: &TaskKey| self.small.get(key).is_some_and(|task| task.bytes <= EXPRESS_BYTES);
         let keys: Vec<TaskKey> = keys.filter(is_tiny).collect();
-        if keys.is_empty() || (!is_overdrawn && self.running_bytes() <= BATCH_BYTES) {
+        if keys.is_empty() || (!is_throttled && self.running_bytes() <= BATCH_BYTES) {
             return Vec::new();
         }
         self.take_small(&keys, EXPRESS_BYTES)
     }
 
+    /// Takes one batch of the small tasks among `keys`. Those that do not fit stay queued.
     fn take_small(&mut self, keys: &[TaskKey], max_bytes: u64) -> Vec<Task> {
         let mut small: Tasks = keys.iter().filter_map(|key| self.small.remove_entry(key)).collect();
         let taken = take_batch(&mut small, MAX_BATCH_CONTENTS, max_bytes);
@@ -682,7 +708,7 @@ impl BackendQueue {
 
         let keys: Vec<TaskKey> = keys.collect();
         let mut taken = self.take_small(&keys, BATCH_BYTES);
-        if taken.is_empty() && worker > 0 {
+        if taken.is_empty() && worker != SMALL_TASK_WORKER {
             let first = keys.iter().filter(|key| self.large.contains_key(key)).min();
             taken.extend(first.and_then(|key| self.large.remove(key)));
         }
@@ -696,12 +722,14 @@ impl BackendQueue {
             if holds_small { None } else { self.small.first_key_value().map(|(key, _)| *key) };
         let large = self.large.first_key_value().map(|(key, _)| *key);
         match (small, large) {
-            (small, Some(large)) if worker > 0 && small.is_none_or(|small| large < small) => {
+            (small, Some(large))
+                if worker != SMALL_TASK_WORKER && small.is_none_or(|small| large < small) =>
+            {
                 self.large.pop_first().map(|(_, task)| task).into_iter().collect()
             }
             (Some(_), _) => {
                 let max_tasks = if self.batcher.max_delay.is_zero() {
-                    BATCH_CONTENTS
+                    MAX_UNDELAYED_BATCH_CONTENTS
                 } else {
                     MAX_BATCH_CONTENTS
                 };

@@ -1,7 +1,7 @@
 //! Batches small uploads for backends that pack several contents into one object.
 //!
 //! Every request costs money, and without a delay each would carry a single file. Small contents
-//! are therefore held back briefly, unless a caller is waiting for one of them.
+//! (the data of files) are therefore held back briefly, unless a caller is waiting for one of them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -15,7 +15,7 @@ const MAX_AWAITED: usize = 4096;
 /// A batching delay of this length marks a backend that is expensive to write to. A waiting caller
 /// ends such a delay only if it needs that backend.
 pub(crate) const LONG_DELAY: Duration = Duration::from_secs(30);
-/// The time for which one request to flush stays in effect.
+/// The time for which one request to flush suspends the long delays.
 const FLUSH_TIME: Duration = Duration::from_secs(5);
 /// Maximum contents per request.
 pub(crate) const MAX_BATCH_CONTENTS: usize = 1024;
@@ -26,29 +26,30 @@ pub(crate) struct Batcher {
     /// Maximum delay; zero disables batching.
     pub max_delay: Duration,
     /// Start time of the current batch.
-    since: Option<Timestamp>,
+    started_at: Option<Timestamp>,
 }
 
 impl Batcher {
     /// Returns the time until which the `small_tasks` are held back. A batch is full at
     /// `full_bytes`. `None` means that the batch is due now, and resets the timer for the next
     /// batch.
-    pub fn until<'t>(
+    pub fn hold_until<'t>(
         &mut self,
         small_tasks: impl ExactSizeIterator<Item = &'t Task>,
         full_bytes: u64,
         awaited: &AwaitedContents,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let until = self.peek(small_tasks, full_bytes, awaited, now);
+        let until = self.peek_hold_until(small_tasks, full_bytes, awaited, now);
         if until.is_none() {
-            self.since = None;
+            self.started_at = None;
         }
         until
     }
 
-    /// Like `until`, but does not reset the timer.
-    pub fn peek<'t>(
+    /// Like [`Self::hold_until`], but does not reset the timer when the batch is due. It does start
+    /// the timer of a new batch.
+    pub fn peek_hold_until<'t>(
         &mut self,
         small_tasks: impl ExactSizeIterator<Item = &'t Task>,
         full_bytes: u64,
@@ -59,10 +60,10 @@ impl Batcher {
             return None;
         }
 
-        let batch_start = *self.since.get_or_insert(now);
+        let batch_start = *self.started_at.get_or_insert(now);
         let is_long = self.max_delay >= LONG_DELAY;
-        let is_flushed =
-            is_long && awaited.flushed.is_some_and(|flushed| since(flushed, now) < FLUSH_TIME);
+        let is_flushed = is_long
+            && awaited.flushed_at.is_some_and(|flushed_at| since(flushed_at, now) < FLUSH_TIME);
         // A clock that was set back must not extend the delay.
         let has_expired = since(batch_start, now) >= self.max_delay || batch_start > now;
         if small_tasks.len() >= MAX_BATCH_CONTENTS || is_flushed || has_expired {
@@ -104,8 +105,8 @@ pub(crate) fn take_batch<K: Ord>(
 pub(crate) struct AwaitedContents {
     /// Maps each awaited content to whether it is also needed on the backends with a long delay.
     roots: HashMap<Cid, bool>,
-    /// When a caller last waited for all contents.
-    pub flushed: Option<Timestamp>,
+    /// When a caller last requested a flush, because it waits for all contents.
+    pub flushed_at: Option<Timestamp>,
 }
 
 impl AwaitedContents {
@@ -142,38 +143,38 @@ mod tests {
     #[test]
     fn small_tasks_batch_unless_a_writer_waits() {
         let second = Duration::from_secs(1);
-        let mut gather = Batcher { max_delay: second, since: None };
+        let mut batcher = Batcher { max_delay: second, started_at: None };
         let mut awaited = AwaitedContents::default();
         let few = tasks(3, 10);
         let end = plus(NOW, second);
-        assert_eq!(gather.until(few.iter(), 1000, &awaited, NOW), Some(end));
+        assert_eq!(batcher.hold_until(few.iter(), 1000, &awaited, NOW), Some(end));
 
         let later = plus(NOW, second / 2);
-        assert_eq!(gather.until(few.iter(), 1000, &awaited, later), Some(end));
+        assert_eq!(batcher.hold_until(few.iter(), 1000, &awaited, later), Some(end));
         assert_eq!(
-            gather.peek(few.iter(), 1000, &awaited, end),
+            batcher.peek_hold_until(few.iter(), 1000, &awaited, end),
             None,
             "peek sees the delay has ended"
         );
-        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), None);
+        assert_eq!(batcher.hold_until(few.iter(), 1000, &awaited, end), None);
         // Later tasks start a new batch.
-        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), Some(plus(end, second)));
+        assert_eq!(batcher.hold_until(few.iter(), 1000, &awaited, end), Some(plus(end, second)));
         assert_eq!(
-            gather.until(few.iter(), 30, &awaited, end),
+            batcher.hold_until(few.iter(), 30, &awaited, end),
             None,
             "a full batch starts immediately"
         );
-        assert_eq!(gather.until(tasks(1024, 0).iter(), 1000, &awaited, end), None);
+        assert_eq!(batcher.hold_until(tasks(1024, 0).iter(), 1000, &awaited, end), None);
 
         awaited.add(few[1].root, false);
-        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), None);
+        assert_eq!(batcher.hold_until(few.iter(), 1000, &awaited, end), None);
         awaited.remove(&few[1].root);
-        assert!(gather.until(few.iter(), 1000, &awaited, end).is_some());
+        assert!(batcher.hold_until(few.iter(), 1000, &awaited, end).is_some());
         // The clock is set back.
-        assert_eq!(gather.until(few.iter(), 1000, &awaited, NOW), None);
+        assert_eq!(batcher.hold_until(few.iter(), 1000, &awaited, NOW), None);
         // An empty queue, then a backend without batching.
-        assert_eq!(gather.until([].iter(), 1000, &awaited, end), None);
-        gather.max_delay = Duration::ZERO;
-        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), None);
+        assert_eq!(batcher.hold_until([].iter(), 1000, &awaited, end), None);
+        batcher.max_delay = Duration::ZERO;
+        assert_eq!(batcher.hold_until(few.iter(), 1000, &awaited, end), None);
     }
 }

@@ -1,5 +1,8 @@
-//! The in-memory window of the durable queue: one task queue per backend, with batching and rate
+//! The in-memory part of the replication queue: one task queue per backend, with batching and rate
 //! limits.
+//!
+//! The full queue is stored in the metadata. `backend_queues` holds a bounded part of it, and
+//! `scans` decides when to load more. `verifications` is a separate queue of replicas to verify.
 
 pub(super) mod backend_queues;
 pub(super) mod batching;

@@ -21,11 +21,12 @@ impl Pace {
     pub fn until(&self, bytes: u64) -> Option<Duration> {
         #[expect(clippy::cast_precision_loss, reason = "an estimate")]
         let seconds = self.backlog_bytes.saturating_add(bytes) as f64 / self.bytes_per_second;
+        // An unmeasured rate is zero, which makes the quotient infinite or NaN.
         Duration::try_from_secs_f64(seconds).ok()
     }
 
-    /// Returns whether a new upload may have to wait for long. The throughput cannot tell, because
-    /// it is measured only when an upload ends.
+    /// Returns whether a new upload may have to wait for long. This goes by bytes and not by the
+    /// estimated time, because throughput is measured only when an upload ends.
     pub(crate) fn is_backlogged(&self) -> bool {
         self.backlog_bytes > BACKLOG_BYTES
     }

@@ -1,8 +1,8 @@
 //! Schedules scans of the durable queue for rows that are not in memory. The caller supplies the
 //! time.
 //!
-//! The durable queue has a row in the metadata for each content that needs replication. Only some
-//! of them fit into the in-memory queues of the backends.
+//! The durable queue has a row in the metadata for each content (a file's data) that needs
+//! replication. Only some of them fit into the in-memory queues of the backends.
 //!
 //! When a backend queue runs low, a partial scan refills it with the riskiest rows. That scan stops
 //! once it yields no more tasks, so its cost is independent of the number of rows. A full scan
@@ -25,14 +25,14 @@ const MAX_RESCAN_DELAY: Duration = Duration::from_secs(10);
 pub struct Scan {
     /// Whether to scan until the rows end or the queues fill, instead of stopping at the first page
     /// that yields nothing.
-    pub whole: bool,
+    pub full: bool,
     /// Whether to ignore retry delays.
     pub hurry: bool,
 }
 
 /// Result of a scan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Scanned {
+pub struct ScanResult {
     /// Number of rows examined, excluding those already in memory.
     pub examined: usize,
     /// Number of examined rows that were enqueued.
@@ -43,7 +43,7 @@ pub struct Scanned {
     pub stopped_early: bool,
 }
 
-impl Scanned {
+impl ScanResult {
     /// Returns the share of `took` spent on rows that were not enqueued.
     fn wasted_time(&self, took: Duration) -> Duration {
         debug_assert!(self.enqueued <= self.examined, "a row was enqueued without being examined");
@@ -60,6 +60,7 @@ struct LastScan {
     wasted_time: Duration,
 }
 
+/// Returns whether enough time has passed since the `last` scan for another to start.
 fn is_pause_over(last: Option<LastScan>, now: Timestamp) -> bool {
     last.is_none_or(|LastScan { ended, wasted_time }| {
         // A clock that was set back must not delay scans.
@@ -71,27 +72,27 @@ fn is_pause_over(last: Option<LastScan>, now: Timestamp) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     /// Whether a full scan has been requested.
-    wanted: bool,
+    is_full_requested: bool,
     /// Whether that scan should ignore retry delays.
     hurry: bool,
-    /// Whether a queue that overflowed has space again.
-    refill: bool,
+    /// Whether a partial scan has been requested, because a queue that overflowed has space again.
+    is_partial_requested: bool,
     /// Earliest time at which a row's retry delay ends.
     next_due: Option<Timestamp>,
     last_partial: Option<LastScan>,
-    last_whole: Option<LastScan>,
+    last_full: Option<LastScan>,
 }
 
 impl Scans {
     /// Requests a full scan. With `hurry`, the scan ignores retry delays.
     pub fn request(&mut self, hurry: bool) {
-        self.wanted = true;
+        self.is_full_requested = true;
         self.hurry |= hurry;
     }
 
     /// Requests a partial scan, because a queue that overflowed is running low.
-    pub fn refill(&mut self) {
-        self.refill = true;
+    pub fn request_partial(&mut self) {
+        self.is_partial_requested = true;
     }
 
     /// Schedules a scan for `time`, when a row's retry delay ends.
@@ -100,44 +101,46 @@ impl Scans {
     }
 
     pub fn is_wanted(&self) -> bool {
-        self.wanted || self.refill
+        self.is_full_requested || self.is_partial_requested
     }
 
     /// Returns the scan to start now, if any.
     pub fn begin(&mut self, now: Timestamp) -> Option<Scan> {
-        let due = self.wanted || self.next_due.is_some_and(|due| due <= now);
-        let whole = due && is_pause_over(self.last_whole, now);
-        let partial = self.refill && is_pause_over(self.last_partial, now);
-        if !whole && !partial {
+        let due = self.is_full_requested || self.next_due.is_some_and(|due| due <= now);
+        let full = due && is_pause_over(self.last_full, now);
+        let partial = self.is_partial_requested && is_pause_over(self.last_partial, now);
+        if !full && !partial {
             return None;
         }
 
-        self.refill = false;
-        if !whole {
-            return Some(Scan { whole: false, hurry: false });
+        self.is_partial_requested = false;
+        if !full {
+            return Some(Scan { full: false, hurry: false });
         }
 
-        self.wanted = false;
+        self.is_full_requested = false;
         self.next_due = None;
-        Some(Scan { whole: true, hurry: std::mem::take(&mut self.hurry) })
+        Some(Scan { full: true, hurry: std::mem::take(&mut self.hurry) })
     }
 
     /// Records a scan that ended after `took`, and schedules another if it has skipped rows.
-    pub fn end(&mut self, scan: Scan, now: Timestamp, took: Duration, scanned: &Scanned) {
-        let last = if scan.whole { &mut self.last_whole } else { &mut self.last_partial };
+    pub fn end(&mut self, scan: Scan, now: Timestamp, took: Duration, scanned: &ScanResult) {
+        let last = if scan.full { &mut self.last_full } else { &mut self.last_partial };
         *last = Some(LastScan { ended: now, wasted_time: scanned.wasted_time(took) });
-        // The leading rows are mostly for full queues, so a full scan is needed.
-        self.wanted |= scanned.stopped_early && scanned.enqueued < scanned.examined / 2;
+
+        // If a partial scan could enqueue less than half of its rows, the leading rows are mostly
+        // for queues without space. Only a full scan gets past them.
+        self.is_full_requested |= scanned.stopped_early && scanned.enqueued < scanned.examined / 2;
         if scanned.incomplete {
             self.due_at(plus(now, MAX_RESCAN_DELAY));
         }
     }
 
     /// Records a scan that failed after `took`, and requests another.
-    pub fn failed(&mut self, scan: Scan, now: Timestamp, took: Duration) {
+    pub fn end_failed(&mut self, scan: Scan, now: Timestamp, took: Duration) {
         let last = Some(LastScan { ended: now, wasted_time: took });
         self.last_partial = last;
-        self.last_whole = last;
+        self.last_full = last;
         self.request(scan.hurry);
     }
 }
@@ -147,8 +150,8 @@ mod tests {
     use super::*;
 
     const NOW: Timestamp = Timestamp { seconds: 1_000_000, nanoseconds: 0 };
-    const WHOLE: Scan = Scan { whole: true, hurry: false };
-    const PART: Scan = Scan { whole: false, hurry: false };
+    const FULL: Scan = Scan { full: true, hurry: false };
+    const PARTIAL: Scan = Scan { full: false, hurry: false };
 
     fn after(millis: u64) -> Timestamp {
         plus(NOW, Duration::from_millis(millis))
@@ -159,11 +162,11 @@ mod tests {
         let begins = |examined, enqueued| {
             let mut scans = Scans::default();
             scans.request(true);
-            assert_eq!(scans.begin(NOW), Some(Scan { whole: true, hurry: true }));
+            assert_eq!(scans.begin(NOW), Some(Scan { full: true, hurry: true }));
             assert_eq!(scans.begin(after(60_000)), None, "no scan is requested");
 
-            let scanned = Scanned { examined, enqueued, incomplete: true, stopped_early: false };
-            scans.end(WHOLE, NOW, Duration::from_secs(1), &scanned);
+            let scanned = ScanResult { examined, enqueued, incomplete: true, stopped_early: false };
+            scans.end(FULL, NOW, Duration::from_secs(1), &scanned);
             [19, 20, 1001, 4999, 5001, 9999, 10_001].map(|millis| {
                 scans.request(false);
                 scans.begin(after(millis)).is_some()
@@ -180,27 +183,31 @@ mod tests {
     fn empty_queue_refills_during_scan_backoff() {
         let mut scans = Scans::default();
         scans.request(false);
-        assert_eq!(scans.begin(NOW), Some(WHOLE));
+        assert_eq!(scans.begin(NOW), Some(FULL));
 
         // A million rows, of which few were enqueued.
-        let scanned =
-            Scanned { examined: 1_000_000, enqueued: 8192, incomplete: true, stopped_early: false };
-        scans.end(WHOLE, NOW, Duration::from_mins(1), &scanned);
+        let scanned = ScanResult {
+            examined: 1_000_000,
+            enqueued: 8192,
+            incomplete: true,
+            stopped_early: false,
+        };
+        scans.end(FULL, NOW, Duration::from_mins(1), &scanned);
         assert_eq!(scans.begin(after(500_000)), None, "the skipped rows are not due yet");
-        scans.refill();
+        scans.request_partial();
         assert!(scans.is_wanted());
-        assert_eq!(scans.begin(after(500_000)), Some(PART));
+        assert_eq!(scans.begin(after(500_000)), Some(PARTIAL));
         assert!(!scans.is_wanted());
         assert_eq!(scans.begin(after(500_000)), None);
 
         // The scan hit rows for full queues; only a full scan reaches the later ones.
         let scanned =
-            Scanned { examined: 1000, enqueued: 400, incomplete: true, stopped_early: true };
-        scans.end(PART, after(500_000), Duration::from_millis(10), &scanned);
-        scans.refill();
+            ScanResult { examined: 1000, enqueued: 400, incomplete: true, stopped_early: true };
+        scans.end(PARTIAL, after(500_000), Duration::from_millis(10), &scanned);
+        scans.request_partial();
         assert_eq!(scans.begin(after(500_059)), None);
-        assert_eq!(scans.begin(after(500_061)), Some(PART));
-        assert_eq!(scans.begin(after(599_000)), Some(WHOLE));
+        assert_eq!(scans.begin(after(500_061)), Some(PARTIAL));
+        assert_eq!(scans.begin(after(599_000)), Some(FULL));
     }
 
     #[test]
@@ -209,19 +216,20 @@ mod tests {
         scans.due_at(after(5000));
         scans.due_at(after(3000));
         assert_eq!(scans.begin(after(2999)), None);
-        assert_eq!(scans.begin(after(3000)), Some(WHOLE));
-        scans.failed(Scan { whole: true, hurry: true }, after(3000), Duration::from_secs(1));
+        assert_eq!(scans.begin(after(3000)), Some(FULL));
+        scans.end_failed(Scan { full: true, hurry: true }, after(3000), Duration::from_secs(1));
         assert_eq!(scans.begin(after(12_999)), None);
-        assert_eq!(scans.begin(after(13_000)), Some(Scan { whole: true, hurry: true }));
+        assert_eq!(scans.begin(after(13_000)), Some(Scan { full: true, hurry: true }));
 
         // Skipped rows may have unknown retry times.
-        let scanned = Scanned { examined: 9, enqueued: 9, incomplete: true, stopped_early: false };
-        scans.end(WHOLE, after(13_000), Duration::ZERO, &scanned);
+        let scanned =
+            ScanResult { examined: 9, enqueued: 9, incomplete: true, stopped_early: false };
+        scans.end(FULL, after(13_000), Duration::ZERO, &scanned);
         assert_eq!(scans.begin(after(22_999)), None);
-        assert_eq!(scans.begin(after(23_000)), Some(WHOLE));
+        assert_eq!(scans.begin(after(23_000)), Some(FULL));
 
         // A clock that was set back does not delay a scan.
-        scans.failed(WHOLE, after(90_000), Duration::from_hours(1));
-        assert_eq!(scans.begin(after(23_000)), Some(WHOLE));
+        scans.end_failed(FULL, after(90_000), Duration::from_hours(1));
+        assert_eq!(scans.begin(after(23_000)), Some(FULL));
     }
 }

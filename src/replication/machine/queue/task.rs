@@ -3,7 +3,7 @@
 use crate::replication::machine::planning::job::Job;
 use crate::types::Cid;
 
-/// A job for one content at one location.
+/// A job for one content (a file's data). The queue that holds the task determines where it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Task {
     /// Root CID of the content.

@@ -1,7 +1,8 @@
 //! The bounded queue of replicas to verify, and the schedule of the daily samples.
 //!
 //! A replica that does not fit into the queue is dropped, and a later *search* of the content
-//! records finds it again.
+//! records finds it again. A *sample* is a random selection of one location's replicas, which are
+//! verified to detect widespread damage early.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::BuildHasher;
@@ -20,6 +21,7 @@ const SAMPLE_CHECK_INTERVAL: Duration = Duration::from_mins(10);
 #[derive(Debug, Default)]
 pub(crate) struct SampleSchedule {
     pub(crate) next: HashMap<BackendId, Timestamp>,
+    /// When [`Self::is_check_due`] last returned true.
     checked_at: Option<Timestamp>,
 }
 
@@ -38,13 +40,16 @@ impl SampleSchedule {
 /// A bounded queue of replicas to verify.
 #[derive(Debug, Default)]
 pub(crate) struct VerificationQueue {
+    /// The queued replicas, each as its location and the root CID of its content.
     pub(crate) due: VecDeque<(BackendId, Cid)>,
-    /// Keyed hashes of `due`, to save memory. A collision leaves a replica to the next sweep.
+    /// Detects duplicates in `due`. It holds keyed hashes instead of entries, to save memory. After
+    /// a collision, a replica is left out until the next periodic sweep over all contents.
     hashes: HashSet<u64>,
     /// Whether a replica was dropped because the queue was full.
     pub(crate) overflowed: bool,
-    /// Whether a search for dropped replicas is running. `after` is its cursor.
+    /// Whether a search for dropped replicas is running.
     pub(crate) searching: bool,
+    /// The last content that the running search has visited.
     pub(crate) after: Option<Cid>,
 }
 
@@ -69,7 +74,8 @@ impl VerificationQueue {
         self.due.push_back(replica);
     }
 
-    /// Returns an unprocessed replica to the front of the queue. Call in reverse order.
+    /// Returns an unprocessed replica to the front of the queue. To keep the order of several, put
+    /// the last one back first.
     pub(crate) fn put_back(&mut self, id: BackendId, root: Cid) {
         let replica = (id, root);
         if !self.hashes.insert(self.hash(&replica)) {

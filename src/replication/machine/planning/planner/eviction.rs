@@ -1,4 +1,4 @@
-//! Decides whether a cache may drop the blocks of a content.
+//! Decides whether the local cache may drop the blocks of a content (a file's data).
 //!
 //! The cache may hold the only intact data, so eviction needs replicas in enough failure domains
 //! that are readable and recently verified. A content that does not meet this is called *dirty*.
@@ -14,14 +14,14 @@ impl Content<'_> {
     #[must_use]
     pub fn may_evict(&self, confirmed: Option<&[BackendId]>, moment: &Moment<'_>) -> bool {
         let classified = self.classify(moment);
-        let is_unconfirmed = |number: &usize| {
-            let id = &moment.places.all[*number].id;
+        let is_unconfirmed = |index: &usize| {
+            let id = &moment.places.all[*index].id;
             confirmed.is_some_and(|confirmed| !confirmed.contains(id))
         };
         let ignored: Vec<usize> = (0..moment.places.all.len()).filter(is_unconfirmed).collect();
         let verified = self.verified_domains(&classified, &ignored, moment).len();
         moment.places.is_local_cache()
-            && verified >= self.required_remote(&classified, moment.places)
+            && verified >= self.replicas_required_to_evict(&classified, moment.places)
     }
 
     /// Returns the reason why this content cannot be evicted, if any.
@@ -40,21 +40,21 @@ impl Content<'_> {
     #[must_use]
     pub fn proofs_to_evict(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let classified = self.classify(moment);
-        let required = self.required_remote(&classified, moment.places);
+        let required = self.replicas_required_to_evict(&classified, moment.places);
         let mut covered = self.verified_domains(&classified, &[], moment);
         let all = &moment.places.all;
         let mut unverified = classified.kept;
         unverified.retain(|kept| {
-            let location = &all[kept.number];
+            let location = &all[kept.index];
             location.readable && !Self::is_fresh_verification(kept.copy, location, moment)
         });
-        unverified.sort_by_key(|kept| (all[kept.number].latency, &all[kept.number].id));
+        unverified.sort_by_key(|kept| (all[kept.index].latency, &all[kept.index].id));
 
         let mut to_verify = Vec::new();
-        for KeptCopy { number, .. } in unverified {
-            let domain = moment.places.domain(number, self.policy.distinct);
+        for KeptCopy { index, .. } in unverified {
+            let domain = moment.places.domain(index, self.policy.distinct);
             if covered.len() < required && covered.insert(domain) {
-                to_verify.push(all[number].id.clone());
+                to_verify.push(all[index].id.clone());
             }
         }
         to_verify
@@ -64,7 +64,7 @@ impl Content<'_> {
     /// is.
     pub(crate) fn readable_holders(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let classified = self.classify(moment);
-        let holders = classified.kept.iter().map(|kept| &moment.places.all[kept.number]);
+        let holders = classified.kept.iter().map(|kept| &moment.places.all[kept.index]);
         holders.filter(|location| location.readable).map(|location| location.id.clone()).collect()
     }
 
@@ -74,26 +74,32 @@ impl Content<'_> {
         let classified = self.classify(moment);
         let locations = moment.places;
         let mut domains = DomainSet::default();
-        for KeptCopy { number, .. } in &classified.kept {
-            let location = &locations.all[*number];
+        for KeptCopy { index, .. } in &classified.kept {
+            let location = &locations.all[*index];
             if location.readable && confirmed.contains(&location.id) {
-                domains.insert(locations.domain(*number, self.policy.distinct));
+                domains.insert(locations.domain(*index, self.policy.distinct));
             }
         }
 
-        locations.is_local_cache() && domains.len() >= self.required_remote(&classified, locations)
+        locations.is_local_cache()
+            && domains.len() >= self.replicas_required_to_evict(&classified, locations)
     }
 
     /// Returns how many distinct verified remote replicas eviction requires: the target or the
     /// number that exist, whichever is lower, but at least the policy's minimum. A replica on an
     /// unplugged disk cannot be verified, so it neither allows nor prevents an eviction.
-    fn required_remote(&self, classified: &ClassifiedCopies<'_>, locations: &Locations) -> usize {
+    fn replicas_required_to_evict(
+        &self,
+        classified: &ClassifiedCopies<'_>,
+        locations: &Locations,
+    ) -> usize {
         let mut attached = DomainSet::default();
-        for KeptCopy { number, .. } in
-            classified.kept.iter().filter(|kept| !locations.unplugged.contains(&kept.number))
-        {
-            attached.insert(locations.domain(*number, self.policy.distinct));
+        for KeptCopy { index, .. } in &classified.kept {
+            if !locations.unplugged.contains(index) {
+                attached.insert(locations.domain(*index, self.policy.distinct));
+            }
         }
+
         let wanted = usize::from(self.policy.target).min(attached.len());
         wanted.max(usize::from(self.policy.min)).max(1)
     }

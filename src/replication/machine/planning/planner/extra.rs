@@ -1,5 +1,8 @@
-//! Plans the extra copies, which are made although they add no failure domain: those on backends
-//! with `complete=1`, and those on backends that share the local store's disk.
+//! Plans the extra copies, which are made even if they add no failure domain.
+//!
+//! A *failure domain* is storage that fails as a unit, and normally gets one copy of a file. There
+//! are two exceptions: backends configured with `complete=1`, which get every file, and backends
+//! that share the local store's disk.
 
 use super::PlanBuilder;
 use crate::replication::backend::status::BackendState;
@@ -17,7 +20,7 @@ impl PlanBuilder<'_> {
             }
             let is_planned = self.add_extra(index);
             if !is_planned && locations.all[index].state != BackendState::ReadOnly {
-                self.incomplete = Some(index);
+                self.blocked_complete_backend = Some(index);
             }
         }
     }
@@ -35,11 +38,11 @@ impl PlanBuilder<'_> {
                 return;
             }
 
-            let weightless =
+            let has_zero_weight =
                 policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
             if index != local
                 && locations.domain(index, policy.distinct) == domain
-                && !weightless
+                && !has_zero_weight
                 && self.lacks_copy(index)
             {
                 self.add_extra(index);
@@ -51,7 +54,8 @@ impl PlanBuilder<'_> {
     /// present.
     fn lacks_copy(&self, index: usize) -> bool {
         let location = &self.moment.places.all[index];
-        self.content.record.refs > 0
+        let is_referenced = self.content.record.refs > 0;
+        is_referenced
             && location.holds_copies()
             && !self.holding.contains(&index)
             && !self.classified.leaving.contains(&index)

@@ -3,6 +3,9 @@
 //! A replica is removed in two steps. A *release* only marks its record, and garbage collection
 //! deletes its blocks later. Both steps need enough recently verified replicas in other failure
 //! domains, so the planner schedules those verifications first.
+//!
+//! A *failure domain* is storage that fails as a unit. A verification is *fresh* if it hashed every
+//! byte within [`Moment::proof_age`]. Locations are referred to by their index in the snapshot.
 
 use super::{ClassifiedCopies, Content, KeptCopy, Moment, Verdict, is_active, of_tier, plan};
 use crate::replication::backend::status::BackendState;
@@ -13,11 +16,21 @@ use crate::types::BackendId;
 
 /// A replica that could be released, with the criteria by which it is sorted.
 struct RankedCopy<'l> {
-    number: usize,
-    /// The reasons to keep this replica, the strongest first.
-    merits: [bool; 4],
+    index: usize,
+    merits: Merits,
     rank: Rank,
     id: &'l BackendId,
+}
+
+/// The reasons to keep a replica, the strongest first. The lowest value is released first.
+#[expect(clippy::struct_excessive_bools, reason = "each is a separate criterion")]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Merits {
+    /// A tier rule would recreate the replica if it were released.
+    is_needed_by_tier: bool,
+    is_preferred: bool,
+    is_in_policy_tier: bool,
+    is_up: bool,
 }
 
 impl Content<'_> {
@@ -33,13 +46,11 @@ impl Content<'_> {
             return Plan::Satisfied;
         }
 
-        let id = |number: usize| locations.all[number].id.clone();
+        let id = |index: usize| locations.all[index].id.clone();
         let required_verified = self.required_verified(classified);
         let verified = self.verified_domains(classified, &surplus, moment);
         if verified.len() >= required_verified {
-            return Plan::Act(
-                surplus.into_iter().map(|number| (id(number), Job::Release)).collect(),
-            );
+            return Plan::Act(surplus.into_iter().map(|index| (id(index), Job::Release)).collect());
         }
 
         let jobs = self.verifications_for_release(classified, &surplus, verified.clone(), moment);
@@ -47,7 +58,7 @@ impl Content<'_> {
             return Plan::Act(jobs);
         }
 
-        let names: Vec<String> = surplus.into_iter().map(|number| id(number).to_string()).collect();
+        let names: Vec<String> = surplus.into_iter().map(|index| id(index).to_string()).collect();
         Plan::Stuck(format!(
             "cannot release the surplus copy at {}: {} of {required_verified} other copies are \
              verified; add a backend or lower the target",
@@ -68,13 +79,13 @@ impl Content<'_> {
         let locations = moment.places;
         let required_verified = self.required_verified(classified);
         let mut jobs = Vec::new();
-        let remaining = classified.kept.iter().filter(|kept| !surplus.contains(&kept.number));
-        for KeptCopy { number, copy } in remaining {
-            let location = &locations.all[*number];
+        let remaining = classified.kept.iter().filter(|kept| !surplus.contains(&kept.index));
+        for KeptCopy { index, copy } in remaining {
+            let location = &locations.all[*index];
             if covered.len() < required_verified
                 && !Self::is_fresh_verification(copy, location, moment)
                 && location.readable
-                && covered.insert(locations.domain(*number, self.policy.distinct))
+                && covered.insert(locations.domain(*index, self.policy.distinct))
             {
                 jobs.push((location.id.clone(), Job::Verify));
             }
@@ -96,10 +107,11 @@ impl Content<'_> {
             return false;
         }
 
+        // Neither an unconfirmed replica nor one that is also being released can justify this.
         let classified = self.classify(moment);
         let ignored: Vec<usize> = (0..moment.places.all.len())
-            .filter(|number| {
-                let id = &moment.places.all[*number].id;
+            .filter(|index| {
+                let id = &moment.places.all[*index].id;
                 !confirmed.contains(id) || jobs.contains(&(id.clone(), Job::Release))
             })
             .collect();
@@ -128,8 +140,8 @@ impl Content<'_> {
 
         let classified = self.classify(moment);
         let ignored: Vec<usize> = (0..moment.places.all.len())
-            .filter(|number| {
-                let id = &moment.places.all[*number].id;
+            .filter(|index| {
+                let id = &moment.places.all[*index].id;
                 id == backend || !confirmed.contains(id)
             })
             .collect();
@@ -144,9 +156,9 @@ impl Content<'_> {
         let classified = self.classify(moment);
         let surplus = self.surplus(&classified, moment);
         let mut witnesses = Vec::new();
-        for KeptCopy { number, copy } in classified.kept {
-            let location = &moment.places.all[number];
-            if !surplus.contains(&number) && Self::is_fresh_verification(copy, location, moment) {
+        for KeptCopy { index, copy } in classified.kept {
+            let location = &moment.places.all[index];
+            if !surplus.contains(&index) && Self::is_fresh_verification(copy, location, moment) {
                 witnesses.push(location.id.clone());
             }
         }
@@ -157,8 +169,8 @@ impl Content<'_> {
     #[must_use]
     pub fn unproven(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let mut unverified = Vec::new();
-        for KeptCopy { number, copy } in self.classify(moment).kept {
-            let location = &moment.places.all[number];
+        for KeptCopy { index, copy } in self.classify(moment).kept {
+            let location = &moment.places.all[index];
             if location.readable && !Self::is_fresh_verification(copy, location, moment) {
                 unverified.push(location.id.clone());
             }
@@ -180,16 +192,16 @@ impl Content<'_> {
         let mut surplus = classified.leaving.clone();
 
         // A bad replica that will not be repaired only clutters the listings.
-        surplus.extend(classified.damaged.iter().filter(|number| {
-            let location = &locations.all[**number];
-            let is_at_max = classified.kept.len() >= max;
+        let is_at_max = classified.kept.len() >= max;
+        for &index in &classified.damaged {
+            let location = &locations.all[index];
+            let is_releasable = !location.id.is_local() && location.readable && !location.paused;
             let is_duplicate =
-                classified.kept_domains.contains(locations.domain(**number, self.policy.distinct));
-            !location.id.is_local()
-                && location.readable
-                && !location.paused
-                && (is_at_max || is_duplicate)
-        }));
+                classified.kept_domains.contains(locations.domain(index, self.policy.distinct));
+            if is_releasable && (is_at_max || is_duplicate) {
+                surplus.push(index);
+            }
+        }
 
         let excess = classified.kept.len().saturating_sub(max);
         if excess > 0 {
@@ -197,7 +209,7 @@ impl Content<'_> {
         }
 
         debug_assert!(
-            surplus.iter().all(|number| !locations.all[*number].id.is_local()),
+            surplus.iter().all(|index| !locations.all[*index].id.is_local()),
             "the local replica is never released"
         );
         surplus
@@ -210,23 +222,23 @@ impl Content<'_> {
         let worst_first = self.worst_placed_first(classified, moment);
 
         // A second replica in the same domain adds no redundancy, so release it first.
-        let domain = |number| locations.domain(number, self.policy.distinct);
+        let domain = |index| locations.domain(index, self.policy.distinct);
         let mut covered = DomainSet::default();
-        for KeptCopy { number, .. } in &classified.kept {
-            if locations.all[*number].id.is_local() {
-                covered.insert(domain(*number));
+        for KeptCopy { index, .. } in &classified.kept {
+            if locations.all[*index].id.is_local() {
+                covered.insert(domain(*index));
             }
         }
 
         // Of each domain, the best placed replica is not a duplicate.
         let mut duplicates = Vec::new();
-        for &number in worst_first.iter().rev() {
-            if !covered.insert(domain(number)) {
-                duplicates.push(number);
+        for &index in worst_first.iter().rev() {
+            if !covered.insert(domain(index)) {
+                duplicates.push(index);
             }
         }
 
-        let others = worst_first.into_iter().filter(|number| !duplicates.contains(number));
+        let others = worst_first.into_iter().filter(|index| !duplicates.contains(index));
         duplicates.iter().rev().copied().chain(others).collect()
     }
 
@@ -239,33 +251,31 @@ impl Content<'_> {
         let locations = moment.places;
         let ranking = Ranking::new(self.root, self.record.stored_bytes(), self.policy);
         let mut ranked = Vec::new();
-        for &KeptCopy { number, .. } in &classified.kept {
-            let location = &locations.all[number];
+        for &KeptCopy { index, .. } in &classified.kept {
+            let location = &locations.all[index];
             // Releasing a replica that cannot be deleted gains nothing.
             let is_deletable = !location.id.is_local() && location.state != BackendState::ReadOnly;
-            if !is_deletable || locations.complete.contains(&number) {
+            if !is_deletable || locations.complete.contains(&index) {
                 continue;
             }
 
-            let merits = [
-                // Otherwise the tier rule would recreate it.
-                self.is_needed_by_tier(location, classified, moment),
-                self.policy.prefer.contains(&location.id),
-                self.policy.tiers.iter().any(|rule| of_tier(location, &rule.tier)),
-                location.state == BackendState::Up,
-            ];
-            ranked.push(RankedCopy {
-                number,
-                merits,
-                rank: ranking.of(location),
-                id: &location.id,
-            });
+            let merits = Merits {
+                is_needed_by_tier: self.is_needed_by_tier(location, classified, moment),
+                is_preferred: self.policy.prefer.contains(&location.id),
+                is_in_policy_tier: self
+                    .policy
+                    .tiers
+                    .iter()
+                    .any(|rule| of_tier(location, &rule.tier)),
+                is_up: location.state == BackendState::Up,
+            };
+            ranked.push(RankedCopy { index, merits, rank: ranking.of(location), id: &location.id });
         }
 
         ranked.sort_by(|a, b| {
             a.merits.cmp(&b.merits).then(b.rank.order(&a.rank)).then(b.id.cmp(a.id))
         });
-        ranked.into_iter().map(|copy| copy.number).collect()
+        ranked.into_iter().map(|copy| copy.index).collect()
     }
 
     /// Returns whether an active tier rule needs the replica at `location` and has none to spare.
@@ -280,7 +290,7 @@ impl Content<'_> {
             let held = classified
                 .kept
                 .iter()
-                .filter(|kept| of_tier(&locations.all[kept.number], &rule.tier));
+                .filter(|kept| of_tier(&locations.all[kept.index], &rule.tier));
             of_tier(location, &rule.tier)
                 && is_active(rule, self.record, moment.now)
                 && held.count() <= usize::from(rule.copies)
