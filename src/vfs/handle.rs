@@ -40,9 +40,11 @@ pub struct OpenOptions {
 pub(crate) struct Handle {
     pub node: Arc<Node>,
     pub options: OpenOptions,
-    /// The handle was open for writing when this node stopped being a cluster's leader.
+    /// The handle was open for writing when this machine stopped being a cluster's leader. Its
+    /// writes and syncs fail with `EROFS`.
     pub is_revoked: bool,
-    /// The handle is revoked, but no other node has changed the tree since.
+    /// The handle is revoked, but no other machine has changed the tree since. It becomes writable
+    /// again if this machine becomes the next leader.
     pub may_resume: bool,
     /// Number of changes made through this handle.
     changes: AtomicU64,
@@ -54,8 +56,10 @@ pub(crate) struct Handle {
     /// Number of the file's failures already reported to this handle.
     pub failures_seen: AtomicU64,
     pub readahead: Readahead,
+    /// Limits how often a read through this handle is recorded as the content's last read.
     pub read_throttle: ReadThrottle,
-    /// The blocks that were rebuilt for a version in a restore point.
+    /// A restore point may store a file as deltas, from which the open rebuilds its blocks. This
+    /// guard keeps those blocks in the local store.
     pub rebuilt: Option<RetainedBlocks>,
 }
 
@@ -105,7 +109,8 @@ impl Handle {
         self.flushed_changes.fetch_max(changes, Ordering::AcqRel);
     }
 
-    /// Returns the failure of an earlier commit if it has not been reported to this handle yet.
+    /// Fails with `EROFS` if the handle is revoked, or with the error of an earlier commit that has
+    /// not been reported to this handle yet.
     pub fn check_failures(&self) -> Result<()> {
         if self.is_revoked {
             return Err(rustix::io::Errno::ROFS.into());
@@ -149,11 +154,13 @@ impl HandleTable {
         self.open.read().len() as u64
     }
 
-    pub fn has_inode(&self, matches: impl Fn(&Ino) -> bool) -> bool {
+    /// Returns whether any inode that `matches` has an open handle.
+    pub fn is_any_open(&self, matches: impl Fn(&Ino) -> bool) -> bool {
         self.open.read().values().any(|handle| matches(&handle.node.ino))
     }
 
-    /// Reopens the handles of `old` under the same numbers.
+    /// Reopens the handles of `old`, the table of the filesystem that this one replaces, under the
+    /// same numbers. A handle that cannot be reopened is left out.
     pub fn take_over(&self, old: &Self, reopen: impl Fn(&Handle) -> Result<Handle>) {
         let last_id = old.last_id.load(Ordering::Relaxed) + HANDLE_GAP;
         self.last_id.fetch_max(last_id, Ordering::Relaxed);

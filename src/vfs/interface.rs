@@ -31,7 +31,7 @@ pub(crate) enum Response<T> {
     Ready(Result<T>),
     /// The request waits for the future, and then continues with the steps.
     Waiting(BoxFuture<'static, Result<()>>, Steps<T>),
-    /// Nothing has been done yet, because the first step may block for long.
+    /// Nothing has been done yet, because the first step may block its thread for a long time.
     Blocking(Steps<T>),
 }
 
@@ -54,9 +54,9 @@ pub(crate) struct CacheTimes {
 }
 
 impl CacheTimes {
-    /// Returns these times if the kernel `may_keep` the reply, and otherwise zero.
-    pub fn only_if(self, may_keep: bool) -> Self {
-        if may_keep { self } else { Self::default() }
+    /// Returns these times if the kernel may cache the reply, and otherwise zero.
+    pub fn only_if(self, may_cache: bool) -> Self {
+        if may_cache { self } else { Self::default() }
     }
 }
 
@@ -139,8 +139,8 @@ pub(crate) trait Operations: Send + Sync {
     fn forget_all(&self);
     /// Returns the attributes of an inode, including its uncommitted changes.
     fn attributes(&self, ino: Ino) -> Response<Entry>;
-    /// Returns the attributes by which the kernel checks its pages before a read. No program sees
-    /// them.
+    /// Returns the attributes that the kernel requests before a read, to check whether its cached
+    /// pages are still valid. No program sees them.
     fn revalidate(&self, ino: Ino) -> Response<Entry>;
     fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry>;
     /// Returns the flags of chattr(1), such as immutable and append-only.
@@ -160,7 +160,8 @@ pub(crate) trait Operations: Send + Sync {
         options: OpenOptions,
         is_exclusive: bool,
     ) -> Response<OpenedEntry>;
-    /// Implements `O_TMPFILE`.
+    /// Creates and opens a file without a name (`O_TMPFILE`). It may be given one later only if
+    /// `is_linkable` is set.
     fn create_unnamed(
         &self,
         parent: Ino,
@@ -180,7 +181,8 @@ pub(crate) trait Operations: Send + Sync {
         mode: RenameMode,
     ) -> Response<()>;
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened>;
-    /// Passes `accept` a local file with the same bytes, if there is one that cannot change.
+    /// Supports FUSE passthrough: calls `accept` with a local file that has the same bytes as
+    /// `ino`, if there is one that cannot change.
     fn lend(&self, ino: Ino, accept: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()>;
     /// Reads up to `len` bytes. The result is shorter at the end of the file.
     fn read(&self, position: Position, len: usize) -> Response<Bytes>;

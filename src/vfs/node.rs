@@ -1,8 +1,9 @@
 //! The in-memory state of inodes that are open or dirty, and the table that holds them.
 //!
-//! While an inode has a [`Node`], readers take its attributes from there, because they include the
-//! uncommitted writes. The node is dropped once the file is closed and clean, and no commit failure
-//! is left to report.
+//! A file is *dirty* from a write until its *commit*, which hashes the changes into blocks and
+//! stores them. While an inode has a [`Node`], readers take its attributes from there, because they
+//! include the uncommitted writes. The node is dropped once the file is closed and clean, and no
+//! commit failure is left to report.
 //!
 //! A commit or sync holds the node's state lock during disk I/O. The node is then *busy*, and
 //! readers of its attributes use a snapshot instead of waiting.
@@ -34,9 +35,11 @@ pub(crate) struct Node {
     pub queued: AtomicBool,
     /// Set if the inode was created with `O_TMPFILE` and may still be linked.
     pub linkable: AtomicBool,
+    /// The age, size and durability of the uncommitted changes, if there are any.
     pub pending: Pending,
-    /// Hole bytes reported to the kernel while the file was dirty, or `u64::MAX` if none were
-    /// reported.
+    /// The bytes of holes that were reported to the kernel while the file was dirty, or `u64::MAX`
+    /// if none were reported. If the commit finds another number, the kernel's attributes are
+    /// invalidated.
     pub reported_holes: AtomicU64,
     /// Lock order: on its own, or after `state`.
     pub failures: Mutex<Failures>,
@@ -152,8 +155,8 @@ impl Failures {
         if self.reported { self.count } else { self.count.saturating_sub(1) }
     }
 
-    /// Returns the last failure if the handle that owns `seen_count` has not seen it. Without a
-    /// handle, returns it if it was never reported.
+    /// Fails with the last failure if the handle that owns `seen_count` has not seen it, and marks
+    /// it as reported. Without a handle, fails with it if it was never reported.
     pub fn deliver(&mut self, seen_count: Option<&AtomicU64>) -> Result<()> {
         let is_new = match seen_count {
             Some(seen_count) => seen_count.swap(self.count, Ordering::AcqRel) < self.count,
@@ -174,7 +177,7 @@ impl Failures {
         self.reported = true;
     }
 
-    /// Reports the failures so far to no further handle.
+    /// Discards the last failure, so that no further handle reports it.
     pub fn forget(&mut self) {
         self.last = None;
     }
@@ -244,6 +247,7 @@ impl NodeTable {
     pub fn sweep(&self) {
         for shard in &self.shards {
             shard.lock().retain(|_, node| {
+                // Only the table holds a reference.
                 let is_unused = node.is_idle() && Arc::strong_count(node) == 1;
                 !is_unused || node.must_be_kept()
             });

@@ -1,9 +1,10 @@
 //! The state of an open or dirty inode, which its node's lock protects.
 //!
 //! A write makes the file *dirty*, and puts its bytes into a *staging*: an overlay, in memory or on
-//! disk, on top of the committed content. A sync may then make the staging *recorded* in the
-//! metadata, so that it survives a crash. It may also put the changes into the replicated journal,
-//! where a file's patches form its *chain*. A commit replaces the content and makes the file clean.
+//! disk, on top of the committed content. A sync may then store a *staged record* in the metadata,
+//! which holds or refers to that data, so that it survives a crash. It may also put the changes
+//! into the replicated journal, where a file's patches form its *chain*. A commit hashes the data
+//! into blocks called *leaves*, replaces the content, and makes the file clean.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -21,7 +22,7 @@ pub(crate) struct NodeState {
     record: InodeRecord,
     /// The size in the stored record. Quotas count the difference from `record.size` as staged.
     stored_size: u64,
-    /// The flags, once a write has read them.
+    /// The flags of chattr(1), cached once a write has read them.
     flags: Option<InodeFlags>,
     /// Uncommitted data.
     staging: Option<Staging>,
@@ -31,20 +32,21 @@ pub(crate) struct NodeState {
     unjournaled: DirtyRanges,
     /// This file's share of the dirty-memory total, in bytes.
     memory_share: u64,
-    /// This file's share of the bytes that still need disk space.
+    /// This file's share of the *owed* disk space: bytes that a commit will write, and that are not
+    /// allocated yet.
     disk_share: u64,
     /// Set once the file is synced after opening. A second sync predicts frequent syncs.
-    synced: bool,
-    /// Leaf hashes computed by write-behind.
+    has_been_synced: bool,
+    /// The hashes of the leaves that were hashed in the background, before the commit.
     hashes: LeafHashes,
     /// Size, mtime or ctime differ from the stored record.
     dirty: bool,
-    /// Set if the engine has a record of the staged data.
-    recorded: bool,
+    /// Set if the metadata has a staged record of the file.
+    has_staged_record: bool,
     /// The leaf list of the committed content, loaded when a read first needs it.
     leaves: Option<Arc<Vec<LeafSpan>>>,
     /// Number of reads that found no leaf list.
-    unlisted_reads: AtomicU32,
+    reads_without_leaf_list: AtomicU32,
 }
 
 impl NodeState {
@@ -59,11 +61,11 @@ impl NodeState {
             memory_share: 0,
             disk_share: 0,
             hashes: LeafHashes::default(),
-            synced: false,
+            has_been_synced: false,
             dirty: false,
-            recorded: false,
+            has_staged_record: false,
             leaves: None,
-            unlisted_reads: AtomicU32::new(0),
+            reads_without_leaf_list: AtomicU32::new(0),
         }
     }
 
@@ -78,7 +80,7 @@ impl NodeState {
     /// Returns whether the metadata has a staged record of the file, through which its staged data
     /// survives a crash.
     pub fn is_recorded(&self) -> bool {
-        self.recorded
+        self.has_staged_record
     }
 
     pub fn staging(&self) -> Option<&Staging> {
@@ -92,11 +94,12 @@ impl NodeState {
     }
 
     /// Returns the staged data, and calls `create` for it if there is none yet.
-    pub fn staging_or(&mut self, create: impl FnOnce() -> Staging) -> &mut Staging {
+    pub fn staging_or_create(&mut self, create: impl FnOnce() -> Staging) -> &mut Staging {
         self.staging.get_or_insert_with(create)
     }
 
-    /// Removes staged data that is committed, unchanged or of a deleted file.
+    /// Takes the staging out of the state. This is for one that has been committed, has no changes,
+    /// or belongs to a deleted file.
     pub fn take_staging(&mut self) -> Option<Staging> {
         self.staging.take()
     }
@@ -121,7 +124,8 @@ impl NodeState {
         &mut self.unjournaled
     }
 
-    /// Notes that the journal needs none of the changes so far: `chain` or a commit has them.
+    /// Sets the file's chain, and forgets the unjournaled changes. They must all be in `chain`, or
+    /// have been committed.
     pub fn set_chain(&mut self, chain: Option<Chain>) {
         self.chain = chain;
         self.unjournaled = DirtyRanges::default();
@@ -161,6 +165,7 @@ impl NodeState {
         &mut self,
         load: impl FnOnce() -> Result<InodeFlags, E>,
     ) -> Result<InodeFlags, E> {
+        // The flags are stored as an extended attribute, so a file without any has no flags.
         if self.record.has_xattrs && self.flags.is_none() {
             self.flags = Some(load()?);
         }
@@ -177,7 +182,8 @@ impl NodeState {
         self.dirty = true;
     }
 
-    /// Takes the staged data that a crash left. Its length includes a truncation after its record.
+    /// Takes over the staged data that a crash left. The file gets the staging's length, which
+    /// reflects any truncation after the staged record was written.
     pub fn adopt(&mut self, staging: Staging, mtime: Timestamp) {
         self.staging = Some(staging);
         self.unjournaled.invalidate();
@@ -188,13 +194,13 @@ impl NodeState {
 
     /// Notes that the metadata has a staged record of the file; see [`Self::is_recorded`].
     pub fn note_recorded(&mut self) {
-        self.recorded = true;
+        self.has_staged_record = true;
     }
 
     /// Notes a sync, and returns whether the file was synced before.
     pub fn note_sync(&mut self) -> bool {
-        let was_synced = self.synced;
-        self.synced = true;
+        let was_synced = self.has_been_synced;
+        self.has_been_synced = true;
         was_synced
     }
 
@@ -205,7 +211,7 @@ impl NodeState {
 
         self.forget_leaves();
         self.dirty = false;
-        self.recorded = false;
+        self.has_staged_record = false;
         if let Some(commit) = commit {
             let InodeRecord { mtime, ctime, .. } = self.record;
             self.record = InodeRecord { mtime, ctime, ..commit.applied_to(&self.record) };
@@ -217,7 +223,7 @@ impl NodeState {
         self.record.mtime = mtime;
     }
 
-    /// Changes the atime, unless it is no longer `from`.
+    /// Changes the atime to `to`, if it is still `from`.
     pub fn advance_atime(&mut self, from: Timestamp, to: Timestamp) {
         if self.record.atime == from {
             self.record.atime = to;
@@ -237,16 +243,16 @@ impl NodeState {
 
     fn forget_leaves(&mut self) {
         self.leaves = None;
-        *self.unlisted_reads.get_mut() = 0;
+        *self.reads_without_leaf_list.get_mut() = 0;
     }
 
     /// Returns whether this read should try to build the leaf list. Attempts back off exponentially
     /// while DAG nodes of a large file are not available locally.
-    pub fn may_list(&self) -> bool {
+    pub fn should_list_leaves(&self) -> bool {
         if self.staging.is_some() || self.leaves.is_some() {
             return false;
         }
-        let reads = self.unlisted_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        let reads = self.reads_without_leaf_list.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         reads.is_power_of_two()
     }
 

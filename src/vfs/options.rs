@@ -12,9 +12,9 @@ use crate::types::AccessTimes;
 /// Limits and settings of one mount.
 #[derive(Debug, Clone)]
 pub struct VfsOptions {
-    /// The content profile for newly written files.
+    /// The parameters, such as the block size, that determine the CIDs of newly written files.
     pub profile: Profile,
-    /// The volume's policy (with this mount's overrides).
+    /// The volume's replication policy, with this mount's overrides.
     pub policy: Policy,
     /// The mount options that set the number and placement of replicas, as a rule that precedes all
     /// others.

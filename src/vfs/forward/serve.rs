@@ -1,4 +1,5 @@
-//! The leader's end of a node's connection.
+//! The leader's end of the connection over which another node of the cluster forwards the
+//! filesystem calls of its mount.
 //!
 //! It decodes the calls, runs them concurrently in the node's session, and sends each answer when
 //! it is ready. The *session* holds the node's open files, and ends with the connection. A call's
@@ -25,25 +26,26 @@ use crate::runtime::Cancel;
 /// Serves one connection.
 struct Server {
     session: Arc<Session>,
-    frames: Sender,
+    /// Queues frames for the node.
+    sender: Sender,
     /// Limits the total weight of the calls that are running, or whose answers are unsent.
-    weight: Arc<Semaphore>,
+    weight_limit: Arc<Semaphore>,
     /// The signal that cancels each running call, by the call's ID.
     running: HashMap<u64, Cancel>,
     /// One task for each call, which returns the call's ID.
     tasks: JoinSet<io::Result<u64>>,
 }
 
-/// Runs the calls in `input`, and returns the body with their answers.
+/// Spawns a task that runs the calls in `input`, and returns the stream of their answers.
 pub(crate) fn serve(
     session: Arc<Session>,
     input: impl Stream<Item = io::Result<Bytes>> + Unpin + Send + 'static,
 ) -> Outgoing {
-    let (frames, body) = channel();
+    let (sender, body) = channel();
     let mut server = Server {
         session,
-        frames,
-        weight: Arc::new(Semaphore::new(MAX_WEIGHT)),
+        sender,
+        weight_limit: Arc::new(Semaphore::new(MAX_WEIGHT)),
         running: HashMap::new(),
         tasks: JoinSet::new(),
     };
@@ -76,7 +78,7 @@ impl Server {
         }
 
         if session.is_drained()
-            && self.frames.send(QueuedFrame::unweighted(encode(FromLeader::Drained)?)).is_ok()
+            && self.sender.send(QueuedFrame::unweighted(encode(FromLeader::Drained)?)).is_ok()
         {
             // Closing with unread input would reset the connection, and could discard that frame.
             while matches!(Decoder::default().fill(&mut input).await, Ok(true)) {}
@@ -98,6 +100,7 @@ impl Server {
 
                 match decoder.take()? {
                     Some(ToLeader::Call(id, call)) => self.start(id, Request::from(*call)).await?,
+                    // The number lets a later leader recognise a change that is sent again.
                     Some(ToLeader::Numbered(id, number, call)) => {
                         self.start(id, Request { call: *call, number: Some(number) }).await?;
                     }
@@ -122,7 +125,7 @@ impl Server {
 
     /// Waits until the weight limit admits the call, then spawns a task that runs and answers it.
     async fn start(&mut self, id: u64, request: Request) -> io::Result<()> {
-        let weight = Arc::clone(&self.weight)
+        let permit = Arc::clone(&self.weight_limit)
             .acquire_many_owned(request.call.weight())
             .await
             .map_err(io::Error::other)?;
@@ -143,13 +146,14 @@ impl Server {
             }),
         );
 
-        let frames = self.frames.clone();
+        let sender = self.sender.clone();
         self.tasks.spawn(async move {
             let outcome = work.await.unwrap_or(Err(Fault::Unknown));
+            // An answer that cannot be encoded is replaced by `E2BIG`.
             let frame = encode(FromLeader::Answer(id, outcome))
                 .or_else(|_| encode(FromLeader::Answer(id, Err(Errno::TOOBIG.into()))))?;
-            frames
-                .send(QueuedFrame::weighted(frame, weight))
+            sender
+                .send(QueuedFrame::weighted(frame, permit))
                 .map_err(|_| io::ErrorKind::BrokenPipe)?;
             Ok(id)
         });

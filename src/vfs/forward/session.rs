@@ -1,8 +1,12 @@
 //! A session: the leader's state for one connection of one node's mount.
 //!
+//! In a cluster, one node is elected *leader* for a *term*. The other nodes forward the calls of
+//! their mounts to it.
+//!
 //! A session ends with its connection, with the leader's term, or with the node's lease. No call
-//! has any effect after that. Its handles stay open until the client has reclaimed its files in a
-//! new session, or has expired. A *client* is a mount that can resume in that way.
+//! has any effect after that. A *client* is a mount that can resume in a new session, where it
+//! *reclaims* its open files and locks. The old session's handles stay open until the client has
+//! done so, or has expired. Each term begins with a *grace period*, which is reserved for reclaims.
 //!
 //! To *drain* a session is to make all of its changes durable and then end it.
 
@@ -39,7 +43,9 @@ pub(crate) struct Applicant {
 pub(crate) struct Session {
     pub(super) node: String,
     number: u64,
+    /// False if the session has no leader, and only reads this node's own tree.
     pub(super) is_writable: bool,
+    /// Gives blocking code access to the async runtime.
     pub(super) bridge: Bridge,
     /// Cancelled when the session ends.
     pub(super) ended: Cancel,
@@ -49,11 +55,13 @@ pub(crate) struct Session {
     ended_at: OnceLock<Instant>,
     has_lease: Validity,
     term: Arc<Term>,
+    /// Runs the calls. Its executor holds the session's open files and inode references.
     sequencer: Sequencer,
     /// Held for reading during each poll of a call, and for writing when the session ends, so that
     /// no call overlaps the release of the session's locks.
     poll_lock: RwLock<()>,
-    /// Held for reading during each call that is not repeatable, and for writing during a pause.
+    /// Held for writing during a pause, and for reading during each call that is not *repeatable*.
+    /// A call is repeatable if it has no effect that outlasts the session.
     pause_lock: tokio::sync::RwLock<()>,
     /// The session has ended in order, with all of its changes durable.
     is_drained: AtomicBool,
@@ -118,8 +126,9 @@ impl Session {
             }
         }
 
-        // A change is refused while the session is paused.
-        let _change = if request.call.is_repeatable() {
+        // A change is refused while the session is paused. Its guard makes a later pause wait for
+        // it.
+        let _pause_guard = if request.call.is_repeatable() {
             None
         } else {
             Some(self.pause_lock.try_read().map_err(|_| Fault::NotRun)?)
@@ -128,7 +137,7 @@ impl Session {
             return Err(Errno::ROFS.into());
         }
 
-        let result = self.run_in_steps(request).await?;
+        let result = self.run_until_ended(request).await?;
         result.map_err(|error| match error.raw_errno() {
             // The call failed because this node is no longer the leader. A client repeats it on the
             // next leader, which knows whether it has taken effect.
@@ -144,19 +153,21 @@ impl Session {
         })
     }
 
-    /// Returns whether this node has been fenced since it admitted the session as the leader.
+    /// Returns whether this node admitted the session as the leader, and has been fenced (replaced
+    /// as the writer) since.
     fn is_deposed(&self) -> bool {
         self.is_writable && self.sequencer.executor.is_fenced()
     }
 
     /// Runs a request, and checks before each poll that the session still lasts. The outer result
     /// is a fault if the session ends before the call does.
-    async fn run_in_steps(&self, request: Request) -> Outcome<Result<Answer>> {
+    async fn run_until_ended(&self, request: Request) -> Outcome<Result<Answer>> {
         let mut work = Box::pin(self.sequencer.run(request));
         let mut ended = std::pin::pin!(self.ended.cancelled());
+        // Until its first poll, the call has certainly not run. After that, it may have.
         let mut fault = Fault::NotRun;
         poll_fn(|context| {
-            let _step = self.poll_lock.read();
+            let _poll_guard = self.poll_lock.read();
             if self.has_ended() || ended.as_mut().poll(context).is_ready() {
                 return Poll::Ready(Err(fault));
             }
@@ -191,11 +202,13 @@ impl Session {
     /// Ends the session, and returns once no call of it can have a further effect.
     pub(super) fn end(&self) {
         self.ended.cancel();
+        // Wait for the polls that are in progress.
         drop(self.poll_lock.write());
     }
 
     /// Returns the session's client if the session has ended and the client is not expected to
-    /// reconnect. A delay during a handover does not count, because no client can reconnect then.
+    /// reconnect, because it has timed out or lost its lease. It cannot time out while the leader
+    /// is handing over to another node, because no client can reconnect then.
     pub(super) fn abandoned_client(&self, is_handing_over: bool) -> Option<ClientId> {
         let client = self.client()?;
         if !self.has_ended() || !self.term.is_valid() {
@@ -203,10 +216,10 @@ impl Session {
         }
 
         let waited = self.ended_at.get_or_init(Instant::now).elapsed();
-        let is_late = waited > self.term.leadership.patience && !is_handing_over;
+        let has_timed_out = waited > self.term.leadership.patience && !is_handing_over;
 
-        let is_latest = self.term.roster.lock().is_latest(client, self.number);
-        (is_latest && (is_late || !(self.has_lease)())).then_some(client)
+        let is_latest_session = self.term.roster.lock().is_latest(client, self.number);
+        (is_latest_session && (has_timed_out || !(self.has_lease)())).then_some(client)
     }
 
     /// Frees what has expired. Returns true once the session has ended and holds nothing.
@@ -225,7 +238,7 @@ impl Session {
             return false;
         }
 
-        let Some(_no_steps) = self.poll_lock.try_write() else { return false };
+        let Some(_poll_guard) = self.poll_lock.try_write() else { return false };
         executor.release_all();
         true
     }

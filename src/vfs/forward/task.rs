@@ -1,6 +1,8 @@
 //! Runs futures that may block on the local disk, and so must stay off the runtime's own threads.
 //!
-//! It also converts between futures and the steps of a [`Response`], in both directions.
+//! It also converts between futures and the steps of a [`Response`], in both directions. *Steps*
+//! are a function that is called repeatedly: each call returns the result, or a future to await
+//! before the next call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,13 +18,15 @@ use crate::vfs::error::Result;
 use crate::vfs::interface::{Response, Steps};
 
 /// The waker of a polled future. It wakes both a parked thread and a task that waits.
-struct Signal {
+struct StepWaker {
+    /// The thread that runs the step. It parks while it waits for `is_woken`.
     thread: Thread,
     is_woken: AtomicBool,
+    /// Wakes the task that waits once the step has returned.
     woken: Notify,
 }
 
-impl Wake for Signal {
+impl Wake for StepWaker {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::Release);
         self.thread.unpark();
@@ -41,13 +45,13 @@ pub(super) fn steps_of<T>(
     let bridge = bridge.clone();
     let mut future = Box::pin(future);
     Box::new(move || {
-        let signal = Arc::new(Signal {
+        let step_waker = Arc::new(StepWaker {
             thread: std::thread::current(),
             is_woken: AtomicBool::new(false),
             woken: Notify::new(),
         });
 
-        let waker = Waker::from(Arc::clone(&signal));
+        let waker = Waker::from(Arc::clone(&step_waker));
         let start = Instant::now();
         let _runtime = bridge.enter();
         loop {
@@ -55,10 +59,10 @@ pub(super) fn steps_of<T>(
                 return result.map(Step::Done);
             }
 
-            while !signal.is_woken.swap(false, Ordering::AcqRel) {
+            while !step_waker.is_woken.swap(false, Ordering::AcqRel) {
                 let Some(remaining) = max_block_time.checked_sub(start.elapsed()) else {
                     return Ok(Step::wait(async move {
-                        signal.woken.notified().await;
+                        step_waker.woken.notified().await;
                         Ok(())
                     }));
                 };

@@ -1,7 +1,8 @@
-//! The inodes that have no extended attributes, according to the leader's recent answers.
+//! Caches which inodes have no extended attributes, for a mount that forwards its calls to the
+//! leader of a cluster.
 //!
 //! The kernel requests `security.capability` before a change, and the ACL after each lookup. Few
-//! files have either, so this saves most of those round trips.
+//! files have either, so the cache saves most of those round trips to the leader.
 
 use std::time::Instant;
 
@@ -13,14 +14,17 @@ use crate::vfs::active::SHARED_TTL;
 
 const CACHED_INODES: usize = 4096;
 
+/// What one answer of the leader has said about an inode.
 struct Observation {
     has_xattrs: bool,
-    /// When its call was sent. Answers can overtake each other.
+    /// When the call was sent. Observations are ordered by this, because answers can overtake each
+    /// other.
     sent_at: Instant,
 }
 
 struct State {
     inodes: Cache<Ino, Observation>,
+    /// The answers to calls that were sent up to this time are ignored.
     invalidated_at: Instant,
 }
 

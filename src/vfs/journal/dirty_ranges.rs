@@ -1,13 +1,15 @@
 //! The byte ranges of a file that changed since its last patch or commit.
 //!
-//! The next journal patch of the file carries the bytes in these ranges. Once a change cannot be
-//! described in this way, the file has to be committed instead.
+//! A small change is replicated as a *patch*: an entry in the journal with the bytes in these
+//! ranges. The alternative is a *commit*, which hashes the file into blocks and uploads those. Once
+//! a change cannot be described by ranges, the file has to be committed.
 
 use std::ops::Range;
 
 use crate::replication::Edit;
 
-/// Within the committed content, patches cover whole pages, so that a replay need not read it.
+/// Where a patch overwrites committed content, it covers whole pages of this size. Replaying it
+/// then never has to read the old content to fill the rest of a page.
 const PAGE: u64 = 4096;
 /// The number of ranges at which they are merged. If more than half of them remain, the file is
 /// committed instead of patched.
@@ -16,9 +18,10 @@ const MAX_RANGES: usize = 2048;
 /// The writes and truncations of one file that the journal does not have yet.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyRanges {
+    /// The written ranges. They may overlap, and are not sorted.
     ranges: Vec<Range<u64>>,
     /// The smallest size that the file was truncated to.
-    keep: Option<u64>,
+    min_truncated_size: Option<u64>,
     /// Some change is not described here, so only a commit can replicate the file.
     needs_commit: bool,
 }
@@ -44,7 +47,8 @@ impl DirtyRanges {
     }
 
     pub fn note_truncation(&mut self, size: u64) {
-        self.keep = Some(self.keep.map_or(size, |keep| keep.min(size)));
+        let smallest = self.min_truncated_size.map_or(size, |earlier| earlier.min(size));
+        self.min_truncated_size = Some(smallest);
     }
 
     /// Notes a change that a patch cannot describe, such as a new hole.
@@ -52,24 +56,29 @@ impl DirtyRanges {
         *self = Self { needs_commit: true, ..Self::default() };
     }
 
-    /// Returns the changes to a file of `size` bytes, of which `base_size` overlay committed
-    /// content. Returns `None` if only a commit can replicate the file.
-    pub fn edit(&self, size: u64, base_size: u64) -> Option<Edit> {
+    /// Describes the changes for a patch, or returns `None` if only a commit can replicate the
+    /// file. `size` is the file's current size. Its first `base_size` bytes have committed content
+    /// beneath them.
+    pub fn to_edit(&self, size: u64, base_size: u64) -> Option<Edit> {
         if self.needs_commit {
             return None;
         }
 
-        let overlay_end = base_size.next_multiple_of(PAGE);
-        let widen = |range: &Range<u64>| {
+        let base_end = base_size.next_multiple_of(PAGE);
+        let align_to_pages = |range: &Range<u64>| {
             let start =
-                if range.start < overlay_end { range.start / PAGE * PAGE } else { range.start };
+                if range.start < base_end { range.start / PAGE * PAGE } else { range.start };
             let end =
-                if range.end < overlay_end { range.end.next_multiple_of(PAGE) } else { range.end };
+                if range.end < base_end { range.end.next_multiple_of(PAGE) } else { range.end };
             start..end.min(size)
         };
-        let mut ranges = self.ranges.iter().filter(|range| !range.is_empty()).map(widen).collect();
+        let mut ranges =
+            self.ranges.iter().filter(|range| !range.is_empty()).map(align_to_pages).collect();
         merge(&mut ranges);
-        Some(Edit { keep: self.keep.unwrap_or(size), size, ranges })
+
+        // This many bytes at the start of the file have survived every truncation.
+        let keep = self.min_truncated_size.unwrap_or(size);
+        Some(Edit { keep, size, ranges })
     }
 }
 
@@ -98,15 +107,15 @@ mod tests {
         }
         dirty.note_truncation(35_000);
         let ranges = vec![0..8192, 20_000..20_010, 30_000..35_000];
-        assert_eq!(dirty.edit(35_000, 5000), Some(Edit { keep: 35_000, size: 35_000, ranges }));
+        assert_eq!(dirty.to_edit(35_000, 5000), Some(Edit { keep: 35_000, size: 35_000, ranges }));
     }
 
     #[test]
     fn rewrites_merge_and_scattered_writes_overflow() {
         let mut dirty = DirtyRanges::default();
         (0..10_000).for_each(|_| dirty.note_write(5..6));
-        assert_eq!(dirty.edit(1 << 20, 0).unwrap().bytes(), 1);
+        assert_eq!(dirty.to_edit(1 << 20, 0).unwrap().bytes(), 1);
         (0..10_000).for_each(|n| dirty.note_write(n * 2..n * 2 + 1));
-        assert_eq!(dirty.edit(1 << 20, 0), None);
+        assert_eq!(dirty.to_edit(1 << 20, 0), None);
     }
 }

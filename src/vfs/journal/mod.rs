@@ -1,5 +1,6 @@
-//! The filesystem's side of the replicated journal: it turns writes into patches, and seals the
-//! journaled files in the background.
+//! The filesystem's side of the journal, which stores recent small changes on the backends. It
+//! turns writes into *patches* with the changed bytes, and later *seals* the patched files, which
+//! means that it commits them as ordinary blocks.
 
 pub(super) mod dirty_ranges;
 pub(super) mod patch;

@@ -1,7 +1,9 @@
 //! Puts a file's uncommitted changes into the journal, as a *patch* with the changed bytes.
 //!
-//! A patch makes a small change durable on the backends without hashing. A file's patches form its
-//! *chain*, which applies to its last committed content, its *base*.
+//! The *journal* is a log of recent changes, which is stored on the backends in *records*. A patch
+//! makes a small change durable there without hashing. A file's patches form its *chain*, which
+//! applies to its last committed content, its *base*. The changed bytes come from the file's
+//! *staging*, the local overlay that holds its uncommitted writes.
 //!
 //! The commit of a journaled file, called *sealing*, uploads every leaf (block of file data) that a
 //! write has touched. The changes of an open file therefore stay in the journal until sealing is
@@ -34,16 +36,18 @@ use crate::vfs::write::staged::Flusher;
 const SMALL_PATCH_BYTES: u64 = 1 << 20;
 /// The limit for a change that fills less than half of the leaves that it touches.
 const SCATTERED_PATCH_BYTES: u64 = 4 << 20;
-/// A file is sealed if that uploads at most this many times the bytes written, or `CHEAP_BYTES`.
+/// A file is sealed if that uploads at most this many times the bytes written.
 const MAX_AMPLIFICATION: u64 = 2;
-const CHEAP_BYTES: u64 = 4 << 20;
-/// The longest time that a change stays in the journal, which the scrub does not read.
-const MAX_AGE: Duration = Duration::from_hours(6);
-/// The time for which a tick waits for a file's lock, before it leaves the file to the next one.
+/// A file is also sealed if that uploads at most this many bytes, however few were written.
+const CHEAP_SEAL_BYTES: u64 = 4 << 20;
+/// The longest time that a change stays only in the journal. It is limited because the scrub, which
+/// verifies the stored copies, does not read the journal.
+const MAX_JOURNALED_AGE: Duration = Duration::from_hours(6);
+/// How long the commit timer waits for a file's lock, before it leaves the file to its next tick.
 const LOCK_WAIT: Duration = Duration::from_millis(100);
 
 /// The result of trying to put a file's changes into the journal.
-pub(crate) enum Patched {
+pub(crate) enum PatchOutcome {
     /// The chain has all of the file's changes.
     Added(Chain),
     /// The committed content must be replicated first.
@@ -70,7 +74,8 @@ component! {
 
 impl Patcher {
     /// Records the file's changes on the local disk, and adds them to the next journal record.
-    pub fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<Patched> {
+    /// `quorum` describes the copies that the caller is going to wait for.
+    pub fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<PatchOutcome> {
         self.patch_node(&handle.node, quorum, |state| self.flusher.sync_bytes_of(handle, state))
     }
 
@@ -80,40 +85,40 @@ impl Patcher {
         node: &Node,
         quorum: &Quorum,
         sync: impl FnOnce(&mut NodeState) -> Result<()>,
-    ) -> Result<Patched> {
+    ) -> Result<PatchOutcome> {
         if node.is_busy() {
-            return Ok(Patched::Busy);
+            return Ok(PatchOutcome::Busy);
         }
 
         let state = &mut *node.state.write();
-        let Some(staging) = state.staging() else { return Ok(Patched::Unsuitable) };
-        // A file with several names has several policies.
+        let Some(staging) = state.staging() else { return Ok(PatchOutcome::Unsuitable) };
+        // A file with several names is not patched, because each name may have another policy.
         if staging.is_empty() || !state.is_dirty() || state.record().nlink != 1 {
-            return Ok(Patched::Unsuitable);
+            return Ok(PatchOutcome::Unsuitable);
         }
 
-        let Some(edit) = state.unjournaled().edit(staging.len(), staging.base_size()) else {
-            return Ok(Patched::Unsuitable);
+        let Some(edit) = state.unjournaled().to_edit(staging.len(), staging.base_size()) else {
+            return Ok(PatchOutcome::Unsuitable);
         };
         if !self.is_suitable(&edit, quorum, state.chain().is_some()) {
-            return Ok(Patched::Unsuitable);
+            return Ok(PatchOutcome::Unsuitable);
         }
 
         // A patch is useless without the content that it applies to.
         if let Some(base) = &state.record().content
             && !self.is_replicated(base, quorum)?
         {
-            return Ok(Patched::NeedsBase);
+            return Ok(PatchOutcome::NeedsBase);
         }
         if let Some(chain) = state.chain()
             && node.pending.is_journaled()
         {
-            return Ok(Patched::Added(chain.clone()));
+            return Ok(PatchOutcome::Added(chain.clone()));
         }
 
         let data = self.read_changed_bytes(state.record(), staging, &edit)?;
 
-        // The local disk comes first: a backend must never have a change that it lacks.
+        // The local disk comes first: a backend must never have a change that the local disk lacks.
         self.record_locally(node, state, sync)?;
         failpoint::reach("journal.patch.staged");
 
@@ -126,7 +131,7 @@ impl Patcher {
         )?;
         state.set_chain(Some(chain.clone()));
         node.pending.update(|changes| changes.journaled = true);
-        Ok(Patched::Added(chain))
+        Ok(PatchOutcome::Added(chain))
     }
 
     /// Returns whether `content` has as many copies as the quorum's policy requires.
@@ -135,7 +140,9 @@ impl Patcher {
         Ok(copies.is_some_and(|copies| copies.have >= copies.want))
     }
 
-    /// Records a file's staged data in the metadata, after a `sync` unless it fits in the record.
+    /// Records a file's staged data in the metadata, so that it survives a crash. Small data is
+    /// stored in the metadata row itself. Otherwise the row refers to the staging file, which
+    /// `sync` makes durable first.
     fn record_locally(
         &self,
         node: &Node,
@@ -197,39 +204,44 @@ impl Patcher {
         is_small && self.journal.takes_data(quorum, bytes, leaf_bytes)
     }
 
-    /// Puts all changes of a file that is due for replication into the journal, if that is much
-    /// cheaper or faster than a commit. Returns false if the file must be committed. One that is
-    /// being synced stays due, and is checked again in the next tick.
+    /// Called by the commit timer for a file that is due for replication. Puts all of its changes
+    /// into the journal, if that is much cheaper or faster than a commit. Returns false if the file
+    /// must be committed now.
+    ///
+    /// It also returns true, without a patch, if the file is locked. The file then stays due, and
+    /// is checked again in the next tick.
     pub fn defer_seal(&self, node: &Node, changes: &Changes, now: Instant) -> Result<bool> {
-        let is_old = now.saturating_duration_since(changes.dirty_since) >= MAX_AGE;
+        let is_old = now.saturating_duration_since(changes.dirty_since) >= MAX_JOURNALED_AGE;
         if is_old || changes.closed.is_some() {
             return Ok(false);
         }
 
         let quorum = Quorum { policy: self.policies.policy_of(node.ino)?, with_metadata: false };
-        if !self.journal.serves(&quorum) {
+        let can_use_journal = self.journal.serves(&quorum);
+        if !can_use_journal {
             return Ok(false);
         }
 
         let Some(state) = node.state.try_read_for(LOCK_WAIT) else { return Ok(true) };
         let Some(staging) = state.staging() else { return Ok(false) };
         let has_other_profile = !state.record().profile.is_empty();
-        let leaves = staging.leaves_to_commit(has_other_profile)?.data.len() as u64;
+        let leaf_count = staging.leaves_to_commit(has_other_profile)?.data.len() as u64;
         drop(state);
-        let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
+        let leaf_bytes = leaf_count * u64::from(self.options.profile.chunk_size);
 
         // After a commit, the file's next `fsync` has to wait until the new content is uploaded.
         // For a file that is being synced while uploads are backlogged, a patch avoids that wait.
-        let would_block = self.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
-        if !would_block && !is_costly_to_upload(leaf_bytes, changes.written) {
+        let would_delay_fsync =
+            self.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
+        if !would_delay_fsync && !is_costly_to_upload(leaf_bytes, changes.written) {
             return Ok(false);
         }
 
         let sync = |state: &mut NodeState| self.flusher.sync_staging(node, state);
         let chain = match self.patch_node(node, &quorum, sync)? {
-            Patched::Added(chain) => chain,
-            Patched::Busy => return Ok(true),
-            Patched::NeedsBase | Patched::Unsuitable => return Ok(false),
+            PatchOutcome::Added(chain) => chain,
+            PatchOutcome::Busy => return Ok(true),
+            PatchOutcome::NeedsBase | PatchOutcome::Unsuitable => return Ok(false),
         };
 
         self.flusher.persisting(|| Ok(self.journal.flush(Some(&chain))?))?;
@@ -243,5 +255,5 @@ impl Patcher {
 
 /// Returns whether the leaves that writes have touched are far larger than those writes.
 pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {
-    leaf_bytes > written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_BYTES)
+    leaf_bytes > written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_SEAL_BYTES)
 }

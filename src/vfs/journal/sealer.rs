@@ -1,9 +1,13 @@
 //! The journal's background work: committing journaled files, and dropping obsolete patches.
 //!
 //! A small change is replicated as a *patch* in a journal *record*, and a file's patches form its
-//! *chain*. *Sealing* is the commit of such a file. Closed files are sealed in batches, so that
-//! they share packs. Open ones are left to the commit timer. A chain is *released* once the sealed
-//! content is replicated, and the next checkpoint then makes its records obsolete.
+//! *chain*. *Sealing* is the commit of such a file, which hashes it into blocks. Closed files are
+//! sealed in batches, so that their blocks are uploaded in the same packs. Open ones are left to
+//! the commit timer. A chain is *released* once the sealed content is replicated. The next
+//! *checkpoint*, a copy of the metadata at one moment, then makes its records obsolete.
+//!
+//! A file's policy has a *level*, the copies that a write waits for, and a *target*, the copies to
+//! keep.
 //!
 //! The same thread writes a record for the changes that no caller has synced.
 
@@ -27,26 +31,28 @@ use crate::vfs::write::commit::Committer;
 use crate::vfs::write::commit_queue::CommitQueue;
 use crate::vfs::write::pending::Changes;
 
+/// The interval between two rounds of the background work.
 const TICK: Duration = Duration::from_millis(250);
-/// Closed files are sealed when none has been closed for `QUIET_PERIOD`, or when they reach a
-/// limit.
+/// Closed files are sealed when none has been closed for this long, or when they reach one of the
+/// three limits below.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
-const BATCH_AGE: Duration = Duration::from_secs(10);
-const BATCH_FILES: usize = 1024;
-const BATCH_BYTES: u64 = 8 << 20;
+const MAX_BATCH_AGE: Duration = Duration::from_secs(10);
+const MAX_BATCH_FILES: usize = 1024;
+const MAX_BATCH_BYTES: u64 = 8 << 20;
 /// The shortest interval between checkpoints that only serve to shorten the journal, or to supply
 /// a backend that has missed some of its records.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which an admin request waits for closed files to be sealed and replicated.
-const SEAL_DEADLINE: Duration = Duration::from_secs(5);
+const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The occasion for releasing chains.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReleaseCause {
-    /// Routine work. A chain stays until every reachable backend has the copy that is due to it.
+    /// Routine work. A chain stays until the sealed content has its target number of copies, or as
+    /// many as the reachable backends can hold.
     Cleanup,
-    /// Newer content is about to be acknowledged. A chain that ends before that content must go, or
-    /// a recovery might return to it.
+    /// A sync is about to report newer content as durable. A chain that lacks some of that
+    /// content's changes must be released, or a recovery might return to the chain's older state.
     Acknowledgement,
 }
 
@@ -55,7 +61,7 @@ component! {
     pub(crate) struct Sealer(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
         /// A wait for the sealing of closed files has timed out.
         sealing_is_slow: AtomicBool = AtomicBool::default(),
-        /// A backend lacks the patches of a released chain, and needs the sealed row instead.
+        /// A backend lacks the patches of a released chain, and needs a checkpoint instead.
         is_checkpoint_due: AtomicBool = AtomicBool::default(),
         chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
         record_source: Arc<RecordSource> = Arc::clone(&shared.namespace.journal),
@@ -102,8 +108,9 @@ impl Sealer {
     /// chains, and writes a checkpoint or a record if one is due.
     fn seal_tick(&self, last_checkpoint: &mut Instant) -> Result<()> {
         let chains = self.chains.all();
-        let must_trim = self.journal.is_large() && self.may_checkpoint(*last_checkpoint);
-        let seal_all = self.journal.take_interrupted() || must_trim;
+        let must_trim_journal = self.journal.is_large() && self.may_checkpoint(*last_checkpoint);
+        let has_backend_dropped_out = self.journal.take_interrupted();
+        let seal_all = has_backend_dropped_out || must_trim_journal;
 
         let mut nodes: Vec<_> = chains.keys().filter_map(|ino| self.nodes.get(*ino)).collect();
         if !seal_all {
@@ -121,9 +128,9 @@ impl Sealer {
         }
         self.release_chains(chains, ReleaseCause::Cleanup)?;
 
-        let fills_gap = self.may_checkpoint(*last_checkpoint)
+        let must_fill_gap = self.may_checkpoint(*last_checkpoint)
             && self.is_checkpoint_due.swap(false, Ordering::Relaxed);
-        if seal_all || fills_gap {
+        if seal_all || must_fill_gap {
             *last_checkpoint = self.clock.instant();
             self.checkpointer.write_local()?;
         }
@@ -142,13 +149,15 @@ impl Sealer {
     }
 
     /// Writes a journal record if the changes that are in no record yet would otherwise exceed the
-    /// batching delay.
+    /// *batching delay*: the shortest time for which a backend is set to gather changes.
     fn record_if_due(&self) -> Result<()> {
         // Called for its side effect: it drops the change times that have been replicated.
         self.journal.lag();
 
         let Some(age) = self.record_source.uncaptured_age() else { return Ok(()) };
         let Some(delay) = self.journal.batching_delay() else { return Ok(()) };
+        // Changes are waiting, so the volume must not count as idle, which would suspend this
+        // thread.
         self.replicator.registry().activity().note();
 
         // Only half of the delay is used, because a file's uploads take the whole delay once more
@@ -165,13 +174,13 @@ impl Sealer {
         let mut nodes = self.nodes.all();
         nodes.retain(|node| node.queued.load(Ordering::Acquire) && !node.pending.is_journaled());
 
-        // The committer evicts a node only if nothing else holds it.
+        // Hold weak references, because the committer evicts a node only if nothing else holds it.
         let nodes: Vec<_> = nodes.into_iter().map(|node| Arc::downgrade(&node)).collect();
         let are_committed =
             || nodes.iter().filter_map(Weak::upgrade).all(|node| node.pending.get().is_none());
-        let mut ended = self.locks.watch_commits();
+        let mut commit_events = self.locks.watch_commits();
         self.commit_queue.expedite();
-        let committed = async { ended.wait_for(|_| are_committed()).await.is_ok() };
+        let committed = async { commit_events.wait_for(|_| are_committed()).await.is_ok() };
         if self.replicator.bridge().wait(TICK, committed).is_err() {
             tracing::debug!("some closed files are left to the next journal record");
         }
@@ -201,7 +210,8 @@ impl Sealer {
         Ok(())
     }
 
-    /// Returns whether a chain may be released; see [`Self::release_chains`].
+    /// Returns whether a chain may be released: its file is deleted, or has been sealed, and any
+    /// sealed content is replicated well enough.
     fn is_obsolete(&self, ino: Ino, chain: &Chain, cause: ReleaseCause) -> Result<bool> {
         let Some(inode) = self.tree.linked_inode(ino)? else { return Ok(true) };
         if !chain.is_sealed(&inode) {
@@ -211,13 +221,13 @@ impl Sealer {
 
         let policy = self.policies.policy_of_locked(&inode)?;
         let Some(copies) = self.journal.progress(&root, &policy)? else { return Ok(false) };
-        // The chain can go once the content has the copies that a write waits for. Unless the chain
-        // is outdated, it also stays until the reachable backends have all copies of the target.
+        // The content must have reached the policy's level. Unless the chain is outdated, the
+        // content also needs its target number of copies, as far as backends are reachable.
         let meets_level = copies.have >= copies.want;
         let is_outdated =
             cause == ReleaseCause::Acknowledgement && !chain.ends_at(inode.size, inode.mtime);
-        let has_due_copies = copies.held >= copies.reachable.min(policy.target.into());
-        Ok(meets_level && (is_outdated || has_due_copies))
+        let has_possible_copies = copies.held >= copies.reachable.min(policy.target.into());
+        Ok(meets_level && (is_outdated || has_possible_copies))
     }
 
     /// Seals the closed files in the journal, and waits briefly until their blocks reach the
@@ -244,7 +254,7 @@ impl Sealer {
             self.release_chains(chains, ReleaseCause::Cleanup)
         };
 
-        match self.replicator.bridge().wait(SEAL_DEADLINE, replicated) {
+        match self.replicator.bridge().wait(SEAL_TIMEOUT, replicated) {
             Ok(Ok(())) => {}
             // The file keeps the failure, and the status reports missing replicas.
             Ok(Err(error)) => tracing::debug!(%error, "cannot seal a journaled file yet"),
@@ -273,15 +283,15 @@ fn awaits_seal(changes: Changes) -> bool {
 /// Returns whether a batch of closed files has reached a limit, or has been quiet for long enough.
 fn is_batch_due_at(files: &[Changes], now: Instant) -> bool {
     let is_quiet = |closed: Instant| now.saturating_duration_since(closed) >= QUIET_PERIOD;
-    files.len() >= BATCH_FILES
-        || files.iter().map(|changes| changes.written).sum::<u64>() >= BATCH_BYTES
-        || files.iter().any(|changes| changes.age(now) >= BATCH_AGE)
+    files.len() >= MAX_BATCH_FILES
+        || files.iter().map(|changes| changes.written).sum::<u64>() >= MAX_BATCH_BYTES
+        || files.iter().any(|changes| changes.age(now) >= MAX_BATCH_AGE)
         || files.iter().all(|changes| changes.closed.is_some_and(is_quiet))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BATCH_AGE, QUIET_PERIOD, is_batch_due_at};
+    use super::{MAX_BATCH_AGE, QUIET_PERIOD, is_batch_due_at};
     use crate::runtime::{Clock, PausedClock};
     use crate::vfs::write::pending::Pending;
 
@@ -300,7 +310,7 @@ mod tests {
 
         close();
         assert!(!is_due());
-        clock.advance(BATCH_AGE);
+        clock.advance(MAX_BATCH_AGE);
         close();
         assert!(is_due());
     }

@@ -2,8 +2,8 @@
 //!
 //! The attributes that a program sees are the stored record, overlaid with what is still in memory:
 //! the size and times of uncommitted writes, and a pending access time. A change of size goes to
-//! the file's staging, like a write. Any other change is stored in the metadata, and then applied
-//! to the open file.
+//! the file's *staging*, which holds its uncommitted data, like a write. Any other change is stored
+//! in the metadata, and then applied to the open file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -47,7 +47,7 @@ const PERMISSION_BITS: u32 = 0o7777;
 
 /// Returns the mode bits that a write or a change of owner clears. Setgid without group execute
 /// marks mandatory locking and grants no privilege, so it is kept (chown(2)).
-const fn privileges(mode: u32) -> u32 {
+const fn privilege_bits(mode: u32) -> u32 {
     let group = if mode & GROUP_EXEC == 0 { 0 } else { SETGID };
     mode & (SETUID | group)
 }
@@ -105,9 +105,9 @@ impl SetAttr {
         inode.gid = self.gid.unwrap_or(inode.gid);
 
         // Linux clears the bits even for root (chown(2)).
-        let is_revoked = self.no_privileges || (self.changes_owner() && self.mode.is_none());
-        if is_revoked && inode.kind == FileKind::File {
-            inode.mode &= !privileges(inode.mode);
+        let clears_privileges = self.no_privileges || (self.changes_owner() && self.mode.is_none());
+        if clears_privileges && inode.kind == FileKind::File {
+            inode.mode &= !privilege_bits(inode.mode);
         }
 
         if let Some(atime) = self.atime {
@@ -191,6 +191,8 @@ component! {
 impl Attributes {
     /// Returns the attributes as readers see them, including uncommitted changes.
     pub fn get(&self, ino: Ino) -> Result<InodeRecord> {
+        // Only a follower, which shows another machine's changes, has a view to hold still. It also
+        // shows the small changes (patches) that the other machine has not committed yet.
         let Some(_view) = self.following.stable_view() else { return self.own_attributes(ino) };
         let mut record = self.own_attributes(ino)?;
         self.following.apply_patches(ino, &mut record);
@@ -222,7 +224,8 @@ impl Attributes {
 
         let mut record = state.record().clone();
         if let Some(staging) = state.staging() {
-            // Until the commit counts the zero leaves, report the allocation on the local disk.
+            // Only the commit finds out which blocks are all zeros. Until then, report the
+            // allocation on the local disk.
             let data_bytes = staging.data_bytes(record.holes)?;
             record.holes = record.size.saturating_sub(data_bytes);
             node.reported_holes.store(record.holes, Ordering::Release);
@@ -294,10 +297,10 @@ impl Attributes {
         {
             state.apply_stored_record(record);
             if let Some(mtime) = set.mtime {
-                self.set_open_mtime(node, &mut state, mtime.unwrap_or(now))?;
+                self.set_mtime_of_open_file(node, &mut state, mtime.unwrap_or(now))?;
             }
         } else {
-            // It may have been opened meanwhile.
+            // The file may have been opened since its node was looked up.
             self.inodes.reload(&[ino])?;
         }
 
@@ -306,12 +309,17 @@ impl Attributes {
 
     /// Gives an open file its new mtime. Its journal patches and the record of its staged data each
     /// store an mtime of their own, which must be updated too.
-    fn set_open_mtime(&self, node: &Node, state: &mut NodeState, mtime: Timestamp) -> Result<()> {
+    fn set_mtime_of_open_file(
+        &self,
+        node: &Node,
+        state: &mut NodeState,
+        mtime: Timestamp,
+    ) -> Result<()> {
         state.set_mtime(mtime);
         if node.pending.is_journaled() {
             self.chains.set_mtime(node.ino, mtime)?;
         } else if state.is_dirty() {
-            // The staged record has an mtime of its own.
+            // Count this as a change, so that the record of the staged data is written again.
             node.pending.note_change(self.clock.instant());
         }
         Ok(())
@@ -319,8 +327,9 @@ impl Attributes {
 
     /// Returns whether a write or a change of owner would clear setuid or setgid.
     pub fn has_privileges(&self, ino: Ino) -> Result<bool> {
-        let is_privileged =
-            |record: &InodeRecord| record.kind == FileKind::File && privileges(record.mode) != 0;
+        let is_privileged = |record: &InodeRecord| {
+            record.kind == FileKind::File && privilege_bits(record.mode) != 0
+        };
         let Some(node) = self.nodes.get(ino) else {
             return Ok(is_privileged(&self.inodes.record(ino)?));
         };
@@ -340,8 +349,9 @@ impl Attributes {
         Ok(())
     }
 
-    /// Returns the space at an inode: that of the local disk or of the backends behind a cache, or
-    /// of the voting stores or an enclosing quota if that is smaller. Never contacts a backend.
+    /// Returns the space that is available at an inode. This is the space of the local disk, unless
+    /// [`Self::remote_free_bytes`] applies, and is limited by any enclosing quotas. Never contacts
+    /// a backend.
     pub fn stat_fs(&self, ino: Ino) -> Result<StatFs> {
         let usage = self.store.usage()?;
         let stats = self.db.stats();
@@ -390,7 +400,8 @@ impl Attributes {
         }
     }
 
-    /// Replaces the flags. The caller has checked the privilege.
+    /// Replaces the flags of chattr(1), which are stored as an extended attribute. The caller has
+    /// checked the privilege.
     pub fn set_flags(&self, ino: Ino, flags: InodeFlags) -> Result<()> {
         if self.inodes.flags(ino)? == flags {
             return Ok(());
@@ -418,22 +429,26 @@ impl Attributes {
     /// enforced.
     pub fn set_quota(&self, ino: Ino, limits: QuotaLimits) -> Result<QuotaUsage> {
         self.access.refuse_read_only(&[ino])?;
-        self.quota.set_quota(ino, limits, self.clock.now(), &mut || {
-            for node in self.nodes.all() {
-                let state = node.state.write();
-                let growth = state.growth_at(state.record().size);
-                if state.is_dirty() && growth != 0 {
-                    let forced = true;
-                    self.quota_meter.stage_growth(node.ino, growth, forced)?;
-                }
-            }
-            Ok(())
-        })?;
+        self.quota.set_quota(ino, limits, self.clock.now(), &mut || self.charge_dirty_files())?;
 
         self.inodes.reload(&[ino])?;
         let quotas = self.quota_meter.quotas_at(ino)?;
         let own = quotas.into_iter().find(|quota| quota.ino == ino);
         own.ok_or_else(|| MetadataError::NotFound.into())
+    }
+
+    /// Charges the quotas for the changes of size that have not been committed yet.
+    fn charge_dirty_files(&self) -> Result<(), MetadataError> {
+        for node in self.nodes.all() {
+            let state = node.state.write();
+            let growth = state.growth_at(state.record().size);
+            if state.is_dirty() && growth != 0 {
+                // The file has grown already, so a quota cannot refuse it.
+                let forced = true;
+                self.quota_meter.stage_growth(node.ino, growth, forced)?;
+            }
+        }
+        Ok(())
     }
 
     pub fn remove_quota(&self, ino: Ino) -> Result<()> {
@@ -450,24 +465,26 @@ impl Attributes {
         self.inodes.reload(&[ino])
     }
 
-    /// Takes from a directory the permissions that `old` lacks, so that nobody gains access while
-    /// it is being restored. Returns whether it had any.
+    /// Prepares a directory to be restored to the state `old`, so that nobody gains access
+    /// meanwhile. Removes the permissions of the group and of others that `old` does not grant, or
+    /// all of them if the owner, group or ACL differs. Returns whether the mode has changed.
     pub fn restrict_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
-        let present = self.inodes.record(ino)?;
+        let current = self.inodes.record(ino)?;
         let has_acl = self.tree.list_xattrs(ino)?.iter().any(|name| name == acl::ACCESS);
-        let list = if has_acl { Some(self.tree.get_xattr(ino, acl::ACCESS)?) } else { None };
-        let saved = old.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, list)| list);
-        let has_same_users =
-            present.uid == old.inode.uid && present.gid == old.inode.gid && list.as_ref() == saved;
+        let current_acl = if has_acl { Some(self.tree.get_xattr(ino, acl::ACCESS)?) } else { None };
+        let old_acl = old.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, list)| list);
+        let has_same_users = current.uid == old.inode.uid
+            && current.gid == old.inode.gid
+            && current_acl.as_ref() == old_acl;
 
-        let removed =
+        let bits_to_clear =
             if has_same_users { GROUP_AND_OTHERS & !old.inode.mode } else { GROUP_AND_OTHERS };
-        if present.mode & removed == 0 {
+        if current.mode & bits_to_clear == 0 {
             return Ok(false);
         }
         self.access.refuse_read_only(&[ino])?;
         let mode =
-            SetAttributes { mode: Some(present.mode & !removed), ..SetAttributes::default() };
+            SetAttributes { mode: Some(current.mode & !bits_to_clear), ..SetAttributes::default() };
         self.inode_editor.set_attributes(ino, &mode)?;
         self.inodes.invalidate_attributes(ino)?;
         Ok(true)

@@ -1,9 +1,12 @@
 //! Directory operations: lookup, create, link, unlink, rename and listing.
 //!
 //! A change of a name is a metadata transaction under its directory's lock. Before the lock is
-//! released, the cached records of the inodes involved are refreshed, and the cached CIDs of the
-//! directory and its ancestors are invalidated. An inode that loses its last name goes to
-//! [`Orphans`], which deletes it once nothing refers to it.
+//! released, the cached records of the inodes involved are refreshed, and the cached CIDs (content
+//! hashes) of the directory and its ancestors are invalidated. An inode that loses its last name
+//! goes to [`Orphans`], which deletes it once nothing refers to it.
+//!
+//! A file is *busy* while a commit or sync holds its lock. A request that would have to wait for
+//! that lock fails early (`refuse_busy`), and is repeated later.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,7 +39,8 @@ use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
 use crate::vfs::write::commit::Committer;
 
-/// Cookies of `.` and `..`; real entries start at 16.
+/// The cookies of `.` and `..`. A *cookie* is the offset at which a listing resumes after an entry.
+/// Those of stored entries start at 16.
 const DOT_COOKIE: u64 = 1;
 const DOT_DOT_COOKIE: u64 = 2;
 /// Entries read per page: slightly more than the 128 short names that fit in a page of the kernel's
@@ -118,8 +122,8 @@ impl Directories {
         self.create_as(self.db.next_ino()?, parent, name, node)
     }
 
-    /// Creates a file that the cluster's previous leader has created as `ino`, and has not
-    /// replicated.
+    /// Repeats a creation that the cluster's previous leader had not replicated, under the same
+    /// inode number. `name` is `None` for a file from `O_TMPFILE`.
     pub fn create_again(
         &self,
         ino: Ino,
@@ -133,14 +137,16 @@ impl Directories {
             return self.create_as(ino, parent, name, node);
         }
 
-        // A file without a name does not keep its directory from being removed.
-        let is_present = self.tree.linked_inode(parent)?.is_some();
-        let parent = if is_present { parent } else { Ino::ROOT };
+        // A file without a name does not keep its directory from being removed, so the directory
+        // may be gone. The root then takes its place.
+        let has_parent = self.tree.linked_inode(parent)?.is_some();
+        let parent = if has_parent { parent } else { Ino::ROOT };
         Ok(self.entries.create_unnamed_as(ino, parent, node)?)
     }
 
     fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
-        let _stripe = self.inodes.lock_directory(parent);
+        let _directory_lock = self.inodes.lock_directory(parent);
+        // Read the cache's versions first, so that a record is not cached if it changes meanwhile.
         let parent_version = self.inode_cache.version(parent);
         let child_version = self.inode_cache.version(ino);
         let created = self.entries.create_as(ino, parent, name, node)?;
@@ -176,7 +182,7 @@ impl Directories {
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord> {
         self.access.refuse_read_only(&[ino, parent])?;
         self.locks.refuse_busy(ino)?;
-        let _stripe = self.inodes.lock_directory(parent);
+        let _directory_lock = self.inodes.lock_directory(parent);
         let old_parent = self.inodes.record(ino)?.parent;
         self.entries.link(ino, parent, name, self.clock.now())?;
         self.inodes.reload(&[ino, parent])?;
@@ -201,7 +207,7 @@ impl Directories {
         self.locks.refuse_busy_name(parent, name)?;
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
-        let _stripe = self.inodes.lock_directory(parent);
+        let _directory_lock = self.inodes.lock_directory(parent);
 
         // The transaction deletes the inode together with its name if `is_unused` says so. That
         // callback locks the inode's cache version until the transaction has ended, so that a
@@ -211,7 +217,7 @@ impl Directories {
             // The callback may be called again, and must then release its earlier lock first.
             version_guard = None;
             version_guard = Some(self.inode_cache.lock(ino));
-            self.nodes.get(ino).is_none() && !self.orphans.has_references()
+            self.nodes.get(ino).is_none() && !self.orphans.has_ever_had_references()
         };
         let unlinked = self.entries.unlink_unused(parent, name, self.clock.now(), is_unused);
         if let Some(mut guard) = version_guard.take()
@@ -233,7 +239,7 @@ impl Directories {
         self.access.refuse_read_only(&[parent])?;
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
-        let _stripe = self.inodes.lock_directory(parent);
+        let _directory_lock = self.inodes.lock_directory(parent);
         let removed = self.entries.rmdir(parent, name, self.clock.now())?;
         self.inodes.reload(&[parent])?;
         self.inodes.invalidate_directory_cids(parent)?;
@@ -249,11 +255,13 @@ impl Directories {
         self.locks.refuse_busy_name(old_parent, old_name)?;
         self.locks.refuse_busy_name(new_parent, new_name)?;
         if matches!(mode, RenameMode::Replace) {
-            self.commit_replacement(old_parent, old_name, new_parent, new_name)?;
+            self.commit_before_replacing(old_parent, old_name, new_parent, new_name)?;
             self.restore_points.before_unlink(new_parent, new_name);
         }
 
-        let _stripes = self.inodes.lock_two_directories(old_parent, new_parent);
+        let _directory_locks = self.inodes.lock_two_directories(old_parent, new_parent);
+        // If the two directories have different replication rules, a background walk has to apply
+        // the new policy to everything that is moved.
         let needs_walk = self.policies.have_different_rules(old_parent, new_parent)?;
         let removed = self.renamer.rename(from, to, mode, self.clock.now(), needs_walk)?;
 
@@ -277,7 +285,7 @@ impl Directories {
     /// Commits a file that is about to replace a non-empty one, as `auto_da_alloc` does on ext4.
     /// Otherwise the rename could become durable first, and a crash would leave an empty file.
     /// If the commit fails, so does the rename, and the target keeps its content.
-    fn commit_replacement(
+    fn commit_before_replacing(
         &self,
         old_parent: Ino,
         old_name: &Name,
@@ -298,19 +306,20 @@ impl Directories {
         }
     }
 
-    /// Passes the entries after `cookie` to `is_full`, until it returns true or the directory ends.
+    /// Passes the entries after `cookie` to `add_entry`, until the directory ends or `add_entry`
+    /// returns true, which means that the reply is full.
     pub fn list_until(
         &self,
         ino: Ino,
         mut cookie: u64,
-        mut is_full: impl FnMut(DirEntry) -> bool,
+        mut add_entry: impl FnMut(DirEntry) -> bool,
     ) -> Result<()> {
         loop {
             let limit = if cookie == 0 { FIRST_PAGE_ENTRIES } else { PAGE_ENTRIES };
             let page = self.read_directory(ino, cookie, limit)?;
             cookie = page.last().map_or(cookie, |entry| entry.cookie);
             let is_last = page.len() < limit;
-            if page.into_iter().any(&mut is_full) || is_last {
+            if page.into_iter().any(&mut add_entry) || is_last {
                 return Ok(());
             }
         }
@@ -356,8 +365,9 @@ impl Directories {
         Ok(ino)
     }
 
-    /// Removes a file or an empty directory without the kernel's knowledge. The kernel would keep
-    /// its references until it needs the memory, so they do not keep the inode alive.
+    /// Removes a file or an empty directory without a kernel request. The kernel's references to
+    /// the inode are dropped too. It would otherwise keep them, and with them the inode, until it
+    /// needs the memory.
     pub fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<()> {
         let entry = self.tree.lookup(parent, name)?;
         match entry.kind {

@@ -1,10 +1,11 @@
 //! Computes the CID of a file, or of a directory tree at one *cut*: a view of the tree at one
 //! moment that includes uncommitted data.
 //!
-//! A file gets its CID from its commit, but a directory's is computed only on request. A walk
-//! builds the directory nodes bottom-up and writes them to the local store. Its results are cached,
-//! so the next walk enters only the directories that have changed. An imported inode keeps its
-//! original CID, which is stored as its *origin*, while it is unchanged.
+//! A CID is an IPFS content identifier, and a [`Link`] is a CID with the sizes that a parent node
+//! stores for it. A file gets its CID from its commit, but a directory's is computed only on
+//! request. A walk builds the directory nodes bottom-up and writes them to the local store. Its
+//! results are cached, so the next walk enters only the directories that have changed. An imported
+//! inode keeps its original CID, which is stored as its *origin*, while it is unchanged.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ use crate::vfs::write::commit::Committer;
 use crate::vfs::write::staged::Flusher;
 
 /// A directory on the stack of a tree walk, whose entries are partly processed.
-struct Frame {
+struct WalkFrame {
     ino: Ino,
     /// The directory's escaped name in its parent, or empty at the top of the walk.
     name: String,
@@ -51,7 +52,7 @@ struct Frame {
     built: Vec<DirectoryEntry>,
 }
 
-impl Frame {
+impl WalkFrame {
     fn new(ino: Ino, name: String) -> Self {
         Self { ino, name, page: Vec::new().into_iter(), after: None, built: Vec::new() }
     }
@@ -110,7 +111,8 @@ impl CidCalculator {
         let cids = Arc::clone(self);
         // The wait for a walk leaves its result here, for the step that follows it.
         let walk_result = Arc::new(Mutex::new(None));
-        let mut is_committed = self.options.read_only;
+        // A file is committed at most once, and never on a read-only mount.
+        let mut skips_commit = self.options.read_only;
         move || {
             if let Some(link) = walk_result.lock().take() {
                 return Ok(Step::Done(link));
@@ -132,8 +134,8 @@ impl CidCalculator {
                 }));
             }
 
-            if !is_committed {
-                is_committed = true;
+            if !skips_commit {
+                skips_commit = true;
                 if let Some(node) = cids.nodes.get(ino) {
                     return Ok(Step::wait(cids.committer.begin_commit(&node)));
                 }
@@ -145,6 +147,7 @@ impl CidCalculator {
 
     /// Returns the link to the committed content of a file or symlink.
     fn committed_link(&self, ino: Ino) -> Result<Link> {
+        // On a follower, the newest data may exist only as patches in the writer's journal.
         if self.following.patched(ino).is_some_and(|file| !file.is_sealed) {
             let text = "the writer has not computed the CID of a changed file yet; try again";
             return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
@@ -155,7 +158,7 @@ impl CidCalculator {
             Some(record) => record,
             None => self.inodes.record(ino)?,
         };
-        self.leaf_link(&view, ino, &record)?.ok_or_else(|| Errno::INVAL.into())
+        self.file_link(&view, ino, &record)?.ok_or_else(|| Errno::INVAL.into())
     }
 
     /// Computes a directory's CID on a thread of its own, which stops if the future is dropped.
@@ -169,7 +172,7 @@ impl CidCalculator {
             let permit = permit.await.map_err(|_| Errno::SHUTDOWN)?;
             let (sender, receiver) = oneshot::channel();
             let walk = move || {
-                let link = cids.cached_link(ino, &|| sender.is_closed());
+                let link = cids.walk_with_cache(ino, &|| sender.is_closed());
                 drop((cids, permit));
                 // The caller may have been interrupted.
                 drop(sender.send(link));
@@ -180,7 +183,7 @@ impl CidCalculator {
     }
 
     /// Computes a directory's link at a new cut, using and filling the cache of directory CIDs.
-    fn cached_link(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link> {
+    fn walk_with_cache(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link> {
         self.committer.commit_closed_files();
         let version = self.directory_cids.version();
         let cut = self.cuts.cut_now(ino)?;
@@ -194,14 +197,14 @@ impl CidCalculator {
         self.walk_tree(&cut.view, ino, scope.as_ref(), &HashSet::new(), is_cancelled)
     }
 
-    /// Returns the CID to show for `ino` at a cut, with all nodes that lead to its files in the
-    /// store.
+    /// Returns the CID to show for `ino` at a cut, and stores the directory nodes that lead to its
+    /// files.
     pub fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
         self.cid_without(cut, ino, &HashSet::new())
     }
 
-    /// Like [`Self::cid_at`], without the files among `unreadable`. A directory among them only
-    /// loses the nodes that it was imported with.
+    /// Like [`Self::cid_at`], but leaves out the files in `unreadable`. A directory in that set is
+    /// not left out: its nodes are built anew, even if it has an origin.
     pub fn cid_without(
         &self,
         cut: &Cut<'_>,
@@ -215,7 +218,7 @@ impl CidCalculator {
                 let never_cancelled = || false;
                 self.walk_tree(&cut.view, ino, cache, unreadable, &never_cancelled)?
             }
-            _ => self.leaf_link(&cut.view, ino, &record)?.ok_or(Errno::INVAL)?,
+            _ => self.file_link(&cut.view, ino, &record)?.ok_or(Errno::INVAL)?,
         };
         Ok(shown_cid(cut.view.origin(ino, &record)?.as_ref(), &link))
     }
@@ -252,7 +255,7 @@ impl CidCalculator {
     }
 
     /// Returns the link to the content of a file or symlink, or `None` for a special file.
-    fn leaf_link(
+    fn file_link(
         &self,
         view: &TreeView<'_>,
         ino: Ino,
@@ -283,7 +286,8 @@ impl CidCalculator {
         })
     }
 
-    /// Returns the link that an inode was imported with, if it is still in that `state`.
+    /// Returns the link that an inode was imported with, if it is unchanged. `state` computes a
+    /// fingerprint of its current content or entries, to compare with the one in its origin.
     fn imported_link(
         &self,
         view: &TreeView<'_>,
@@ -304,13 +308,14 @@ impl CidCalculator {
         Ok(Some(Link { cid, size, tsize: origin.tsize }))
     }
 
-    /// Returns the link to a directory with these entries, and stores any new nodes.
+    /// Returns the link to a directory with these entries, and stores any new nodes. If
+    /// `may_use_origin` is set, an unchanged directory keeps the link that it was imported with.
     fn directory_link(
         &self,
         view: &TreeView<'_>,
         ino: Ino,
         entries: Vec<DirectoryEntry>,
-        has_original_nodes: bool,
+        may_use_origin: bool,
     ) -> Result<Link> {
         let state = || {
             let mut digest = EntriesDigest::default();
@@ -320,7 +325,7 @@ impl CidCalculator {
             digest.state()
         };
         let record = view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
-        if has_original_nodes && let Some(link) = self.imported_link(view, ino, &record, state)? {
+        if may_use_origin && let Some(link) = self.imported_link(view, ino, &record, state)? {
             return Ok(link);
         }
 
@@ -343,6 +348,7 @@ impl CidCalculator {
         unreadable: &HashSet<Ino>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Link> {
+        // The cache version for a directory, or `None` if the cache must not be used for it.
         let version_for =
             |ino| cache.filter(|scope| !scope.excluded.contains(&ino)).map(|scope| scope.version);
         let cached = |ino| self.directory_cids.get_since(ino, version_for(ino)?);
@@ -350,13 +356,13 @@ impl CidCalculator {
             return Ok(link);
         }
 
-        let mut frame = Frame::new(top, String::new());
+        let mut frame = WalkFrame::new(top, String::new());
         let mut ancestors = Vec::new();
         while !is_cancelled() {
             let Some((name, DentryRecord { ino, kind, .. })) = frame.next_entry(view)? else {
                 // The directory has no further entries, so build it and return to its parent.
-                let has_original_nodes = !unreadable.contains(&frame.ino);
-                let link = self.directory_link(view, frame.ino, frame.built, has_original_nodes)?;
+                let may_use_origin = !unreadable.contains(&frame.ino);
+                let link = self.directory_link(view, frame.ino, frame.built, may_use_origin)?;
                 if let Some(version) = version_for(frame.ino) {
                     self.directory_cids.insert(frame.ino, link, version);
                 }
@@ -373,13 +379,13 @@ impl CidCalculator {
                 if unreadable.contains(&ino) {
                     continue;
                 }
-                if let Some(link) = self.leaf_link(view, ino, &view.inode(ino)?)? {
+                if let Some(link) = self.file_link(view, ino, &view.inode(ino)?)? {
                     frame.built.push(DirectoryEntry { name, link });
                 }
             } else if let Some(link) = cached(ino) {
                 frame.built.push(DirectoryEntry { name, link });
             } else {
-                ancestors.push(std::mem::replace(&mut frame, Frame::new(ino, name)));
+                ancestors.push(std::mem::replace(&mut frame, WalkFrame::new(ino, name)));
             }
         }
 
@@ -387,8 +393,8 @@ impl CidCalculator {
     }
 }
 
-/// Returns the CID to show for `link`. A [`Link`] cannot hold a long inline CID, so such a CID
-/// comes from the inode's origin.
+/// Returns the CID to show for `link`. A [`Link`] cannot hold a long inline CID (one that contains
+/// its data), and has a shorter, *narrow* one instead. The long one comes from the inode's origin.
 fn shown_cid(origin: Option<&Origin>, link: &Link) -> WideCid {
     let imported = origin.and_then(Origin::wide_cid);
     imported.filter(|id| id.narrow() == link.cid).unwrap_or_else(|| link.cid.into())

@@ -1,8 +1,12 @@
 //! Operations on regular files: open, read, seek, copy and close.
 //!
 //! An open creates a handle on the inode's in-memory node, which all handles of the file share.
-//! Reads see the node's staged writes on top of its committed content. The release of the last
-//! handle queues the file's commit, or frees the file if it has no name.
+//! Reads see the node's staged (uncommitted) writes on top of its committed content. The release of
+//! the last handle queues the file's commit, or frees the file if it has no name.
+//!
+//! On a *follower*, which shows another machine's changes, a file may be *patched*: its newest data
+//! exists only in that machine's journal. An operation that may wait runs in *steps*, each of which
+//! returns the result, or a future to await before the next step.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -102,20 +106,25 @@ impl OpenFiles {
             }
         }
 
+        // A file in a restore point may be stored as deltas, from which its blocks must be rebuilt.
         let never_cancelled = || false;
         let rebuilt = self.deltas.rebuild_browsed(ino, &never_cancelled)?;
-        self.open_retaining(ino, options, rebuilt)
+        self.create_handle(ino, options, rebuilt)
     }
 
     /// Creates the handle. It keeps the `rebuilt` blocks in the store for as long as it is open.
-    fn open_retaining(
+    fn create_handle(
         &self,
         ino: Ino,
         options: OpenOptions,
         rebuilt: Option<RetainedBlocks>,
     ) -> Result<HandleId> {
+        // After a crash or a recovery, a file cannot be opened while its latest data may be only on
+        // an unreachable backend.
         self.stranded.refuse_held(Some(ino))?;
         self.awaited.refuse(ino)?;
+
+        // On a follower, no update may become visible while the node is loaded.
         let view = self.following.stable_view();
         let node = self.inodes.node(ino)?;
         drop(view);
@@ -181,7 +190,8 @@ impl OpenFiles {
         }
 
         self.read_times.last_reads.note_read(&handle.read_throttle, &state);
-        if state.may_list() {
+        // Cache the list of the file's data blocks, which spares later reads a walk of its DAG.
+        if state.should_list_leaves() {
             let record = state.record().clone();
             drop(state);
             let leaves = self.reader.leaves_of(&record)?;
@@ -212,15 +222,15 @@ impl OpenFiles {
         result
     }
 
-    /// Implements `lseek` with `SEEK_HOLE` if `hole` is set, and otherwise with `SEEK_DATA`.
-    pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64> {
+    /// Implements `lseek` with `SEEK_HOLE` if `to_hole` is set, and otherwise with `SEEK_DATA`.
+    pub fn seek(&self, id: HandleId, offset: u64, to_hole: bool) -> Result<u64> {
         let handle = self.handles.get(id)?;
         if let Some(size) = self.following.patched(handle.node.ino).map(|file| file.chain.size) {
             // A patched file counts as having no holes.
             if offset >= size {
                 return Err(Errno::NXIO.into());
             }
-            return Ok(if hole { size } else { offset });
+            return Ok(if to_hole { size } else { offset });
         }
 
         let state = self.locks.read_node(&handle.node)?;
@@ -228,15 +238,16 @@ impl OpenFiles {
         let found = match state.staging() {
             Some(staging) => {
                 let base = self.reader.base_of(state.record(), staging.original_size());
-                staging.seek(offset, hole, &base)?
+                staging.seek(offset, to_hole, &base)?
             }
             None => match &state.record().content {
                 _ if offset >= size => None,
                 Some(root) => {
                     let link = Link { cid: *root, size, tsize: 0 };
-                    self.reader.seek_content(&link, offset, hole)?
+                    self.reader.seek_content(&link, offset, to_hole)?
                 }
-                None => hole.then_some(offset),
+                // A file without content is one hole.
+                None => to_hole.then_some(offset),
             },
         };
         found.ok_or_else(|| Errno::NXIO.into())
@@ -244,7 +255,7 @@ impl OpenFiles {
 
     /// Copies up to [`MAX_COPY_BYTES`]. An error or a missing block after the first chunk causes a
     /// short copy, and the caller's next request encounters it.
-    fn copy_part(
+    fn copy_range(
         &self,
         from: HandleId,
         from_offset: u64,
@@ -261,6 +272,7 @@ impl OpenFiles {
         // Limit the length up front, so that a copy within one file does not copy its own output.
         let size = source.node.state.read().record().size;
         let len = len.min(size.saturating_sub(from_offset));
+        // A copy of a whole file into an empty one can share its blocks instead.
         if source.node.ino != target.node.ino
             && from_offset == 0
             && to_offset == 0
@@ -280,7 +292,8 @@ impl OpenFiles {
             match self.copy_chunk(from, from_offset + total, to, to_offset + total, chunk) {
                 Ok(0) => break,
                 Ok(copied) => total += copied,
-                // A latched commit failure is reported only once, so it must not be dropped.
+                // The stored failure of an earlier commit is reported only once, so it must not be
+                // dropped.
                 Err(error @ VfsError::Latched(..)) => return Err(error),
                 Err(_) if total > 0 => break,
                 Err(error) => return Err(error),
@@ -350,7 +363,7 @@ impl OpenFiles {
     pub fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle> {
         let ino = handle.node.ino;
         let load = || match self.tree.inode(ino) {
-            // The data of a deleted file survives only if it is in blocks.
+            // The file has been deleted. It stays readable only if all of its data is committed.
             Err(MetadataError::NotFound)
                 if !handle.node.state.read().is_dirty() && old.following.patched(ino).is_none() =>
             {
@@ -361,23 +374,25 @@ impl OpenFiles {
 
         let node = self.nodes.get_or_load(ino, load)?;
         node.opens.fetch_add(1, Ordering::AcqRel);
-        let is_intact = (handle.options.write || handle.may_resume)
+        let may_keep_writing = (handle.options.write || handle.may_resume)
             && !self.following.is_following()
             && node.row().nlink > 0
             && !handle.node.state.read().is_dirty()
             && !handle.node.failures.lock().is_unreported();
 
-        let write = is_intact && !self.access.is_frozen();
+        // Changes are refused while the leader changes. The handle may resume after that.
+        let write = may_keep_writing && !self.access.is_frozen();
         let mut reopened = Handle::new(node, OpenOptions { write, ..handle.options });
         reopened.is_revoked = !write && (handle.options.write || handle.is_revoked);
-        reopened.may_resume = is_intact && !write;
-        if is_intact && handle.unflushed().is_some() {
+        reopened.may_resume = may_keep_writing && !write;
+        if may_keep_writing && handle.unflushed().is_some() {
             reopened.note_change();
         }
         Ok(reopened)
     }
 
-    /// The steps of [`Self::open_file`] for a file that [`Deltas::opens_by_rebuilding`].
+    /// Returns the steps of [`Self::open_file`] for a file whose blocks must first be rebuilt from
+    /// deltas, which may need a download. See [`Deltas::opens_by_rebuilding`].
     pub fn open_rebuilt_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -389,7 +404,7 @@ impl OpenFiles {
         let rebuilt = Arc::new(Mutex::new(None));
         move || {
             if let Some(retained) = rebuilt.lock().take() {
-                return files.open_retaining(ino, options, retained).map(Step::Done);
+                return files.create_handle(ino, options, retained).map(Step::Done);
             }
 
             if options.write || options.truncate {
@@ -415,7 +430,8 @@ impl OpenFiles {
         }
     }
 
-    /// Returns whether the handle appends to a file that permits nothing else.
+    /// Returns whether the handle appends to an append-only file. A file whose flags cannot be read
+    /// counts as append-only.
     pub fn may_only_append(&self, id: HandleId) -> bool {
         let Ok(handle) = self.handles.get(id) else { return false };
         handle.options.write
@@ -435,8 +451,9 @@ impl OpenFiles {
         let node = NewNode { now: self.clock.now(), ..node };
         let created = self.entries.create_unnamed(parent, &node)?;
         let ino = created.ino;
-        let id =
-            self.open_file(ino, options).inspect_err(|_| self.orphans.release_forgotten(ino))?;
+        let id = self
+            .open_file(ino, options)
+            .inspect_err(|_| self.orphans.release_orphan_or_log(ino))?;
         self.handles.get(id)?.node.linkable.store(linkable, Ordering::Release);
         self.orphans.add_reference(ino);
         Ok(UnnamedFile { ino, record: created.inode, handle: id })
@@ -454,7 +471,7 @@ impl OpenFiles {
         let files = Arc::clone(self);
         let fetched = FetchedBlocks::default();
         move || {
-            let copy = || files.copy_part(from, from_offset, to, to_offset, len);
+            let copy = || files.copy_range(from, from_offset, to, to_offset, len);
             files.fetch.with_fetched(&fetched, copy)
         }
     }

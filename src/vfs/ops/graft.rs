@@ -51,7 +51,7 @@ impl Drop for Making {
 
 impl Making {
     /// Creates an inode with extended attributes and content. The content's blocks must already be
-    /// durable in the store.
+    /// durable in the store. `times` is applied last, and may also set the mode and owner.
     ///
     /// # Errors
     /// `Exists` if the name is taken, or a metadata error.
@@ -73,8 +73,9 @@ impl Making {
         let mode =
             if has_acl || times.mode.is_some() { node.mode & !GROUP_AND_OTHERS } else { node.mode };
         let created = grafts.entries.create(parent, name, &NewNode { mode, ..node.clone() })?;
-        let filled = grafts.fill_graft(&created, node, times.gid, xattrs, content);
-        if let Err(error) = filled {
+        let initialized = grafts.initialize_inode(&created, node, times.gid, xattrs, content);
+        // Remove the incomplete inode again.
+        if let Err(error) = initialized {
             let removed = match node.kind {
                 FileKind::Directory => grafts.entries.rmdir(parent, name, node.now)?,
                 _ => grafts.entries.unlink(parent, name, node.now)?,
@@ -91,8 +92,8 @@ impl Making {
         Ok(created.ino)
     }
 
-    /// Records the CID that an inode was imported with. A directory also gets the block file of
-    /// its own nodes, which must be durable in the store.
+    /// Records the CID that an inode was imported with. For a directory, `blocks` is a file that
+    /// holds its original DAG nodes, which must be durable in the store.
     pub(crate) fn set_origin(
         &self,
         ino: Ino,
@@ -119,7 +120,7 @@ impl Making {
         self.grafts.policies.set_policy_text(ino, policy.as_bytes())
     }
 
-    /// Gives content to a file that was grafted without, and then sets its attributes.
+    /// Gives content to a file that was grafted without any, and then sets its attributes.
     pub(crate) fn fill(
         &self,
         ino: Ino,
@@ -135,7 +136,8 @@ impl Making {
     }
 
     /// Copies the owner, mode and extended attributes of `old` to the new inode that will replace
-    /// it. As after a write by an ordinary user, the new content does not run with its rights.
+    /// it. Setuid, setgid and file capabilities are left out, just as a write by an ordinary user
+    /// would clear them.
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
@@ -193,7 +195,7 @@ impl Grafts {
         Making { grafts: Arc::clone(self), scope }
     }
 
-    /// Builds the commit that gives `content` to an existing inode now.
+    /// Builds the commit that gives `content` to an existing inode, with the current time.
     fn content_commit(&self, ino: Ino, content: &GraftContent) -> Result<ContentCommit> {
         let record = self.tree.inode(ino)?;
         self.builder.content_commit(ino, &record, content, self.clock.now())
@@ -224,7 +226,7 @@ impl Grafts {
     }
 
     /// Gives a new inode its group, extended attributes and content.
-    fn fill_graft(
+    fn initialize_inode(
         &self,
         created: &Created,
         node: &NewNode,
@@ -275,7 +277,7 @@ impl Making {
         self.copy_from(&view, top, parent, name, &mut Restoration::default(), progress)
     }
 
-    /// Like [`Making::copy_tree`], from any view.
+    /// Like [`Making::copy_tree`], but copies from any view of the tree, such as a restore point.
     pub(crate) fn copy_from(
         &self,
         view: &TreeView<'_>,
@@ -290,6 +292,7 @@ impl Making {
         let now = grafts.clock.now();
         let copied =
             grafts.snapshot_trees.copy_from(view, top, parent, name, restoration, now, progress);
+        // A copy that has failed may have changed the directory too.
         grafts.inodes.reload(&[parent])?;
         grafts.inodes.invalidate_directory_cids(parent)?;
         let (ino, counts) = copied?;

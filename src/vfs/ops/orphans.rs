@@ -1,8 +1,9 @@
 //! The lifetime of inodes without a name: unlinked ones, and those made by `O_TMPFILE`.
 //!
-//! An orphan is deleted when it has neither an open handle nor a kernel reference. Whichever of
-//! the two goes last calls [`Orphans::release_orphan`]. The next mount deletes what a crash left.
-//! In a cluster, an orphan that another node has open is *kept* for the next leader.
+//! An orphan is deleted when it has neither an open handle nor a kernel reference. Whichever of the
+//! two goes last calls [`Orphans::release_orphan`]. The next mount deletes what a crash left. In a
+//! cluster, an orphan that another node has open is *kept*: the metadata lists it, so that it is
+//! not deleted and that node can reopen it on the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -57,6 +58,8 @@ impl Orphans {
     pub fn lookup_referenced(&self, parent: Ino, name: &Name) -> Result<ReferencedInode> {
         for _ in 0..LOOKUP_ATTEMPTS {
             let ino = self.tree.lookup(parent, name)?.ino;
+            // If the inode has lost its name since the lookup, the name may belong to another one
+            // now.
             if let Some(record) = self.reference(ino)? {
                 return Ok(ReferencedInode { ino, record });
             }
@@ -66,7 +69,8 @@ impl Orphans {
 
     /// Takes a kernel reference to an inode and returns its attributes, unless it has no name.
     pub fn reference(&self, ino: Ino) -> Result<Option<InodeRecord>> {
-        // In this order, a concurrent removal either sees the reference or is seen here.
+        // Take the reference before reading the record. A concurrent removal then either sees the
+        // reference, or is seen here.
         self.references.add(ino);
         let result = match self.attributes.get(ino) {
             Ok(record) if record.nlink > 0 => return Ok(Some(record)),
@@ -85,20 +89,20 @@ impl Orphans {
     /// Drops kernel references (FORGET).
     pub fn forget(&self, ino: Ino, references: u64) {
         if self.references.remove(ino, references) {
-            self.release_forgotten(ino);
+            self.release_orphan_or_log(ino);
         }
     }
 
     /// Drops all kernel references; an unmount sends no FORGET.
     pub fn forget_all(&self) {
         for ino in self.references.clear() {
-            self.release_forgotten(ino);
+            self.release_orphan_or_log(ino);
         }
     }
 
     /// Calls [`Self::release_orphan`] and only logs a failure, because FORGET has no reply that
     /// could carry an error.
-    pub fn release_forgotten(&self, ino: Ino) {
+    pub fn release_orphan_or_log(&self, ino: Ino) {
         if let Err(error) = self.release_orphan(ino) {
             tracing::warn!(%ino, %error, "cannot delete an unlinked inode; the next mount retries");
         }
@@ -113,8 +117,9 @@ impl Orphans {
         self.release_orphan(removed.ino)
     }
 
-    /// Frees the reserved space if the disk is full. The removal's own commit may succeed without
-    /// it, but not the garbage collection that returns the space.
+    /// Frees the disk space that is held in reserve, if the disk is full. Call it before a removal.
+    /// The removal itself may succeed without that space, but the garbage collection that reclaims
+    /// its blocks would not.
     pub fn release_reserve_if_full(&self) {
         space_reserve(self.store.root()).release_if_full();
     }
@@ -141,6 +146,7 @@ impl Orphans {
                 return Ok(());
             }
 
+            // A snapshot or restore point in progress may still need the uncommitted data.
             self.captures.before_change(ino, &mut state);
             if let Some(staging) = state.take_staging() {
                 self.budget.account_dirty_bytes(&mut state);
@@ -160,8 +166,9 @@ impl Orphans {
         Ok(())
     }
 
-    /// Deletes what was kept for the other nodes of a cluster. A writer that does not serve their
-    /// mounts calls this first, because they cannot resume after its changes.
+    /// Forgets the other nodes of a cluster, and deletes the orphans that were kept for them. A
+    /// writer that does not serve their mounts calls this first, because they cannot resume after
+    /// its changes.
     pub fn forget_clients(&self) -> Result<()> {
         let kept = self.clients.kept_files()?;
         self.clients.clear()?;
@@ -169,7 +176,7 @@ impl Orphans {
     }
 
     /// Returns whether a kernel has ever taken a reference to any inode.
-    pub fn has_references(&self) -> bool {
+    pub fn has_ever_had_references(&self) -> bool {
         self.references.in_use()
     }
 

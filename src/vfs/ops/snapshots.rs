@@ -1,4 +1,7 @@
 //! Creates snapshots and removes them.
+//!
+//! A snapshot is a read-only copy of a directory tree, which shares its files' content. It is made
+//! from a *cut*: a view of the tree at one moment that includes uncommitted data.
 
 use std::sync::Arc;
 
@@ -50,13 +53,15 @@ impl Snapshots {
     ) -> Result<SnapshotNote, VfsError> {
         self.access.refuse_read_only(&[top])?;
         let cut = self.cuts.cut(top)?;
-        let roots = self.cuts.keep_sealed(&cut)?;
+        // Make the uncommitted data in the cut durable, so that the snapshot can refer to it.
+        let new_contents = self.cuts.keep_sealed(&cut)?;
+
         let path = self.tree.path_of(top)?.ok_or(MetadataError::NotFound)?;
         let path = printable_path(&path);
         let created =
             self.snapshot_trees.create_snapshot_of(&cut.view, name, top, &path, cut.time, progress);
-        self.replicator.submit(&roots);
-        self.snapshots_changed();
+        self.replicator.submit(&new_contents);
+        self.invalidate_snapshots_directory();
 
         let created = created?;
         self.db.persist()?;
@@ -68,19 +73,20 @@ impl Snapshots {
         self.access.refuse_read_only(&[])?;
         let top = self.tree.lookup(Ino::SNAPSHOTS, name)?.ino;
         let in_snapshot = |ino: &Ino| ino.is_same_snapshot(top);
-        if self.handles.has_inode(in_snapshot) {
+        if self.handles.is_any_open(in_snapshot) {
             return Err(Errno::BUSY.into());
         }
 
         let removed = self.snapshot_trees.remove_snapshot(name, self.clock.now());
         self.inode_cache.remove_matching(in_snapshot);
         self.directory_cids.remove_matching(in_snapshot);
-        self.snapshots_changed();
+        self.invalidate_snapshots_directory();
         removed?;
         Ok(self.db.persist()?)
     }
 
-    fn snapshots_changed(&self) {
+    /// Drops all that is cached about the directory that lists the snapshots.
+    fn invalidate_snapshots_directory(&self) {
         self.inode_cache.invalidate(Ino::SNAPSHOTS);
         self.directory_cids.remove(Ino::SNAPSHOTS);
         self.kernel.invalidate_listing(Ino::SNAPSHOTS);

@@ -2,15 +2,16 @@
 //! requires.
 //!
 //! A sync runs in *steps*: each either finishes it, or returns a future to await before the next.
-//! Its *quorum* says which copies it has to wait for.
+//! The policy's *level* says how many copies of the data it waits for. Its *quorum* adds whether it
+//! also waits for the required copies of the metadata, as an `fsync` does.
 //!
 //! Small changes go into a *record* of the replicated journal, as a *patch*; a file's patches form
-//! its *chain*. Otherwise the file is committed, and the sync waits for its replicas and then for
-//! its name.
+//! its *chain*. Otherwise the file is *committed*, which hashes it into blocks. The sync then waits
+//! for the replicas of those blocks, and after that for the metadata with the file's name. Metadata
+//! is replicated in a record, or else in a *checkpoint*, a copy of it at one moment.
 //!
-//! Such a sync waits for the current content. If another writer's commit replaces the content
-//! meanwhile, the sync waits for the new one, because the metadata that it makes durable refers to
-//! the newest content.
+//! If another writer's commit replaces the content meanwhile, the sync also waits for the new
+//! content, because the metadata that it makes durable refers to the newest one.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -34,7 +35,7 @@ use crate::vfs::base::locks::FileLocks;
 use crate::vfs::base::policies::Policies;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::handle::{Handle, HandleId, HandleTable};
-use crate::vfs::journal::patch::{Patched, Patcher};
+use crate::vfs::journal::patch::{PatchOutcome, Patcher};
 use crate::vfs::journal::sealer::{ReleaseCause, Sealer};
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
@@ -52,12 +53,12 @@ const NO_FILE_DATA: u64 = 0;
 /// The progress of a sync.
 enum Stage {
     Begin,
-    /// The content is committed.
+    /// The commit has been started. It has ended by the time of the next step.
     Committed,
     /// The changes are in a journal record.
     Journaled(RecordWait),
-    /// The content is replicated, and the name follows.
-    Naming(NameSync),
+    /// The content is replicated, and the metadata with the file's name is next.
+    SyncingMetadata(MetadataSync),
 }
 
 /// A `close` or `fsync` in progress.
@@ -66,10 +67,10 @@ struct SyncRequest {
     handle: Arc<Handle>,
     quorum: Quorum,
     stage: Stage,
-    /// The root whose replicas were last waited for.
+    /// The root CID of the content whose replicas were last waited for.
     awaited_root: Option<Cid>,
     /// The number of contents whose replicas have been waited for.
-    rounds: u32,
+    content_waits: u32,
     /// The number of waits for a commit or another sync that held the file's lock.
     busy_waits: u32,
 }
@@ -164,7 +165,7 @@ impl Syncs {
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<(), VfsError>> + Send + use<> {
         let syncs = Arc::clone(self);
-        let mut names = NameSync::Begin;
+        let mut metadata_sync = MetadataSync::Begin;
         let mut quorum = None;
         move || {
             if syncs.following.is_following() {
@@ -177,11 +178,15 @@ impl Syncs {
                     slot.insert(Quorum { policy, with_metadata: true })
                 }
             };
-            names.step(&syncs, quorum)
+            metadata_sync.step(&syncs, quorum)
         }
     }
 
-    /// Waits for the data at and below `ino`, calls `before_metadata`, and waits for the metadata.
+    /// Syncs a whole tree: waits for the data at and below `ino`, calls `before_metadata`, and
+    /// waits for the metadata. Returns the worst outcome of those waits.
+    ///
+    /// `patience` selects the moment from which their deadlines count. `progress` receives the
+    /// number of inodes synced, and the number found so far.
     pub fn sync_with(
         &self,
         ino: Ino,
@@ -238,7 +243,8 @@ impl Syncs {
         Ok(self.policies.policy_of(ino)?.wait_on == WaitOn::Close)
     }
 
-    /// Returns whether a close at `ino` also waits for the names.
+    /// Returns whether a close at `ino` waits, and uses the journal, so that it makes the name
+    /// durable too.
     pub fn journals_on_close(&self, ino: Ino) -> Result<bool> {
         let policy = self.policies.policy_of(ino)?;
         Ok(policy.wait_on == WaitOn::Close
@@ -259,7 +265,7 @@ impl Syncs {
 
     /// Returns a function that turns a failed wait for `bytes` of file data into ENOSPC, if full
     /// backends are the cause.
-    fn full_backend_mapper(
+    fn no_space_mapper(
         &self,
         quorum: &Quorum,
         bytes: u64,
@@ -269,16 +275,18 @@ impl Syncs {
         move |error| replicator.voter_space().explain(error, &policy, bytes)
     }
 
-    /// Records staged data without hashing it. A small file or append is stored in the record;
-    /// other data is synced and the record points to it.
+    /// Records the file's staged (uncommitted) data in the local metadata, without hashing it. A
+    /// small file or append is stored in the metadata row itself. Other data is synced to its
+    /// staging file, and the row refers to that.
     ///
-    /// Returns false if the data is in memory and the file was not synced before. Most such files
-    /// are written once, and a batched commit is cheaper than a staging file of their own.
-    fn sync_staged(&self, handle: &Handle) -> Result<bool> {
+    /// Returns false if the file should be committed instead: it has no staged data, or the data is
+    /// in memory, too large for the row, and was not synced before. Most such files are written
+    /// once, and a batched commit is cheaper than a staging file of their own.
+    fn try_record_staged(&self, handle: &Handle) -> Result<bool> {
         let node = &handle.node;
         let mut state = node.state.write();
         let was_synced = state.note_sync();
-        let is_row = state.staging().is_some_and(Staging::is_row);
+        let is_inlined = state.staging().is_some_and(Staging::is_row);
         if !state.staging().is_some_and(Staging::fits_record) {
             if state.staging().is_none_or(|staging| !was_synced && staging.is_in_memory()) {
                 return Ok(false);
@@ -292,7 +300,7 @@ impl Syncs {
         failpoint::reach("vfs.fsync.recorded");
         self.budget.account_dirty_bytes(&mut state);
         drop(state);
-        if is_row && !was_synced {
+        if is_inlined && !was_synced {
             self.committer.commit_later(node);
         }
         Ok(true)
@@ -310,7 +318,7 @@ impl SyncRequest {
             quorum,
             stage: Stage::Begin,
             awaited_root: None,
-            rounds: 0,
+            content_waits: 0,
             busy_waits: 0,
         })
     }
@@ -353,12 +361,12 @@ impl SyncRequest {
             }
 
             let needs_no_backend =
-                self.is_local() || self.syncs.journal.is_met_locally(&self.quorum);
+                self.needs_only_local_disk() || self.syncs.journal.is_met_locally(&self.quorum);
             if needs_no_backend && self.handle.options.write {
                 self.note_unreplicated()?;
             }
 
-            if self.is_local() && self.syncs.sync_staged(&self.handle)? {
+            if self.needs_only_local_disk() && self.syncs.try_record_staged(&self.handle)? {
                 self.syncs.flusher.persist()?;
                 self.syncs.checkpointer.note_local_sync();
                 return self.complete();
@@ -375,7 +383,7 @@ impl SyncRequest {
     fn seal(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             self.quorum.with_metadata = true;
-            return Ok(self.commit());
+            return Ok(self.start_commit());
         }
         match self.replicate()? {
             Step::Done(()) => self.complete(),
@@ -391,8 +399,10 @@ impl SyncRequest {
                 Stage::Journaled(wait) => {
                     match wait.receipt() {
                         Receipt::Stored => {}
+                        // The record has missed its deadline, which the policy accepts.
                         Receipt::Late => self.syncs.committer.commit_later(&self.handle.node),
-                        Receipt::Refused => return Ok(self.commit()),
+                        // The journal cannot meet the quorum, so replicate blocks instead.
+                        Receipt::Refused => return Ok(self.start_commit()),
                     }
                     return Ok(Step::Done(()));
                 }
@@ -401,13 +411,15 @@ impl SyncRequest {
                         return Ok(wait);
                     }
 
-                    if !self.prepare_naming()? {
+                    if !self.prepare_metadata_sync()? {
                         return Ok(Step::Done(()));
                     }
-                    self.stage = Stage::Naming(NameSync::Begin);
+                    self.stage = Stage::SyncingMetadata(MetadataSync::Begin);
                 }
-                Stage::Naming(names) => match names.step(&self.syncs, &self.quorum)? {
-                    Step::Done(()) if self.is_replaced() => self.stage = Stage::Committed,
+                Stage::SyncingMetadata(metadata_sync) => match metadata_sync
+                    .step(&self.syncs, &self.quorum)?
+                {
+                    Step::Done(()) if self.is_content_replaced() => self.stage = Stage::Committed,
                     next => return Ok(next),
                 },
             }
@@ -416,20 +428,23 @@ impl SyncRequest {
 
     /// Does the local work that follows the replication of the content. Returns whether the file's
     /// name must be replicated too.
-    fn prepare_naming(&self) -> Result<bool> {
+    fn prepare_metadata_sync(&self) -> Result<bool> {
         let ino = self.handle.node.ino;
         let chain = self.syncs.chains.get(ino).map(|chain| (ino, chain));
         self.syncs.sealer.release_chains(chain, ReleaseCause::Acknowledgement)?;
 
         // Without a journal, a checkpoint for each `close` would cost too much.
         if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
-            if self.is_local() {
+            if self.needs_only_local_disk() {
                 self.syncs.flusher.persist()?;
             }
             return Ok(false);
         }
 
-        if self.awaited_root.is_none() && self.quorum.with_metadata && !self.is_local() {
+        // If the file is empty, mark that as deliberate, so that a recovery does not fall back on
+        // its earlier content.
+        if self.awaited_root.is_none() && self.quorum.with_metadata && !self.needs_only_local_disk()
+        {
             self.syncs.catalog.settle_empty(ino)?;
         }
         Ok(true)
@@ -437,24 +452,25 @@ impl SyncRequest {
 
     /// Puts the file's changes into the journal if it can, and otherwise starts a commit.
     fn journal_or_commit(&mut self) -> SyncStep {
-        if self.is_local() || !self.syncs.journal.serves(&self.quorum) {
-            return Ok(self.commit());
+        if self.needs_only_local_disk() || !self.syncs.journal.serves(&self.quorum) {
+            return Ok(self.start_commit());
         }
 
         let mut commits = self.syncs.locks.watch_commits();
         match self.syncs.patcher.patch(&self.handle, &self.quorum)? {
-            Patched::Added(chain) => {
+            PatchOutcome::Added(chain) => {
                 let wait = RecordWait::default();
                 self.stage = Stage::Journaled(wait.clone());
                 wait.begin(&self.syncs, &self.quorum, Some(&chain))
             }
-            Patched::NeedsBase => match self.wait_for_replicas()? {
+            // The committed content beneath the patch must be replicated first.
+            PatchOutcome::NeedsBase => match self.wait_for_replicas()? {
                 Some(wait) => Ok(wait),
-                None => Ok(self.commit()),
+                None => Ok(self.start_commit()),
             },
             // Wait for the file's lock and try again. A commit instead would upload every leaf that
             // the file's earlier patches have touched.
-            Patched::Busy if self.busy_waits < MAX_ROUNDS => {
+            PatchOutcome::Busy if self.busy_waits < MAX_ROUNDS => {
                 self.busy_waits += 1;
                 let node = Arc::clone(&self.handle.node);
                 Ok(Step::wait(async move {
@@ -463,11 +479,11 @@ impl SyncRequest {
                     Ok(())
                 }))
             }
-            Patched::Busy | Patched::Unsuitable => Ok(self.commit()),
+            PatchOutcome::Busy | PatchOutcome::Unsuitable => Ok(self.start_commit()),
         }
     }
 
-    fn is_local(&self) -> bool {
+    fn needs_only_local_disk(&self) -> bool {
         self.quorum.policy.level == Level::LocalDurability
     }
 
@@ -487,7 +503,8 @@ impl SyncRequest {
         self.handle.node.linkable.load(Ordering::Acquire)
     }
 
-    /// Completes a sync. Later closes need not report an earlier interruption.
+    /// Completes a sync, unless another writer has taken over the volume. Later closes need not
+    /// report an earlier interruption.
     fn complete(&self) -> SyncStep {
         self.syncs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
         self.handle.interrupted.store(false, Ordering::Release);
@@ -495,7 +512,7 @@ impl SyncRequest {
     }
 
     /// Queues the file's commit, and returns the wait for it.
-    fn commit(&mut self) -> Step<(), VfsError> {
+    fn start_commit(&mut self) -> Step<(), VfsError> {
         self.stage = Stage::Committed;
         let handle = Arc::clone(&self.handle);
         let committed = self.syncs.committer.begin_commit(&handle.node);
@@ -516,21 +533,21 @@ impl SyncRequest {
 
     /// Returns whether the file's content differs from the one last waited for, as after another
     /// writer's commit.
-    fn is_replaced(&self) -> bool {
-        !self.is_local() && self.content() != self.awaited_root
+    fn is_content_replaced(&self) -> bool {
+        !self.needs_only_local_disk() && self.content() != self.awaited_root
     }
 
     /// Returns a wait for the replicas of the file's current content, or `None` if no wait is
     /// needed.
     fn wait_for_replicas(&mut self) -> Result<Option<Step<(), VfsError>>> {
-        if !self.is_replaced() {
+        if !self.is_content_replaced() {
             return Ok(None);
         }
 
         self.awaited_root = self.content();
         let Some(root) = self.awaited_root else { return Ok(None) };
-        self.rounds += 1;
-        if self.rounds > MAX_ROUNDS {
+        self.content_waits += 1;
+        if self.content_waits > MAX_ROUNDS {
             self.accept_unreplicated()?;
             return Ok(None);
         }
@@ -538,7 +555,7 @@ impl SyncRequest {
         let level = self.syncs.replicator.level_of_write(&root, &self.quorum.policy);
         let record = self.handle.node.row();
         let data_bytes = record.size.saturating_sub(record.holes);
-        let map_error = self.syncs.full_backend_mapper(&self.quorum, data_bytes);
+        let map_error = self.syncs.no_space_mapper(&self.quorum, data_bytes);
         Ok(Some(Step::wait(async move {
             level.await.map_err(map_error)?;
             failpoint::reach("vfs.fsync.replicated");
@@ -564,7 +581,7 @@ impl SyncRequest {
 /// The result of one step of a sync.
 pub(crate) type SyncStep = Result<Step<(), VfsError>>;
 
-/// The outcome of a wait for a record, for the step that follows it.
+/// A wait for a journal record. Clones share its outcome, which the step after the wait reads.
 #[derive(Clone, Default)]
 struct RecordWait {
     /// Set when the wait has ended.
@@ -578,7 +595,7 @@ impl RecordWait {
         let journal = Arc::clone(&syncs.journal);
         let quorum = quorum.clone();
         let outcome = self.clone();
-        let map_error = syncs.full_backend_mapper(&quorum, NO_FILE_DATA);
+        let map_error = syncs.no_space_mapper(&quorum, NO_FILE_DATA);
         Ok(Step::wait(async move {
             let receipt = journal.wait(ticket, &quorum).await.map_err(map_error)?;
             outcome.receipt.get_or_init(|| receipt);
@@ -593,13 +610,13 @@ impl RecordWait {
 }
 
 /// Makes the metadata as durable as a quorum requires: with a record, or else with a checkpoint.
-enum NameSync {
+enum MetadataSync {
     Begin,
     Journaled(RecordWait),
     Done,
 }
 
-impl NameSync {
+impl MetadataSync {
     pub fn step(&mut self, syncs: &Syncs, quorum: &Quorum) -> SyncStep {
         match std::mem::replace(self, Self::Done) {
             Self::Begin if syncs.journal.serves(quorum) => {
@@ -619,8 +636,8 @@ fn checkpoint(syncs: &Syncs, quorum: &Quorum) -> SyncStep {
     let recorded = syncs.flusher.persisting(|| Ok(syncs.checkpointer.record(&quorum.policy)?))?;
     let Some(sequence) = recorded else { return Ok(Step::Done(())) };
 
-    let reached = syncs.checkpointer.reached(sequence, &quorum.policy);
-    let map_error = syncs.full_backend_mapper(quorum, NO_FILE_DATA);
-    // A checkpoint that is only queued is reported through the volume's status.
-    Ok(Step::wait(async move { Ok(reached.await.map(drop).map_err(map_error)?) }))
+    let replicated = syncs.checkpointer.reached(sequence, &quorum.policy);
+    let map_error = syncs.no_space_mapper(quorum, NO_FILE_DATA);
+    // The outcome is dropped: the volume's status reports a checkpoint that is only queued.
+    Ok(Step::wait(async move { Ok(replicated.await.map(drop).map_err(map_error)?) }))
 }

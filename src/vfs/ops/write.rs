@@ -2,8 +2,10 @@
 //!
 //! A change goes into the file's *staging*, an overlay that leaves the committed content (its
 //! *base*) as it is until the next commit. It runs under the file's state lock, and charges any
-//! growth to the quotas before it is applied. Sharing content is the exception: it commits another
-//! file's root CID directly.
+//! growth to the quotas before it is applied. Its range is noted as *unjournaled*, so that a sync
+//! can replicate just those bytes, as a patch in the journal.
+//!
+//! Sharing content is the exception: it commits another file's root CID directly.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -97,32 +99,34 @@ impl FileWriter {
         let must_append = handle.options.append && flags.append_only;
         let is_append = must_append || appends.unwrap_or(handle.options.append);
         let offset = if is_append { state.record().size } else { offset };
-        self.write_to(&handle, &mut state, offset, data)
+        self.write_locked(&handle, &mut state, offset, data)
     }
 
     /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
-    /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
-    /// report. The immutable flag is ignored too, because the pages may be older than it.
+    /// mapped handle, so append mode is ignored, and the failure of an earlier commit is left for a
+    /// system call to report. The immutable flag is ignored too, because the pages may have been
+    /// modified before it was set.
     pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64> {
         let handle = self.handles.get(id)?;
         if handle.is_revoked {
             return Err(Errno::ROFS.into());
         }
         let mut state = self.locks.write_node(&handle.node)?;
-        self.write_to(&handle, &mut state, offset, data)
+        self.write_locked(&handle, &mut state, offset, data)
     }
 
     /// Writes to a file whose `state` the caller has locked, and returns its new size.
-    fn write_to(
+    fn write_locked(
         &self,
         handle: &Handle,
         state: &mut NodeState,
         offset: u64,
         data: &[u8],
     ) -> Result<u64> {
-        let cost = self.budget.cost_of(state, offset, data.len() as u64);
-        self.backpressure.refuse_until_evicted(cost)?;
-        self.budget.admit(cost)?;
+        let space_needed = self.budget.cost_of(state, offset, data.len() as u64);
+        // If the cache must free space first, this aborts the write, which is repeated later.
+        self.backpressure.refuse_until_evicted(space_needed)?;
+        self.budget.admit(space_needed)?;
 
         let end = offset.saturating_add(data.len() as u64);
         let len = end.max(state.record().size);
@@ -158,11 +162,13 @@ impl FileWriter {
         }
 
         let is_new_staging = state.staging().is_none();
-        let staging = state
-            .staging_or(|| self.store.stage(node.ino, record.size, self.budget.staging_options()));
+        let staging = state.staging_or_create(|| {
+            self.store.stage(node.ino, record.size, self.budget.staging_options())
+        });
         let base = self.reader.base_of(&record, staging.original_size());
 
-        // Spill first: a failure after the change would leave it partly applied.
+        // If memory is short, move the staging to disk. Do that first, because a failure after the
+        // change would leave it partly applied.
         let in_memory = self.budget.memory_bytes() + self.hash_queue.retained.bytes();
         let is_over_budget = in_memory > self.options.dirty_bytes;
         let spilled = if is_over_budget { staging.spill() } else { Ok(()) };
@@ -214,15 +220,17 @@ impl FileWriter {
         }
     }
 
-    /// Truncates or extends a file, which need not be open. `failures_seen` is that of the new
-    /// handle if an open truncates the file, and `None` otherwise.
+    /// Truncates or extends a file, which need not be open. If an open truncates the file,
+    /// `failures_seen` is the new handle's count of the commit failures that it has reported.
     pub fn truncate_node(
         &self,
         node: &Arc<Node>,
         size: u64,
         failures_seen: Option<&AtomicU64>,
     ) -> Result<()> {
+        // Fail if the file's latest changes may be only on an unreachable backend.
         self.awaited.refuse(node.ino)?;
+        // Report the failure of an earlier commit, unless its data is about to be discarded.
         if size > 0 {
             node.failures.lock().deliver(failures_seen)?;
         }
@@ -330,7 +338,7 @@ impl FileWriter {
 
         // The replica limits come from the destination's policy.
         let policy = self.policies.policy_of_locked(state.record())?;
-        let pin = self.replicator.judge(&policy, &content.copies);
+        let pin_state = self.replicator.judge(&policy, &content.copies);
 
         let commit = ContentCommit {
             shared: true,
@@ -341,7 +349,7 @@ impl FileWriter {
                 min: policy.min,
                 target: policy.target,
                 max: policy.max,
-                pin,
+                pin: pin_state,
                 ..content
             },
             enqueue: self.replicator.wants_copies(&policy),
@@ -350,6 +358,7 @@ impl FileWriter {
         };
 
         let enqueued = commit.enqueue;
+        // The catalog returns, for each commit, whether it has applied it.
         let is_applied = self.catalog.commit_contents(&[commit])? == [true];
         if !is_applied {
             return Ok(None);

@@ -1,8 +1,9 @@
 //! Extended attributes: stored ones, ACLs, and the virtual `user.cairn.*` attributes.
 //!
 //! Stored attributes and ACLs are rows in the metadata. A virtual attribute is computed when it is
-//! read, and shows a file's CID, replicas, state or policy. Only the policy can be set. A CID may
-//! need a commit or a tree walk first, so virtual attributes are read in steps.
+//! read, and shows a file's CID (its content hash), replicas, state or replication policy. Only the
+//! policy can be set. A CID may need a commit or a tree walk first, so virtual attributes are read
+//! in *steps*: each returns the value, or a future to await before the next step.
 
 use std::sync::Arc;
 
@@ -39,14 +40,14 @@ const MAX_NAME_BYTES: usize = 255;
 
 /// An element of `user.cairn.copies`.
 #[derive(Serialize)]
-struct ShownCopy<'c> {
+struct ReplicaInfo<'c> {
     backend: &'c BackendId,
     state: &'static str,
     at: Timestamp,
     method: VerifyMethod,
 }
 
-impl<'c> ShownCopy<'c> {
+impl<'c> ReplicaInfo<'c> {
     fn new(copy: &'c CopyRecord, states: &CopyStates) -> Self {
         Self { backend: &copy.backend, state: states.name(copy), at: copy.at, method: copy.method }
     }
@@ -78,7 +79,7 @@ impl Xattrs {
         name: &[u8],
     ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>> + Send + use<> {
         let xattrs = Arc::clone(self);
-        let mut link = self.cids.link_steps(ino);
+        let mut link_steps = self.cids.link_steps(ino);
         let name = name.strip_prefix(VIRTUAL_PREFIX).unwrap_or_default().to_vec();
         move || {
             let needs_commit = match name.as_slice() {
@@ -91,7 +92,8 @@ impl Xattrs {
                 return xattrs.virtual_xattr(ino, &name).map(Step::Done);
             }
 
-            match link()? {
+            // Computing the link commits the file, which `copies` needs as well.
+            match link_steps()? {
                 Step::Wait(wait) => Ok(Step::Wait(wait)),
                 Step::Done(link) if name == b"cid" => {
                     Ok(Step::Done(xattrs.cids.public_cid(ino, &link)?.to_string().into_bytes()))
@@ -101,7 +103,7 @@ impl Xattrs {
         }
     }
 
-    /// [`Self::get_xattr_steps`] for a process.
+    /// Like [`Self::get_xattr_steps`], but checks the permissions of `caller`.
     ///
     /// The kernel checks only the inode itself, but a directory's CID is derived from everything
     /// below it. It is refused with EACCES unless the process can read all of that.
@@ -111,6 +113,7 @@ impl Xattrs {
         name: &[u8],
         caller: Caller,
     ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>> + Send + use<> {
+        // An unknown caller gets an ID that no user has.
         let uid = caller.uid.unwrap_or(u32::MAX);
         let xattrs = Arc::clone(self);
         let mut steps = self.get_xattr_steps(ino, name);
@@ -119,13 +122,14 @@ impl Xattrs {
             (!is_privileged && name == b"user.cairn.cid").then(|| TreeCheck::new(ino));
         let mut user = None;
         move || {
-            if let Some(tree) = &mut access_check
+            if let Some(check) = &mut access_check
                 && xattrs.inodes.record(ino)?.kind == FileKind::Directory
             {
                 let user = user.get_or_insert_with(|| {
                     Principal::User(Arc::new(User { uid, groups: caller.groups() }))
                 });
-                match tree.step(&xattrs.tree, user)? {
+                match check.step(&xattrs.tree, user)? {
+                    // The caller can read the whole tree.
                     Some(true) => access_check = None,
                     Some(false) => return Err(Errno::ACCESS.into()),
                     // The check of a large tree is not finished yet, and continues in the next
@@ -162,12 +166,13 @@ impl Xattrs {
         };
         let copies = content.map(|content| content.copies).unwrap_or_default();
         let states = self.replicator.copy_states();
-        let shown: Vec<_> = copies.iter().map(|copy| ShownCopy::new(copy, &states)).collect();
+        let shown: Vec<_> = copies.iter().map(|copy| ReplicaInfo::new(copy, &states)).collect();
         serde_json::to_vec(&shown).map_err(|_| Errno::IO.into())
     }
 
-    /// Returns the value of `user.cairn.state`: the local state (`clean`, `dirty`, `staged` or
-    /// `error`), the pin state, and the replication status as `cairn pin status` shows it.
+    /// Returns the value of `user.cairn.state`: the local state, how the number of replicas
+    /// compares with the policy, and the replication status as `cairn pin status` shows it. A file
+    /// without content has only the first.
     fn state_text(&self, ino: Ino) -> Result<String> {
         let local = self.local_state(ino);
         let Some(root) = self.inodes.record(ino)?.content else { return Ok(local.to_owned()) };
@@ -184,6 +189,9 @@ impl Xattrs {
         Ok(format!("{local} {pin} {status}"))
     }
 
+    /// Returns `error` if a failed commit has not been reported yet, `staged` if uncommitted
+    /// changes have been synced to the local disk, `dirty` for other uncommitted changes, and
+    /// otherwise `clean`.
     fn local_state(&self, ino: Ino) -> &'static str {
         let Some(node) = self.nodes.get(ino) else { return "clean" };
         let state = node.state.read();

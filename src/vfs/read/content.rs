@@ -2,7 +2,9 @@
 //!
 //! Content is a DAG whose leaves hold the file's bytes. A read finds the leaves of its range by
 //! walking the DAG, or by a binary search if the open file has cached its *leaf list*. Ranges
-//! without a leaf are holes. A leaf that the local store lacks is loaded through [`DemandFetch`].
+//! without a leaf are holes, and so are leaves of only zeros. A leaf that the local store lacks is
+//! loaded through [`DemandFetch`]. A file's uncommitted writes are in its *staging*, an overlay on
+//! top of the content.
 //!
 //! On a *follower*, which shows another machine's changes, a file's newest data may exist only as
 //! *patches* in that machine's journal. Those are laid over the committed content.
@@ -37,12 +39,12 @@ use crate::vfs::shared::Shared;
 const PATCH_WAIT: Duration = Duration::from_mins(1);
 /// Replaces `PATCH_WAIT` on a node that is cut off from its cluster, where only its own store can
 /// have the patches.
-const LONE_PATCH_WAIT: Duration = Duration::from_secs(5);
+const CUT_OFF_PATCH_WAIT: Duration = Duration::from_secs(5);
 /// Open files with at most this many leaves cache their leaf list (80 bytes per leaf: 5 MiB for 64
 /// GiB).
 const MAX_LISTED_LEAVES: u64 = 65_536;
-/// Maximum holes visited while building a leaf list. In a foreign layout, each zero leaf is a
-/// separate hole.
+/// Maximum holes visited while building a leaf list. In a file that was imported with another
+/// layout, each leaf of zeros is a separate hole.
 const MAX_LISTED_HOLES: u64 = 4 * MAX_LISTED_LEAVES;
 
 /// Reads the committed content beneath a staging.
@@ -126,9 +128,10 @@ impl ContentReader {
         read
     }
 
-    /// Returns whether a download must walk the DAG even if the leaves are listed, which is so in a
-    /// cache. Eviction can find a leaf only through the DAG nodes above it. It may have dropped
-    /// those since the leaves were listed, and the walk fetches them again.
+    /// Returns whether a download must walk the DAG even if the leaves are listed. That is the case
+    /// if the local store is a cache, whose eviction can find a leaf only through the DAG nodes
+    /// above it. Those may have been evicted since the leaves were listed, and the walk fetches
+    /// them again.
     fn needs_nodes_for_downloads(&self) -> bool {
         self.store.budget().is_some()
     }
@@ -144,6 +147,7 @@ impl ContentReader {
         if buf.is_empty() {
             return Ok(());
         }
+        // A raw root is the only leaf of its file.
         if root.cid.codec() == cid::RAW {
             return self.read_leaf(&root.cid, offset, buf);
         }
@@ -169,16 +173,16 @@ impl ContentReader {
 
         // Read backwards, because the preceding request may still be verifying the first leaf.
         // A missing block does not end the loop, so that all missing blocks are fetched together.
-        let mut missing = Ok(());
+        let mut first_missing = Ok(());
         for span in overlapping.iter().rev() {
             match self.read_span(span, offset, buf) {
                 Err(error) if DemandFetch::can_collect_more(&error) => {
-                    missing = missing.and(Err(error));
+                    first_missing = first_missing.and(Err(error));
                 }
                 read => read?,
             }
         }
-        missing
+        first_missing
     }
 
     /// Reads a range of a file by walking its DAG.
@@ -191,17 +195,7 @@ impl ContentReader {
         let range = offset..end;
         let walked =
             runs(root, from_ref(&range), zeros, &mut |id| self.fetch.load(id), &mut |run| {
-                let read = match &run {
-                    Run::Leaf(span) => self.read_span(span, offset, buf),
-                    Run::Hole(hole) => {
-                        let from = hole.start.max(offset);
-                        let to = hole.end.min(end);
-                        buf[(from - offset) as usize..(to - offset) as usize].fill(0);
-                        Ok(())
-                    }
-                };
-
-                match read {
+                match self.read_run(&run, offset, buf) {
                     Ok(()) => Ok(ControlFlow::Continue(())),
                     Err(error) if DemandFetch::can_collect_more(&error) => {
                         first_missing.get_or_insert(error);
@@ -209,6 +203,7 @@ impl ContentReader {
                     }
                     Err(error) => {
                         failure = Some(error);
+                        // This error only stops the walk. `failure` is returned in its place.
                         Err(ContentError::Missing(root.cid))
                     }
                 }
@@ -224,6 +219,20 @@ impl ContentReader {
         }
     }
 
+    /// Reads the part of a leaf or hole that overlaps `buf`, which starts at file offset `offset`.
+    fn read_run(&self, run: &Run, offset: u64, buf: &mut [u8]) -> Result<()> {
+        match run {
+            Run::Leaf(span) => self.read_span(span, offset, buf),
+            Run::Hole(hole) => {
+                let end = offset + buf.len() as u64;
+                let from = hole.start.max(offset);
+                let to = hole.end.min(end);
+                buf[(from - offset) as usize..(to - offset) as usize].fill(0);
+                Ok(())
+            }
+        }
+    }
+
     /// Reads the part of a leaf that overlaps `buf`, which starts at file offset `offset`.
     fn read_span(&self, span: &LeafSpan, offset: u64, buf: &mut [u8]) -> Result<()> {
         let end = offset + buf.len() as u64;
@@ -233,17 +242,20 @@ impl ContentReader {
         self.read_leaf(&span.cid, from - span.offset, target)
     }
 
-    /// Returns the offset of the next data or hole in committed content.
+    /// Returns the offset of the next hole in committed content if `hole` is set, and otherwise
+    /// that of the next data.
     pub fn seek_content(&self, root: &Link, offset: u64, hole: bool) -> Result<Option<u64>> {
         Ok(seek(root, offset, hole, &self.zeros, &mut |id| self.fetch.load(id))?)
     }
 
     /// Reads the data of one leaf, starting at `offset` within it.
     fn read_leaf(&self, id: &Cid, offset: u64, buf: &mut [u8]) -> Result<()> {
-        // The store may be busy with writing this very block.
+        // Read a raw leaf directly from the store, unless it has just been downloaded: the store
+        // may still be busy with writing it.
         if id.codec() == cid::RAW && self.replicator.downloaded(id).is_none() {
             match self.store.read(id, offset, buf) {
                 Ok(true) => return Ok(()),
+                // The store does not have the block.
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "cannot read a local block; trying a replica"),
             }
@@ -265,8 +277,9 @@ impl ContentReader {
     }
 
     /// Returns the list of a file's non-zero leaves, to be cached while the file is open. Returns
-    /// `None` while DAG nodes are missing locally, so that a partial read of a large file waits
-    /// only for the nodes on its path.
+    /// `None` if the file is a single raw leaf or has too many leaves. It also does so while DAG
+    /// nodes are missing locally, so that a partial read of a large file waits only for the nodes
+    /// on its path.
     pub fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>> {
         let Some(root) = record.content else { return Ok(None) };
         self.list_leaves(root, record.size, record.holes)
@@ -280,8 +293,9 @@ impl ContentReader {
         size: u64,
         hole_bytes: u64,
     ) -> Result<Option<Arc<Vec<LeafSpan>>>> {
-        let leaves = size.saturating_sub(hole_bytes) / u64::from(self.options.profile.chunk_size);
-        if root.codec() == cid::RAW || leaves > MAX_LISTED_LEAVES {
+        let leaf_count =
+            size.saturating_sub(hole_bytes) / u64::from(self.options.profile.chunk_size);
+        if root.codec() == cid::RAW || leaf_count > MAX_LISTED_LEAVES {
             return Ok(None);
         }
 
@@ -290,7 +304,7 @@ impl ContentReader {
         let zeros = Some(&*self.zeros);
         let whole_file = 0..size;
         let mut is_node_missing = false;
-        let load = &mut |id: &Cid| {
+        let load_local = &mut |id: &Cid| {
             let block = self.replicator.here(id);
             let block = block.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
             is_node_missing |= block.is_none();
@@ -298,20 +312,20 @@ impl ContentReader {
         };
 
         let mut holes = 0;
-        let mut too_many = false;
-        let walked = runs(&link, from_ref(&whole_file), zeros, load, &mut |run| {
+        let mut is_too_long = false;
+        let walked = runs(&link, from_ref(&whole_file), zeros, load_local, &mut |run| {
             match run {
                 Run::Leaf(span) => list.push(span),
                 Run::Hole(_) => holes += 1,
             }
             // An imported file may have far smaller leaves than the profile's.
-            too_many = list.len() as u64 > MAX_LISTED_LEAVES + 1 || holes > MAX_LISTED_HOLES;
-            Ok(if too_many { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            is_too_long = list.len() as u64 > MAX_LISTED_LEAVES + 1 || holes > MAX_LISTED_HOLES;
+            Ok(if is_too_long { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
 
         match walked {
             Err(_) if is_node_missing => Ok(None),
-            Ok(()) if too_many => Ok(None),
+            Ok(()) if is_too_long => Ok(None),
             walked => Ok(walked.map(|()| Some(Arc::new(list)))?),
         }
     }
@@ -366,7 +380,7 @@ impl ContentReader {
     }
 
     /// Records an attempted read of `range`, and prefetches the range that is likely to be read
-    /// next.
+    /// next. `missed` says that the read needed a block that is not local.
     pub fn read_ahead(
         &self,
         readahead: &Readahead,
@@ -385,7 +399,7 @@ impl ContentReader {
             batch: &batch,
             replica_locations: &replica_locations,
             upcoming: readahead.upcoming(&self.store),
-            reached: batch.end,
+            requested_end: batch.end,
             has_fetched: false,
         };
 
@@ -393,7 +407,7 @@ impl ContentReader {
             Some(leaves) if !self.needs_nodes_for_downloads() => prefetch.request_by_list(leaves),
             _ => prefetch.request_by_walk(source, &self.zeros),
         }
-        readahead.record_prefetch(&batch, prefetch.reached, prefetch.has_fetched);
+        readahead.record_prefetch(&batch, prefetch.requested_end, prefetch.has_fetched);
         readahead.limit_to(self.store.readahead_share());
     }
 
@@ -409,7 +423,7 @@ impl ContentReader {
     pub fn read_patched(&self, ino: Ino, offset: u64, buf: &mut [u8]) -> Result<Option<usize>> {
         let file = loop {
             let updated = self.locks.watch_commits();
-            // Wait for an update that is becoming visible right now.
+            // If an update from the writer is being applied, wait until it is complete.
             drop(self.following.stable_view());
             let Some(file) = self.following.patched(ino) else { return Ok(None) };
             match file.missing_since {
@@ -426,7 +440,7 @@ impl ContentReader {
     /// Returns whether a wait for patches that have been missing for this long should end.
     pub fn are_patches_overdue(&self, missing_for: Duration) -> bool {
         missing_for >= PATCH_WAIT
-            || (missing_for >= LONE_PATCH_WAIT && self.replicator.is_cut_off())
+            || (missing_for >= CUT_OFF_PATCH_WAIT && self.replicator.is_cut_off())
     }
 
     /// Reads one state of a follower's file, whose patches must all have arrived.
@@ -438,12 +452,13 @@ impl ContentReader {
     ) -> Result<usize> {
         let len = file.chain.size.saturating_sub(offset).min(buf.len() as u64) as usize;
         let buf = &mut buf[..len];
-        let kept = file.kept.saturating_sub(offset).min(len as u64);
+        // Only this much of the range has committed content that no patch has truncated.
+        let base_len = file.kept.saturating_sub(offset).min(len as u64);
         buf.fill(0);
         if let Some(cid) = file.base() {
             let base = Link { cid, size: file.base_size, tsize: 0 };
             self.store.note_read(&cid);
-            self.read_content(&base, None, offset, &mut buf[..kept as usize])?;
+            self.read_content(&base, None, offset, &mut buf[..base_len as usize])?;
         }
 
         file.overlay(offset, buf).map_err(ReplicationError::from)?;
@@ -472,7 +487,7 @@ struct BatchPrefetch<'p> {
     /// The leaves that a cache should keep for this reader.
     upcoming: Option<&'p UpcomingLeaves>,
     /// The offset up to which the batch is local or in flight.
-    reached: u64,
+    requested_end: u64,
     /// Some block was missing locally.
     has_fetched: bool,
 }
@@ -513,7 +528,7 @@ impl BatchPrefetch<'_> {
         {
             // The node's children are unknown until the node itself is fetched.
             self.request_block(&self.wanted(missing_node));
-            self.reached = batch.start;
+            self.requested_end = batch.start;
         }
     }
 
@@ -521,7 +536,7 @@ impl BatchPrefetch<'_> {
     fn request_leaf(&mut self, span: &LeafSpan) -> ControlFlow<()> {
         let wanted = Wanted { bytes: span.len, ..self.wanted(span.cid) };
         if span.offset >= self.batch.start && !self.request_block(&wanted) {
-            self.reached = span.offset;
+            self.requested_end = span.offset;
             return ControlFlow::Break(());
         }
 

@@ -3,8 +3,11 @@
 //! Requests read content while holding an inode's state lock, on threads that serve other requests
 //! too. An unresponsive backend must block neither. Inside [`DemandFetch::with_fetched`], a block
 //! that is missing locally therefore aborts the work immediately. The request waits for the block
-//! with no locks held, and is then retried. One such attempt is called a *scope*. Its state is
-//! thread-local, so that it also reaches reads that the store makes through a callback.
+//! with no locks held, and is then retried. The same mechanism lets a request wait for a commit or
+//! for disk space.
+//!
+//! One such attempt is called a *scope*. Its state is thread-local, so that it also reaches reads
+//! that the store makes through a callback.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -34,9 +37,9 @@ struct Scope {
 /// Maximum number of blocks that one request waits for at a time.
 const MAX_MISSING_BLOCKS: usize = 64;
 /// The pause before a write checks again whether the cache has freed disk space.
-const SPACE_POLL: std::time::Duration = std::time::Duration::from_millis(25);
+const SPACE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(25);
 
-/// The reason why the work in a scope was aborted.
+/// What the aborted work of a scope must wait for before it is retried.
 pub(crate) enum Missing {
     /// These blocks are not available locally.
     Blocks(Vec<Wanted>),
@@ -72,7 +75,8 @@ fn missing_block_count() -> Option<usize> {
     })
 }
 
-/// Records what the work is to wait for. The caller must then fail it.
+/// Records what the current scope is to wait for. The caller must then return an error, to abort
+/// the work.
 pub(crate) fn defer(missing: Missing) {
     SCOPE.with_borrow_mut(|scope| {
         if let Some(scope) = scope {
@@ -129,7 +133,7 @@ impl DemandFetch {
             (Err(_), Some(Missing::Blocks(missing_blocks))) => missing_blocks,
             (Err(_), Some(Missing::Space)) => {
                 return Ok(Step::wait(async {
-                    tokio::time::sleep(SPACE_POLL).await;
+                    tokio::time::sleep(SPACE_POLL_INTERVAL).await;
                     Ok(())
                 }));
             }
@@ -187,18 +191,20 @@ impl DemandFetch {
     /// Loads a block for a DAG walk or a read. Inside [`Self::with_fetched`], fails unless the
     /// block is available locally.
     pub fn load(&self, id: &Cid) -> Result<Bytes, ContentError> {
-        let failed = |error| ContentError::Io(std::io::Error::other(error));
+        let to_content_error = |error| ContentError::Io(std::io::Error::other(error));
         if !can_defer() {
-            return self.replicator.fetch(id).map_err(failed);
+            return self.replicator.fetch(id).map_err(to_content_error);
         }
 
+        // Try the blocks that this request keeps in memory, then the downloads that are not stored
+        // yet, and then the local store.
         if let Some(data) = SCOPE.with_borrow(|scope| scope.as_ref()?.fetched.get(id)) {
             return Ok(data);
         }
         if let Some(data) = self.replicator.downloaded(id) {
             return Ok(data);
         }
-        if let Some(data) = self.replicator.here(id).map_err(failed)? {
+        if let Some(data) = self.replicator.here(id).map_err(to_content_error)? {
             return Ok(data);
         }
 

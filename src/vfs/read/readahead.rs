@@ -5,9 +5,10 @@
 //! requested after it. Once the window has its full size, it is requested ever earlier. A seek or a
 //! close ends the sequence: fetches in flight complete and are kept, but no more are started.
 //!
-//! A *leaf* is one block of file data. The *lead* is how many bytes before the start of the most
-//! recent window the reader triggers the next one. If the local store is a cache, the windows and
-//! the lead stay within the part of it that is this reader's *share* (`store::cache::upcoming`).
+//! A *leaf* is one block of file data, and a *batch* is the range of one window. The *lead* is how
+//! many bytes before the start of the most recent window the reader triggers the next one. If the
+//! local store is a cache, the windows and the lead stay within the part of it that is this
+//! reader's *share* (`store::cache::upcoming`).
 //!
 //! Readahead never blocks; when memory is short, it requests part of a window. For a local file, it
 //! costs three comparisons per read.
@@ -28,7 +29,8 @@ const WINDOW_GROWTH: u64 = 4;
 /// The largest lead with which a window is requested. With it, up to 40 MiB are requested, so that
 /// the network stays busy while some of them are verified and stored.
 const MAX_LEAD: u64 = 24 << 20;
-/// A full window ends at a multiple of this, so that its range requests do not straddle packs.
+/// A full window ends at a multiple of this, so that its range requests do not straddle packs, the
+/// objects in which backends store many blocks together.
 const ALIGNMENT: u64 = 4 << 20;
 /// The kernel delivers one reader's requests out of order, so a read up to this many bytes back is
 /// not a seek.
@@ -53,12 +55,14 @@ struct Limits {
 pub(crate) struct Readahead {
     stream: Mutex<SequentialStream>,
     locations: Mutex<Option<CachedLocations>>,
-    /// Set at the first prefetch. It stays empty unless the store is a cache.
+    /// The prefetched leaves that a cache should keep for this reader. It is initialized at the
+    /// first prefetch, to `None` unless the store is a cache.
     upcoming: OnceLock<Option<Arc<UpcomingLeaves>>>,
 }
 
 impl Readahead {
-    /// Records a read, and returns the range to prefetch, if any. See [`SequentialStream::read`].
+    /// Records a read, and returns the range to prefetch, if any. See
+    /// [`SequentialStream::record_read`].
     pub fn next_batch(
         &self,
         range: &Range<u64>,
@@ -69,7 +73,7 @@ impl Readahead {
         if let Some(Some(upcoming)) = self.upcoming.get() {
             upcoming.advance_to(range.start);
         }
-        self.stream.lock().read(range, size, leaf_size, missed)
+        self.stream.lock().record_read(range, size, leaf_size, missed)
     }
 
     /// Returns the list of the leaves that a cache should keep for this reader.
@@ -83,8 +87,8 @@ impl Readahead {
     }
 
     /// Records how much of a batch was requested. See [`SequentialStream::record_prefetch`].
-    pub fn record_prefetch(&self, batch: &Range<u64>, reached: u64, has_fetched: bool) {
-        self.stream.lock().record_prefetch(batch, reached, has_fetched);
+    pub fn record_prefetch(&self, batch: &Range<u64>, requested_end: u64, has_fetched: bool) {
+        self.stream.lock().record_prefetch(batch, requested_end, has_fetched);
     }
 
     /// Returns the replica locations of `root`. `find` runs only when the root has changed.
@@ -106,6 +110,7 @@ impl Readahead {
 /// Detects sequential reads and sizes the readahead window.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SequentialStream {
+    /// Set by the first read.
     has_started: bool,
     /// Set when a read needed a block that was not local. Only then is anything prefetched.
     has_missed: bool,
@@ -138,7 +143,7 @@ impl SequentialStream {
 
     /// Records a read of a file of `size` bytes with leaves of `leaf_size` bytes, and returns the
     /// range to prefetch, if any. `missed` says that part of the read was not local.
-    fn read(
+    fn record_read(
         &mut self,
         range: &Range<u64>,
         size: u64,
@@ -146,6 +151,7 @@ impl SequentialStream {
         missed: bool,
     ) -> Option<Range<u64>> {
         self.has_missed |= missed;
+        // The first read, or a seek, starts a new sequence.
         if !self.is_continued_by(range) {
             *self = Self {
                 has_started: true,
@@ -156,7 +162,7 @@ impl SequentialStream {
             return None;
         }
 
-        // This also covers a retry of the same read.
+        // A read that does not advance, such as a retry of the same read, triggers nothing.
         if range.end <= self.read_end {
             return None;
         }
@@ -206,13 +212,13 @@ impl SequentialStream {
         Some(from..to)
     }
 
-    /// Records that `batch` is local or in flight up to `reached`. `has_fetched` says that some of
-    /// it was not local.
-    fn record_prefetch(&mut self, batch: &Range<u64>, reached: u64, has_fetched: bool) {
-        debug_assert!(reached <= batch.end, "a prefetch reaches beyond its batch");
+    /// Records that `batch` is local or in flight up to `requested_end`. `has_fetched` says that
+    /// some of it was not local.
+    fn record_prefetch(&mut self, batch: &Range<u64>, requested_end: u64, has_fetched: bool) {
+        debug_assert!(requested_end <= batch.end, "a prefetch reaches beyond its batch");
 
-        if reached < batch.end {
-            self.pause_at(reached);
+        if requested_end < batch.end {
+            self.pause_at(requested_end);
         } else if has_fetched {
             self.local_batches = 0;
         } else {
@@ -224,16 +230,16 @@ impl SequentialStream {
         }
     }
 
-    /// Postpones the next batch, after a shortage of memory has ended this one at `reached`.
-    fn pause_at(&mut self, reached: u64) {
-        self.prefetch_end = reached;
+    /// Postpones the next batch, after a shortage of memory has ended this one at `requested_end`.
+    fn pause_at(&mut self, requested_end: u64) {
+        self.prefetch_end = requested_end;
 
         // Memory is freed as the reader advances. Let it get through half a window first, but
         // through no more than half of the prefetched bytes, so that it does not run out of them.
-        let prefetched_bytes = reached.saturating_sub(self.read_end);
+        let prefetched_bytes = requested_end.saturating_sub(self.read_end);
         let pause_end = self.read_end + (self.window / 2).min(prefetched_bytes / 2);
-        // A complete window that ended at `reached` would trigger the next one here.
-        let usual_trigger = reached.saturating_sub(self.lead + self.window);
+        // A complete window that ended at `requested_end` would trigger the next one here.
+        let usual_trigger = requested_end.saturating_sub(self.lead + self.window);
         self.trigger_offset = pause_end.max(usual_trigger);
     }
 }
@@ -251,7 +257,7 @@ mod tests {
         let reads = (0..steps).map(|n| from + n * step..(from + (n + 1) * step).min(SIZE));
         let mut requested = Vec::new();
         for range in reads {
-            if let Some(batch) = stream.read(&range, SIZE, LEAF, true) {
+            if let Some(batch) = stream.record_read(&range, SIZE, LEAF, true) {
                 stream.record_prefetch(&batch, batch.end, true);
                 requested.push(batch);
             }
@@ -305,9 +311,9 @@ mod tests {
             // Far from the previous read.
             let start = n * 7919 % (SIZE / 4096) * 4096;
             let range = start..start + 4096;
-            assert_eq!(stream.read(&range, SIZE, LEAF, true), None, "{range:?}");
+            assert_eq!(stream.record_read(&range, SIZE, LEAF, true), None, "{range:?}");
             assert_eq!(
-                stream.read(&range, SIZE, LEAF, false),
+                stream.record_read(&range, SIZE, LEAF, false),
                 None,
                 "a repeated read prefetches nothing"
             );
@@ -315,9 +321,9 @@ mod tests {
 
         let mut stream = SequentialStream::default();
         assert_eq!(read_on(&mut stream, 0, LEAF, 8).len(), 5);
-        assert_eq!(stream.read(&(100 * LEAF..101 * LEAF), SIZE, LEAF, true), None);
+        assert_eq!(stream.record_read(&(100 * LEAF..101 * LEAF), SIZE, LEAF, true), None);
 
-        let again = stream.read(&(101 * LEAF..102 * LEAF), SIZE, LEAF, false);
+        let again = stream.record_read(&(101 * LEAF..102 * LEAF), SIZE, LEAF, false);
         assert_eq!(again, Some(102 * LEAF..103 * LEAF), "the window is reset");
     }
 
@@ -327,7 +333,7 @@ mod tests {
         read_on(&mut stream, 0, LEAF / 4, 20);
         let window = stream.window;
         for leaf in [7, 6, 9, 8, 5] {
-            stream.read(&(leaf * LEAF..(leaf + 1) * LEAF), SIZE, LEAF, true);
+            stream.record_read(&(leaf * LEAF..(leaf + 1) * LEAF), SIZE, LEAF, true);
         }
         assert!(stream.window >= window && stream.read_end == 10 * LEAF, "{stream:?}");
     }
@@ -336,14 +342,16 @@ mod tests {
     fn local_file_is_not_prefetched() {
         let mut stream = SequentialStream::default();
         for n in 0..100 {
-            assert_eq!(stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, false), None);
+            assert_eq!(stream.record_read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, false), None);
         }
 
         // One block was missing. Readahead stops again once the following batches turn out to be
         // local.
         let mut probes = 0;
         for n in 100..200 {
-            if let Some(batch) = stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, n == 100) {
+            if let Some(batch) =
+                stream.record_read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, n == 100)
+            {
                 stream.record_prefetch(&batch, batch.end, false);
                 probes += 1;
             }
@@ -355,11 +363,11 @@ mod tests {
     fn low_budget_pauses_and_resumes() {
         let mut stream = SequentialStream::default();
         read_on(&mut stream, 0, LEAF, 4);
-        let batch = stream.read(&(4 * LEAF..8 * LEAF), SIZE, LEAF, true).unwrap();
-        let reached = batch.start + LEAF;
-        stream.record_prefetch(&batch, reached, true);
-        assert_eq!(stream.read(&(8 * LEAF..9 * LEAF), SIZE, LEAF, false), None);
+        let batch = stream.record_read(&(4 * LEAF..8 * LEAF), SIZE, LEAF, true).unwrap();
+        let requested_end = batch.start + LEAF;
+        stream.record_prefetch(&batch, requested_end, true);
+        assert_eq!(stream.record_read(&(8 * LEAF..9 * LEAF), SIZE, LEAF, false), None);
         let resumed = read_on(&mut stream, 9 * LEAF, LEAF, 3);
-        assert_eq!(resumed[0].start, reached);
+        assert_eq!(resumed[0].start, requested_end);
     }
 }
