@@ -26,7 +26,8 @@ use crate::vfs::ops::dir::DirEntry;
 
 /// The largest read or write, as negotiated with the kernel.
 pub(super) const MAX_DATA_BYTES: usize = 1 << 20;
-/// The total [`Call::weight`] that a node may have in flight.
+/// The limit on the total weight of a node's calls in flight. A call's [`Call::weight`] estimates
+/// the memory that it needs.
 pub(super) const MAX_WEIGHT: usize = 4096;
 /// The bytes of memory that one unit of [`Call::weight`] stands for.
 const BYTES_PER_WEIGHT: usize = 16 << 10;
@@ -84,16 +85,36 @@ pub(super) enum OpenTarget {
 /// A call that changes nothing, and may therefore be repeated.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Query {
-    Lookup { parent: Ino, name: Vec<u8> },
+    Lookup {
+        parent: Ino,
+        name: Vec<u8>,
+    },
     Attributes(Ino),
     Flags(Ino),
     ReadLink(Ino),
-    List { ino: Ino, cookie: u64 },
+    /// Lists some entries of a directory, after the position `cookie`.
+    List {
+        ino: Ino,
+        cookie: u64,
+    },
     StatFs(Ino),
-    GetXattr { ino: Ino, name: Vec<u8>, caller: Caller },
+    GetXattr {
+        ino: Ino,
+        name: Vec<u8>,
+        caller: Caller,
+    },
     ListXattrs(Ino),
-    Read { at: Position, len: usize, accepts_cid: bool },
-    Seek { from: Position, to_hole: bool },
+    /// Reads file data. With `accepts_cid`, the leader may send [`Answer::Sealed`] instead.
+    Read {
+        at: Position,
+        len: usize,
+        accepts_cid: bool,
+    },
+    /// Finds the next hole, or else the next data, as `SEEK_HOLE` and `SEEK_DATA` do.
+    Seek {
+        from: Position,
+        to_hole: bool,
+    },
     TestLock(Lock),
 }
 
@@ -102,14 +123,34 @@ pub(super) enum Query {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Edit {
     SetAttributes(SetAttr),
-    SetFlags { flags: InodeFlags, caller: Caller },
-    SetXattr { name: Vec<u8>, value: Vec<u8>, flags: i32, caller: Caller },
+    SetFlags {
+        flags: InodeFlags,
+        caller: Caller,
+    },
+    SetXattr {
+        name: Vec<u8>,
+        value: Vec<u8>,
+        flags: i32,
+        caller: Caller,
+    },
     RemoveXattr(Vec<u8>),
-    Make { name: Name, node: NewNode },
-    Link { source: Ino, name: Name },
+    /// Creates an inode of any kind without opening it.
+    Make {
+        name: Name,
+        node: NewNode,
+    },
+    Link {
+        source: Ino,
+        name: Name,
+    },
     Unlink(Name),
     RemoveDirectory(Name),
-    Rename { old_parent: Ino, old_name: Name, name: Name, mode: RenameMode },
+    Rename {
+        old_parent: Ino,
+        old_name: Name,
+        name: Name,
+        mode: RenameMode,
+    },
 }
 
 impl Edit {
@@ -193,8 +234,8 @@ pub(super) enum Continuity {
     /// The leader does not know the client, so others may have taken its locks and changed its
     /// files.
     Lost,
-    /// The client has joined or finished a reclaim in this term, so the leader has all of its
-    /// changes.
+    /// The client first connected, or has finished a reclaim, in this leader's term (its time as
+    /// the leader). So the leader has all of its changes.
     SameTerm,
     /// The leader has the client's durable changes, and waits for it to replay the others.
     NewTerm,
@@ -211,13 +252,14 @@ pub(super) enum Call {
         edit: Edit,
         writer: Option<HandleId>,
     },
-    /// The caller chooses the `id`, so that it can release the handle without having seen the
-    /// answer.
+    /// Opens or creates a file. The caller chooses the handle's `id`, so that it can release the
+    /// handle without having seen the answer.
     Open {
         id: HandleId,
         target: OpenTarget,
         options: OpenOptions,
     },
+    /// Closes a handle.
     Release(HandleId),
     Write {
         at: Position,
@@ -239,7 +281,8 @@ pub(super) enum Call {
     Flush(HandleId),
     Fsync(HandleId),
     SyncDirectory(Ino),
-    /// Takes or releases a lock. With a `ticket`, the call waits while the lock is blocked.
+    /// Takes or releases a lock. With a `ticket`, the call waits while the lock is blocked. The
+    /// ticket is the number by which `CancelLock` names that wait.
     SetLock {
         lock: Lock,
         ticket: Option<u64>,
@@ -265,8 +308,8 @@ impl From<Call> for Request {
 }
 
 impl Request {
-    /// Returns whether the request restores a client's state, and so may run during a new leader's
-    /// grace period.
+    /// Returns whether the request restores a client's state. Only such requests run during the
+    /// grace period with which a new leader begins.
     pub fn is_reclaim(&self) -> bool {
         let is_resent = self.number.is_some_and(|number| number.attempt != Attempt::First);
         matches!(self.call, Call::Reclaim(_) | Call::Release(_))
@@ -322,7 +365,7 @@ impl Call {
 
     /// Returns the bytes that the call is charged in a write log. Even a tiny change is charged one
     /// unit of weight, which bounds the number of changes.
-    pub fn memory(&self) -> u64 {
+    pub fn log_bytes(&self) -> u64 {
         u64::from(self.weight()) * BYTES_PER_WEIGHT as u64
     }
 
@@ -422,14 +465,18 @@ pub(super) fn io_error(cause: &str) -> VfsError {
     VfsError::Replication(std::io::Error::other(cause).into())
 }
 
-/// Returns a closure that takes the value out of the expected kind of [`Answer`].
+/// Returns the error for an [`Answer`] whose variant does not fit the call.
+pub(super) fn unexpected_answer() -> VfsError {
+    io_error("the leader sent the wrong kind of answer")
+}
+
+/// Returns a closure that takes the value out of the expected kind of [`Answer`], and fails for any
+/// other kind. For example, `extract!(Answer::Number(offset) => offset)`.
 macro_rules! extract {
     ($pattern:pat => $value:expr) => {
         |answer| match answer {
             $pattern => Ok($value),
-            _ => Err($crate::vfs::forward::call::io_error(
-                "the leader sent the wrong kind of answer",
-            )),
+            _ => Err($crate::vfs::forward::call::unexpected_answer()),
         }
     };
 }

@@ -3,9 +3,18 @@
 //! A *link* is the route to the leader, and a *session* is the leader's state for that link. After
 //! a failover, a session on a new link can *resume* the old one, with its open files and locks.
 //!
-//! A call is attempted on the current link until a leader has certainly run it. Each change gets a
-//! number, by which the next leader recognises it. A write is answered at once, and stays in the
-//! file's write log until a sync. Other changes are answered when they are durable.
+//! A call is sent on the current link, and again on later ones, until a leader has certainly run
+//! it. Each change has a rising *serial number*, by which the next leader recognises a repetition.
+//! There are two kinds of changes:
+//!
+//! - A *logged* change, such as a write, is answered before it is durable. It stays in the file's
+//!   write log until a sync, so that it can be replayed on a new leader.
+//! - Any other change is answered when it is durable. It occupies a *slot*, a numbered record in
+//!   which the leader stores the result, so that a repetition is answered instead of applied twice.
+//!
+//! A read is served from the handle's *window* (data that an earlier read has requested in
+//! advance), from the block stores if the leader names the file's content by its CID, or by the
+//! leader itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,12 +26,12 @@ use rustix::io::Errno;
 
 use super::call::{
     Answer, Attempt, Call, CallNumber, Creation, Edit, Fault, OpenTarget, Outcome, Query, Request,
-    extract, io_error,
+    io_error, unexpected_answer,
 };
 use super::files::{DirtyHandle, OpenFile, OpenFiles};
 use super::held_locks::HeldLocks;
 use super::link::Link;
-use super::pages::{Pages, Sealed};
+use super::pages::{CommittedContent, Pages};
 use super::read_windows::{ReadWindows, Window};
 use super::resume::slots::Slots;
 use super::resume::write_log::WriteLog;
@@ -84,24 +93,30 @@ struct ReadMiss {
 pub(super) struct Client {
     /// This node's own filesystem, which follows the leader's tree unless this node leads.
     pub own_vfs: Arc<ActiveVfs>,
+    /// Spawns tasks on the async runtime.
     pub bridge: Bridge,
     /// The link that calls go to. It is replaced only when a reconnection is complete.
     pub link: RwLock<Arc<Link>>,
-    /// Each attempt holds this lock for reading until it has recorded its answer. A reconnection
-    /// holds it for writing, so that no call runs meanwhile.
-    pub attempts: tokio::sync::RwLock<()>,
+    /// A call holds this for reading from when it is sent until its answer is recorded. A
+    /// reconnection holds it for writing, so that no call runs meanwhile.
+    pub reconnect_gate: tokio::sync::RwLock<()>,
     /// The identity of this mount, which lasts across leaders.
     pub id: Mutex<Option<ClientId>>,
     /// The number of sessions that could not resume the one before them.
     unresumed_sessions: AtomicU64,
+    /// Hands out the serial numbers and slots of changes.
     slots: Slots,
     pub files: OpenFiles,
-    pub held: HeldLocks,
+    /// The file locks that the leader has granted to this node's programs.
+    pub held_locks: HeldLocks,
+    /// Tracks whether the cached data of each file is still valid.
     pub pages: Pages,
-    pub windows: ReadWindows,
+    /// The data that each handle has requested in advance of its reads.
+    pub read_windows: ReadWindows,
+    /// Remembers which inodes have no extended attributes.
     pub xattrs: XattrPresence,
     /// The time after which a call fails if no leader accepts it.
-    patience: Duration,
+    leader_timeout: Duration,
     /// The mount exists, but its initial wait for a leader has not ended yet.
     pub is_starting: AtomicBool,
 }
@@ -118,21 +133,21 @@ impl Drop for InFlight<'_> {
 }
 
 impl Client {
-    pub fn new(own_vfs: &Arc<ActiveVfs>, link: Arc<Link>, patience: Duration) -> Arc<Self> {
+    pub fn new(own_vfs: &Arc<ActiveVfs>, link: Arc<Link>, leader_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             own_vfs: Arc::clone(own_vfs),
             bridge: own_vfs.get().bridge().clone(),
             link: RwLock::new(link),
-            attempts: tokio::sync::RwLock::default(),
+            reconnect_gate: tokio::sync::RwLock::default(),
             id: Mutex::default(),
             unresumed_sessions: AtomicU64::default(),
             slots: Slots::new(),
             files: OpenFiles::default(),
-            held: HeldLocks::default(),
+            held_locks: HeldLocks::default(),
             pages: Pages::new(),
-            windows: ReadWindows::new(),
+            read_windows: ReadWindows::new(),
             xattrs: XattrPresence::new(),
-            patience,
+            leader_timeout,
             is_starting: true.into(),
         })
     }
@@ -152,8 +167,8 @@ impl Client {
         !link.is_writable() && self.is_starting.load(Ordering::Acquire)
     }
 
-    /// Returns a file's path for the log, as far as this node's own tree has it.
-    pub fn path_for_log(&self, ino: Ino) -> String {
+    /// Returns a file's path for a warning, or its inode number if this node finds no path.
+    pub fn display_path(&self, ino: Ino) -> String {
         self.own_vfs.get().base.inodes.event_subject(ino)
     }
 
@@ -163,32 +178,33 @@ impl Client {
         self.xattrs.invalidate_all();
     }
 
-    /// Calls `attempt` with the current link until the call has certainly run, or no leader has
-    /// accepted it within the client's patience.
+    /// Calls `send` with the current link until the call has certainly run. Fails with `EIO` if no
+    /// leader accepts the call within `leader_timeout`, or if its outcome can no longer be known.
     pub async fn retry<T, F>(
         &self,
         repetition: Repetition,
-        attempt: impl Fn(Arc<Link>, Attempt) -> F,
+        send: impl Fn(Arc<Link>, Attempt) -> F,
     ) -> Result<T>
     where
         F: Future<Output = Outcome<T>>,
     {
-        let mut first_refusal = None;
-        // Set once an attempt has had no response, to the number of unresumed sessions at that
-        // time. If that number rises, no leader can say any more whether the attempt was applied.
-        let mut unanswered = None;
+        let mut waiting_since = None;
+        // Set once the call has been sent without an answer, to the number of unresumed sessions at
+        // that time. If that number rises, no leader can say any more whether the call was applied.
+        let mut unresumed_at_send = None;
         loop {
-            let running = self.attempts.try_read().ok();
+            let gate_guard = self.reconnect_gate.try_read().ok();
             let link = Arc::clone(&self.link.read());
             let unresumed_sessions = self.unresumed_sessions();
-            if unanswered.is_some_and(|earlier_count| earlier_count != unresumed_sessions) {
+            if unresumed_at_send.is_some_and(|count| count != unresumed_sessions) {
                 return Err(io_error(UNKNOWN_OUTCOME));
             }
 
-            // An attempt on a link that has ended sends nothing, so it needs no guard.
-            let outcome = if running.is_some() || link.ended().is_cancelled() {
-                let kind = if unanswered.is_some() { Attempt::Repeat } else { Attempt::First };
-                Box::pin(attempt(Arc::clone(&link), kind)).await
+            // Nothing is sent on a link that has ended, so `send` needs no guard then.
+            let outcome = if gate_guard.is_some() || link.ended().is_cancelled() {
+                let attempt =
+                    if unresumed_at_send.is_some() { Attempt::Repeat } else { Attempt::First };
+                Box::pin(send(Arc::clone(&link), attempt)).await
             } else {
                 Err(Fault::NotRun)
             };
@@ -199,18 +215,19 @@ impl Client {
                     return Err(Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO)).into());
                 }
                 Err(Fault::NotRun) => {}
-                Err(Fault::Unknown) if repetition == Repetition::Harmless => first_refusal = None,
+                // The call was sent to a leader, so the timeout for finding one starts again.
+                Err(Fault::Unknown) if repetition == Repetition::Harmless => waiting_since = None,
                 // Force a new session, whose leader recognises the change if it has been applied.
-                Err(Fault::Unknown) if link.resumes() => {
+                Err(Fault::Unknown) if link.can_resume() => {
                     link.ended().cancel();
-                    unanswered = Some(unresumed_sessions);
+                    unresumed_at_send = Some(unresumed_sessions);
                 }
                 Err(Fault::Unknown) => return Err(io_error(UNKNOWN_OUTCOME)),
             }
-            drop(running);
+            drop(gate_guard);
 
-            let refused_for = first_refusal.get_or_insert_with(Instant::now).elapsed();
-            if refused_for >= self.patience {
+            let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+            if waited >= self.leader_timeout {
                 return Err(io_error("no leader accepts the call; see `cairn cluster status`"));
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -241,8 +258,8 @@ impl Client {
     }
 
     /// Sends a call once. `files` are the open files of its handles, in the same order, and
-    /// `thread` is the thread that made the request.
-    async fn attempt(
+    /// `thread` is the ID of the program's thread that made the request.
+    async fn send_once(
         &self,
         link: &Arc<Link>,
         request: Request,
@@ -254,7 +271,7 @@ impl Client {
             return self.answer_without_leader(&call).await;
         }
         let changed = call.changed();
-        if changed.is_some() && self.held.may_rely_on_lost_lock(thread) {
+        if changed.is_some() && self.held_locks.may_rely_on_lost_lock(thread) {
             tracing::warn!(
                 thread,
                 "refusing a change by a program whose lock was lost in a failover"
@@ -262,8 +279,9 @@ impl Client {
             return Err(Errno::IO.into());
         }
 
+        // Replace this mount's handle numbers by those that the files have in the link's session.
         for (id, file) in call.handles().into_iter().zip(files) {
-            if self.held.lost().iter().any(|held| held.handle == file.id) {
+            if self.held_locks.lost_holders().iter().any(|holder| holder.handle == file.id) {
                 return Err(Errno::IO.into());
             }
             *id = self.files.bind(file, link, &self.bridge).await?;
@@ -271,7 +289,7 @@ impl Client {
 
         let sets_xattr =
             matches!(call, Call::Edit { edit: Edit::SetXattr { .. } | Edit::SetFlags { .. }, .. });
-        let number = if link.resumes() { number } else { None };
+        let number = if link.can_resume() { number } else { None };
         let sent_at = Instant::now();
         let outcome = link.send(Request { call, number }).await;
 
@@ -295,7 +313,7 @@ impl Client {
         self.xattrs.record(entry.ino, entry.record.has_xattrs, sent_at);
         entry.prefers_large_io = true;
 
-        let limit = if self.hides_change(entry) { Duration::ZERO } else { SHARED_TTL };
+        let limit = if self.mtime_may_hide_change(entry) { Duration::ZERO } else { SHARED_TTL };
         let attributes = entry.times.attributes.min(limit);
         // An open must find the file that another node has just renamed into place.
         let is_directory = entry.record.kind == FileKind::Directory;
@@ -304,9 +322,9 @@ impl Client {
         answer
     }
 
-    /// Returns whether an open file may have been changed and its mtime set back, so that the
-    /// kernel would keep its pages.
-    pub fn hides_change(&self, entry: &Entry) -> bool {
+    /// Returns whether an open file may have been changed and its mtime set back. The kernel drops
+    /// cached pages when it sees a new mtime, so it could miss such a change.
+    pub fn mtime_may_hide_change(&self, entry: &Entry) -> bool {
         entry.record.mtime != entry.record.ctime
             && self.files.logs.is_open(entry.ino)
             && self.pages.has_changed_since_open(entry.ino, &entry.record)
@@ -319,28 +337,39 @@ impl Client {
         if call.changed().is_none() {
             let call = &call;
             let files = &files;
-            let attempt = |link: Arc<Link>, _| async move {
-                self.attempt(&link, call.clone().into(), files, thread).await
+            let send = |link: Arc<Link>, _| async move {
+                self.send_once(&link, call.clone().into(), files, thread).await
             };
             let repetition =
                 if call.is_repeatable() { Repetition::Harmless } else { Repetition::OnlyIfResumed };
-            return self.retry(repetition, attempt).await;
+            return self.retry(repetition, send).await;
         }
 
-        // If the calling thread has unflushed writes to the file, the edit is logged with those. It
-        // then becomes durable with the close of that handle, and needs no sync of its own.
-        if let Call::Edit { ino, edit, writer: writer @ None } = &mut call
-            && edit.can_be_replayed()
-            && let Some(DirtyHandle { file, .. }) =
-                self.files.dirty_handles(*ino).into_iter().find(|dirty| dirty.last_writer == thread)
-        {
-            *writer = Some(file.id);
+        if let Some(file) = self.attach_to_dirty_handle(&mut call, thread) {
             files.push(file);
         }
+
+        // `Call::handles` lists the handle that the call writes to last.
         match files.last() {
-            Some(file) if call.is_logged() => self.change_logged(&call, file, thread).await,
+            Some(target) if call.is_logged() => self.change_logged(&call, target, thread).await,
             _ => self.change_durably(&call, &files, thread).await,
         }
+    }
+
+    /// If `call` is a replayable edit without a handle, and `thread` has unflushed writes to the
+    /// same file, makes their handle the edit's `writer` and returns it. The edit is then logged
+    /// with those writes, becomes durable when the handle is closed, and needs no sync of its own.
+    fn attach_to_dirty_handle(&self, call: &mut Call, thread: u32) -> Option<Arc<OpenFile>> {
+        let Call::Edit { ino, edit, writer } = call else { return None };
+        if writer.is_some() || !edit.can_be_replayed() {
+            return None;
+        }
+
+        let dirty_handles = self.files.dirty_handles(*ino);
+        let DirtyHandle { file, .. } =
+            dirty_handles.into_iter().find(|dirty| dirty.last_writer == thread)?;
+        *writer = Some(file.id);
+        Some(file)
     }
 
     /// Makes a change that stays in the file's log until a sync.
@@ -351,16 +380,16 @@ impl Client {
         thread: u32,
     ) -> Result<Answer> {
         let log = &file.log;
-        let _permit = log.permit.lock().await;
+        let _change_guard = log.change_lock.lock().await;
         let _in_flight = InFlight { log };
         let serial = self.slots.next_serial();
-        let attempt = |link, _| self.attempt_logged(link, call, file, serial, thread);
-        self.retry(Repetition::OnlyIfResumed, attempt).await
+        let send = |link, _| self.send_logged_once(link, call, file, serial, thread);
+        self.retry(Repetition::OnlyIfResumed, send).await
     }
 
     /// Sends a logged change once, unless a reconnection has already found out its outcome. The
-    /// caller must hold the permit of the file's log.
-    async fn attempt_logged(
+    /// caller must hold the `change_lock` of the file's log.
+    async fn send_logged_once(
         &self,
         link: Arc<Link>,
         call: &Call,
@@ -388,14 +417,14 @@ impl Client {
         log.begin(serial, call);
         let number = Some(CallNumber::logged(serial, Attempt::First));
         let request = Request { call: call.clone(), number };
-        let outcome = self.attempt(&link, request, std::slice::from_ref(file), thread).await;
+        let outcome = self.send_once(&link, request, std::slice::from_ref(file), thread).await;
         if matches!(outcome, Ok(_) | Err(Fault::Unknown)) {
             self.files.note_change(file, thread);
         }
 
         // A leader of an earlier release cannot be resumed, so there is no use in logging the
         // change.
-        if !link.resumes() {
+        if !link.can_resume() {
             log.abandon_pending();
             if outcome.is_ok() {
                 log.note_unlogged(serial);
@@ -407,6 +436,8 @@ impl Client {
             link.ended().cancel();
             return Err(Fault::NotRun);
         }
+        // `resolve` appends a successful change to the log. It stores the outcome there, because a
+        // reconnection uses it too. Taking the outcome back ends the change in flight.
         log.resolve(serial, call, outcome);
         log.take_outcome().unwrap_or(Err(Fault::Unknown))
     }
@@ -420,21 +451,21 @@ impl Client {
     ) -> Result<Answer> {
         // The last of `files` is the one that the call writes to, as a copy does.
         let target = files.last();
-        let _permit = match target {
-            Some(file) => Some(file.log.permit.lock().await),
+        let _change_guard = match target {
+            Some(file) => Some(file.log.change_lock.lock().await),
             None => None,
         };
         let slot = self.slots.take().await?;
         let serial = self.slots.next_serial();
 
         let slot = &slot;
-        let attempt = |link: Arc<Link>, attempt: Attempt| async move {
+        let send = |link: Arc<Link>, attempt: Attempt| async move {
             let number = Some(CallNumber { slot: slot.number, serial, attempt });
             let request = Request { call: call.clone(), number };
-            let answer = self.attempt(&link, request, files, thread).await?;
+            let answer = self.send_once(&link, request, files, thread).await?;
 
             if let Some(file) = target {
-                if link.resumes() {
+                if link.can_resume() {
                     file.log.note_durable(serial);
                 } else {
                     file.log.note_unlogged(serial);
@@ -443,7 +474,7 @@ impl Client {
             }
             Ok(answer)
         };
-        self.retry(Repetition::OnlyIfResumed, attempt).await
+        self.retry(Repetition::OnlyIfResumed, send).await
     }
 
     /// Opens or creates a file at the leader, and adds it to this mount's open files.
@@ -457,52 +488,66 @@ impl Client {
         let slot = if creates { Some(self.slots.take().await?) } else { None };
         let serial = self.slots.next_serial();
 
-        let slot = &slot;
-        let target = &target;
-        let attempt = |link: Arc<Link>, attempt: Attempt| async move {
-            let binding = self.files.new_binding(&link, &self.bridge);
-            let call = Call::Open { id: binding.id, target: target.clone(), options };
+        let send = |link, attempt| {
             let number =
                 slot.as_ref().map(|slot| CallNumber { slot: slot.number, serial, attempt });
-            let answer = self.attempt(&link, Request { call, number }, &[], thread).await?;
-
-            let is_new = matches!(answer, Answer::Created(_));
-            let (entry, is_append_only) = match answer {
-                Answer::Created(entry) => (*entry, false),
-                answer => Ok(answer).and_then(
-                    extract!(Answer::Opened { entry, is_append_only } => (*entry, is_append_only)),
-                )?,
-            };
-            let file = self.files.insert(entry.ino, options, binding);
-
-            if let OpenTarget::New { parent, name, node, .. } = target.clone() {
-                self.files.note_change(&file, thread);
-                if is_new {
-                    let node = NewNode { now: entry.record.btime, ..node };
-                    file.log.note_creation(Creation { serial, parent, name, node });
-                } else if !link.resumes() {
-                    file.log.note_unlogged(serial);
-                }
-            }
-
-            let now = self.own_vfs.get().shared.clock.now();
-            let opened = self.pages.open(file.id, &entry, options, is_append_only, now);
-            Ok(OpenedEntry { entry, opened })
+            self.open_once(link, &target, options, number, serial, thread)
         };
         let repetition = if creates { Repetition::OnlyIfResumed } else { Repetition::Harmless };
-        self.retry(repetition, attempt).await
+        self.retry(repetition, send).await
     }
 
-    /// Opens the files that a new session has not reclaimed, before another node can delete them.
+    /// Sends an open once, and records the file if that succeeds. Only a creation has a `number`,
+    /// and is recorded in the file's write log under `serial`.
+    async fn open_once(
+        &self,
+        link: Arc<Link>,
+        target: &OpenTarget,
+        options: OpenOptions,
+        number: Option<CallNumber>,
+        serial: u64,
+        thread: u32,
+    ) -> Outcome<OpenedEntry> {
+        // The binding is the file's handle in the session of this link.
+        let binding = self.files.new_binding(&link, &self.bridge);
+        let call = Call::Open { id: binding.id, target: target.clone(), options };
+        let answer = self.send_once(&link, Request { call, number }, &[], thread).await?;
+
+        let is_new = matches!(answer, Answer::Created(_));
+        let (entry, is_append_only) = match answer {
+            Answer::Created(entry) => (*entry, false),
+            Answer::Opened { entry, is_append_only } => (*entry, is_append_only),
+            _ => return Err(unexpected_answer().into()),
+        };
+        let file = self.files.insert(entry.ino, options, binding);
+
+        if let OpenTarget::New { parent, name, node, .. } = target.clone() {
+            self.files.note_change(&file, thread);
+            if is_new {
+                // A replay must give the file the same time of birth, by which it is recognised.
+                let node = NewNode { now: entry.record.btime, ..node };
+                file.log.note_creation(Creation { serial, parent, name, node });
+            } else if !link.can_resume() {
+                file.log.note_unlogged(serial);
+            }
+        }
+
+        let now = self.own_vfs.get().shared.clock.now();
+        let opened = self.pages.open(file.id, &entry, options, is_append_only, now);
+        Ok(OpenedEntry { entry, opened })
+    }
+
+    /// Opens each file that has no handle in the current session yet, before another node can
+    /// delete it. Stops if another reconnection begins.
     pub async fn reopen_all(&self) {
         let link = Arc::clone(&self.link.read());
         let ids: Vec<HandleId> = self.files.all().iter().map(|file| file.id).collect();
         for id in ids {
-            let Ok(_running) = self.attempts.try_read() else { return };
+            let Ok(_gate_guard) = self.reconnect_gate.try_read() else { return };
             if let Ok(file) = self.files.get(id)
                 && let Err(Fault::Failed(_)) = self.files.bind(&file, &link, &self.bridge).await
             {
-                let path = self.path_for_log(file.ino);
+                let path = self.display_path(file.ino);
                 tracing::warn!(
                     path,
                     "an open file was deleted or has lost its unsynced writes in a failover"
@@ -516,19 +561,21 @@ impl Client {
     pub async fn sync(&self, id: HandleId, kind: SyncKind) -> Result<()> {
         let is_fsync = kind == SyncKind::Fsync;
         let file = self.files.get(id)?;
-        let changes = match file.unflushed() {
+        let changes = match file.change_count_if_dirty() {
             Some(changes) => changes,
+            // An `fsync` is sent even for a clean handle. A count of 0 marks nothing as durable.
             None if is_fsync => 0,
             None => return Ok(()),
         };
-        let logged = file.log.last_serial();
+        let last_serial = file.log.last_serial();
 
         let call = if is_fsync { Call::Fsync(id) } else { Call::Flush(id) };
-        let answer = self.call(call, NO_THREAD).await;
-        let is_durable = answer.and_then(extract!(Answer::Synced(is_durable) => is_durable))?;
+        let Answer::Synced(is_durable) = self.call(call, NO_THREAD).await? else {
+            return Err(unexpected_answer());
+        };
         if is_durable {
             file.note_durable(changes);
-            file.log.note_durable(logged);
+            file.log.note_durable(last_serial);
         }
         Ok(())
     }
@@ -538,7 +585,7 @@ impl Client {
     pub async fn read(&self, position: Position, len: usize) -> Result<Bytes> {
         let file = self.files.get(position.handle)?;
         let generation = self.pages.generation(position.ino);
-        if let Some(data) = self.windows.get(position, len, generation) {
+        if let Some(data) = self.read_windows.get(position, len, generation) {
             return Ok(data);
         }
 
@@ -546,14 +593,24 @@ impl Client {
         let requested_at = Instant::now();
         let miss = ReadMiss { position, len, generation, requested_at, may_cache };
 
-        let mut content = file.sealed.current(generation);
+        // If the file has no uncommitted changes, the leader may answer with the CID of its content
+        // instead of data. That CID is kept for the following reads.
+        let mut content = file.committed.current(generation);
         if content.is_none() && may_cache {
             let answer = self.read_from_leader(&miss, Accept::DataOrCid).await?;
-            let Answer::Sealed { cid, size } = answer else { return self.take_data(&miss, answer) };
+            let Answer::Sealed { cid, size } = answer else {
+                return self.data_from_answer(&miss, answer);
+            };
             let record = self.own_vfs.get().namespace().content(&cid)?;
-            let is_reachable = record.is_some_and(|record| record.is_elsewhere());
-            content = Some(Sealed { cid, size, generation, requested_at, is_reachable });
-            *file.sealed.content.lock() = content;
+            let is_on_backend = record.is_some_and(|record| record.is_elsewhere());
+            content = Some(CommittedContent {
+                cid,
+                size,
+                generation,
+                requested_at,
+                is_reachable: is_on_backend,
+            });
+            *file.committed.content.lock() = content;
         }
 
         if let Some(content) = content
@@ -565,11 +622,11 @@ impl Client {
         }
 
         let answer = self.read_from_leader(&miss, Accept::Data).await?;
-        self.take_data(&miss, answer)
+        self.data_from_answer(&miss, answer)
     }
 
     async fn read_from_leader(&self, miss: &ReadMiss, accept: Accept) -> Result<Answer> {
-        let len = self.windows.request_len(miss.position, miss.len);
+        let len = self.read_windows.request_len(miss.position, miss.len);
         let query =
             Query::Read { at: miss.position, len, accepts_cid: accept == Accept::DataOrCid };
         self.call(Call::Query(query), NO_THREAD).await
@@ -577,13 +634,15 @@ impl Client {
 
     /// Returns the bytes of a read from the leader's answer. The answer may have more than the read
     /// needs, which the handle's window keeps for the next ones.
-    fn take_data(&self, miss: &ReadMiss, answer: Answer) -> Result<Bytes> {
+    fn data_from_answer(&self, miss: &ReadMiss, answer: Answer) -> Result<Bytes> {
         let ReadMiss { position, len, generation, requested_at, may_cache } = *miss;
-        let data = Ok(answer).and_then(extract!(Answer::Data(data) => data.into_bytes()))?;
+        let Answer::Data(data) = answer else { return Err(unexpected_answer()) };
+        let data = data.into_bytes();
+
         let bytes = data.slice(..len.min(data.len()));
         if may_cache {
             let window = Window { offset: position.offset, data, generation, requested_at };
-            self.windows.insert(position.handle, window);
+            self.read_windows.insert(position.handle, window);
         }
         Ok(bytes)
     }
@@ -593,20 +652,20 @@ impl Client {
     async fn read_from_stores(
         &self,
         file: &Arc<OpenFile>,
-        content: Sealed,
+        content: CommittedContent,
         offset: u64,
         len: usize,
     ) -> Option<Bytes> {
         let reading = Arc::clone(file);
         let response =
-            self.own_vfs.retrying(move |vfs| reading.sealed.read(vfs, &content, offset, len));
+            self.own_vfs.retrying(move |vfs| reading.committed.read(vfs, &content, offset, len));
         match resolve(response).await {
             Ok(bytes) => return Some(bytes),
             Err(error) => tracing::warn!(%error, "cannot read from the stores; asking the leader"),
         }
 
-        *file.sealed.content.lock() =
-            Some(Sealed { is_reachable: false, requested_at: Instant::now(), ..content });
+        *file.committed.content.lock() =
+            Some(CommittedContent { is_reachable: false, requested_at: Instant::now(), ..content });
         None
     }
 }

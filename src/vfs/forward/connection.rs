@@ -39,18 +39,21 @@ struct State {
     /// The unanswered calls by ID.
     pending: HashMap<u64, PendingCall>,
     last_received: Instant,
-    /// The leader has ended the session in order; see [`FromLeader::Drained`].
+    /// The leader has made all changes durable, answered every call that it has run, and then ended
+    /// the session; see [`FromLeader::Drained`].
     is_drained: bool,
 }
 
 /// A connection to a leader on another node.
 pub(crate) struct Connection {
     state: Mutex<State>,
-    weight: Arc<Semaphore>,
-    last_id: AtomicU64,
+    /// Has one permit for each unit of weight that may still be sent.
+    weight_limit: Arc<Semaphore>,
+    next_id: AtomicU64,
+    /// Cancelled when the connection ends. Cancelling it also ends the connection.
     pub(super) ended: Cancel,
     /// The leader speaks a version of the protocol in which a session can be resumed.
-    pub(super) resumes: bool,
+    pub(super) can_resume: bool,
 }
 
 /// Cancels a call whose caller has stopped waiting.
@@ -66,16 +69,16 @@ impl Drop for CallGuard<'_> {
             && let Some(frames) = &state.frames
             && let Ok(frame) = encode(ToLeader::Cancel(self.id))
         {
-            // The end of the connection cancels the call too.
+            // Sending fails only if the connection is ending, which cancels the call too.
             drop(frames.send(QueuedFrame::unweighted(frame)));
         }
     }
 }
 
 impl Connection {
-    /// Returns a connection, and the body of the HTTP request that carries its calls. `resumes`
+    /// Returns a connection, and the body of the HTTP request that carries its calls. `can_resume`
     /// says whether the leader can resume sessions.
-    pub fn new(resumes: bool) -> (Arc<Self>, Outgoing) {
+    pub fn new(can_resume: bool) -> (Arc<Self>, Outgoing) {
         let (frames, body) = channel();
         let state = State {
             frames: Some(frames),
@@ -86,10 +89,10 @@ impl Connection {
 
         let connection = Self {
             state: Mutex::new(state),
-            weight: Arc::new(Semaphore::new(MAX_WEIGHT)),
-            last_id: AtomicU64::default(),
+            weight_limit: Arc::new(Semaphore::new(MAX_WEIGHT)),
+            next_id: AtomicU64::default(),
             ended: Cancel::default(),
-            resumes,
+            can_resume,
         };
         (Arc::new(connection), body)
     }
@@ -105,7 +108,7 @@ impl Connection {
     /// Sends a request, and waits for its answer or for the end of the connection.
     pub(super) async fn call(&self, request: Request) -> Outcome {
         let Request { call, number } = request;
-        let weight = Arc::clone(&self.weight)
+        let weight = Arc::clone(&self.weight_limit)
             .acquire_many_owned(call.weight())
             .await
             .map_err(|_| Fault::NotRun)?;
@@ -113,7 +116,7 @@ impl Connection {
             return Err(Fault::NotRun);
         }
 
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let message = match number {
             Some(number) => ToLeader::Numbered(id, number, Box::new(call)),
             None => ToLeader::Call(id, Box::new(call)),

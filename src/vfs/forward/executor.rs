@@ -1,8 +1,8 @@
 //! Runs the calls of one session on the leader's filesystem.
 //!
 //! A *session* is the leader's state for the connection of one node's mount. That mount is a
-//! *client* if it can resume the session after a failover. A file is *sealed* if all of its data is
-//! committed, so that the node can read it from the stores by its CID.
+//! *client* if it can resume the session after a failover. If all of a file's data is committed,
+//! a read may be answered with its CID, by which the node fetches the data from the block stores.
 //!
 //! The executor owns the files that the session has open, and translates the node's handle numbers
 //! into the leader's. It relies on the permission checks that the calling node's kernel has made.
@@ -33,20 +33,22 @@ pub(super) const MAX_HANDLES: usize = 65_536;
 /// The time for which a lookup keeps an inode alive, so that the `open` that follows finds it. The
 /// reference expires by itself, because the node's kernel does not learn when the name is removed,
 /// and so may never release it.
-const REFERENCE_TIME: Duration = Duration::from_secs(2);
+const REFERENCE_TTL: Duration = Duration::from_secs(2);
 const MAX_REFERENCES: usize = 65_536;
 /// The number of directory entries that one listing call reads.
 const LISTING_ENTRIES: usize = 128;
-/// A smaller file is read from the leader, in fewer requests than from a store.
-const MIN_SEALED_BYTES: u64 = 1 << 20;
-/// Replaces `MIN_SEALED_BYTES` for a node with a store of its own. Below this size, the data adds
+/// The smallest file whose read is answered with a CID. A smaller one takes fewer requests to read
+/// from the leader than from a store.
+const MIN_CID_READ_BYTES: u64 = 1 << 20;
+/// Replaces `MIN_CID_READ_BYTES` for a node with a store of its own. Below this size, the data adds
 /// little to the answer.
-const MIN_SEALED_BYTES_WITH_STORE: u64 = 1 << 10;
+const MIN_CID_READ_BYTES_WITH_STORE: u64 = 1 << 10;
 /// Each connection to a database in WAL mode has a lock on this byte of its `-shm` file, for as
 /// long as it has that file mapped (sqlite.org/walformat.html).
 const WAL_INDEX_BYTE: u64 = 128;
 /// The limit on the attempts of a creation whose name other nodes create and remove meanwhile.
 const CREATE_ATTEMPTS: usize = 16;
+/// The interval at which a lock request checks whether a closing `flock` has been released.
 const RELEASE_POLL: Duration = Duration::from_millis(2);
 
 /// A file that the session has open.
@@ -72,12 +74,15 @@ struct CreatedFile {
 
 /// The open files and inode references of one session on the leader.
 pub(super) struct Executor {
+    /// The session's number.
     session: u64,
     /// Set once a mount that can resume has introduced itself.
     client: OnceLock<ClientId>,
     fs: Arc<ActiveVfs>,
+    /// The state that all sessions of this leader share, such as the lock table.
     term: Arc<Term>,
-    min_sealed_bytes: u64,
+    /// The smallest file whose read is answered with a CID.
+    min_cid_read_bytes: u64,
     /// The open files, by the node's number for each handle.
     handles: Mutex<HashMap<HandleId, LeaderHandle>>,
     /// The inode references that the session holds, oldest first.
@@ -119,10 +124,10 @@ impl Executor {
             client: OnceLock::new(),
             fs: Arc::clone(fs),
             term: Arc::clone(term),
-            min_sealed_bytes: if has_store {
-                MIN_SEALED_BYTES_WITH_STORE
+            min_cid_read_bytes: if has_store {
+                MIN_CID_READ_BYTES_WITH_STORE
             } else {
-                MIN_SEALED_BYTES
+                MIN_CID_READ_BYTES
             },
             handles: Mutex::default(),
             references: Mutex::default(),
@@ -177,14 +182,16 @@ impl Executor {
     /// Writes at the given offset, even if the file permits only appends. `at` has the leader's
     /// handle.
     pub async fn overwrite(&self, at: Position, data: &Data, mode: WriteMode) -> Result<()> {
+        // The write-back of a memory mapping is never turned into an append.
         resolve(self.fs.write(at, data.bytes(), WriteMode { is_mapped: true, ..mode })).await
     }
 
+    /// Returns whether the filesystem refuses changes, as it does once this node no longer leads.
     pub fn is_fenced(&self) -> bool {
         self.vfs().base.access.refuse_fenced().is_err()
     }
 
-    /// Takes over the reference that `entry` carries, until `REFERENCE_TIME` has passed.
+    /// Holds the lookup reference that `entry` carries, until `REFERENCE_TTL` has passed.
     fn hold_reference(&self, entry: Entry) -> Box<Entry> {
         self.references
             .lock()
@@ -192,11 +199,11 @@ impl Executor {
         Box::new(entry)
     }
 
-    /// Drops the inode references that are older than `REFERENCE_TIME`, or exceed their limit.
+    /// Drops the inode references that are older than `REFERENCE_TTL`, or exceed their limit.
     pub fn expire_references(&self) {
         let mut references = self.references.lock();
         let overdue =
-            references.partition_point(|reference| reference.taken_at.elapsed() >= REFERENCE_TIME);
+            references.partition_point(|reference| reference.taken_at.elapsed() >= REFERENCE_TTL);
         let count = overdue.max(references.len().saturating_sub(MAX_REFERENCES));
         let expired: Vec<_> = references.drain(..count).collect();
         drop(references);
@@ -205,13 +212,13 @@ impl Executor {
         }
     }
 
-    /// Closes a file, and removes the rows that the client needed for it.
+    /// Closes a file, and removes the metadata that a new leader would have needed to resume it.
     fn release(&self, LeaderHandle { id, ino }: LeaderHandle) -> Result<()> {
-        let noted = match self.client() {
+        let cleanup = match self.client() {
             Some(client) => self.term.note_release(ino, client),
             None => Ok(()),
         };
-        self.vfs().release(id).and(noted)
+        self.vfs().release(id).and(cleanup)
     }
 
     /// Releases the session's handles and references, and the locks that are held under its own
@@ -228,13 +235,14 @@ impl Executor {
         self.forget_references();
     }
 
+    /// Drops all inode references, whatever their age.
     pub fn forget_references(&self) {
         for InodeReference { ino, .. } in self.references.lock().drain(..) {
             self.fs.forget(ino, 1);
         }
     }
 
-    /// Syncs every file that the session has open for writing, and then the names.
+    /// Syncs every file that the session has open for writing, and then the directory tree.
     pub async fn sync_all(&self) -> Result<()> {
         let handles: Vec<_> = self.handles.lock().values().map(|handle| handle.id).collect();
         let is_writing =
@@ -264,11 +272,12 @@ impl Executor {
             self.vfs().base.access.refuse_fenced()?;
         }
 
-        let subject = target_inode(&call);
+        let target = target_inode(&call);
         let is_gone = |ino| !self.vfs().attributes(ino).is_ok_and(|record| record.nlink > 0);
         match self.dispatch(call).await {
-            // This makes the node's kernel resolve the path again.
-            Err(error) if error.has_errno(Errno::NOENT) && subject.is_some_and(is_gone) => {
+            // The inode that the node's kernel had found is deleted. `ESTALE` makes that kernel
+            // resolve the path again.
+            Err(error) if error.has_errno(Errno::NOENT) && target.is_some_and(is_gone) => {
                 Err(Errno::STALE.into())
             }
             result => result,
@@ -306,10 +315,13 @@ impl Executor {
             }
             Call::Flush(id) => {
                 let node = Arc::clone(&self.vfs().shared.handles.get(id)?.node);
-                let waits = node.row().nlink > 0 && self.vfs().syncs.waits_on_close(node.ino)?;
+                let is_durable =
+                    node.row().nlink > 0 && self.vfs().syncs.waits_on_close(node.ino)?;
                 // The node releases the caller's locks with calls of their own.
                 let lock_owner = 0;
-                return resolve(fs.flush(id, lock_owner)).await.map(|()| Answer::Synced(waits));
+                return resolve(fs.flush(id, lock_owner))
+                    .await
+                    .map(|()| Answer::Synced(is_durable));
             }
             Call::Fsync(id) => return resolve(fs.fsync(id)).await.map(|()| Answer::Synced(true)),
             Call::SyncDirectory(ino) => resolve(fs.sync_directory(ino)).await?,
@@ -334,11 +346,11 @@ impl Executor {
             tokio::time::sleep(RELEASE_POLL).await;
         }
 
-        let wal_index = self.wal_index_of(lock)?;
+        let wal_index_path = self.wal_index_path(lock)?;
         let wait = {
             let mut locks = self.term.locks.lock();
-            if let Some(path) = wal_index
-                && locks.is_locked_elsewhere(owner, lock.ino, WAL_INDEX_BYTE)
+            if let Some(path) = wal_index_path
+                && locks.is_locked_by_other_session(owner, lock.ino, WAL_INDEX_BYTE)
             {
                 tracing::warn!(
                     path,
@@ -361,9 +373,9 @@ impl Executor {
     /// Returns the file's path if this is the lock that `SQLite` takes when it starts to use a WAL
     /// index. That index is shared memory, so two nodes would each map their own copy of it, and
     /// overwrite each other's commits.
-    fn wal_index_of(&self, lock: Lock) -> Result<Option<String>> {
-        let is_byte = lock.first == WAL_INDEX_BYTE && lock.last == WAL_INDEX_BYTE;
-        if !is_byte || lock.is_flock || lock.mode == LockMode::Unlocked {
+    fn wal_index_path(&self, lock: Lock) -> Result<Option<String>> {
+        let is_wal_byte = lock.first == WAL_INDEX_BYTE && lock.last == WAL_INDEX_BYTE;
+        if !is_wal_byte || lock.is_flock || lock.mode == LockMode::Unlocked {
             return Ok(None);
         }
         let path = self.vfs().shared.namespace.tree.path_of(lock.ino)?;
@@ -380,12 +392,13 @@ impl Executor {
 
     /// Returns the answer that names the CID of a handle's file, if the node should read the data
     /// from the stores.
-    fn sealed_answer(&self, id: HandleId) -> Option<Answer> {
+    fn cid_answer(&self, id: HandleId) -> Option<Answer> {
         let handle = self.vfs().shared.handles.get(id).ok()?;
         let state = handle.node.state.try_read()?;
         let size = state.record().size;
+        // `rebuilt` is set for an old version whose blocks this node had to reconstruct.
         let is_stored =
-            !state.is_dirty() && handle.rebuilt.is_none() && size >= self.min_sealed_bytes;
+            !state.is_dirty() && handle.rebuilt.is_none() && size >= self.min_cid_read_bytes;
         let cid = state.record().content?;
         is_stored.then_some(Answer::Sealed { cid, size })
     }
@@ -408,8 +421,8 @@ impl Executor {
             Query::ListXattrs(ino) => Answer::Names(resolve(fs.list_xattrs(ino)).await?),
             Query::Read { len, .. } if len > MAX_DATA_BYTES => return Err(Errno::INVAL.into()),
             Query::Read { at, len, accepts_cid } => {
-                if accepts_cid && let Some(sealed) = self.sealed_answer(at.handle) {
-                    sealed
+                if accepts_cid && let Some(answer) = self.cid_answer(at.handle) {
+                    answer
                 } else {
                     Answer::Data(Data(resolve(fs.read(at, len)).await?))
                 }
@@ -423,16 +436,16 @@ impl Executor {
 
     async fn edit(&self, ino: Ino, edit: Edit) -> Result<Answer> {
         let fs = &self.fs;
-        let named = |entry| Answer::Entry(self.hold_reference(entry));
+        let entry_answer = |entry| Answer::Entry(self.hold_reference(entry));
         let response = match edit {
             Edit::SetAttributes(set) => {
                 return Ok(Answer::Entry(Box::new(resolve(fs.set_attributes(ino, set)).await?)));
             }
             Edit::Make { name, node } => {
-                return resolve(fs.make(ino, &name, node)).await.map(named);
+                return resolve(fs.make(ino, &name, node)).await.map(entry_answer);
             }
             Edit::Link { source, name } => {
-                return resolve(fs.link(source, ino, name)).await.map(named);
+                return resolve(fs.link(source, ino, name)).await.map(entry_answer);
             }
             Edit::SetFlags { flags, caller } => fs.set_flags(ino, flags, caller),
             Edit::SetXattr { name, value, flags, caller } => {
@@ -454,15 +467,16 @@ impl Executor {
     async fn edit_durably(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Result<Answer> {
         let vfs = self.vfs();
         let truncates = matches!(&edit, Edit::SetAttributes(set) if set.size.is_some());
-        let waits = writer.is_none() && vfs.syncs.journals_on_close(ino)?;
+        // An edit waits for durability only where the file's policy makes a close wait for it.
+        let must_sync = writer.is_none() && vfs.syncs.journals_on_close(ino)?;
         let answer = self.edit(ino, edit).await?;
         let sync = async {
             if let Some(id) = writer {
                 vfs.shared.handles.get(id)?.note_write();
-            } else if waits && truncates {
+            } else if must_sync && truncates {
                 let options = OpenOptions { write: true, ..OpenOptions::default() };
                 TemporaryHandle::open(Arc::clone(&vfs), ino, options)?.fsync().await?;
-            } else if waits {
+            } else if must_sync {
                 resolve(self.fs.sync_directory(ino)).await?;
             }
             Ok(answer)
@@ -544,6 +558,7 @@ impl Executor {
 
         let vfs = self.vfs();
         if creates {
+            // The close of this handle must flush the creation, even if nothing is written.
             vfs.shared.handles.get(opened.id)?.note_change();
         }
 

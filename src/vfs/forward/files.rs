@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use super::call::{Call, Fault, OpenTarget, Outcome};
 use super::link::Link;
-use super::pages::SealedReader;
+use super::pages::CommittedReader;
 use super::resume::write_log::{WriteLog, WriteLogs};
 use super::task::off_runtime;
 use crate::runtime::Bridge;
@@ -38,11 +38,12 @@ impl Drop for Binding {
 
         let link = Arc::clone(&self.link);
         let call = Call::Release(self.id);
-        // A session that cannot be reached releases its handles by itself.
+        // The outcome is ignored: a session that cannot be reached releases its handles by itself.
         match *link {
             Link::Remote(_) => {
                 self.bridge.spawn(async move { link.call(call).await });
             }
+            // A local session runs the call in this task, and may block on the disk.
             Link::Local(_) => {
                 let release = async move { link.call(call).await };
                 self.bridge.spawn(off_runtime(self.bridge.clone(), release));
@@ -63,7 +64,8 @@ struct State {
 }
 
 impl State {
-    /// Returns the handle's number in `link`, if it has one. Fails if its changes were lost.
+    /// Returns the handle's number in the session of `link`, or `None` if it must be opened there
+    /// first. Fails if its changes were lost, or if it would have to be opened on an ended link.
     fn id_in(&self, link: &Arc<Link>) -> Outcome<Option<HandleId>> {
         if self.has_failed {
             return Err(Errno::IO.into());
@@ -83,14 +85,17 @@ pub(super) struct OpenFile {
     pub id: HandleId,
     pub ino: Ino,
     pub options: OpenOptions,
-    pub sealed: SealedReader,
+    /// Reads the file's committed content from the block stores, without the leader.
+    pub committed: CommittedReader,
+    /// The file's unsynced changes, kept for a replay. All handles of the inode share it.
     pub log: Arc<WriteLog>,
     state: Mutex<State>,
 }
 
 impl OpenFile {
-    /// Returns the count to pass to [`Self::note_durable`], unless there is nothing to flush.
-    pub fn unflushed(&self) -> Option<u64> {
+    /// Returns the number of changes so far, or `None` if all of them are durable. After a sync,
+    /// pass it to [`Self::note_durable`].
+    pub fn change_count_if_dirty(&self) -> Option<u64> {
         let state = self.state.lock();
         (state.changes > state.durable_changes).then_some(state.changes)
     }
@@ -157,8 +162,8 @@ impl OpenFiles {
         let state =
             Mutex::new(State { binding, changes: 0, durable_changes: 0, has_failed: false });
         let log = self.logs.open(ino);
-        let sealed = SealedReader::default();
-        let file = Arc::new(OpenFile { id, ino, options, sealed, log, state });
+        let committed = CommittedReader::default();
+        let file = Arc::new(OpenFile { id, ino, options, committed, log, state });
         let previous = self.open.write().insert(id, Arc::clone(&file));
         debug_assert!(previous.is_none(), "two open files have one number");
         file
@@ -204,7 +209,7 @@ impl OpenFiles {
         let mut handles = Vec::new();
         for (id, last_writer) in writers {
             let Ok(file) = self.get(id) else { continue };
-            if file.unflushed().is_some() && !file.state.lock().has_failed {
+            if file.change_count_if_dirty().is_some() && !file.state.lock().has_failed {
                 handles.push(DirtyHandle { file, last_writer });
             }
         }
@@ -212,7 +217,7 @@ impl OpenFiles {
     }
 
     /// Returns any handle of `ino` that has not lost changes in a failover.
-    pub fn any_of(&self, ino: Ino) -> Option<Arc<OpenFile>> {
+    pub fn any_usable_handle(&self, ino: Ino) -> Option<Arc<OpenFile>> {
         let open = self.open.read();
         open.values().find(|file| file.ino == ino && !file.state.lock().has_failed).cloned()
     }

@@ -22,11 +22,12 @@ use crate::runtime::buffers::Buffer;
 
 /// The version of the forwarding protocol that this release speaks.
 pub(crate) const PROTOCOL_VERSION: u32 = 3;
-/// The oldest version that is still supported. It has no numbered calls and no reclaims, and is
-/// otherwise the same.
+/// The oldest version that is still supported. It lacks the messages that resume a session after a
+/// failover (numbered calls and reclaims), and is otherwise the same.
 pub(crate) const OLDEST_PROTOCOL_VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const MAX_FRAME_BYTES: usize = MAX_DATA_BYTES + 4096;
+/// The interval between heartbeats.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
 /// A connection ends after this long without a byte, even if both nodes have their leases.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Serialize, Deserialize)]
 pub(super) enum ToLeader {
     Call(u64, Box<Call>),
-    /// Ends a call before any later one begins. The cancelled call is still answered.
+    /// Cancels a call before any later one begins. The cancelled call is still answered.
     Cancel(u64),
     /// A change, with the number by which a later leader recognises it.
     Numbered(u64, CallNumber, Box<Call>),
@@ -46,7 +47,7 @@ pub(super) enum ToLeader {
 pub(super) enum FromLeader {
     /// The outcome of the call with this ID.
     Answer(u64, Outcome),
-    /// The session has ended in order: its changes are durable, and no unanswered call has run.
+    /// The session has ended cleanly: its changes are durable, and no unanswered call has run.
     Drained,
 }
 
@@ -83,19 +84,19 @@ fn check_length(len: usize) -> io::Result<usize> {
 }
 
 /// A frame that is ready to be sent, in two parts so that its payload is not copied.
-pub(super) struct Encoded {
+pub(super) struct EncodedFrame {
     /// The length and the message.
     pub head: Bytes,
     payload: Bytes,
 }
 
 /// Encodes a message as a frame. Fails if the frame would exceed `MAX_FRAME_BYTES`.
-pub(super) fn encode(mut message: impl Message) -> io::Result<Encoded> {
+pub(super) fn encode(mut message: impl Message) -> io::Result<EncodedFrame> {
     let payload = message.payload().cloned().unwrap_or_default();
     let mut head = postcard::to_extend(&message, vec![0; HEADER_BYTES]).map_err(malformed)?;
     let len = check_length(head.len() - HEADER_BYTES + payload.len())?;
     head[..HEADER_BYTES].copy_from_slice(&(len as u32).to_le_bytes());
-    Ok(Encoded { head: head.into(), payload })
+    Ok(EncodedFrame { head: head.into(), payload })
 }
 
 /// Decodes a frame without its header. The message's payload shares the memory of `frame`.
@@ -132,18 +133,19 @@ impl Decoder {
         &mut self,
         input: &mut (impl Stream<Item = io::Result<Bytes>> + Unpin),
     ) -> io::Result<bool> {
-        let chunk = tokio::time::timeout(IDLE_TIMEOUT, input.next()).await?.transpose()?;
-        let Some(chunk) = chunk else { return Ok(false) };
-        self.input = chunk;
+        let next = tokio::time::timeout(IDLE_TIMEOUT, input.next()).await?;
+        let Some(chunk) = next else { return Ok(false) };
+        self.input = chunk?;
         Ok(true)
     }
 
-    /// Returns the next message, if it is complete.
+    /// Returns the next message, if it is complete. Heartbeats are skipped.
     pub fn take<T: Message>(&mut self) -> io::Result<Option<T>> {
         loop {
             fill_from(&mut self.header, HEADER_BYTES, &mut self.input);
             let Some(header) = self.header.first_chunk() else { return Ok(None) };
             let len = check_length(u32::from_le_bytes(*header) as usize)?;
+
             let mut frame = self.partial.take().unwrap_or_else(|| Buffer::with_capacity(len));
             fill_from(&mut frame, len, &mut self.input);
             if frame.len() < len {
@@ -161,18 +163,18 @@ impl Decoder {
 
 /// A frame that waits to be sent.
 pub(super) struct QueuedFrame {
-    frame: Encoded,
+    frame: EncodedFrame,
     /// The call's share of the connection's memory limit, which is held until the frame is sent.
     /// That bounds the length of the queue.
     weight: Option<OwnedSemaphorePermit>,
 }
 
 impl QueuedFrame {
-    pub fn weighted(frame: Encoded, weight: OwnedSemaphorePermit) -> Self {
+    pub fn weighted(frame: EncodedFrame, weight: OwnedSemaphorePermit) -> Self {
         Self { frame, weight: Some(weight) }
     }
 
-    pub fn unweighted(frame: Encoded) -> Self {
+    pub fn unweighted(frame: EncodedFrame) -> Self {
         Self { frame, weight: None }
     }
 }

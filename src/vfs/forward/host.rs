@@ -30,7 +30,8 @@ pub(crate) struct Host {
     /// The last term in which this node has led.
     term: Mutex<Option<Arc<Term>>>,
     sessions: Mutex<Vec<Arc<Session>>>,
-    /// The number of the last session. No session begins while this is locked.
+    /// Holds the number of the latest session. A drain or a pause keeps it locked, so that no
+    /// session begins meanwhile.
     admission: Mutex<u64>,
 }
 
@@ -71,6 +72,7 @@ impl Host {
     /// this node leads.
     pub fn admit(&self, applicant: Applicant) -> Option<Arc<Session>> {
         let term = self.current_term()?;
+        // A mount that cannot resume will not reclaim anything for its node's earlier mounts.
         if !applicant.resumes {
             term.roster.lock().replace_clients_of(&applicant.node);
         }
@@ -103,10 +105,11 @@ impl Host {
     }
 
     /// Expires the clients that will not return, ends the grace period when it is time, and frees
-    /// the handles of the sessions that have ended. Call it several times a second.
+    /// the handles of the sessions that have ended. Call it several times a second. `has_lease`
+    /// says whether the node with a given name is still a live member of the cluster.
     pub fn sweep(&self, has_lease: &dyn Fn(&str) -> bool) {
         if let Some(term) = self.current_term()
-            && let Err(error) = self.review_clients(&term, has_lease)
+            && let Err(error) = self.expire_overdue_clients(&term, has_lease)
             && !error.has_errno(Errno::ROFS)
         {
             tracing::warn!(%error, "cannot update the list of the mounts; retrying");
@@ -115,14 +118,18 @@ impl Host {
     }
 
     /// Expires the clients that will not return, and ends the grace period if it is complete.
-    fn review_clients(&self, term: &Arc<Term>, has_lease: &dyn Fn(&str) -> bool) -> Result<()> {
+    fn expire_overdue_clients(
+        &self,
+        term: &Arc<Term>,
+        has_lease: &dyn Fn(&str) -> bool,
+    ) -> Result<()> {
         let patience = term.leadership.patience;
         let mut expired = term.roster.lock().overdue(Instant::now(), patience, has_lease);
         let is_handing_over = self.admission.is_locked();
         let sessions = self.sessions.lock().clone();
-        expired.extend(
-            sessions.iter().filter_map(|session| session.abandoned_client(is_handing_over)),
-        );
+        for session in &sessions {
+            expired.extend(session.abandoned_client(is_handing_over));
+        }
 
         if !expired.is_empty() {
             term.expire(&expired)?;
@@ -130,10 +137,12 @@ impl Host {
         term.end_grace_if_complete()
     }
 
+    /// Frees what has expired in each session, and drops those that have ended and hold nothing.
     fn sweep_sessions(&self) {
         let sessions = self.sessions.lock().clone();
         for session in &sessions {
-            if session.sweep() {
+            let is_finished = session.sweep();
+            if is_finished {
                 self.sessions.lock().retain(|other| !Arc::ptr_eq(other, session));
             }
         }
@@ -147,7 +156,8 @@ impl Host {
         self.sweep_sessions();
     }
 
-    /// Drains the sessions for an unmount. The successor need not wait for this node.
+    /// Drains the sessions for an unmount. This node's own mount is expired, so that the next
+    /// leader's grace period does not wait for it.
     pub fn close(&self, own_node: &str) {
         let _drained = self.drain(own_node);
         if let Some(term) = self.current_term() {

@@ -1,5 +1,5 @@
-//! The route from a mount to the session that runs its calls. It hides whether that session is on
-//! another node or in this process.
+//! The route from a mount to its *session*, the leader's state that runs the mount's calls. It
+//! hides whether that session is on another node or in this process.
 
 use std::sync::Arc;
 
@@ -17,10 +17,12 @@ pub(crate) enum Link {
 }
 
 impl Link {
+    /// Sends a call without the number by which a later leader would recognise a repetition.
     pub(super) async fn call(&self, call: Call) -> Outcome {
         self.send(call.into()).await
     }
 
+    /// Sends a request once, and waits for its outcome.
     pub(super) async fn send(&self, request: Request) -> Outcome {
         match self {
             Self::Remote(connection) => connection.call(request).await,
@@ -28,11 +30,11 @@ impl Link {
         }
     }
 
-    /// Returns whether the link's leader can resume an earlier session, and lets its own successor
-    /// resume this one.
-    pub(super) fn resumes(&self) -> bool {
+    /// Returns whether the link's leader supports resumption, that is, carrying a mount's open
+    /// files, locks and unsynced writes from one session over to the next.
+    pub(super) fn can_resume(&self) -> bool {
         match self {
-            Self::Remote(connection) => connection.resumes,
+            Self::Remote(connection) => connection.can_resume,
             Self::Local(session) => session.is_writable,
         }
     }

@@ -1,8 +1,9 @@
 //! The POSIX and `flock` locks of a whole cluster.
 //!
 //! The table has the locked byte ranges of each file. A range belongs to an owner, which is a
-//! process or an open file in one node's session. A new lock replaces those of the same owner in
-//! its range, and is merged with neighbours of the same mode.
+//! process or an open file on one node. Each node's mount is known by its *session* number. A new
+//! lock replaces those of the same owner in its range, and is merged with neighbours of the same
+//! mode.
 //!
 //! A blocked request fails, or waits in a queue. A released lock goes to its longest waiter, so the
 //! leader's own programs cannot starve the others.
@@ -19,15 +20,16 @@ use crate::types::Ino;
 
 /// Ranges that one session may hold.
 const MAX_LOCKS: usize = 16_384;
-/// Waiting requests that one session may have. They must leave part of `MAX_WEIGHT` for other
-/// calls.
+/// Waiting requests that one session may have. Each counts towards the connection's limit on calls
+/// in flight (`MAX_WEIGHT`), part of which must stay free for other calls.
 const MAX_WAITERS: usize = 1024;
 /// The time after a close within which the release of its `flock` is expected.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_millis(500);
 /// The session of every lock in a node's copy of its own locks.
 const OWN_SESSION: u64 = 0;
 
-/// Returns the session number under which the table has the locks of a client that can resume.
+/// Returns the session number under which the table has the locks of a *client*, a mount that can
+/// resume after a reconnection. It is the client's ID, so that the locks outlast a connection.
 pub(super) fn session_of_client(ClientId(number): ClientId) -> u64 {
     number
 }
@@ -113,6 +115,7 @@ impl SessionLock {
 /// A request that waits until no other lock blocks it.
 struct Waiter {
     request: SessionLock,
+    /// The number by which the session can cancel the wait.
     ticket: u64,
     granted: oneshot::Sender<()>,
 }
@@ -126,7 +129,8 @@ pub(super) struct LockTable {
     range_counts: HashMap<u64, usize>,
     /// The waiting requests, oldest first.
     waiters: Vec<Waiter>,
-    /// Counts the changes to the table, which gives the leader's answers their order.
+    /// The number of changes to the table so far. The leader sends it with each answer, so that a
+    /// node can tell which of two answers is the later.
     pub changes: u64,
 }
 
@@ -143,7 +147,8 @@ impl LockTable {
     /// with the process ID 0.
     pub fn test(&self, session: u64, lock: Lock) -> Option<Lock> {
         let found = self.blockers(SessionLock::new(session, lock)).next()?;
-        Some(Lock { pid: if found.session == session { found.lock.pid } else { 0 }, ..found.lock })
+        let pid = if found.session == session { found.lock.pid } else { 0 };
+        Some(Lock { pid, ..found.lock })
     }
 
     /// Returns whether the owner of `lock` has any lock on that file.
@@ -161,7 +166,8 @@ impl LockTable {
         }
     }
 
-    /// Returns whether a request is blocked, but only by locks that may have ended with a close.
+    /// Returns whether a request is blocked, but only by locks whose owners have just closed a
+    /// descriptor, so that their release may be on its way.
     pub fn awaits_release(&self, session: u64, lock: Lock) -> bool {
         let mut blockers = self.blockers(SessionLock::new(session, lock)).peekable();
         blockers.peek().is_some()
@@ -181,8 +187,8 @@ impl LockTable {
         let mut new_locks = Vec::new();
         for held in &old_locks {
             let old = held.lock;
-            let is_apart = old.last + 1 < lock.first || lock.last + 1 < old.first;
-            if held.owner() != request.owner() || is_apart {
+            let is_separated_by_gap = old.last + 1 < lock.first || lock.last + 1 < old.first;
+            if held.owner() != request.owner() || is_separated_by_gap {
                 new_locks.push(*held);
             } else if old.mode == lock.mode {
                 merged.first = merged.first.min(old.first);
@@ -298,7 +304,7 @@ impl LockTable {
     }
 
     /// Returns whether another session has a POSIX lock of either mode on one byte of a file.
-    pub fn is_locked_elsewhere(&self, session: u64, ino: Ino, byte: u64) -> bool {
+    pub fn is_locked_by_other_session(&self, session: u64, ino: Ino, byte: u64) -> bool {
         let covers = |lock: Lock| !lock.is_flock && (lock.first..=lock.last).contains(&byte);
         self.held_on(ino).any(|held| held.session != session && covers(held.lock))
     }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::call::{Answer, Call, Fault, Outcome, extract, io_error};
+use super::call::{Answer, Call, Fault, Outcome, io_error, unexpected_answer};
 use super::client::{Client, RETRY_DELAY, Repetition, SyncKind};
 use super::files::DirtyHandle;
-use super::held_locks::Held;
+use super::held_locks::LockHolder;
 use super::link::Link;
 use super::lock_table::{Lock, LockMode};
 use super::task::off_runtime;
@@ -22,11 +22,11 @@ use crate::types::Ino;
 use crate::vfs::error::Result;
 use crate::vfs::handle::HandleId;
 
-/// The requests that a signal may end, by the kernel's number for each.
+/// The lock requests that a signal may interrupt, by the kernel's ID for each request.
 pub(super) type Interruptible = Arc<Mutex<HashMap<u64, Cancel>>>;
 
-/// A request to take or release a lock. It must run to its end, because the leader may have granted
-/// the lock.
+/// A request to take or release a lock. Its future must not be dropped early: the leader may have
+/// granted the lock, and this node has to record that.
 pub(super) struct LockRequest {
     pub client: Arc<Client>,
     pub handle: HandleId,
@@ -41,18 +41,21 @@ impl LockRequest {
     /// Takes or releases the lock, on whichever leader accepts the request.
     pub async fn run(self) -> Result<()> {
         let Self { client, lock, .. } = &self;
-        client.held.await_earlier_closes(lock, self.handle).await;
+        client.held_locks.await_earlier_closes(lock, self.handle).await;
 
         let mut flushed = Ok(());
         if lock.mode == LockMode::Unlocked {
-            let Some(held) = client.held.owner_of(lock) else { return Ok(()) };
+            let Some(holder) = client.held_locks.owner_of(lock) else { return Ok(()) };
             flushed = self.flush_file().await;
             if *lock == lock.to_full_unlock() {
-                return flushed.and(release(client, held).await);
+                let released = release_all(client, holder).await;
+                return flushed.and(released);
             }
         }
 
-        flushed.and(client.retry(Repetition::Harmless, |link, _| self.attempt(link)).await)
+        // An unlock is sent even if the flush has failed.
+        let result = client.retry(Repetition::Harmless, |link, _| self.send_once(link)).await;
+        flushed.and(result)
     }
 
     /// Flushes every dirty handle of the locked file, so that the next holder of the lock sees its
@@ -71,9 +74,9 @@ impl LockRequest {
     }
 
     /// Sends the request once, and records the lock if the leader grants it.
-    async fn attempt(&self, link: Arc<Link>) -> Outcome<()> {
+    async fn send_once(&self, link: Arc<Link>) -> Outcome<()> {
         let Self { handle, lock, ticket, .. } = *self;
-        if self.client.held.owner_of(&lock).is_some_and(|held| held.is_lost) {
+        if self.client.held_locks.owner_of(&lock).is_some_and(|holder| holder.is_lost) {
             return Err(Errno::IO.into());
         }
         if link.ended().is_cancelled() {
@@ -82,20 +85,23 @@ impl LockRequest {
             }
             return Err(Fault::NotRun);
         }
-        // Without a leader, readers may go on, but nothing can exclude the other nodes.
+        // Without a leader, a shared lock is granted locally so that readers can go on. An
+        // exclusive one is refused, because it could not exclude the other nodes.
         if !link.is_writable() && lock.mode == LockMode::Exclusive {
             return Err(Errno::NOLCK.into());
         }
 
-        self.client.held.before_request(lock, ticket.is_some());
+        self.client.held_locks.forget_released_ranges(lock, ticket.is_some());
         let answer = tokio::select! {
             biased;
             answer = link.call(Call::SetLock { lock, ticket }) => answer?,
             never = self.cancel_on_signal(&link) => match never {},
         };
-        let (holds, order) =
-            Ok(answer).and_then(extract!(Answer::Locked { holds, order } => (holds, order)))?;
-        self.client.held.update(Held { lock, handle, order, is_lost: false }, holds);
+        let Answer::Locked { holds, order } = answer else {
+            return Err(unexpected_answer().into());
+        };
+
+        self.client.held_locks.update(LockHolder { lock, handle, order, is_lost: false }, holds);
         self.client.invalidate_all();
         self.client.own_vfs.get().base.kernel.invalidate_attributes(lock.ino);
         Ok(())
@@ -115,11 +121,11 @@ impl LockRequest {
 }
 
 /// Releases all locks of an owner on a file. Fails if a failover may have ended them earlier.
-async fn release(client: &Client, held: Held) -> Result<()> {
+async fn release_all(client: &Client, holder: LockHolder) -> Result<()> {
     let unresumed_sessions = client.unresumed_sessions();
-    let was_lost = client.held.remove(&held.lock);
+    let was_lost = client.held_locks.remove(&holder.lock);
 
-    let lock = held.lock.to_full_unlock();
+    let lock = holder.lock.to_full_unlock();
     let unlock = |link: Arc<Link>, _| async move {
         if link.ended().is_cancelled() {
             return Err(Fault::NotRun);
@@ -138,38 +144,42 @@ async fn release(client: &Client, held: Held) -> Result<()> {
 /// dropped.
 struct ClosingOwner {
     client: Arc<Client>,
-    held: Held,
+    holder: LockHolder,
 }
 
 impl ClosingOwner {
     async fn release(&self) -> Result<()> {
-        release(&self.client, self.held.clone()).await
+        release_all(&self.client, self.holder.clone()).await
     }
 }
 
 impl Drop for ClosingOwner {
     fn drop(&mut self) {
-        self.client.held.end_close(&self.held.lock);
+        self.client.held_locks.end_close(&self.holder.lock);
     }
 }
 
-/// The locks that end with a close. They are released even if a signal ends its flush.
-pub(super) struct Closing {
+/// The locks that a close has to release. If this is dropped first, as when a signal interrupts
+/// the close's flush, they are released in the background.
+pub(super) struct PendingUnlocks {
     owners: Vec<ClosingOwner>,
 }
 
-impl Closing {
+impl PendingUnlocks {
     /// Collects the owners on `ino` for which `is_ended` holds. Their new requests wait until their
     /// locks are released.
-    pub fn begin(client: &Arc<Client>, ino: Ino, is_ended: impl Fn(&Held) -> bool) -> Self {
-        let ended = client.held.begin_close(ino, is_ended).into_iter();
-        let owners = ended.map(|held| ClosingOwner { client: Arc::clone(client), held }).collect();
+    pub fn begin(client: &Arc<Client>, ino: Ino, is_ended: impl Fn(&LockHolder) -> bool) -> Self {
+        let ended = client.held_locks.begin_close(ino, is_ended).into_iter();
+        let owners =
+            ended.map(|holder| ClosingOwner { client: Arc::clone(client), holder }).collect();
         Self { owners }
     }
 
     /// Releases the locks of every owner, and returns the first failure.
     pub async fn release(mut self) -> Result<()> {
         let mut result = Ok(());
+        // An owner is removed only after its release, so that `drop` still has it if this future is
+        // cancelled.
         while let Some(owner) = self.owners.last() {
             result = result.and(owner.release().await);
             self.owners.pop();
@@ -178,7 +188,7 @@ impl Closing {
     }
 }
 
-impl Drop for Closing {
+impl Drop for PendingUnlocks {
     fn drop(&mut self) {
         for owner in self.owners.drain(..) {
             let bridge = owner.client.bridge.clone();

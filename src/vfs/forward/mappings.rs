@@ -1,7 +1,9 @@
 //! Keeps the memory mappings of a node's programs current.
 //!
-//! The kernel revalidates a file's pages for a read, but not for a mapping. This node's own copy of
-//! the tree shows when an open file has changed, without a request to the leader.
+//! The kernel revalidates a file's cached pages for a read, but not for a mapping, which would
+//! therefore miss the writes of other nodes. So each node periodically looks for changes to its
+//! open files, and has the kernel drop their pages. It looks in its own copy of the tree, which
+//! needs no request to the leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,12 +17,13 @@ use crate::vfs::active::{ChangeStamp, SHARED_TTL};
 #[derive(Default)]
 pub(super) struct Mappings {
     checked_at: Option<Instant>,
-    /// The stamp of each open file at the last check.
+    /// The version and ctime of each open file at the last check.
     stamps: HashMap<Ino, ChangeStamp>,
 }
 
 impl Mappings {
-    /// Has the kernel drop its pages of the open files that have changed, if a check is due.
+    /// Has the kernel drop its pages of the open files that have changed. Does nothing if the
+    /// last check was less than `SHARED_TTL` ago.
     pub fn refresh(&mut self, client: &Client) {
         if self.checked_at.is_some_and(|checked_at| checked_at.elapsed() < SHARED_TTL) {
             return;

@@ -1,9 +1,13 @@
-//! Writing on every node of a cluster. See `src/docs/design/clusters.md`.
+//! Lets every node of a cluster write, by forwarding its filesystem calls to the one node that
+//! leads. See `src/docs/design/clusters.md`.
 //!
-//! A node's `mount` turns each kernel request into a `call`, which its `client` sends over the
-//! current `link`. The leader's `host` has a `session` for each node, its own included, which runs
-//! the calls and owns that node's handles. A session lasts as long as its connection, the leader's
-//! term and the node's lease. The next one can `resume` it.
+//! On each node, `mount` turns a kernel request into a `call`, and `client` sends it over the
+//! current `link`, which is the route to the leader. On the leader, `host` keeps a `session` for
+//! each node, including itself. The session runs that node's calls and owns its file handles.
+//!
+//! A session ends when its connection closes, the leader loses its role, or the node's membership
+//! lease expires. `resume` restores the node's open files, locks and unsynced writes in the next
+//! session.
 
 mod call;
 mod client;

@@ -17,7 +17,7 @@ use super::call::{Answer, Call, Data, Edit, OpenTarget, Query, extract};
 use super::client::{Client, SyncKind};
 use super::link::Link;
 use super::lock_table::Lock;
-use super::locking::{Closing, Interruptible, LockRequest};
+use super::locking::{Interruptible, LockRequest, PendingUnlocks};
 use super::mappings::Mappings;
 use super::resume::log_budget::LogBudget;
 use super::resume::reconnect::reconnect;
@@ -36,7 +36,8 @@ use crate::vfs::ops::attr::{SetAttr, StatFs};
 use crate::vfs::ops::dir::DirEntry;
 use crate::vfs::ops::xattr::VIRTUAL_PREFIX;
 
-/// The time for which a request keeps its thread while it waits for the leader.
+/// The time for which a request blocks its thread while it waits for the leader. After that, it
+/// waits asynchronously.
 const INLINE_WAIT: Duration = Duration::from_millis(2);
 
 /// Whether a request may block on a disk flush when this node runs it as the leader.
@@ -51,17 +52,20 @@ pub(crate) struct ForwardingVfs {
     client: Arc<Client>,
     /// The link that was set last. The client may still be reconnecting to it.
     newest_link: Mutex<Arc<Link>>,
+    /// Bounds the memory of the write logs, which keep unsynced writes for a failover.
     log_budget: Arc<LogBudget>,
+    /// Detects other nodes' changes to open files, for the sake of memory mappings.
     mappings: Mutex<Mappings>,
+    /// The running lock requests, which a signal may interrupt.
     interruptible: Interruptible,
 }
 
 impl ForwardingVfs {
     /// Creates the filesystem on top of this node's `own_vfs`. A call fails once no leader has
-    /// accepted it for `patience`.
-    pub fn new(own_vfs: &Arc<ActiveVfs>, link: Link, patience: Duration) -> Arc<Self> {
+    /// accepted it for `leader_timeout`.
+    pub fn new(own_vfs: &Arc<ActiveVfs>, link: Link, leader_timeout: Duration) -> Arc<Self> {
         let link = Arc::new(link);
-        let client = Client::new(own_vfs, Arc::clone(&link), patience);
+        let client = Client::new(own_vfs, Arc::clone(&link), leader_timeout);
         Arc::new(Self {
             log_budget: LogBudget::new(&client, own_vfs.get().shared.options.dirty_bytes),
             client,
@@ -71,7 +75,8 @@ impl ForwardingVfs {
         })
     }
 
-    /// Until this call, programs wait for the first leader instead of finding the mount read-only.
+    /// Ends the initial wait for a leader. Until then, opens and changes wait for one instead of
+    /// finding the mount read-only.
     pub fn end_startup(&self) {
         self.client.is_starting.store(false, Ordering::Release);
     }
@@ -80,7 +85,8 @@ impl ForwardingVfs {
         Arc::clone(&self.newest_link.lock())
     }
 
-    /// Ends the current link, and continues on another.
+    /// Ends the current link (the route to the leader), and reconnects over `link` in the
+    /// background.
     pub fn set_link(&self, link: Link) {
         let link = Arc::new(link);
         std::mem::replace(&mut *self.newest_link.lock(), Arc::clone(&link)).ended().cancel();
@@ -117,6 +123,7 @@ impl ForwardingVfs {
     /// the write logs.
     fn call<T: 'static>(&self, call: Call, convert: fn(Answer) -> Result<T>) -> Response<T> {
         let disk_use = match &call {
+            // A virtual attribute (`user.cairn.*`) is computed on request instead of being stored.
             Call::Query(Query::GetXattr { name, .. }) if name.starts_with(VIRTUAL_PREFIX) => {
                 DiskUse::MaySync
             }
@@ -146,7 +153,7 @@ impl ForwardingVfs {
         self.call(Call::Edit { ino, edit, writer: None }, extract!(Answer::Entry(entry) => *entry))
     }
 
-    fn open_new(&self, target: OpenTarget, options: OpenOptions) -> Response<OpenedEntry> {
+    fn create_and_open(&self, target: OpenTarget, options: OpenOptions) -> Response<OpenedEntry> {
         self.run(DiskUse::NoSync, |client, thread| async move {
             client.open(target, options, thread).await
         })
@@ -219,11 +226,12 @@ impl Operations for ForwardingVfs {
         self.run(DiskUse::NoSync, |client, thread| async move {
             let answer = client.call(Call::Query(Query::Attributes(ino)), thread).await;
             let entry = answer.and_then(extract!(Answer::Entry(entry) => *entry))?;
-            if !client.hides_change(&entry) {
+            if !client.mtime_may_hide_change(&entry) {
                 return Ok(entry);
             }
 
-            // A different mtime makes the kernel drop the pages, and `stat` sends a new request.
+            // Report the ctime as the mtime, because a different mtime makes the kernel drop its
+            // pages. The reply is not cached, so `stat` asks again and sees the real mtime.
             let record = InodeRecord { mtime: entry.record.ctime, ..entry.record };
             Ok(Entry { record, times: CacheTimes::default(), ..entry })
         })
@@ -264,7 +272,7 @@ impl Operations for ForwardingVfs {
         is_exclusive: bool,
     ) -> Response<OpenedEntry> {
         let target = OpenTarget::New { parent, name: Some(name.clone()), node, is_exclusive };
-        self.open_new(target, options)
+        self.create_and_open(target, options)
     }
 
     fn create_unnamed(
@@ -275,7 +283,7 @@ impl Operations for ForwardingVfs {
         is_linkable: bool,
     ) -> Response<OpenedEntry> {
         let target = OpenTarget::New { parent, name: None, node, is_exclusive: !is_linkable };
-        self.open_new(target, options)
+        self.create_and_open(target, options)
     }
 
     fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
@@ -309,7 +317,7 @@ impl Operations for ForwardingVfs {
         })
     }
 
-    /// Lends no file, because another machine may change any of them.
+    /// Offers no local file for FUSE passthrough, because another machine may change any file.
     fn lend(&self, _: Ino, _: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()> {
         Ok(())
     }
@@ -340,24 +348,26 @@ impl Operations for ForwardingVfs {
     }
 
     fn flush(&self, id: HandleId, owner: u64) -> Response<()> {
-        let is_dirty = self.client.files.get(id).is_ok_and(|file| file.unflushed().is_some());
+        let is_dirty =
+            self.client.files.get(id).is_ok_and(|file| file.change_count_if_dirty().is_some());
         let disk_use = if is_dirty { DiskUse::MaySync } else { DiskUse::NoSync };
         self.run(disk_use, |client, _| async move {
             let ino = client.files.get(id)?.ino;
-            let mut locks = client.held.owners_on(ino).into_iter();
-            let flock = locks.find(|held| held.handle == id && held.lock.is_flock);
-            let closing = Closing::begin(&client, ino, |held| {
-                held.lock.owner == owner && !held.lock.is_flock
+            let mut locks = client.held_locks.owners_on(ino).into_iter();
+            let flock = locks.find(|holder| holder.handle == id && holder.lock.is_flock);
+            // Any close releases all POSIX locks that the closing process has on the file.
+            let unlocks = PendingUnlocks::begin(&client, ino, |holder| {
+                holder.lock.owner == owner && !holder.lock.is_flock
             });
 
             let flushed = client.sync(id, SyncKind::Flush).await;
-            if let Some(held) = flock {
+            if let Some(holder) = flock {
                 // Announce that this close may release the `flock`. That is only a hint, so a
                 // failure is ignored and it is not repeated after a failover.
                 let link = Arc::clone(&client.link.read());
-                drop(link.call(Call::MayUnlock(held.lock)).await);
+                drop(link.call(Call::MayUnlock(holder.lock)).await);
             }
-            flushed.and(closing.release().await)
+            flushed.and(unlocks.release().await)
         })
     }
 
@@ -375,10 +385,10 @@ impl Operations for ForwardingVfs {
         self.run(DiskUse::NoSync, |client, _| async move {
             let file = client.files.get(id)?;
             client.files.remove(&file);
-            client.windows.remove(id);
-            let closing = Closing::begin(&client, file.ino, |held| held.handle == id);
+            client.read_windows.remove(id);
+            let unlocks = PendingUnlocks::begin(&client, file.ino, |holder| holder.handle == id);
             file.release().await;
-            closing.release().await
+            unlocks.release().await
         })
     }
 
@@ -391,7 +401,7 @@ impl Operations for ForwardingVfs {
     }
 
     fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>> {
-        // Each node has a volume folder of its own.
+        // This attribute names the volume's directory, which differs on each node.
         if ino == Ino::ROOT && name.strip_prefix(VIRTUAL_PREFIX) == Some(b"volume") {
             return self.client.own_vfs.get_xattr(ino, name, caller);
         }

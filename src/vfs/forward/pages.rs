@@ -1,8 +1,8 @@
 //! Decides which data a node may read without a call to the leader.
 //!
 //! The kernel keeps a file's pages from one open to the next if the file has not changed. And the
-//! leader can answer a read of a committed file with its CID. The node then reads that *sealed*
-//! content from the stores, for as long as the answer is fresh.
+//! leader can answer a read of a committed file with its CID. The node then reads that content
+//! from the block stores, until the answer is `SHARED_TTL` old.
 //!
 //! Each file has a *generation*, which rises whenever a program on this node may have learnt of a
 //! change to it. Data that was cached in an earlier generation is not used.
@@ -29,15 +29,18 @@ use crate::vfs::read::content::PrefetchSource;
 use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::read::readahead::Readahead;
 
+/// The number of generation counters, which all files share.
 const STRIPES: usize = 1024;
-/// A failed listing of leaves is repeated after this many times its duration.
+/// A failed listing of a file's leaves (its data blocks) is repeated after this many times its
+/// duration.
 const LISTING_BACKOFF: u32 = 100;
 
 /// Tracks whether the data that this node has cached of each file is still valid.
 pub(super) struct Pages {
+    /// Files that may change can be opened with direct I/O, which bypasses the kernel's cache.
     pub allows_direct_io: AtomicBool,
-    /// Each file's stamp at its last open.
-    opened: Cache<Ino, ChangeStamp>,
+    /// Each file's version and ctime at its last open.
+    stamps_at_open: Cache<Ino, ChangeStamp>,
     /// Counts the occasions on which a program may have learnt of a change to a file. Files share
     /// the counters by their inode numbers.
     generations: Vec<AtomicU64>,
@@ -49,7 +52,7 @@ impl Pages {
     pub fn new() -> Self {
         Self {
             allows_direct_io: AtomicBool::default(),
-            opened: Cache::new(CACHED_FILES),
+            stamps_at_open: Cache::new(CACHED_FILES),
             generations: (0..STRIPES).map(|_| AtomicU64::default()).collect(),
             global_generation: AtomicU64::default(),
         }
@@ -75,7 +78,7 @@ impl Pages {
 
     /// Returns whether the kernel's pages of a file may be from another version than `record`.
     pub fn has_changed_since_open(&self, ino: Ino, record: &InodeRecord) -> bool {
-        self.opened.get(&ino) != Some(ChangeStamp::from(record))
+        self.stamps_at_open.get(&ino) != Some(ChangeStamp::from(record))
     }
 
     /// Notes an open, and decides whether the kernel keeps its pages or bypasses its cache.
@@ -88,10 +91,12 @@ impl Pages {
         now: Timestamp,
     ) -> Opened {
         let stamp = ChangeStamp::from(&entry.record);
-        let keeps_pages = self.opened.get(&entry.ino) == Some(stamp);
-        self.opened.insert(entry.ino, stamp);
+        let keeps_pages = self.stamps_at_open.get(&entry.ino) == Some(stamp);
+        self.stamps_at_open.insert(entry.ino, stamp);
+
         let may_change = options.write || is_append_only || may_grow(entry.ino, &entry.record, now);
-        // The kernel would cache an append at the wrong offset.
+        // An append always bypasses the cache. Only the leader knows the end of the file, so the
+        // kernel could cache the data at the wrong offset.
         let is_direct = (options.write && options.append)
             || (may_change && self.allows_direct_io.load(Ordering::Relaxed));
         // The kernel must report every close, since each one releases the process's POSIX locks.
@@ -101,7 +106,7 @@ impl Pages {
 
 /// The committed content of a file, which the leader has named in answer to a read.
 #[derive(Clone, Copy)]
-pub(super) struct Sealed {
+pub(super) struct CommittedContent {
     pub cid: Cid,
     pub size: u64,
     /// The file's [`Pages::generation`] before the leader was asked.
@@ -111,32 +116,35 @@ pub(super) struct Sealed {
     pub is_reachable: bool,
 }
 
-/// The cached leaves of a content. Without them, each read would decode the DAG's nodes again.
+/// The cached list of a file's leaves. Without it, each read would decode the inner nodes of the
+/// content's DAG again.
 struct LeafList {
     root: Cid,
     /// `None` if there are too many, or some nodes have not been fetched.
     spans: Option<Arc<Vec<LeafSpan>>>,
+    /// If `spans` is `None`, the listing is not repeated before this time.
     retry_at: Instant,
 }
 
-/// Reads the sealed content of one open file from the stores.
+/// Reads the committed content of one open file from the stores.
 #[derive(Default)]
-pub(super) struct SealedReader {
-    pub content: Mutex<Option<Sealed>>,
+pub(super) struct CommittedReader {
+    pub content: Mutex<Option<CommittedContent>>,
     readahead: Readahead,
     leaves: Mutex<Option<LeafList>>,
 }
 
-impl SealedReader {
+impl CommittedReader {
     /// Returns the content that the leader named last, unless it has expired or is from another
     /// generation.
-    pub fn current(&self, generation: u64) -> Option<Sealed> {
+    pub fn current(&self, generation: u64) -> Option<CommittedContent> {
         self.content.lock().filter(|cached| {
             cached.generation == generation && cached.requested_at.elapsed() < SHARED_TTL
         })
     }
 
-    fn leaves(&self, vfs: &Vfs, content: &Sealed) -> Result<Option<Arc<Vec<LeafSpan>>>> {
+    /// Returns the leaves of `content` if they can be listed, from the cache where possible.
+    fn leaves(&self, vfs: &Vfs, content: &CommittedContent) -> Result<Option<Arc<Vec<LeafSpan>>>> {
         let mut cached = self.leaves.lock();
         let start = Instant::now();
         if let Some(list) = &*cached
@@ -157,8 +165,14 @@ impl SealedReader {
     }
 
     /// Reads from this node's cache, which fetches from the stores.
-    pub fn read(&self, vfs: &Vfs, content: &Sealed, offset: u64, len: usize) -> Result<Bytes> {
-        let Sealed { cid, size, .. } = *content;
+    pub fn read(
+        &self,
+        vfs: &Vfs,
+        content: &CommittedContent,
+        offset: u64,
+        len: usize,
+    ) -> Result<Bytes> {
+        let CommittedContent { cid, size, .. } = *content;
         let len = size.saturating_sub(offset).min(len as u64);
         let reader = &vfs.base.reader;
         let leaves = self.leaves(vfs, content)?;
@@ -168,9 +182,9 @@ impl SealedReader {
         let result = buffers::filled(len as usize, |buffer| {
             reader.read_content(&Link { cid, size, tsize: 0 }, leaves, offset, buffer)
         });
-        let missed = result.is_err() && DemandFetch::has_missing_blocks();
+        let is_cache_miss = result.is_err() && DemandFetch::has_missing_blocks();
         let source = PrefetchSource { root: cid, size, leaves };
-        reader.read_ahead(&self.readahead, &source, &(offset..offset + len), missed);
+        reader.read_ahead(&self.readahead, &source, &(offset..offset + len), is_cache_miss);
         result
     }
 }

@@ -13,7 +13,8 @@ use crate::vfs::active::SHARED_TTL;
 use crate::vfs::handle::HandleId;
 use crate::vfs::interface::Position;
 
-/// A window ends no later than at a multiple of this, so it reaches into no further leaf.
+/// Readahead stops at the next multiple of this size, so that it does not make the leader load a
+/// further data block of the file.
 const WINDOW_BYTES: usize = 128 << 10;
 /// The largest factor by which a window exceeds the one before it. A short burst of reads can be
 /// much faster than the network.
@@ -25,15 +26,16 @@ const MAX_WINDOWS: usize = 64;
 pub(super) struct Window {
     pub offset: u64,
     pub data: Bytes,
-    /// The file's generation before the call was sent.
+    /// The file's cache generation before the call was sent. It rises whenever this node may have
+    /// learnt of a change to the file, which invalidates the window.
     pub generation: u64,
     pub requested_at: Instant,
 }
 
 impl Window {
-    /// Returns the length of the next window: the bytes that the network and the program, at their
-    /// pace with this window, would get through in half of `SHARED_TTL`. A window that expires half
-    /// read is transferred again.
+    /// Returns the length of the next window. It is the amount that would be transferred and read
+    /// in half of `SHARED_TTL`, at the pace that this window has had. A longer window could expire
+    /// before it is used up, and the rest would have to be transferred again.
     fn next_len(&self) -> usize {
         let len = self.data.len() as u128;
         let target_micros = (SHARED_TTL / 2).as_micros();
@@ -64,12 +66,12 @@ impl ReadWindows {
         Some(window.data.slice(start..start + len))
     }
 
-    /// Returns how much to request for a read. It is more if the read continues the last answer.
+    /// Returns how much to request for a read. It is more than `len` if the read is sequential.
     pub fn request_len(&self, at: Position, len: usize) -> usize {
         let Some(last) = self.0.get(&at.handle) else { return len };
         let last_end = last.offset + last.data.len() as u64;
-        let continues = (at.offset..at.offset + len as u64).contains(&last_end);
-        if !continues || len >= WINDOW_BYTES {
+        let is_sequential = (at.offset..at.offset + len as u64).contains(&last_end);
+        if !is_sequential || len >= WINDOW_BYTES {
             return len;
         }
 

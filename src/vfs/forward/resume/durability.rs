@@ -6,7 +6,8 @@
 //! stored record of how much of its log is durable already.
 //!
 //! Before another client changes a file, the leader makes the current writer's changes durable, and
-//! records in that writer's mark that its log must not be replayed.
+//! records in that writer's mark that its log must not be replayed. It holds the file's *permit*, a
+//! per-file lock, while it does so. To *publish* such a record is to wait until it is durable.
 
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ impl TemporaryHandle {
     }
 
     /// Like [`Self::fsync`], but commits the file as blocks instead of journaling a patch.
-    async fn seal(&self) -> Result<()> {
+    async fn commit_blocks(&self) -> Result<()> {
         resolve(Response::Blocking(Box::new(self.vfs.syncs.seal_steps(self.id)))).await
     }
 }
@@ -57,8 +58,10 @@ pub(in crate::vfs::forward) async fn make_durable(term: &Term, ino: Ino) -> Resu
     let is_nameless = vfs.attributes(ino)?.nlink == 0;
     let file = TemporaryHandle::open(vfs, ino, OpenOptions::default())?;
 
+    // The journal has no patches of nameless files, so the data is committed as blocks. A new
+    // leader would delete such a file, unless it is recorded as one to keep.
     if is_nameless {
-        file.seal().await?;
+        file.commit_blocks().await?;
         let rows = term.client_rows()?;
         if !rows.is_kept(ino)? {
             rows.keep(ino)?;
@@ -81,7 +84,7 @@ pub(in crate::vfs::forward) async fn keep_without_name(
     permit: &FilePermit<'_>,
 ) -> Result<()> {
     let file = TemporaryHandle::open(term.writable_vfs()?, permit.ino, OpenOptions::default())?;
-    file.seal().await?;
+    file.commit_blocks().await?;
 
     term.client_rows()?.keep(permit.ino)?;
     mark_log_obsolete(term, permit)
@@ -116,7 +119,7 @@ pub(in crate::vfs::forward) fn mark_log_obsolete(
 
 /// Prepares a file for a change that `client` will log, by ending the tenure of any other writer.
 /// `None` stands for a mount that keeps no log.
-pub(in crate::vfs::forward) async fn take_over(
+pub(in crate::vfs::forward) async fn prepare_for_writer(
     term: &Term,
     permit: &FilePermit<'_>,
     client: Option<ClientId>,

@@ -20,8 +20,8 @@ pub(in crate::vfs::forward) struct LogBudget {
 }
 
 impl LogBudget {
-    /// Allows the logs twice `dirty_bytes`. Each sync holds up a stream of writes, so this makes
-    /// only one for every `dirty_bytes` that are written.
+    /// Limits the logs to twice `dirty_bytes`. A sync begins at half of the limit, so a stream of
+    /// writes is slowed by only one sync for every `dirty_bytes` that it writes.
     pub fn new(client: &Arc<Client>, dirty_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             client: Arc::clone(client),
@@ -30,8 +30,8 @@ impl LogBudget {
         })
     }
 
-    /// Returns once the logs are below their limit. At half of the limit, a sync begins beside
-    /// the writes. It runs by itself, so that a signal to the writer does not end it.
+    /// Returns once the logs are below their limit. Above half of the limit, it starts a sync in a
+    /// separate task, so that writes can go on and a signal to the writer does not cancel the sync.
     pub async fn await_capacity(self: &Arc<Self>) {
         let logs = &self.client.files.logs;
         while logs.bytes() > self.limit_bytes / 2 {
@@ -47,20 +47,26 @@ impl LogBudget {
             if logs.bytes() < self.limit_bytes {
                 return;
             }
+            // Wait for the running sync to end.
             drop(self.syncing.lock().await);
         }
     }
 
+    /// Frees the largest log by syncing its file. If that is not possible, the log is discarded,
+    /// and a failover would then lose its writes.
     async fn sync_largest(&self) {
         let files = &self.client.files;
         let Some(log) = files.logs.largest() else { return };
-        let Some(id) = files.any_of(log.ino).map(|file| file.id) else { return log.discard() };
+        let Some(id) = files.any_usable_handle(log.ino).map(|file| file.id) else {
+            return log.discard();
+        };
 
-        // As on one machine, writes go on while the backends fail, and the close reports that.
+        // As on a mount outside a cluster, writes must go on while the backends fail. The close
+        // reports the failure. An error is ignored if the handle was released meanwhile.
         if let Err(error) = self.client.sync(id, SyncKind::Fsync).await
             && files.get(id).is_ok()
         {
-            let path = self.client.path_for_log(log.ino);
+            let path = self.client.display_path(log.ino);
             tracing::warn!(%error, path, "cannot sync an open file, whose writes would not outlast a failover");
             log.discard();
         }

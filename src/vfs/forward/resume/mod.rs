@@ -1,13 +1,15 @@
 //! Resumes a mount's calls on the next leader, as NFS 4.1 does. See `src/docs/design/clusters.md`.
 //!
 //! A mount is a *client* of the leader. It numbers its changes, and keeps those that are not
-//! durable in its `write_log`. When it has a new link, it must `reconnect`: it reclaims its files
-//! and locks, and replays its log. A new leader's `term` begins with a grace period for that, which
-//! its `roster` ends.
+//! durable in its `write_log`. After each new connection, `reconnect` *reclaims* the client's open
+//! files and locks, that is, has the leader create them again. If the leader is new, the client
+//! also replays its log. A leader's `term` (its time in that role) begins with a grace period in
+//! which only these steps run. The `roster` tracks the clients that the grace period waits for.
 //!
-//! On the leader, the `sequencer` decides by the `rules` what becomes of each change. A file has at
-//! most one client with unsynced changes, its *writer* (`shared_files`, `durability`). So each file
-//! has one log, and the order of that log is the order in which the old leader applied it.
+//! On the leader, the `sequencer` applies, skips or rejects each change, as the `rules` decide. A
+//! file has at most one client with unsynced changes, its *writer* (see `shared_files` and
+//! `durability`). So each file has one log, whose order is the order in which the old leader
+//! applied it.
 //!
 //! The leader keeps three kinds of rows in the replicated metadata for its successor:
 //!

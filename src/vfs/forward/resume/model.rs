@@ -13,7 +13,7 @@ use std::time::Instant;
 use super::roster::Roster;
 use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
 use super::shared_files::Tenure;
-use super::write_log::{Replay, Unanswered, WriteLog, WriteLogs};
+use super::write_log::{Replay, UnansweredChange, WriteLog, WriteLogs};
 use crate::metadata::{ClientId, Intent, WriteMark};
 use crate::types::{Ino, Timestamp};
 use crate::vfs::forward::call::{Answer, Attempt, Call, CallNumber, Data, Edit, Fault};
@@ -52,6 +52,7 @@ enum Mutant {
 #[derive(Clone, Default)]
 struct Rows {
     marks: [WriteMark; 2],
+    /// The serial number of each node's last increment of the counter.
     receipts: [u64; 2],
     counter: u64,
     /// The index of the file's version at the time of these rows.
@@ -125,6 +126,7 @@ struct Model {
     locks: LockTable,
     /// The changes in the order in which programs may have seen them.
     history: Vec<AppliedChange>,
+    /// The number of increments that programs have requested, which the counter must equal.
     increments: u64,
 }
 
@@ -145,6 +147,7 @@ fn appends(call: &Call) -> bool {
     matches!(call, Call::Write { mode, .. } if mode.appends == Some(true))
 }
 
+/// Applies a write or a truncation to `file`. An `offset` overrides the position of a write.
 fn apply(file: &mut Vec<u8>, call: &Call, offset: Option<u64>) {
     match call {
         Call::Write { at, data, .. } => {
@@ -193,15 +196,16 @@ impl Model {
         self.versions.last().unwrap()
     }
 
-    /// Notes a state that a journal record may capture.
-    fn record(&mut self) {
+    /// Notes the current rows as a state that a successor may recover.
+    fn note_recoverable(&mut self) {
         self.rows.version = self.versions.len() - 1;
         self.recoverable_rows.push(self.rows.clone());
     }
 
+    /// Makes the current rows durable, so that a successor cannot get earlier ones.
     fn publish(&mut self) {
         self.recoverable_rows.clear();
-        self.record();
+        self.note_recoverable();
     }
 
     fn sync(&mut self) {
@@ -216,11 +220,11 @@ impl Model {
         let mut file = self.file().clone();
         apply(&mut file, call, offset);
         self.versions.push(file);
-        self.record();
+        self.note_recoverable();
     }
 
     /// Ends the tenure of any client other than `node`, after syncing its changes.
-    fn take_over(&mut self, node: Option<usize>) {
+    fn prepare_for_writer(&mut self, node: Option<usize>) {
         let Some(tenure) = self.tenure.filter(|tenure| Some(node_of(tenure.client)) != node) else {
             return;
         };
@@ -234,7 +238,11 @@ impl Model {
                 intent: None,
             };
         }
-        if self.is_mutant(Mutant::UnpublishedMarks) { self.record() } else { self.publish() }
+        if self.is_mutant(Mutant::UnpublishedMarks) {
+            self.note_recoverable();
+        } else {
+            self.publish();
+        }
     }
 
     /// Runs the leader's side of a logged change.
@@ -246,7 +254,7 @@ impl Model {
         progress: Progress,
     ) -> Result<Answer, String> {
         if number.attempt == Attempt::First {
-            self.take_over(Some(node));
+            self.prepare_for_writer(Some(node));
         }
 
         let client = ClientId(node as u64);
@@ -275,7 +283,7 @@ impl Model {
         if !is_replay && needs_intent(appends, is_unsynced) && !self.is_mutant(Mutant::NoIntents) {
             self.rows.marks[node].intent =
                 Some(Intent { serial: number.serial, size: size_before });
-            self.record();
+            self.note_recoverable();
         }
 
         if progress == Progress::Finished {
@@ -313,6 +321,7 @@ impl Model {
         }
     }
 
+    /// Sends a random change. One in five gets no answer, and may or may not have been applied.
     fn write(&mut self, node: usize) -> Result<(), String> {
         let call = self.random_change();
         self.nodes[node].serial += 1;
@@ -337,7 +346,7 @@ impl Model {
         if self.rows.receipts[node] != serial || self.is_mutant(Mutant::NoReceipts) {
             self.rows.counter += 1;
             self.rows.receipts[node] = serial;
-            self.record();
+            self.note_recoverable();
         }
     }
 
@@ -349,15 +358,16 @@ impl Model {
         Ok(())
     }
 
+    /// Replays a node's log on a new leader, repeats its unanswered change, and reclaims its lock.
     fn resume(&mut self, node: usize) -> Result<(), String> {
         let log = Arc::clone(&self.nodes[node].log);
-        for Replay { change, min_size } in log.to_replay() {
+        for Replay { change, min_size } in log.changes_to_replay() {
             let attempt = Attempt::Replay { min_size };
             let number = CallNumber::logged(change.serial, attempt);
             self.serve(node, &change.call, number, Progress::Finished)?;
         }
 
-        if let Some(Unanswered { serial, call }) = log.unanswered() {
+        if let Some(UnansweredChange { serial, call }) = log.unanswered() {
             let number = CallNumber::logged(serial, Attempt::Repeat);
             match self.serve(node, &call, number, Progress::Finished)? {
                 Answer::NotApplied => {
@@ -445,7 +455,7 @@ impl Model {
 
     fn change_on_leader(&mut self) {
         let call = self.random_change();
-        self.take_over(None);
+        self.prepare_for_writer(None);
         self.change_file(&call, None);
         self.sync();
         self.history.push(AppliedChange { node: NODES.len(), serial: 0, call });

@@ -14,10 +14,11 @@ use std::sync::Arc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rustix::io::Errno;
 
-use super::write_log::{Replay, Unanswered, WriteLog};
+use super::write_log::{Replay, UnansweredChange, WriteLog};
 use crate::types::Ino;
 use crate::vfs::forward::call::{
-    Answer, Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Request, extract,
+    Answer, Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Request,
+    unexpected_answer,
 };
 use crate::vfs::forward::client::{Client, MAX_ERRNO};
 use crate::vfs::forward::files::OpenFile;
@@ -30,7 +31,7 @@ const PARALLEL_FILES: usize = 32;
 /// Makes `link` the one that the client's calls go to. If the reconnection fails, the link is
 /// ended.
 pub(in crate::vfs::forward) async fn reconnect(client: Arc<Client>, link: Arc<Link>) {
-    let calls_paused = client.attempts.write().await;
+    let calls_paused = client.reconnect_gate.write().await;
     if link.ended().is_cancelled() {
         return;
     }
@@ -60,7 +61,7 @@ impl Reconnection<'_> {
     /// cannot resume the earlier session, the client loses its locks and unsynced changes instead.
     async fn run(self) -> Outcome<()> {
         self.clear_logs_if_drained();
-        if !self.link.resumes() {
+        if !self.link.can_resume() {
             self.abandon_session_state();
             *self.client.id.lock() = None;
             return Ok(());
@@ -90,8 +91,9 @@ impl Reconnection<'_> {
     async fn handshake(self) -> Outcome<Continuity> {
         let previous_id = *self.client.id.lock();
         let answer = self.reclaim(Reclaim::Begin(previous_id)).await?;
-        let (id, continuity) = Ok(answer)
-            .and_then(extract!(Answer::Resumed { client, continuity } => (client, continuity)))?;
+        let Answer::Resumed { client: id, continuity } = answer else {
+            return Err(unexpected_answer().into());
+        };
 
         if continuity == Continuity::Lost {
             self.abandon_session_state();
@@ -117,9 +119,9 @@ impl Reconnection<'_> {
 
     /// Requests the client's file locks again, and marks those that the leader refuses as lost.
     async fn reclaim_locks(self) -> Outcome<()> {
-        let held_locks = &self.client.held;
-        let answer = self.reclaim(Reclaim::Locks(held_locks.to_reclaim())).await?;
-        let refused = Ok(answer).and_then(extract!(Answer::Refused(locks) => locks))?;
+        let held_locks = &self.client.held_locks;
+        let answer = self.reclaim(Reclaim::Locks(held_locks.begin_reclaim())).await?;
+        let Answer::Refused(refused) = answer else { return Err(unexpected_answer().into()) };
         held_locks.mark_lost(&refused);
         Ok(())
     }
@@ -132,13 +134,14 @@ impl Reconnection<'_> {
     /// others may have used its files and locks.
     fn abandon_session_state(self) {
         self.client.note_unresumed_session();
-        self.client.held.mark_all_lost();
+        self.client.held_locks.mark_all_lost();
         for file in self.client.files.all() {
             if !file.log.is_empty() {
                 file.fail_if_dirty();
             }
         }
 
+        // The handles of one file share a log, so no log is cleared until all have been checked.
         for file in self.client.files.all() {
             fail_unanswered(&file.log);
             file.log.clear();
@@ -149,6 +152,7 @@ impl Reconnection<'_> {
     /// link has ended. Any other failure is reported through the file's handles.
     async fn resume_file(self, handles: Vec<Arc<OpenFile>>, continuity: Continuity) -> Outcome<()> {
         let Some(log) = handles.first().map(|file| Arc::clone(&file.log)) else { return Ok(()) };
+        // A term is one node's time as the leader, so a new term means a new leader.
         let is_new_leader = continuity == Continuity::NewTerm;
         let resume = async {
             for file in &handles {
@@ -165,7 +169,7 @@ impl Reconnection<'_> {
         // Only a file with logged changes has lost anything. Any other may merely be missing until
         // the node that created it has replayed its own log.
         if !log.is_empty() {
-            let path = self.client.path_for_log(log.ino);
+            let path = self.client.display_path(log.ino);
             let error = Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO));
             tracing::warn!(path, %error, "an open file has lost its unsynced writes in a failover");
             for file in &handles {
@@ -196,7 +200,7 @@ impl Reconnection<'_> {
         }
 
         let mtime = log.mtime_to_restore().map(|change| Replay { change, min_size: 0 });
-        for Replay { change, min_size } in log.to_replay().into_iter().chain(mtime) {
+        for Replay { change, min_size } in log.changes_to_replay().into_iter().chain(mtime) {
             let attempt = Attempt::Replay { min_size };
             let number = Some(CallNumber::logged(change.serial, attempt));
             self.link.send(Request { call: change.call, number }).await?;
@@ -207,7 +211,9 @@ impl Reconnection<'_> {
     /// Sends the change that was in flight again, to learn its outcome before other clients can
     /// change the file. The outcome is stored in the log, for the call that waits for it.
     async fn resend_unanswered(self, log: &WriteLog) -> Outcome<()> {
-        let Some(Unanswered { serial, call: logged }) = log.unanswered() else { return Ok(()) };
+        let Some(UnansweredChange { serial, call: logged }) = log.unanswered() else {
+            return Ok(());
+        };
         let mut call = logged.clone();
         for id in call.handles() {
             let file = self.client.files.get(*id)?;
@@ -227,7 +233,7 @@ impl Reconnection<'_> {
 
 /// Fails the change that was in flight, if any, with `EIO`.
 fn fail_unanswered(log: &WriteLog) {
-    if let Some(Unanswered { serial, call }) = log.unanswered() {
+    if let Some(UnansweredChange { serial, call }) = log.unanswered() {
         log.resolve(serial, &call, Err(Errno::IO.into()));
     }
 }

@@ -15,12 +15,14 @@ use crate::vfs::forward::call::Continuity;
 /// every node has lost its lease, and one is elected before the others have their new ones.
 const LEASELESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-struct Client {
+struct ClientState {
     node: String,
     /// The client's latest session in this term, or `None` until it has connected.
     session: Option<u64>,
     /// The latest session in which the client has reclaimed all of its state.
     reclaimed_in: Option<u64>,
+    /// When the client last connected, or sent a call during the grace period. Until then, it is
+    /// the time at which the client was added.
     last_contact: Instant,
     /// The client's node has connected with another mount, so this client will not return.
     is_replaced: bool,
@@ -35,14 +37,14 @@ pub(in crate::vfs::forward) struct Connected {
 /// The clients of one term, and how far each has come with its reclaim.
 #[derive(Default)]
 pub(in crate::vfs::forward) struct Roster {
-    clients: BTreeMap<ClientId, Client>,
+    clients: BTreeMap<ClientId, ClientState>,
 }
 
 impl Roster {
     /// Adds a client of the previous leader, which the grace period then waits for.
     pub fn add_previous_client(&mut self, client: ClientId, node: &str, now: Instant) {
         let node = node.to_owned();
-        let expected = Client {
+        let expected = ClientState {
             node,
             session: None,
             reclaimed_in: None,
@@ -75,7 +77,7 @@ impl Roster {
         }
 
         self.replace_clients_of(node);
-        let client = Client {
+        let client = ClientState {
             node: node.to_owned(),
             session: Some(session),
             reclaimed_in: Some(session),
@@ -100,6 +102,7 @@ impl Roster {
         }
     }
 
+    /// Notes that the client has restored all of its state in `session`.
     pub fn end_reclaim(&mut self, id: ClientId, session: u64) {
         if let Some(client) = self.clients.get_mut(&id) {
             client.reclaimed_in = client.reclaimed_in.max(Some(session));
@@ -110,6 +113,7 @@ impl Roster {
         self.clients.contains_key(&id)
     }
 
+    /// Returns whether `session` is the one in which the client has connected last.
     pub fn is_latest(&self, id: ClientId, session: u64) -> bool {
         self.clients.get(&id).is_some_and(|client| client.session == Some(session))
     }
@@ -126,15 +130,16 @@ impl Roster {
     }
 
     /// Returns the clients to expire: those that another mount has replaced, and those that have
-    /// been silent for too long without finishing their reclaim.
+    /// been silent for too long without finishing their reclaim. `timeout` applies to a node that
+    /// has its lease, that is, to a live member of the cluster.
     pub fn overdue(
         &self,
         now: Instant,
-        patience: Duration,
+        timeout: Duration,
         has_lease: &dyn Fn(&str) -> bool,
     ) -> Vec<ClientId> {
-        let is_overdue = |client: &Client| {
-            let limit = if has_lease(&client.node) { patience } else { LEASELESS_TIMEOUT };
+        let is_overdue = |client: &ClientState| {
+            let limit = if has_lease(&client.node) { timeout } else { LEASELESS_TIMEOUT };
             client.is_replaced
                 || (client.reclaimed_in.is_none() && now - client.last_contact > limit)
         };

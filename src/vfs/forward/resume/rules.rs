@@ -8,6 +8,9 @@
 //! a replicated *mark* for each client and file. It says up to which serial number the client's
 //! changes are durable, and may hold an *intent*: the serial number of a change that was about to
 //! be applied, and the file's size before it.
+//!
+//! A *client* is a mount that forwards its changes, and keeps the unsynced ones in a log. After a
+//! failover, it *replays* the changes that were answered, and *repeats* the one that was not.
 
 use super::shared_files::Tenure;
 use crate::metadata::{ClientId, WriteMark};
@@ -34,7 +37,8 @@ pub(in crate::vfs::forward) enum Writer {
 }
 
 impl Writer {
-    /// Returns the writer of a file with this `tenure`, as `caller` sees it.
+    /// Returns the writer of a file as `caller` sees it. `tenure` is the leader's record of the
+    /// file's current writer, if it has one.
     pub fn of_tenure(tenure: Option<Tenure>, caller: ClientId) -> Self {
         match tenure {
             Some(tenure) if tenure.client == caller => Self::Caller,
@@ -53,7 +57,8 @@ pub(in crate::vfs::forward) enum Verdict {
     Rewrite { offset: u64 },
     /// The change is already durable. Applying it again would overwrite later changes.
     Skip,
-    /// The change has left no trace in the file. The caller sends it again after the grace period.
+    /// The change has left no trace in the file. The caller sends it again as a new change, once
+    /// all clients have finished their replays.
     NotApplied,
     /// The file lacks an earlier change, so the result would differ from what the program saw.
     Gap,

@@ -1,4 +1,5 @@
-//! Runs one session's calls so that a successor applies each change exactly once, and in order.
+//! Runs the calls of one *client* (a forwarding mount) on the leader, so that each change takes
+//! effect exactly once and in order, even if a successor takes over from this leader.
 //!
 //! A *logged* change is answered at once, and its client keeps it until the file is synced. Any
 //! other change is answered when it is durable, together with a *receipt*: a replicated record of
@@ -6,8 +7,8 @@
 //!
 //! Only one client at a time has logged changes to a file, and that time is its *tenure*. Its
 //! *mark* records how much of its log is durable, and may hold an *intent*, which announces the
-//! change that is about to be applied. A call holds the file's *permit* while it changes any of
-//! these.
+//! change that is about to be applied. A call holds the file's *permit*, a per-file lock, while it
+//! changes any of these.
 //!
 //! # Example of a failover
 //!
@@ -30,7 +31,8 @@ use std::time::Instant;
 use rustix::io::Errno;
 
 use super::durability::{
-    TemporaryHandle, end_tenure, keep_without_name, make_durable, mark_log_obsolete, take_over,
+    TemporaryHandle, end_tenure, keep_without_name, make_durable, mark_log_obsolete,
+    prepare_for_writer,
 };
 use super::roster::Connected;
 use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
@@ -106,7 +108,7 @@ enum Decision {
 struct ChangePlan {
     /// The mark to store first, if the change needs an intent.
     mark_with_intent: Option<WriteMark>,
-    /// Whether the file must first be recorded as kept, so that a successor does not remove it.
+    /// Whether the file must first be recorded as one that a successor must not remove.
     keeps_file: bool,
     /// The offset of an append that may be in the file already.
     rewrite_at: Option<u64>,
@@ -130,7 +132,7 @@ pub(in crate::vfs::forward) struct Sequencer {
 
 /// Returns whether the file is linked and empty, and has no present or earlier content that a
 /// successor could recover.
-fn awaits_first_data(record: &InodeRecord) -> bool {
+fn has_no_recoverable_content(record: &InodeRecord) -> bool {
     let fallback_content = record.former.as_ref();
     record.content.is_none() && fallback_content.is_none() && record.size == 0 && record.nlink > 0
 }
@@ -147,7 +149,7 @@ impl Sequencer {
         Self { executor, term: Arc::clone(term), node: node.to_owned(), session }
     }
 
-    /// Runs a request by the method that its kind of call needs.
+    /// Runs a request, with the bookkeeping that its kind of call needs.
     pub async fn run(&self, request: Request) -> Result<Answer> {
         let Request { call, number } = request;
         let client = self.executor.client();
@@ -197,7 +199,8 @@ impl Sequencer {
         self.executor.sync_all().await
     }
 
-    /// Runs a change that its client keeps in a log.
+    /// Runs a change that its client keeps in a log. `change_id` is `None` for a mount that cannot
+    /// resume, and so keeps no log.
     async fn change_logged(
         &self,
         ino: Ino,
@@ -206,12 +209,12 @@ impl Sequencer {
     ) -> Result<Answer> {
         let permit = self.term.files.acquire(ino).await;
         let Some(change) = change_id else {
-            take_over(&self.term, &permit, None).await?;
+            prepare_for_writer(&self.term, &permit, None).await?;
             return self.executor.run(call).await;
         };
         let ChangeId { client, number } = change;
         if number.attempt == Attempt::First {
-            take_over(&self.term, &permit, Some(client)).await?;
+            prepare_for_writer(&self.term, &permit, Some(client)).await?;
         }
 
         let rows = self.term.client_rows()?;
@@ -270,7 +273,7 @@ impl Sequencer {
             mark_with_intent: records_intent.then_some(WriteMark { intent, ..mark }),
             // A new leader removes a file whose only content is on no backend. That would happen
             // to a file that is getting its first data now.
-            keeps_file: !has_unsynced_changes && awaits_first_data(&record),
+            keeps_file: !has_unsynced_changes && has_no_recoverable_content(&record),
             rewrite_at,
             size_before,
             appends,
@@ -340,7 +343,7 @@ impl Sequencer {
 
     /// Builds the answer to a call that has taken effect already.
     async fn rebuild_answer(&self, ino: Ino, call: &Call, result: ReceiptResult) -> Result<Answer> {
-        let described = match call {
+        let answer_ino = match call {
             Call::Write { .. } | Call::Allocate { .. } => {
                 let mtime = self.executor.vfs().attributes(ino)?.mtime;
                 return Ok(Answer::Written { size_before: 0, appends: false, mtime });
@@ -350,7 +353,7 @@ impl Sequencer {
             Call::Edit { edit: Edit::Make { .. } | Edit::Link { .. }, .. } => result.inode(),
             _ => return Ok(Answer::Done),
         };
-        self.executor.run(Call::Query(Query::Attributes(described))).await
+        self.executor.run(Call::Query(Query::Attributes(answer_ino))).await
     }
 
     /// Returns the result of an earlier attempt, once that is durable.
@@ -369,14 +372,14 @@ impl Sequencer {
             return Ok(None);
         };
 
-        // The receipt may be only in the tree of this node, which has led before.
+        // If this node wrote the receipt in an earlier term, it may not be replicated yet.
         let is_present = self.executor.vfs().attributes(ino).is_ok();
         self.term.publish(if is_present { ino } else { Ino::ROOT }).await?;
         Ok(Some(ReceiptResult(receipt.result)))
     }
 
-    /// Runs a call whose transaction on the entry `name` of `ino`, or on that inode, gets a
-    /// receipt.
+    /// Runs a call, and stores its receipt in the same metadata transaction as its change. That
+    /// change is to the entry `name` of the directory `ino`, or without a name to `ino` itself.
     async fn run_with_receipt(
         &self,
         call: Call,
@@ -410,6 +413,7 @@ impl Sequencer {
         if let Some(result) = self.earlier_result(ino, change_id).await? {
             return self.rebuild_answer(ino, &call, result).await;
         }
+        // A copy is the only change that gets here and is not an edit.
         let Call::Edit { edit, .. } = &call else { return self.copy(ino, call, change_id).await };
         if let Some(name) = edit.name().cloned() {
             return self.change_name(ino, &name, call, change_id).await;
@@ -417,12 +421,14 @@ impl Sequencer {
 
         let permit = self.term.files.acquire(ino).await;
         end_tenure(&self.term, &permit).await?;
-        if !matches!(edit, Edit::SetAttributes(SetAttr { size: Some(_), .. })) {
+        let truncates = matches!(edit, Edit::SetAttributes(SetAttr { size: Some(_), .. }));
+        if !truncates {
             return self.run_with_receipt(call, ino, None, change_id).await;
         }
         let answer = self.executor.run(call).await?;
 
-        // The next write would otherwise be replayed over the bytes that this has cut off.
+        // Sync the truncation, unless the executor has done so. Otherwise a successor could replay
+        // the next write on a file that still has the bytes that were cut off.
         if self.executor.client().is_some() && !self.executor.vfs().syncs.journals_on_close(ino)? {
             make_durable(&self.term, ino).await?;
         }
@@ -434,7 +440,7 @@ impl Sequencer {
     /// source may change.
     async fn copy(&self, ino: Ino, call: Call, change_id: Option<ChangeId>) -> Result<Answer> {
         let permit = self.term.files.acquire(ino).await;
-        take_over(&self.term, &permit, change_id.map(|change| change.client)).await?;
+        prepare_for_writer(&self.term, &permit, change_id.map(|change| change.client)).await?;
         let answer = self.executor.run(call).await?;
 
         if change_id.is_some()
@@ -514,7 +520,7 @@ impl Sequencer {
 
     /// Makes a file that clients have open durable, before one of its names is removed.
     async fn prepare_removal(&self, permit: &FilePermit<'_>) -> Result<()> {
-        if self.term.files.users(permit.ino).is_empty() {
+        if self.term.files.clients_of(permit.ino).is_empty() {
             return Ok(());
         }
         let record = self.executor.vfs().attributes(permit.ino)?;
@@ -554,6 +560,8 @@ impl Sequencer {
         let OpenTarget::New { parent, name, .. } = target.clone() else {
             return Err(Errno::INVAL.into());
         };
+        // A new file needs no truncation, and a repeated call must not truncate again. A file that
+        // turns out to exist already is truncated below.
         let truncates = options.truncate;
         let options = OpenOptions { truncate: false, ..options };
         if let Some(result) = self.earlier_result(parent, change_id).await? {
@@ -561,14 +569,14 @@ impl Sequencer {
         }
 
         // A file without a name may be created twice, because nobody can find the first.
-        let with_receipt = if name.is_some() { change_id } else { None };
+        let receipt_id = if name.is_some() { change_id } else { None };
         let call = Call::Open { id, target, options };
-        let answer = self.run_with_receipt(call, parent, name.as_ref(), with_receipt).await?;
+        let answer = self.run_with_receipt(call, parent, name.as_ref(), receipt_id).await?;
 
         match (answer, change_id) {
             (Answer::Created(entry), Some(ChangeId { client, number })) => {
                 let permit = self.term.files.acquire(entry.ino).await;
-                take_over(&self.term, &permit, Some(client)).await?;
+                prepare_for_writer(&self.term, &permit, Some(client)).await?;
                 permit.note_change(client, number.serial);
                 Ok(Answer::Created(entry))
             }
@@ -597,12 +605,14 @@ impl Sequencer {
         let is_nameless = handle.node.row().nlink == 0;
         let is_fsync = matches!(call, Call::Fsync(_));
 
-        // The log has the changes of the client's other handles too.
+        // Mark the handle as changed, so that the flush is not skipped. The client's log also has
+        // the changes that were made through its other handles.
         handle.note_change();
         let answer = self.executor.run(call).await?;
 
-        // After its last close, a client has no log of a file that others may still read.
-        if is_nameless && (is_fsync || self.term.files.users(ino).len() > 1) {
+        // An ordinary sync does not make a nameless file durable. A flush must do so too if other
+        // clients have the file open, because this client drops its log with its last close.
+        if is_nameless && (is_fsync || self.term.files.clients_of(ino).len() > 1) {
             make_durable(&self.term, ino).await?;
             return Ok(Answer::Synced(true));
         }
@@ -660,7 +670,7 @@ impl Sequencer {
     fn end_reclaim(&self, client: ClientId) -> Result<()> {
         let rows = self.term.client_rows()?;
         for ino in rows.marked_files(client)? {
-            if !self.term.files.users(ino).contains(&client) {
+            if !self.term.files.clients_of(ino).contains(&client) {
                 rows.remove_mark(client, ino)?;
             }
         }
@@ -687,6 +697,7 @@ impl Sequencer {
         let vfs = self.term.writable_vfs()?;
 
         match vfs.attributes(permit.ino) {
+            // The same time of birth shows that this is the file that the client has created.
             Ok(record) if record.btime == node.now => {}
             Ok(_) => return Err(io_error("another file has taken the number of a new file")),
             Err(error) if error.has_errno(Errno::NOENT) => {

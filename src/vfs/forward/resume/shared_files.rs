@@ -34,7 +34,7 @@ struct SharedFile {
     /// The mark that has ended the last tenure may not be durable yet.
     has_unpublished_mark: bool,
     permit: Arc<tokio::sync::Mutex<()>>,
-    /// The calls that hold the permit, or wait for it.
+    /// The number of calls that hold the permit, or wait for it.
     calls: usize,
 }
 
@@ -44,11 +44,14 @@ impl SharedFile {
     }
 }
 
-/// The handles of a file that have ended with a release.
+/// Says which handles of a file are closed after a release. Each variant includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::vfs::forward) enum ClosedHandles {
+    /// The client still has other handles of the file.
     Handle,
+    /// It was the client's last handle, but other clients have the file open.
     AllOfClient,
+    /// No client has the file open any more.
     All,
 }
 
@@ -67,7 +70,7 @@ pub(in crate::vfs::forward) struct FilePermit<'f> {
 impl SharedFiles {
     /// Waits for the permit of a file.
     pub async fn acquire(&self, ino: Ino) -> FilePermit<'_> {
-        let lock = self.change(ino, |file| {
+        let lock = self.with_entry(ino, |file| {
             file.calls += 1;
             Arc::clone(&file.permit)
         });
@@ -78,13 +81,13 @@ impl SharedFiles {
     }
 
     pub fn note_open(&self, ino: Ino, client: ClientId) {
-        self.change(ino, |file| *file.opens.entry(client).or_default() += 1);
+        self.with_entry(ino, |file| *file.opens.entry(client).or_default() += 1);
     }
 
     /// Notes that a client has released a handle. Its last release also ends its tenure, because a
     /// client drops its log of a file before that.
     pub fn note_release(&self, ino: Ino, client: ClientId) -> ClosedHandles {
-        self.change(ino, |file| {
+        self.with_entry(ino, |file| {
             let handles = file.opens.remove(&client).unwrap_or(0);
             debug_assert!(handles > 0, "a handle was released twice");
             if handles > 1 {
@@ -98,7 +101,7 @@ impl SharedFiles {
     }
 
     /// Returns the clients that have the file open.
-    pub fn users(&self, ino: Ino) -> Vec<ClientId> {
+    pub fn clients_of(&self, ino: Ino) -> Vec<ClientId> {
         self.0.lock().get(&ino).map(|file| file.opens.keys().copied().collect()).unwrap_or_default()
     }
 
@@ -106,9 +109,10 @@ impl SharedFiles {
         self.0.lock().get(&ino)?.tenure
     }
 
-    /// Notes a sync that began when the file had the tenure `before`.
+    /// Notes a sync that began when the file had the tenure `before`. The tenure counts as synced
+    /// only if no change has been applied since.
     pub fn note_synced(&self, ino: Ino, before: Tenure) {
-        self.change(ino, |file| {
+        self.with_entry(ino, |file| {
             if let Some(tenure) = &mut file.tenure
                 && (tenure.client, tenure.serial) == (before.client, before.serial)
             {
@@ -125,7 +129,7 @@ impl SharedFiles {
     }
 
     /// Applies `change` to a file's entry, which exists only while the file is open or in use.
-    fn change<T>(&self, ino: Ino, change: impl FnOnce(&mut SharedFile) -> T) -> T {
+    fn with_entry<T>(&self, ino: Ino, change: impl FnOnce(&mut SharedFile) -> T) -> T {
         let mut files = self.0.lock();
         let file = files.entry(ino).or_default();
         let result = change(file);
@@ -143,7 +147,7 @@ impl FilePermit<'_> {
 
     /// Makes `client` the writer, with unsynced changes up to at least `serial`.
     pub fn note_change(&self, client: ClientId, serial: u64) {
-        self.files.change(self.ino, |file| {
+        self.files.with_entry(self.ino, |file| {
             debug_assert!(
                 file.tenure.is_none_or(|tenure| tenure.client == client),
                 "a file has two writers"
@@ -155,25 +159,25 @@ impl FilePermit<'_> {
 
     /// Notes that the writer's mark now covers all of its changes.
     pub fn end_tenure(&self) {
-        self.files.change(self.ino, |file| {
+        self.files.with_entry(self.ino, |file| {
             file.tenure = None;
             file.has_unpublished_mark = true;
         });
     }
 
     pub fn has_unpublished_mark(&self) -> bool {
-        self.files.change(self.ino, |file| file.has_unpublished_mark)
+        self.files.with_entry(self.ino, |file| file.has_unpublished_mark)
     }
 
     pub fn note_published(&self) {
-        self.files.change(self.ino, |file| file.has_unpublished_mark = false);
+        self.files.with_entry(self.ino, |file| file.has_unpublished_mark = false);
     }
 }
 
 impl Drop for FilePermit<'_> {
     fn drop(&mut self) {
         self.guard = None;
-        self.files.change(self.ino, |file| {
+        self.files.with_entry(self.ino, |file| {
             debug_assert!(file.calls > 0, "a file's permit was released twice");
             file.calls -= 1;
         });

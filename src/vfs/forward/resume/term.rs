@@ -38,8 +38,8 @@ pub(crate) struct Leadership {
     /// The fencing epoch, which rises with each election.
     pub epoch: u64,
     pub is_valid: Validity,
-    /// Every node of the cluster is known to keep the clients' rows current when it leads, so rows
-    /// from before the previous term can be trusted too.
+    /// Every node of the cluster is known to support resumption, and so keeps the clients' rows
+    /// current when it leads. Rows from before the previous term can then be trusted too.
     pub is_known_to_resume: bool,
     /// The time after which a silent client loses its locks and its log, even if it has a lease.
     pub patience: Duration,
@@ -102,7 +102,7 @@ impl Term {
         !self.is_closed.load(Ordering::Acquire) && (self.leadership.is_valid)()
     }
 
-    /// Ends the term for an unmount. The rows of its clients stay for the successor.
+    /// Ends the term. The rows of its clients stay for the successor.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
     }
@@ -157,7 +157,8 @@ impl Term {
         Ok(connected)
     }
 
-    /// Removes the rows that a client needed for a handle that it is releasing.
+    /// Notes that a client releases a handle. Its last one removes its mark (the record of how much
+    /// of its log is durable), and a file that no client has open need not be kept any more.
     pub fn note_release(&self, ino: Ino, client: ClientId) -> Result<()> {
         let closed = self.files.note_release(ino, client);
         // After its term, the rows belong to the successor.
@@ -175,19 +176,20 @@ impl Term {
         Ok(())
     }
 
-    /// Expires clients. A successor must not resume them either, so their rows go before their
-    /// locks.
+    /// Forgets clients that will not return, and releases their locks. Their rows are removed and
+    /// published first, so that a successor does not let them reclaim locks that others have taken.
     pub fn expire(self: &Arc<Self>, clients: &[ClientId]) -> Result<()> {
-        // A node's lease may have vanished together with the leader's.
+        // If this term has ended, a client's lease may have been lost for the same reason as the
+        // leader's, so the client is left for the successor.
         if !self.is_valid() {
             return Ok(());
         }
         let vfs = self.writable_vfs()?;
         {
             let mut roster = self.roster.lock();
-            let is_wanted = |client| roster.contains(client) && !clients.contains(&client);
-            // Removals succeed on a disk that is too full for anything else.
-            vfs.shared.namespace.clients.retain_clients(is_wanted)?;
+            let stays = |client| roster.contains(client) && !clients.contains(&client);
+            // This only removes rows, so it succeeds even on a full disk.
+            vfs.shared.namespace.clients.retain_clients(stays)?;
             for client in clients {
                 roster.remove(*client);
             }
@@ -218,14 +220,14 @@ impl Term {
         Ok(())
     }
 
-    /// Removes the rows of the clients that have not returned, and releases the kept files that
-    /// nobody has reopened.
+    /// Removes the rows of the clients that have not returned. Files that were kept only because a
+    /// client had them open are released, unless somebody has reopened them.
     fn remove_unclaimed(&self, vfs: &Vfs, roster: &Roster) -> Result<()> {
         let rows = &vfs.shared.namespace.clients;
         rows.retain_clients(|client| roster.contains(client))?;
 
         for ino in rows.kept_files()? {
-            if self.files.users(ino).is_empty() {
+            if self.files.clients_of(ino).is_empty() {
                 rows.stop_keeping(ino)?;
                 vfs.orphans.release_orphan(ino)?;
             }

@@ -1,4 +1,5 @@
-//! A client's changes to its open files that are not durable yet.
+//! The changes that a *client* (a mount that forwards its calls to the cluster's leader) has made
+//! to its open files, and that are not durable yet. Each is identified by a rising serial number.
 //!
 //! The leader answers a write before it is replicated, so a failover can lose it. The client
 //! therefore keeps each file's changes, in the order in which they were applied, until a sync has
@@ -17,7 +18,7 @@ use crate::vfs::ops::attr::SetAttr;
 
 /// A change that the leader has answered.
 #[derive(Clone)]
-pub(in crate::vfs::forward) struct Logged {
+pub(in crate::vfs::forward) struct LoggedChange {
     pub serial: u64,
     /// The change. For a write, its position is the offset at which it was applied.
     pub call: Call,
@@ -26,21 +27,21 @@ pub(in crate::vfs::forward) struct Logged {
 }
 
 /// A change that was sent and has no outcome yet.
-pub(in crate::vfs::forward) struct Unanswered {
+pub(in crate::vfs::forward) struct UnansweredChange {
     pub serial: u64,
     pub call: Call,
 }
 
 /// A logged change that is to be sent to a new leader.
 pub(in crate::vfs::forward) struct Replay {
-    pub change: Logged,
+    pub change: LoggedChange,
     /// The smallest size that the file can have when the change is replayed. It allows for later
     /// truncations, which the new leader may have already.
     pub min_size: u64,
 }
 
 /// The one change to the file that is in flight.
-struct Pending {
+struct PendingChange {
     serial: u64,
     call: Call,
     /// Set when the change is answered, possibly to a reconnection that has repeated it.
@@ -51,21 +52,23 @@ struct Pending {
 struct State {
     /// The creation of the file, until that is durable.
     creation: Option<Creation>,
-    changes: VecDeque<Logged>,
+    changes: VecDeque<LoggedChange>,
     /// The file's mtime after `changes`, unless they have left it alone.
     mtime: Option<Timestamp>,
     /// The serial number of the last change that is not durable, and not in the log either.
-    unlogged: Option<u64>,
-    pending: Option<Pending>,
+    last_unlogged: Option<u64>,
+    pending: Option<PendingChange>,
+    /// The highest serial number of a change that has been applied to the file.
     last_serial: u64,
+    /// The memory that `changes` are charged.
     bytes: u64,
 }
 
 /// The log of one file, which its handles on this node share.
 pub(in crate::vfs::forward) struct WriteLog {
     pub ino: Ino,
-    /// Held by the change that is in flight.
-    pub permit: tokio::sync::Mutex<()>,
+    /// Held by the change that is in flight, so that the log has the leader's order of changes.
+    pub change_lock: tokio::sync::Mutex<()>,
     state: Mutex<State>,
     /// The memory of all logs.
     total_bytes: Arc<AtomicU64>,
@@ -89,19 +92,20 @@ impl WriteLog {
     pub fn note_unlogged(&self, serial: u64) {
         let mut state = self.state.lock();
         state.last_serial = state.last_serial.max(serial);
-        state.unlogged = Some(state.last_serial);
+        state.last_unlogged = Some(state.last_serial);
     }
 
-    /// Records the change that is about to be sent. The caller must hold `permit`.
+    /// Records the change that is about to be sent. The caller must hold `change_lock`.
     pub fn begin(&self, serial: u64, call: &Call) {
-        self.state.lock().pending = Some(Pending { serial, call: call.clone(), outcome: None });
+        self.state.lock().pending =
+            Some(PendingChange { serial, call: call.clone(), outcome: None });
     }
 
     /// Returns the change that was sent and has no outcome.
-    pub fn unanswered(&self) -> Option<Unanswered> {
+    pub fn unanswered(&self) -> Option<UnansweredChange> {
         let state = self.state.lock();
         let pending = state.pending.as_ref().filter(|pending| pending.outcome.is_none())?;
-        Some(Unanswered { serial: pending.serial, call: pending.call.clone() })
+        Some(UnansweredChange { serial: pending.serial, call: pending.call.clone() })
     }
 
     /// Gives the change `serial` its outcome, and logs it if it has succeeded.
@@ -122,12 +126,13 @@ impl WriteLog {
             "the serial numbers of a log do not rise"
         );
         state.last_serial = state.last_serial.max(serial);
-        if let Some(unlogged) = &mut state.unlogged {
-            *unlogged = serial;
+        if let Some(last_unlogged) = &mut state.last_unlogged {
+            *last_unlogged = serial;
             return;
         }
 
-        // Another node may have changed the file since the last sync.
+        // With an empty log, the recorded mtime may be stale: another node may have changed the
+        // file since the last sync.
         let previous_mtime = if state.changes.is_empty() { None } else { state.mtime };
         state.mtime = match answer {
             Answer::Written { mtime, .. } => Some(*mtime),
@@ -135,6 +140,7 @@ impl WriteLog {
             _ => previous_mtime,
         };
 
+        // An append is logged with the offset that the leader has chosen for it.
         let mut size = 0;
         if let Call::Write { at, .. } = &mut call
             && let Answer::Written { size_before, appends, .. } = answer
@@ -145,9 +151,9 @@ impl WriteLog {
             }
         }
 
-        state.bytes += call.memory();
-        self.total_bytes.fetch_add(call.memory(), Ordering::Relaxed);
-        state.changes.push_back(Logged { serial, call, size_before: size });
+        state.bytes += call.log_bytes();
+        self.total_bytes.fetch_add(call.log_bytes(), Ordering::Relaxed);
+        state.changes.push_back(LoggedChange { serial, call, size_before: size });
     }
 
     /// Ends the change in flight if it has an outcome, and returns that.
@@ -169,7 +175,7 @@ impl WriteLog {
     pub fn note_durable(&self, through: u64) {
         let mut state = self.state.lock();
         state.creation.take_if(|creation| creation.serial <= through);
-        state.unlogged.take_if(|serial| *serial <= through);
+        state.last_unlogged.take_if(|serial| *serial <= through);
 
         // While a change is in flight, the log keeps one earlier change even if it is durable. Its
         // replay shows a new leader that this client was the file's writer, which it needs to know
@@ -183,14 +189,14 @@ impl WriteLog {
     /// Frees the log although it is not durable. A failover then fails the file's dirty handles.
     pub fn discard(&self) {
         let mut state = self.state.lock();
-        state.unlogged = Some(state.last_serial);
+        state.last_unlogged = Some(state.last_serial);
         self.drop_all(&mut state);
     }
 
     /// Empties the log, because its changes are durable or their loss has been reported.
     pub fn clear(&self) {
         let mut state = self.state.lock();
-        state.unlogged = None;
+        state.last_unlogged = None;
         self.drop_all(&mut state);
     }
 
@@ -200,7 +206,7 @@ impl WriteLog {
     }
 
     fn drop_first(&self, state: &mut State, count: usize) {
-        let bytes: u64 = state.changes.drain(..count).map(|change| change.call.memory()).sum();
+        let bytes: u64 = state.changes.drain(..count).map(|change| change.call.log_bytes()).sum();
         debug_assert!(state.bytes >= bytes, "a logged change was not counted");
         state.bytes -= bytes;
 
@@ -211,12 +217,12 @@ impl WriteLog {
     /// Returns whether every change is durable.
     pub fn is_empty(&self) -> bool {
         let state = self.state.lock();
-        state.creation.is_none() && state.changes.is_empty() && state.unlogged.is_none()
+        state.creation.is_none() && state.changes.is_empty() && state.last_unlogged.is_none()
     }
 
     /// Returns whether the log has every change that is not durable.
     pub fn can_replay(&self) -> bool {
-        self.state.lock().unlogged.is_none()
+        self.state.lock().last_unlogged.is_none()
     }
 
     pub fn creation(&self) -> Option<Creation> {
@@ -224,19 +230,20 @@ impl WriteLog {
     }
 
     /// Returns the change that gives the file its mtime back after a replay.
-    pub fn mtime_to_restore(&self) -> Option<Logged> {
+    pub fn mtime_to_restore(&self) -> Option<LoggedChange> {
         let state = self.state.lock();
         let serial = state.changes.back()?.serial;
         let set = SetAttr { mtime: Some(Some(state.mtime?)), ..SetAttr::default() };
 
-        // The leader replays through a handle of its own.
+        // A `writer` makes this a logged change. Its value is not used, because the leader replays
+        // through a handle of its own.
         let writer = Some(HandleId(0));
         let call = Call::Edit { ino: self.ino, edit: Edit::SetAttributes(set), writer };
-        Some(Logged { serial, call, size_before: 0 })
+        Some(LoggedChange { serial, call, size_before: 0 })
     }
 
     /// Returns the changes in the order in which they were applied.
-    pub fn to_replay(&self) -> Vec<Replay> {
+    pub fn changes_to_replay(&self) -> Vec<Replay> {
         let state = self.state.lock();
         // Walk backwards, tracking the smallest size to which any later change truncates the file.
         let pending = state.pending.as_ref().and_then(|pending| truncated_size(&pending.call));
@@ -278,7 +285,7 @@ impl WriteLogs {
     pub fn open(&self, ino: Ino) -> Arc<WriteLog> {
         let new_log = || WriteLog {
             ino,
-            permit: tokio::sync::Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
             state: Mutex::default(),
             total_bytes: Arc::clone(&self.total_bytes),
         };
