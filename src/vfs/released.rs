@@ -3,6 +3,23 @@
 //! The components are private to this layer, so each method here passes its call on to the one that
 //! owns the state. `forward!` generates those whose name and arguments are the same in both. The
 //! signatures are part of the released interface, and stay as they are when a component changes.
+//!
+//! # Terms
+//!
+//! - A file is *dirty* until a *commit* has hashed its changes and stored them on the local disk.
+//!   The error of a failed commit is *latched*: it is stored in the file for its handles to report.
+//! - A *policy* says how many copies to keep, and where. A *rule* is a text on an inode that
+//!   overrides parts of the policy that the inode inherits.
+//! - A *pin* is a file's content, together with the copies that it must have. After a rule has
+//!   changed, a *walk* of the tree updates the pins.
+//! - A *virtual attribute* is an extended attribute that Cairn interprets, such as
+//!   `user.cairn.policy`.
+//!
+//! # Steps
+//!
+//! A method named `*_steps` returns a closure that performs an operation without blocking on a
+//! backend. Each call returns either [`Step::Done`] with the result, or [`Step::Wait`] with a
+//! future. The caller awaits that future, and then calls the closure again.
 
 use std::fs::File;
 use std::ops::Range;
@@ -92,9 +109,11 @@ forward! {
     /// # Errors
     /// `InvalidPolicy`, `ENOSPC` if there are too many policies, or a metadata error.
     fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<(), VfsError>;
-    /// Evaluates all pins of a tree that was just recovered; the filesystem must be closed
-    /// afterwards. The pins have the volume's policy, so the pending walk runs only if some inode
-    /// has a rule (`ruled`).
+    /// Applies the policies to the pins of a tree that was just recovered, and plans their
+    /// replication. The filesystem must be closed afterwards.
+    ///
+    /// `ruled` says whether any inode has a rule. If none has, the pending walk is skipped, because
+    /// recovered pins already have the volume's policy.
     ///
     /// # Errors
     /// Fails on a metadata error. The next mount then runs the walk.
@@ -118,8 +137,8 @@ forward! {
 
 forward! {
     Vfs => snapshots;
-    /// Takes a snapshot of a directory at one moment, which is after everything written before the
-    /// call. Returns once the snapshot is durable locally.
+    /// Takes an atomic snapshot of the directory `top`, which includes everything written before
+    /// the call. Returns once the snapshot is durable locally.
     ///
     /// # Errors
     /// `Exists`, `NotADirectory`, or a commit error. `EROFS` if the mount is read-only or `top` is
@@ -259,7 +278,8 @@ forward! {
     /// # Errors
     /// `NotFound`, `NotADirectory`, `NotEmpty`.
     fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError>;
-    /// Passes the entries after `cookie` to `is_full` until it returns true or the directory ends.
+    /// Passes the entries after `cookie` to the callback `is_full`, one at a time. The listing ends
+    /// when the callback returns true, which means that it has no space for more.
     ///
     /// # Errors
     /// `NotADirectory` if `ino` is not a directory.
@@ -278,7 +298,7 @@ forward! {
     /// Opens a regular file.
     ///
     /// # Errors
-    /// `NotFound`; EISDIR, EROFS.
+    /// `NotFound`, `EISDIR` or `EROFS`.
     fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError>;
     /// Reads up to `buf.len()` bytes and returns the count, which is smaller at the end of the
     /// file.
@@ -286,7 +306,7 @@ forward! {
     /// # Errors
     /// `EIO` if no intact replica is available.
     fn read(&self, id: HandleId, offset: u64, buf: &mut [u8]) -> Result<usize, VfsError>;
-    /// Implements `lseek` with `SEEK_DATA` or `SEEK_HOLE`.
+    /// Implements `lseek` with `SEEK_HOLE` if `hole` is set, and otherwise with `SEEK_DATA`.
     ///
     /// # Errors
     /// `ENXIO` if `offset` is past the end, or if no data follows it.
@@ -320,7 +340,9 @@ impl Vfs {
         self.base.kernel.invalidate_listing(directory);
     }
 
-    /// Returns the version to take before reading attributes that the kernel may cache.
+    /// Returns a version number with which a reply can be checked for staleness. Take it before
+    /// reading attributes or looking up a name, and pass it to [`Vfs::may_keep`] or
+    /// [`Vfs::lease_absence`] afterwards.
     pub fn seen(&self) -> u64 {
         self.base.kernel.version()
     }
@@ -387,7 +409,7 @@ impl Vfs {
         self.attributes.get(ino)
     }
 
-    /// The steps that read a virtual attribute. Some attributes commit dirty data first.
+    /// The steps that read a virtual attribute. For some of them, dirty data is committed first.
     pub fn get_xattr_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -494,8 +516,8 @@ impl Vfs {
         self.syncs.sync_directory_steps(ino)
     }
 
-    /// Begins creating `name` in `parent` without a kernel request. Blocks for up to 1.5 s, until
-    /// any negative dentry for the name has expired.
+    /// Begins creating `name` in `parent` without a kernel request. The kernel may have cached that
+    /// the name does not exist, so this blocks for up to 1.5 s, until such an entry has expired.
     pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
         self.grafts.begin_making(parent, name)
     }

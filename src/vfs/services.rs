@@ -5,7 +5,9 @@
 //!
 //! A *cut* is the tree at one moment, including uncommitted data. A *patch* is a small change in
 //! the replicated journal, a file's patches form its *chain*, and to *seal* a file is to commit
-//! them.
+//! them. A *policy* says how many copies to keep and where, and a *rule* on an inode overrides
+//! parts of its inherited policy. A *restore point* is an earlier state of the tree that is kept.
+//! A *follower* is a mount that shows the changes of another machine.
 
 use std::collections::HashSet;
 use std::io;
@@ -42,7 +44,8 @@ impl Vfs {
         self.base.inodes.invalidate_attributes(ino)
     }
 
-    /// Takes from a directory the permissions that `old` lacks. Returns whether it had any.
+    /// Removes the permissions of a directory that its earlier state `old` does not grant, so that
+    /// nobody gains access during a restore. Returns whether the mode has changed.
     pub(crate) fn restrict_directory_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
         self.attributes.restrict_to(ino, old)
     }
@@ -52,7 +55,7 @@ impl Vfs {
         self.attributes.restore_attributes(ino, old)
     }
 
-    /// Removes a file or an empty directory without the kernel's knowledge.
+    /// Removes a file or an empty directory without a request from the kernel.
     pub(crate) fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<()> {
         self.directories.remove_unannounced(parent, name)
     }
@@ -62,8 +65,8 @@ impl Vfs {
         self.base.policies.policy_in(view, ino)
     }
 
-    /// Returns the rule that an inode in `directory` needs to keep its `saved` policy, or `None` if
-    /// its `own` rule does that.
+    /// Returns the rule that preserves the `saved` policy of an inode that is put into `directory`.
+    /// Returns `None` if the inode's `own` rule already has that effect.
     pub(crate) fn rule_to_keep(
         &self,
         saved: &Policy,
@@ -73,7 +76,8 @@ impl Vfs {
         self.base.policies.rule_to_keep(saved, directory, own)
     }
 
-    /// Fails if `bytes` do not fit on the local disk, beside its reserve and the admitted writes.
+    /// Fails if `bytes` do not fit on the local disk, allowing for its reserve and for the space
+    /// that the commits of earlier writes will need.
     pub(crate) fn admit_to_disk(&self, bytes: u64) -> Result<()> {
         self.write.backpressure.admit(bytes)
     }
@@ -91,12 +95,12 @@ impl Vfs {
 
 /// Cuts, their CIDs, and restore points.
 impl Vfs {
-    /// Takes a cut of `top` and everything below it, with every change that ended before the call.
+    /// Takes a cut of the tree at `top`. It includes every change that ended before the call.
     pub(crate) fn cut(&self, top: Ino) -> Result<Cut<'_>> {
         self.cuts.cut(top)
     }
 
-    /// Returns the CID of `ino` at a cut, and stores the nodes that lead to its files.
+    /// Returns the CID of `ino` at a cut, and stores the DAG nodes that lead to its files.
     pub(crate) fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
         self.cids.cid_at(cut, ino)
     }
@@ -218,7 +222,7 @@ impl Vfs {
 
 /// The files that a crash or a recovery has left incomplete.
 impl Vfs {
-    /// Returns the files that cannot be opened until a backend's journal repairs them.
+    /// Returns the *held* files, which cannot be opened until a backend's journal repairs them.
     pub(crate) fn held_files(&self) -> Vec<Ino> {
         self.write.recovery.held_files()
     }
@@ -248,13 +252,13 @@ impl Vfs {
         self.write.recovery.replay_awaited(patches, is_final)
     }
 
-    /// Returns whether a crash has left staged bytes that this mount could not adopt.
+    /// Returns whether a crash has left synced, uncommitted data that this mount cannot use.
     pub(crate) fn has_stranded_bytes(&self) -> Result<bool> {
         self.write.recovery.has_stranded_bytes()
     }
 
-    /// Rebuilds the content `lost` of an inode from its patches, or else restores its previous
-    /// content.
+    /// Replaces an inode's lost content, whose root CID is `lost`. The content is rebuilt from its
+    /// patches if possible. Otherwise the inode gets its previous content back.
     pub(crate) fn roll_back(
         &self,
         ino: Ino,

@@ -23,23 +23,36 @@ use crate::store::LocalStore;
 /// The parts from which components are built. Each component takes the fields that it needs when it
 /// is built, and cannot reach the others.
 pub(crate) struct Shared {
+    /// The metadata: inodes, directories and the records of contents.
     pub namespace: Arc<Namespace>,
+    /// The blocks on the local disk.
     pub store: Arc<LocalStore>,
+    /// Copies blocks to and from the backends.
     pub replicator: Arc<Replicator>,
+    /// Saves the metadata on the backends.
     pub checkpointer: Arc<Checkpointer>,
+    /// Keeps recent small changes on the backends until a checkpoint has them.
     pub journal: Arc<Journal>,
     pub clock: Arc<dyn Clock>,
     pub options: Arc<VfsOptions>,
+    /// The precomputed all-zero blocks that represent holes.
     pub zeros: Arc<Zeros>,
+    /// The in-memory state of the files that are in use.
     pub nodes: Arc<NodeTable>,
     pub handles: Arc<HandleTable>,
     pub inode_cache: Arc<InodeCache>,
     pub directory_cids: Arc<DirectoryCidCache>,
+    /// Preserves the state of files that change while a point-in-time view of the tree is taken.
     pub captures: Arc<Captures>,
+    /// Detects the start of a burst of changes, so that a restore point can be created before it.
     pub bursts: Arc<Bursts>,
+    /// Tracks the synced data that a crash left and that this mount could not take over.
     pub stranded: Arc<StrandedFiles>,
+    /// The files that cannot be opened until their latest changes are found in a journal.
     pub awaited: Arc<AwaitedChains>,
+    /// The written data that waits to be hashed in the background.
     pub hash_queue: Arc<HashQueue>,
+    /// The files that wait to be hashed and stored durably.
     pub commit_queue: Arc<CommitQueue>,
 }
 

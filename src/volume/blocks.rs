@@ -49,14 +49,19 @@ pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError
     first_result
 }
 
-/// Starts fetching a block that will be read soon. Errors are left to that read.
+/// Starts fetching a block that will be read soon. `len` is its size in bytes, if that is known.
+/// Errors are left to the read.
 pub(crate) fn prefetch(volume: &Volume, id: &Cid, len: Option<u64>) {
     let forms = cid::stored_forms(id);
-    let Ok(form) = likeliest_form(volume, &forms).map(|position| forms[position]) else { return };
-    if !volume.replicator.is_here(&form).unwrap_or(true) {
-        let wanted = Wanted::new(form);
-        let bytes = len.unwrap_or(wanted.bytes);
-        let is_whole_file = true;
-        volume.replicator.ahead(&Wanted { bytes, ..wanted }, is_whole_file);
+    let Ok(position) = likeliest_form(volume, &forms) else { return };
+    let form = forms[position];
+    let Ok(is_local) = volume.replicator.is_here(&form) else { return };
+    if is_local {
+        return;
     }
+
+    let wanted = Wanted::new(form);
+    let bytes = len.unwrap_or(wanted.bytes);
+    let is_whole_file = true;
+    volume.replicator.ahead(&Wanted { bytes, ..wanted }, is_whole_file);
 }

@@ -1,4 +1,7 @@
 //! Drains and closes a volume: the final commit and checkpoint, then the shutdown of its threads.
+//!
+//! A *commit* stores changed files durably on the local disk, and queues them for the backends. A
+//! *checkpoint* saves the metadata, and is uploaded to the backends too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,18 +32,21 @@ impl Volume {
         deadline: Option<Duration>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<bool, Failure> {
+        // A follower only shows the changes of another machine.
         if self.follower.is_some() {
             return Ok(true);
         }
         self.vfs.commit_all().map_err(failed)?;
+        // A passive session does not write to the backends, so waiting would not help.
         if self.registry.is_passive() {
             return Ok(self.replicator.progress().pending == 0);
         }
         Ok(self.replicator.drain(deadline, progress))
     }
 
-    /// Makes the present state the *whole point* of each backend that has all of it. That is the
-    /// newest restore point which the backend could restore alone. The next checkpoint records it.
+    /// A backend's *whole point* is the newest restore point for which it has all the data. This
+    /// moves it to the present state for each backend that has caught up. The next checkpoint
+    /// records the change.
     ///
     /// After a failure, those backends keep their earlier whole points.
     pub(crate) fn advance_whole_points(&self) {
@@ -70,6 +76,7 @@ impl Volume {
         failpoint::reach("daemon.end.committed");
 
         self.events.flush();
+        // A delta on top of the previous checkpoint is enough.
         let as_base = false;
         let written = self.checkpointer.checkpoint_within(as_base, FINAL_CHECKPOINT_DEADLINE);
         failpoint::reach("daemon.end.checkpointed");
@@ -85,6 +92,7 @@ impl Volume {
 
         self.shutdown.trigger();
         self.replicator.stop();
+        // Give up the ownership of the backends, so that the next writer need not wait.
         let released = self.checkpointer.release();
         self.stop();
 
@@ -125,7 +133,9 @@ impl Volume {
         drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
         drop((paths, follower, whole_points));
 
-        // Wait for the background threads to exit, so that the engine's files are released.
+        // The metadata engine closes its files when the last reference to `namespace` is dropped,
+        // so wait for the background threads to drop theirs. Nothing triggers `pause`; it only
+        // sleeps.
         let pause = Shutdown::default();
         for _ in 0..EXIT_POLLS {
             if Arc::strong_count(&namespace) == 1 || pause.wait(EXIT_POLL_INTERVAL) {

@@ -27,11 +27,10 @@ pub(crate) fn find(conflicts: &[Conflict], id: Option<&String>) -> Result<Confli
         ([], _) => Err(not_found("the volume has no conflict")),
         ([only], None) => Ok(only.clone()),
         (_, None) => Err(usage(format!("there are several conflicts; name one: {}", ids()))),
-        (_, Some(id)) => {
-            conflicts.iter().find(|conflict| conflict.id == *id).cloned().ok_or_else(|| {
-                not_found(format!("unknown conflict `{id}`; the volume has: {}", ids()))
-            })
-        }
+        (_, Some(id)) => match conflicts.iter().find(|conflict| conflict.id == *id) {
+            Some(conflict) => Ok(conflict.clone()),
+            None => Err(not_found(format!("unknown conflict `{id}`; the volume has: {}", ids()))),
+        },
     }
 }
 
@@ -45,6 +44,7 @@ pub(crate) fn copy_checkpoint(conflict: &Conflict, destination: &Path) -> Result
         )));
     }
 
+    // The patch file, if there is one, holds changes to files that are not in blocks yet.
     let patches = conflict.dir.join(PATCH_FILE).exists().then(|| PATCH_FILE.to_owned());
     for name in conflict.head.manifest.files().map(Manifest::local_name).chain(patches) {
         let path = destination.join(&name);

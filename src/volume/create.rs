@@ -71,6 +71,8 @@ fn initialize_backends(dir: &Path, specs: Vec<BackendSpec>) -> Result<Vec<Backen
         let create_if_missing = true;
         let backend = open_backend(&spec, dir, None, create_if_missing)?;
         let backend = backend.map_err(|e| failed(format!("backend {}: {e}", spec.id)))?;
+
+        // A backend that cannot be compared, for which the result is `None`, counts as an alias.
         let is_alias = |(known, opened): &(BackendSpec, Arc<dyn Backend>)| {
             aliases::is_alias((known, opened), (&spec, &backend), &bridge) != Some(false)
         };
@@ -78,6 +80,7 @@ fn initialize_backends(dir: &Path, specs: Vec<BackendSpec>) -> Result<Vec<Backen
             Some((known, _)) => {
                 tracing::warn!("{} is the same backend as {}", spec.url, known.url);
             }
+            // The URL of a removable disk is tied to the id of the disk that is there now.
             None => distinct.push((spec.pinned_if_removable(backend.id()), backend)),
         }
     }

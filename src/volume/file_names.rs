@@ -19,13 +19,14 @@ const MAX_EXAMPLE_PATHS: usize = 3;
 /// The text that introduces the example paths at the end of an alarm's detail.
 const EXAMPLE_PATHS_PREFIX: &str = "(most at risk";
 
-/// Makes text safe for a terminal without escaping the printable paths in it a second time.
+/// Escapes text for a terminal, but leaves its backslashes alone. The paths in it are escaped
+/// already, and must not be escaped a second time.
 pub(crate) fn printable_once(text: &str) -> String {
     text.split('\\').map(printable).collect::<Vec<_>>().join("\\")
 }
 
 /// Returns the example paths, in their parentheses, that [`name_in_alarms`] has added to an alarm's
-/// detail. The released `Alarm` has no field for them.
+/// detail. They are kept in the text because the public `Alarm` type has no field for them.
 pub(crate) fn paths_at_risk(detail: &str) -> Option<&str> {
     detail.find(EXAMPLE_PATHS_PREFIX).map(|start| &detail[start..])
 }
@@ -39,7 +40,7 @@ pub(crate) fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
 
 /// Returns the paths of `roots`. A message is still useful without paths, so a failed lookup is
 /// only logged.
-fn find(finder: &PathFinder, roots: impl IntoIterator<Item = Cid>) -> HashMap<Cid, String> {
+fn find_paths(finder: &PathFinder, roots: impl IntoIterator<Item = Cid>) -> HashMap<Cid, String> {
     finder.paths(roots).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot find the paths of files");
         HashMap::new()
@@ -63,12 +64,12 @@ fn with_paths(text: &str, paths: &HashMap<Cid, String>) -> String {
 /// Rewrites each event's detail to name the files that it is about.
 pub(crate) fn name_in_events(finder: &PathFinder, events: &mut [&mut EventRecord]) {
     let mentioned = events.iter().flat_map(|e| cids_in(&e.subject).chain(cids_in(&e.detail)));
-    let paths = find(finder, mentioned);
+    let paths = find_paths(finder, mentioned);
     for event in events {
-        let listed: Vec<Cid> = cids_in(&event.detail).collect();
+        let cids_in_detail: Vec<Cid> = cids_in(&event.detail).collect();
         event.detail = with_paths(&event.detail, &paths);
         // If the detail does not mention the event's subject, put that file's path first.
-        let subject = cids_in(&event.subject).next().filter(|cid| !listed.contains(cid));
+        let subject = cids_in(&event.subject).next().filter(|cid| !cids_in_detail.contains(cid));
         if let Some(path) = subject.and_then(|cid| paths.get(&cid)) {
             let colon = if event.detail.is_empty() { "" } else { ": " };
             event.detail = format!("{path}{colon}{}", event.detail);
@@ -76,26 +77,30 @@ pub(crate) fn name_in_events(finder: &PathFinder, events: &mut [&mut EventRecord
     }
 }
 
+/// Returns whether an alarm concerns a group of files instead of a particular one.
+fn is_about_many(alarm: &Alarm) -> bool {
+    matches!(
+        (alarm.kind, alarm.subject.as_str()),
+        (AlarmKind::BelowMin, "volume") | (AlarmKind::Corrupt, "unreadable_files")
+    )
+}
+
+/// Returns the roots whose paths an alarm should show: those in its subject, or for an alarm about
+/// many files, the few that are most at risk.
+fn roots_to_name(finder: &PathFinder, alarm: &Alarm) -> Vec<Cid> {
+    if !is_about_many(alarm) {
+        return cids_in(&alarm.subject).collect();
+    }
+    finder.riskiest(MAX_EXAMPLE_PATHS).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list the files at risk");
+        Vec::new()
+    })
+}
+
 /// Rewrites each alarm's detail to name files. Returns the paths for each alarm.
 pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<Vec<String>> {
-    let is_about_many = |alarm: &Alarm| {
-        matches!(
-            (alarm.kind, alarm.subject.as_str()),
-            (AlarmKind::BelowMin, "volume") | (AlarmKind::Corrupt, "unreadable_files")
-        )
-    };
-    let roots_of = |alarm: &Alarm| {
-        if !is_about_many(alarm) {
-            return cids_in(&alarm.subject).collect();
-        }
-        finder.riskiest(MAX_EXAMPLE_PATHS).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot list the files at risk");
-            Vec::new()
-        })
-    };
-
-    let roots: Vec<Vec<Cid>> = alarms.iter().map(roots_of).collect();
-    let paths = find(finder, roots.iter().flatten().copied());
+    let roots: Vec<Vec<Cid>> = alarms.iter().map(|alarm| roots_to_name(finder, alarm)).collect();
+    let paths = find_paths(finder, roots.iter().flatten().copied());
 
     let mut paths_by_alarm = Vec::new();
     for (alarm, roots) in alarms.iter_mut().zip(roots) {

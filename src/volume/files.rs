@@ -24,7 +24,7 @@ impl Volume {
     /// # Errors
     /// Fails if the path exists or its parent does not.
     pub fn create_dir(&self, path: impl AsRef<Path>) -> Result<(), VfsError> {
-        self.create_node(&names(path.as_ref())?, FileKind::Directory, DIRECTORY_MODE).map(drop)
+        self.create_node(&split_path(path.as_ref())?, FileKind::Directory, DIRECTORY_MODE).map(drop)
     }
 
     /// Replaces the content of a file in place, then waits as `fsync` does. A missing file is
@@ -34,7 +34,7 @@ impl Volume {
     /// Fails if the parent is missing, the path is not a regular file, or the data cannot be made
     /// durable. The file may then hold a part of `data`.
     pub fn write_file(&self, path: impl AsRef<Path>, data: &[u8]) -> Result<(), VfsError> {
-        let names = names(path.as_ref())?;
+        let names = split_path(path.as_ref())?;
         let ino = match self.vfs.resolve(&names) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
                 self.create_node(&names, FileKind::File, FILE_MODE)?
@@ -56,7 +56,7 @@ impl Volume {
     /// # Errors
     /// Fails if the path is not a regular file, or no intact copy of a block can be reached.
     pub fn read_file(&self, path: impl AsRef<Path>) -> Result<Vec<u8>, VfsError> {
-        let ino = self.vfs.resolve(&names(path.as_ref())?)?;
+        let ino = self.vfs.resolve(&split_path(path.as_ref())?)?;
         self.with_file(ino, OpenOptions::default(), |handle| {
             let mut data = Vec::new();
             let mut chunk = vec![0; CHUNK_BYTES];
@@ -74,7 +74,7 @@ impl Volume {
     /// # Errors
     /// Fails if the path does not exist or its changes cannot be committed.
     pub fn cid(&self, path: impl AsRef<Path>) -> Result<Cid, VfsError> {
-        let ino = self.vfs.resolve(&names(path.as_ref())?)?;
+        let ino = self.vfs.resolve(&split_path(path.as_ref())?)?;
         Ok(self.vfs.link_of(ino)?.cid)
     }
 
@@ -84,7 +84,8 @@ impl Volume {
         let uid = rustix::process::geteuid().as_raw();
         let gid = rustix::process::getegid().as_raw();
         let rdev = 0;
-        Ok(self.vfs.make(parent, name, kind, (mode, rdev), (uid, gid), b"")?.ino)
+        let symlink_target = b"";
+        Ok(self.vfs.make(parent, name, kind, (mode, rdev), (uid, gid), symlink_target)?.ino)
     }
 
     /// Calls `work` with an open handle, which is released even if `work` fails.
@@ -109,7 +110,7 @@ impl Volume {
 }
 
 /// Splits a path into the names of its components. Fails for an invalid name, such as `..`.
-fn names(path: &Path) -> Result<Vec<Name>, Errno> {
+fn split_path(path: &Path) -> Result<Vec<Name>, Errno> {
     let parts = path.components().filter(|c| !matches!(c, Component::RootDir | Component::CurDir));
     let name = |part: Component<'_>| match Name::new(part.as_os_str().as_bytes()) {
         Ok(name) => Ok(name),

@@ -33,7 +33,9 @@ pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Di
 /// it more precisely.
 pub(crate) fn check_folder(volume: &Path) -> Result<()> {
     let existing = volume.ancestors().find(|path| path.is_dir()).unwrap_or(volume);
-    // Another user may own `existing`, and must not be able to redirect the calls.
+
+    // Another user may own `existing`, and must not be able to redirect the calls by renaming
+    // directories. All paths below therefore lead through open descriptors.
     let Ok(parent) = Directory::open(existing) else { return Ok(()) };
     let mut builder = tempfile::Builder::new();
     builder.prefix(SCRATCH_PREFIX).permissions(fs::Permissions::from_mode(0o700));
@@ -45,7 +47,7 @@ pub(crate) fn check_folder(volume: &Path) -> Result<()> {
     let is_full = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
     };
-    match try_calls(&scratch.itself()) {
+    match probe_features(&scratch.itself()) {
         Err(FailedFeature { feature, error }) if !is_full(&error) => {
             Err(unsupported(volume, feature, error))
         }
@@ -61,7 +63,7 @@ struct FailedFeature {
 
 /// Exercises each required feature in `scratch`, whose path must fit a socket address. The error
 /// names the first one that failed.
-fn try_calls(scratch: &Path) -> Result<(), FailedFeature> {
+fn probe_features(scratch: &Path) -> Result<(), FailedFeature> {
     let lacks = |feature| move |error| FailedFeature { feature, error };
     let first = scratch.join("first");
     let second = scratch.join("second");
@@ -80,10 +82,10 @@ fn try_calls(scratch: &Path) -> Result<(), FailedFeature> {
 }
 
 /// The number of free inodes below which a large write or a checkpoint can fail.
-const LEAST_FREE_INODES: u64 = 32;
+const MIN_FREE_INODES: u64 = 32;
 
 /// Describes the shortage, if the disk of a volume has run out of inodes.
 pub(crate) fn inode_shortage(dir: &Path) -> Option<String> {
-    let free = crate::runtime::free_inodes(dir).filter(|free| *free < LEAST_FREE_INODES)?;
+    let free = crate::runtime::free_inodes(dir).filter(|free| *free < MIN_FREE_INODES)?;
     Some(format!("the volume's disk has too few free inodes ({free}), so writes can fail"))
 }

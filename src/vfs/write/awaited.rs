@@ -1,8 +1,8 @@
 //! Tracks the files whose latest synced changes may be in a journal that has not been read.
 //!
 //! A file's *chain* is the series of journal patches since its last commit. After a recovery
-//! without some backend, a chain can lack patches. Such a file cannot be opened, or a program would
-//! continue from an outdated state. It can be deleted or replaced.
+//! without some backend, a chain can lack patches. Such a file must not be opened, because a
+//! program would then continue from an outdated state. It can still be deleted or replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ impl AwaitedChains {
     }
 
     /// Replaces the set of waiting files.
-    pub fn begin(&self, files: BTreeSet<Ino>) {
+    pub fn set_files(&self, files: BTreeSet<Ino>) {
         *self.files.lock() = files;
     }
 
     /// Lets a file be opened again.
-    pub fn end(&self, ino: Ino) {
+    pub fn remove(&self, ino: Ino) {
         self.files.lock().remove(&ino);
     }
 

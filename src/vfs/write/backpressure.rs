@@ -1,9 +1,12 @@
 //! Slows writers down to the speed of the uploads when a cache is about to fill its disk.
 //!
-//! Only committed, uploaded and verified data can be evicted, and that includes the beginning of
-//! the file being written. A wait therefore runs in *rounds*: each commits the dirty files, and
-//! ends once the work that was queued at its start is done and the evictor has run again. After
-//! several rounds that freed nothing, writes go on until the disk is full.
+//! When the local store is a cache, a background task, the *evictor*, frees space in *passes*. It
+//! can only evict data that is committed, uploaded and verified, so even a file that is still being
+//! written has to be committed to make space.
+//!
+//! Writers therefore wait in *rounds*. A round commits the dirty files, and ends once the work that
+//! was queued at its start is done and the evictor has run again. Several rounds that free nothing
+//! are a *stall*, after which writes go on until the disk is full.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,15 +35,16 @@ use crate::vfs::shared::Shared;
 const MAX_ROUNDS: u32 = 6;
 /// A round ends after this long if the evictor does not respond.
 const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
-/// The time for which writes do not wait after a wait that freed nothing, unless an upload
-/// succeeds.
+/// After a stall, writes do not wait again for this long, unless an upload succeeds.
 const STALL_PAUSE: Duration = Duration::from_secs(30);
-/// The time for which writes wait for uploads that fail, once in each outage.
-const OUTAGE_PATIENCE: Duration = Duration::from_mins(1);
+/// The time for which writes wait for a failing backend to return. They do so once per outage.
+const OUTAGE_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 struct State {
+    /// The current round, or `None` while no writer waits.
     round: Option<Round>,
+    /// The most recent stall.
     stall: Option<Stall>,
 }
 
@@ -67,18 +71,19 @@ struct Round {
     streak: Streak,
     /// The commits that this round has requested and that have not ended.
     commits: Vec<Receiver<CommitOutcome>>,
-    /// The contents that were in the replication queue when the round began, and are not known to
+    /// The root CIDs that were in the replication queue when the round began, and are not known to
     /// be done.
     queued: Vec<Cid>,
     /// When the round's commits or uploads were last seen in progress.
-    busy_at: Instant,
-    /// The number of passes that the evictor had made at `busy_at`.
+    last_busy_at: Instant,
+    /// The number of passes that the evictor had made at `last_busy_at`.
     passes: u64,
 }
 
 component! {
     /// The wait for eviction, which all writers share.
     pub(crate) struct Backpressure(shared: &Shared, base: &Base) {
+        /// Set while the disk is short of space. Otherwise a write need not lock `state`.
         is_waiting: AtomicBool = AtomicBool::default(),
         state: Mutex<State> = Mutex::default(),
         db: Arc<Database> = Arc::clone(&shared.namespace.db),
@@ -98,12 +103,14 @@ impl Backpressure {
         Ok(self.store.is_short_of_disk(bytes, self.budget.owed_bytes())?)
     }
 
-    /// Fails if `bytes` do not fit beside the disk's reserve and the writes that were admitted.
+    /// Fails if `bytes` do not fit on the disk, allowing for its reserve and for the space that the
+    /// commits of earlier writes will need.
     pub fn admit(&self, bytes: u64) -> Result<(), VfsError> {
         Ok(self.store.admit(bytes, self.budget.owed_bytes())?)
     }
 
-    /// Returns whether a write of `bytes` should wait for eviction, and advances that wait.
+    /// Returns whether a write of `bytes` should wait for eviction. The waiting writer polls this
+    /// method, which also starts the next round when the current one has ended.
     pub fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
         if !self.is_short_of_disk(bytes)? {
             if bytes > 0 && self.is_waiting.swap(false, Ordering::Relaxed) {
@@ -115,6 +122,7 @@ impl Backpressure {
         self.is_waiting.store(true, Ordering::Relaxed);
         let mut state = self.state.lock();
         let bytes_sent = self.replicator.progress().bytes_sent;
+        // Waiting has recently freed nothing, and nothing was uploaded since.
         if let Some(stall) = &state.stall
             && stall.since.elapsed() < STALL_PAUSE
             && stall.bytes_sent == bytes_sent
@@ -124,12 +132,12 @@ impl Backpressure {
 
         let passes = self.store.request_eviction();
         let used_bytes = self.store.usage()?.used_bytes;
-        // The next round starts a new streak, unless the last one has ended without freeing
-        // anything.
+
+        // A round that has freed nothing extends its streak. Otherwise a new streak begins.
         let mut streak =
             Streak { rounds: 1, least_used_bytes: used_bytes, started: Instant::now() };
         if let Some(round) = &mut state.round {
-            if self.is_running(round, passes) {
+            if self.poll_round(round, passes) {
                 return Ok(true);
             }
             if used_bytes >= round.streak.least_used_bytes {
@@ -137,7 +145,7 @@ impl Backpressure {
             }
         }
 
-        if streak.rounds > MAX_ROUNDS && !self.awaits_backend(&state, streak, bytes_sent) {
+        if streak.rounds > MAX_ROUNDS && !self.should_wait_for_backend(&state, streak, bytes_sent) {
             tracing::warn!("the cache's disk is nearly full, and nothing can be evicted");
             let stall = Stall { since: Instant::now(), bytes_sent };
             *state = State { round: None, stall: Some(stall) };
@@ -146,13 +154,13 @@ impl Backpressure {
 
         let queued = self.replicator.machine().queues().lock().all_in_hand();
         let commits = self.commit_dirty_files();
-        state.round = Some(Round { streak, commits, queued, busy_at: Instant::now(), passes });
+        state.round = Some(Round { streak, commits, queued, last_busy_at: Instant::now(), passes });
         Ok(true)
     }
 
     /// Drops the finished work from a round, and returns whether the round goes on. `passes` is the
     /// number of the evictor's passes so far.
-    fn is_running(&self, round: &mut Round, passes: u64) -> bool {
+    fn poll_round(&self, round: &mut Round, passes: u64) -> bool {
         let queues = self.replicator.machine().queues().lock();
         while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
         drop(queues);
@@ -160,26 +168,28 @@ impl Backpressure {
         // A failed commit counts as finished. Its error is reported through its own file.
         round.commits.retain_mut(|commit| commit.try_recv() == Err(TryRecvError::Empty));
         if !round.commits.is_empty() || !round.queued.is_empty() || self.locks.has_busy_files() {
-            round.busy_at = Instant::now();
+            round.last_busy_at = Instant::now();
             round.passes = passes;
         }
 
         // The round needs one whole pass of the evictor after its work. It waits for two, since the
         // first may have begun while the work was still running.
-        passes < round.passes + 2 && round.busy_at.elapsed() < EVICTOR_DEADLINE
+        passes < round.passes + 2 && round.last_busy_at.elapsed() < EVICTOR_DEADLINE
     }
 
     /// Returns whether the rounds go on beyond [`MAX_ROUNDS`], because a backend may come back.
-    fn awaits_backend(&self, state: &State, streak: Streak, bytes_sent: u64) -> bool {
+    fn should_wait_for_backend(&self, state: &State, streak: Streak, bytes_sent: u64) -> bool {
         let is_new_outage = state.stall.as_ref().is_none_or(|stall| stall.bytes_sent != bytes_sent);
-        // After an outage, the uploads must also be verified before anything is evicted.
-        let has_awaited_backend = streak.rounds > MAX_ROUNDS + 1;
+        // Once the rounds have been extended for a backend, an empty replication queue does not end
+        // them, because the uploads must also be verified before anything is evicted.
+        let has_waited_for_backend = streak.rounds > MAX_ROUNDS + 1;
         is_new_outage
-            && streak.started.elapsed() < OUTAGE_PATIENCE
-            && (has_awaited_backend || self.db.stats().queued > 0)
+            && streak.started.elapsed() < OUTAGE_TIMEOUT
+            && (has_waited_for_backend || self.db.stats().queued > 0)
     }
 
-    /// Requests a commit of each dirty file that has a name. The caller may hold the lock of one.
+    /// Requests a commit of each dirty file that has a name. This waits for no file's lock, because
+    /// the caller may hold one.
     fn commit_dirty_files(&self) -> Vec<Receiver<CommitOutcome>> {
         let is_dirty = |node: &&Arc<Node>| {
             node.pending.get().is_some()
@@ -193,8 +203,9 @@ impl Backpressure {
         self.nodes.all().iter().filter(is_dirty).map(commit).collect()
     }
 
-    /// Inside `DemandFetch::with_fetched`, aborts the work while a write of `bytes` should wait for
-    /// eviction.
+    /// Makes a write of `bytes` wait for eviction without blocking its thread. The error aborts the
+    /// work that `DemandFetch::with_fetched` is running, which is repeated after a wait. Outside
+    /// that function, work cannot be repeated, so this does nothing.
     pub fn refuse_until_evicted(&self, bytes: u64) -> Result<(), VfsError> {
         if !can_defer() || !self.awaits_eviction(bytes)? {
             return Ok(());

@@ -16,6 +16,7 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct BatchDelay(Option<Deadlines>);
 
 struct Deadlines {
+    /// When the batch is committed if no further file arrives.
     due: Instant,
     /// The hard deadline, which further files cannot extend.
     latest: Instant,
@@ -25,8 +26,11 @@ impl BatchDelay {
     /// Records a newly queued file. A large file shortens the delay, because it holds a file
     /// descriptor and those are scarce.
     pub fn note_file(&mut self, now: Instant, is_small: bool) {
-        let latest = now + if is_small { MAX_DELAY } else { QUIET_PERIOD };
-        let latest = self.0.as_ref().map_or(latest, |deadlines| deadlines.latest.min(latest));
+        let max_delay = if is_small { MAX_DELAY } else { QUIET_PERIOD };
+        let mut latest = now + max_delay;
+        if let Some(deadlines) = &self.0 {
+            latest = latest.min(deadlines.latest);
+        }
         self.0 = Some(Deadlines { due: latest.min(now + QUIET_PERIOD), latest });
     }
 

@@ -4,10 +4,12 @@
 //! new root CIDs in one transaction (see `src/docs/design/writes.md`). Each file's state is locked
 //! while its batch runs, so concurrent writes wait and none is lost.
 //!
-//! A file's uncommitted data is in its *staging*. A staging file that holds whole leaves is
-//! *sealed*: it becomes a segment of the local store, so that its data need not be copied. A
-//! failure is *latched*, that is, stored in the file for its handles to report. The file keeps its
-//! staged data, and is retried.
+//! A file's uncommitted data is in its *staging*, which overlays its last committed content, the
+//! *base*. A staging file that holds whole *leaves* (blocks of file data) is *sealed*: it becomes a
+//! *segment*, one of the local store's own data files, so that its data need not be copied.
+//!
+//! A failure is *latched*, that is, stored in the file for its handles to report. The file keeps
+//! its staged data, and is retried.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -50,6 +52,9 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::shared::Shared;
 
+/// The value of `Node::reported_holes` while no hole count has been reported to the kernel.
+const HOLES_NOT_REPORTED: u64 = u64::MAX;
+
 /// A file of a batch, with the write lock of its state.
 struct LockedFile<'n> {
     node: &'n Arc<Node>,
@@ -62,11 +67,11 @@ fn run_committer(weak: &Weak<Committer>) {
         let Some(committer) = weak.upgrade() else { return };
         committer.read_times.atimes.write_due();
         committer.read_times.last_reads.write_due();
-        committer.retry_due();
-        committer.sweep_due();
+        committer.queue_due_retries();
+        committer.sweep_nodes_if_due();
 
         let max_bytes = CommitQueue::batch_bytes(committer.options.commit_bytes);
-        match committer.commit_queue.take(max_bytes) {
+        match committer.commit_queue.next_batch(max_bytes) {
             Some(batch) => committer.commit_batch(batch),
             None if committer.commit_queue.is_stopped() => return,
             None => {}
@@ -148,7 +153,8 @@ impl Committer {
         }
     }
 
-    /// Queues a closed file for commit, or leaves it to the sealer if the journal has its changes.
+    /// Queues a closed file for commit. If the replicated journal already has its changes and
+    /// memory is not short, the commit is left to the journal's background thread, the sealer.
     pub fn commit_closed(&self, node: &Arc<Node>) {
         node.pending.update(|changes| changes.closed = Some(self.clock.instant()));
         if self.is_short_of_memory() || !node.pending.is_journaled() {
@@ -156,6 +162,7 @@ impl Committer {
         }
     }
 
+    /// Returns whether uncommitted data uses more than half of its memory budget.
     fn is_short_of_memory(&self) -> bool {
         self.budget.memory_bytes() > self.options.dirty_bytes / 2
     }
@@ -165,6 +172,7 @@ impl Committer {
         &self,
         node: &Arc<Node>,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
+        // `None` if the file is clean, so that there is nothing to wait for.
         let outcome = node.state.read().is_dirty().then(|| {
             let (waiter, outcome) = oneshot::channel();
             self.commit_queue.push(node, Some(waiter));
@@ -205,7 +213,7 @@ impl Committer {
         failures
     }
 
-    /// Adds a file's path to the failure of its commit, for a caller that did not name that file.
+    /// Adds a file's path to the failure of its commit, for a caller that commits many files.
     pub fn with_path(&self, ino: Ino, error: VfsError) -> VfsError {
         match error {
             VfsError::Latched(errno, text) => {
@@ -223,10 +231,11 @@ impl Committer {
             Self::start_writeback(request);
         }
 
-        // Write-behind keeps uploading while it hashes, and does not block the files' writers.
+        // Let the background threads hash the leaves that are queued for these files. Unlike the
+        // commit, they upload while they hash, and do not block the files' writers.
         let batch_len = self.leaf_hasher.hash_batch_len();
         self.hash_queue.wait_for_files(batch_len, |ino| requests.contains_key(&ino));
-        let policy_changes = self.policies.policy_changes();
+        let policy_changes_before = self.policies.policy_changes();
 
         // Protects the blocks from garbage collection until their records are written.
         let gc_guard = self.store.begin_commit();
@@ -238,7 +247,7 @@ impl Committer {
         failpoint::reach("vfs.commit.hashed");
 
         let roots = match self.make_durable(&mut locked, &hashed) {
-            Ok(applied) => self.finish_files(&mut locked, &hashed, applied, &mut failures),
+            Ok(applied) => self.mark_files_clean(&mut locked, &hashed, applied, &mut failures),
             Err(error) => {
                 let failure = CommitFailure::from(&error);
                 for ino in hashed.keys() {
@@ -257,19 +266,19 @@ impl Committer {
 
         // The new records have the policies that were in force when their files were hashed. If any
         // policy has changed since, they must be evaluated again.
-        if self.policies.policy_changes() != policy_changes {
+        if self.policies.policy_changes() != policy_changes_before {
             self.policies.follow_policies(hashed.keys().copied());
         }
         self.replicator.submit(&roots);
 
         for request in requests.values() {
-            self.correct_holes(&request.node);
+            self.invalidate_stale_hole_count(&request.node);
         }
         self.complete_requests(requests, &failures);
     }
 
-    /// Locks the files of a batch and marks them as busy. They must be in inode order, so that two
-    /// batches cannot deadlock.
+    /// Locks the files of a batch and marks them as busy, which lets others read their attributes
+    /// without the lock. They must be in inode order, so that two batches cannot deadlock.
     fn lock_files<'n>(&self, nodes: &'n [Arc<Node>]) -> Vec<LockedFile<'n>> {
         debug_assert!(
             nodes.is_sorted_by(|left, right| left.ino < right.ino),
@@ -306,12 +315,14 @@ impl Committer {
             let ino = node.ino;
             let Some(request) = requests.get(&ino) else { continue };
             // An unlinked file is committed only if a caller waits for it.
-            let is_awaited = !request.waiters.is_empty();
-            if !state.is_dirty() || (state.record().nlink == 0 && !is_awaited) {
+            let has_waiters = !request.waiters.is_empty();
+            if !state.is_dirty() || (state.record().nlink == 0 && !has_waiters) {
                 continue;
             }
 
-            match self.fetch.with_fetched(&request.fetched, || self.file_hasher.hash(ino, state)) {
+            // If a block of the base is missing, this returns a future that fetches it.
+            let hash = || self.file_hasher.hash(ino, state);
+            match self.fetch.with_fetched(&request.fetched, hash) {
                 Ok(Step::Done(file)) => {
                     if let Err(error) = Self::sync_unsealed(state, &file) {
                         failures.insert(ino, error);
@@ -336,7 +347,7 @@ impl Committer {
 
     /// Marks the files as clean after [`Self::make_durable`], whose result is `applied`. Returns
     /// the roots that need replicas.
-    fn finish_files(
+    fn mark_files_clean(
         &self,
         locked: &mut [LockedFile<'_>],
         hashed: &BTreeMap<Ino, HashedFile>,
@@ -366,7 +377,7 @@ impl Committer {
                 continue;
             }
 
-            if let Err(error) = self.finish_commit(state, &file.commit, is_applied) {
+            if let Err(error) = self.mark_file_clean(state, &file.commit, is_applied) {
                 failures.insert(ino, error);
             }
             if !state.is_dirty() {
@@ -384,7 +395,7 @@ impl Committer {
     fn schedule_retries(&self, locked: &[LockedFile<'_>], failures: &BTreeMap<Ino, VfsError>) {
         for LockedFile { node, state } in locked {
             if let Some(error) = failures.get(&node.ino) {
-                self.commit_failed(node, error);
+                self.latch_and_schedule_retry(node, error);
             } else if !state.is_dirty() || state.record().nlink == 0 {
                 self.retries.remove(node.ino);
             }
@@ -432,9 +443,9 @@ impl Committer {
 
     /// Invalidates the kernel's attributes if the hole count reported while the file was dirty
     /// differs from the committed one.
-    fn correct_holes(&self, node: &Node) {
-        let reported_holes = node.reported_holes.swap(u64::MAX, Ordering::AcqRel);
-        let may_differ = reported_holes != u64::MAX
+    fn invalidate_stale_hole_count(&self, node: &Node) {
+        let reported_holes = node.reported_holes.swap(HOLES_NOT_REPORTED, Ordering::AcqRel);
+        let may_differ = reported_holes != HOLES_NOT_REPORTED
             && node.state.try_read().is_none_or(|state| state.record().holes != reported_holes);
         if may_differ {
             self.kernel.invalidate_attributes(node.ino);
@@ -457,6 +468,8 @@ impl Committer {
     ) -> Result<Vec<Result<bool>>> {
         let blocks: Vec<Block> =
             hashed.values().flat_map(|file| file.blocks.to_append.iter().cloned()).collect();
+        // A ticket is a position in the store up to which `sync` flushes. It must also cover the
+        // blocks that were appended during hashing.
         let earlier_ticket =
             hashed.values().map(|file| file.blocks.appended).max().unwrap_or_default();
         let ticket = self.store.append(&blocks)?.max(earlier_ticket);
@@ -519,14 +532,17 @@ impl Committer {
         Ok(applied == [true])
     }
 
-    /// Discards the staged data and marks the file clean once the inode has its new root.
-    fn finish_commit(
+    /// Discards the staged data and marks the file clean. `is_applied` says that the inode has its
+    /// new root. It is false only for a file that was deleted.
+    fn mark_file_clean(
         &self,
         state: &mut NodeState,
         commit: &ContentCommit,
         is_applied: bool,
     ) -> Result<()> {
+        // Point-in-time views of the tree that are being taken get the new content.
         self.captures.committed(commit);
+        // The commit ends the file's series of journal patches.
         state.set_chain(None);
         if let Some(staging) = state.take_staging() {
             self.budget.account_dirty_bytes(state);
@@ -551,14 +567,14 @@ impl Committer {
         Ok(())
     }
 
-    /// Periodically drops unused nodes.
-    fn sweep_due(&self) {
+    /// Periodically drops the in-memory nodes of files that are no longer in use.
+    fn sweep_nodes_if_due(&self) {
         self.retries.sweep_if_due(|| self.nodes.sweep());
     }
 
     /// Latches a commit failure for the file's open handles and schedules a retry. The caller
     /// notifies the waiters directly.
-    fn commit_failed(&self, node: &Node, error: &VfsError) {
+    fn latch_and_schedule_retry(&self, node: &Node, error: &VfsError) {
         tracing::error!(
             ino = %node.ino,
             %error,
@@ -569,7 +585,7 @@ impl Committer {
     }
 
     /// Queues the failed commits whose backoff has passed.
-    fn retry_due(&self) {
+    fn queue_due_retries(&self) {
         for ino in self.retries.due() {
             match self.nodes.get(ino) {
                 Some(node) => self.commit_later(&node),
@@ -585,7 +601,7 @@ impl Committer {
     pub fn record_uncommitted(&self) -> Result<()> {
         let mut result = Ok(());
         for node in self.nodes.all() {
-            let recorded = self.record_node(&node);
+            let recorded = self.save_staged_data(&node);
             if let Err(error) = &recorded {
                 tracing::error!(
                     ino = %node.ino,
@@ -599,7 +615,7 @@ impl Committer {
     }
 
     /// Syncs and records the staged data of one file, so that the next mount can commit it.
-    fn record_node(&self, node: &Arc<Node>) -> Result<()> {
+    fn save_staged_data(&self, node: &Arc<Node>) -> Result<()> {
         let mut state = node.state.write();
         if !state.is_dirty() || state.record().nlink == 0 {
             return Ok(());
@@ -636,7 +652,7 @@ impl Committer {
             match fetched {
                 Ok(()) => committer.commit_queue.push_request(request),
                 Err(error) => {
-                    committer.commit_failed(&request.node, &error);
+                    committer.latch_and_schedule_retry(&request.node, &error);
                     notify_waiters(request.waiters, &Err(CommitFailure::from(&error)));
                 }
             }
@@ -647,14 +663,14 @@ impl Committer {
     /// is taken. The cut would otherwise have to copy their data. A file that fails stays dirty,
     /// and the cut treats it like an open one.
     pub fn commit_closed_files(&self) {
-        let is_closed = |node: &&Arc<Node>| {
+        let is_closed_and_dirty = |node: &&Arc<Node>| {
             node.opens.load(Ordering::Acquire) == 0
                 && node.pending.get().is_some()
                 && node.row().nlink > 0
         };
         let nodes = self.nodes.all();
         let waits: Vec<_> =
-            nodes.iter().filter(is_closed).map(|node| self.begin_commit(node)).collect();
+            nodes.iter().filter(is_closed_and_dirty).map(|node| self.begin_commit(node)).collect();
         drop(nodes);
 
         for wait in waits {

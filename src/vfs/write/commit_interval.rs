@@ -4,9 +4,10 @@
 //! The kernel does not pass `sync` on to FUSE, so a timer does its work. Each tick
 //!
 //! 1. flushes the staging of every file that has been dirty for most of the interval, as `fsync`
-//!    does at `LOCAL_DURABILITY`. Nothing is hashed;
+//!    does when it need not wait for a backend. Nothing is hashed;
 //! 2. queues a commit of every file that has been dirty for the longer replication interval. A
-//!    commit hashes the changed leaves only. Scattered changes go into the journal instead;
+//!    commit hashes the changed blocks only. Scattered changes go into the *journal* instead, the
+//!    log of small changes that is kept on the backends;
 //! 3. flushes the metadata's write-ahead log.
 //!
 //! A tick of an idle volume does no I/O. A file's *staging* holds its uncommitted data. A failure
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::commit::Committer;
-use super::commit_timer::{CommitIntervals, CommitTimer, TICKS};
+use super::commit_timer::{CommitIntervals, CommitTimer, TICKS_PER_INTERVAL};
 use super::pending::Changes;
 use super::staged::Flusher;
 use crate::runtime::Clock;
@@ -42,6 +43,7 @@ const LOCK_WAIT: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Uncommitted {
     pub files: u64,
+    /// The bytes written, counting at most the size of each file.
     pub bytes: u64,
     /// The age of the oldest of the changes.
     pub oldest: Duration,
@@ -54,7 +56,7 @@ pub(crate) struct Uncommitted {
 }
 
 /// A dirty file, with a snapshot of its pending changes.
-struct ChangedFile {
+struct DirtyFile {
     node: Arc<Node>,
     changes: Changes,
 }
@@ -103,9 +105,9 @@ impl IntervalFlush {
     /// Does the work of one tick. The failure of one file is latched in that file, and does not
     /// stop the others.
     pub fn commit_tick(&self, intervals: CommitIntervals, now: Instant) -> Result<(), VfsError> {
-        let flush_age = intervals.local / TICKS * FLUSH_AFTER_TICKS;
+        let flush_age = intervals.local / TICKS_PER_INTERVAL * FLUSH_AFTER_TICKS;
         let mut persisted_at = self.clock.instant();
-        for ChangedFile { node, changes } in self.changed_files() {
+        for DirtyFile { node, changes } in self.dirty_files() {
             if changes.unflushed_since.is_some_and(|since| now - since >= flush_age) {
                 self.flush_file(&node, &changes);
             }
@@ -114,8 +116,8 @@ impl IntervalFlush {
                 self.replicate_file(&node, &changes, now);
             }
 
-            // Thousands of open files must not delay the metadata.
-            if self.clock.instant() - persisted_at >= intervals.local / TICKS {
+            // Flushing thousands of files takes long, so flush the metadata in between as well.
+            if self.clock.instant() - persisted_at >= intervals.local / TICKS_PER_INTERVAL {
                 self.flusher.persist()?;
                 persisted_at = self.clock.instant();
             }
@@ -125,12 +127,13 @@ impl IntervalFlush {
     }
 
     /// Returns the dirty files that have a name. A crash deletes the others anyway.
-    fn changed_files(&self) -> impl Iterator<Item = ChangedFile> + use<> {
+    fn dirty_files(&self) -> impl Iterator<Item = DirtyFile> + use<> {
         self.nodes.all().into_iter().filter_map(|node| {
             let changes = node.pending.get()?;
             let record = node.row();
+            // `written` counts an overwritten byte again, so it can exceed the size.
             let changes = Changes { written: changes.written.min(record.size), ..changes };
-            (record.nlink > 0).then_some(ChangedFile { node, changes })
+            (record.nlink > 0).then_some(DirtyFile { node, changes })
         })
     }
 
@@ -168,6 +171,7 @@ impl IntervalFlush {
             return;
         }
 
+        // Changes that fit into the file's metadata record become durable with that record.
         let needs_sync = state.staging().is_some_and(|staging| !staging.fits_record());
         let synced = if needs_sync { self.flusher.sync_staging(node, &mut state) } else { Ok(()) };
         let recorded = synced.and_then(|()| self.flusher.record_staged(node, &mut state));
@@ -192,6 +196,7 @@ impl IntervalFlush {
         self.uncommitted_at(self.clock.instant(), self.commit_timer.intervals())
     }
 
+    /// Like [`Self::uncommitted`], at the time `now`. Without `intervals`, no file is overdue.
     pub fn uncommitted_at(&self, now: Instant, intervals: Option<&CommitIntervals>) -> Uncommitted {
         let overdue_age = match intervals {
             Some(intervals) => (intervals.replication + intervals.local) * 2,
@@ -199,9 +204,11 @@ impl IntervalFlush {
         };
 
         let mut total = Uncommitted::default();
-        for ChangedFile { node, changes } in
-            self.changed_files().filter(|file| !file.changes.journaled)
-        {
+        for DirtyFile { node, changes } in self.dirty_files() {
+            if changes.journaled {
+                continue;
+            }
+
             total.files += 1;
             total.bytes += changes.written;
             total.acknowledged |= changes.acknowledged;

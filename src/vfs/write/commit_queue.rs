@@ -1,5 +1,6 @@
 //! The commit queue: batching, backpressure, and the threads that drain it.
 //!
+//! A *commit* hashes the changes of a batch of files, and makes them durable with one disk flush.
 //! Files that no caller waits for are delayed briefly, so that many share one flush. A caller that
 //! waits, memory pressure or a long queue ends the delay. When the queue is full, writers block for
 //! a bounded time.
@@ -28,11 +29,12 @@ const THREADS: usize = 2;
 /// Bounds on the queue length at which writers block (backpressure).
 const MIN_CAPACITY: usize = 2048;
 const MAX_CAPACITY: usize = 8192;
-/// The queue has one slot for each this many bytes of the memory budget for commits. A queued
-/// file's in-memory node takes about a third of that.
+/// The bytes of the memory budget for commits that pay for one slot in the queue. A queued file's
+/// in-memory node takes about a third of that.
 const BUDGET_PER_FILE: u64 = 4096;
 /// With this few free slots, commit immediately instead of waiting for a larger batch.
 const HEADROOM_FILES: usize = 4 * BATCH_FILES;
+/// The longest time for which a full queue blocks a writer.
 const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(2);
 /// The time after which an idle commit thread returns to its periodic work.
 const IDLE_WAIT: Duration = Duration::from_millis(500);
@@ -45,7 +47,8 @@ pub(crate) type CommitWaiter = oneshot::Sender<CommitOutcome>;
 pub(crate) struct CommitRequest {
     pub node: Arc<Node>,
     pub waiters: Vec<CommitWaiter>,
-    /// Blocks of the base content that were fetched after an earlier attempt found them missing.
+    /// Blocks of the file's previous content that were downloaded because an earlier attempt at
+    /// this commit found them missing.
     pub fetched: FetchedBlocks,
 }
 
@@ -114,7 +117,7 @@ impl CommitQueue {
         Self { queue, wake: Condvar::new(), space_freed: Condvar::new() }
     }
 
-    /// Starts the commit threads. Each calls `run`, which drains the queue with [`Self::take`].
+    /// Starts the commit threads. Each calls `run`, which loops over [`Self::next_batch`].
     pub fn start(&self, run: impl Fn() + Clone + Send + 'static) -> std::io::Result<()> {
         for _ in 0..THREADS {
             Worker::new("cairn-commit").run(run.clone())?;
@@ -123,8 +126,8 @@ impl CommitQueue {
         Ok(())
     }
 
-    /// One thread's share of the memory budget for commits. Only half of the budget is shared
-    /// out, because a block is held twice: in its batch, and on its way to the pack.
+    /// Returns one thread's share of the memory budget for commits. Only half of the budget is
+    /// shared out, because a block is held twice: in its batch, and while it is being stored.
     pub fn batch_bytes(commit_bytes: u64) -> u64 {
         commit_bytes / 2 / THREADS as u64
     }
@@ -205,7 +208,7 @@ impl CommitQueue {
 
     /// Returns the next batch, limited to `max_bytes` of in-memory data. Returns `None` when idle,
     /// so that the caller can check whether the filesystem is still open.
-    pub fn take(&self, max_bytes: u64) -> Option<Vec<CommitRequest>> {
+    pub fn next_batch(&self, max_bytes: u64) -> Option<Vec<CommitRequest>> {
         let mut queue = self.queue.lock();
         if queue.waiting.is_empty() && !queue.stopped {
             self.wake.wait_for(&mut queue, IDLE_WAIT);

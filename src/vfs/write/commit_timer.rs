@@ -1,5 +1,5 @@
-//! The thread that ticks several times per commit interval; `commit_interval` has the work of a
-//! tick.
+//! The timer thread that bounds how long unsynced writes stay at risk. It ticks several times per
+//! interval, and the module `commit_interval` does the work of each tick.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,8 +9,8 @@ use parking_lot::{Condvar, Mutex};
 use crate::runtime::Worker;
 use crate::vfs::error::VfsError;
 
-/// Ticks per local interval.
-pub(crate) const TICKS: u32 = 5;
+/// The number of ticks in [`CommitIntervals::local`].
+pub(crate) const TICKS_PER_INTERVAL: u32 = 5;
 
 /// The time limits for data that no program syncs.
 #[derive(Debug, Clone, Copy)]
@@ -25,11 +25,11 @@ pub(crate) struct CommitIntervals {
 #[derive(Default)]
 pub(crate) struct CommitTimer {
     intervals: OnceLock<CommitIntervals>,
-    stop: Arc<Stop>,
+    stop: Arc<StopSignal>,
 }
 
 #[derive(Default)]
-struct Stop {
+struct StopSignal {
     /// Locked during a tick, so that stopping waits for it.
     requested: Mutex<bool>,
     changed: Condvar,
@@ -52,7 +52,7 @@ impl CommitTimer {
             let mut stopped = stop.requested.lock();
             let mut was_failing = false;
             while !*stopped {
-                stop.changed.wait_for(&mut stopped, intervals.local / TICKS);
+                stop.changed.wait_for(&mut stopped, intervals.local / TICKS_PER_INTERVAL);
                 if *stopped {
                     return;
                 }

@@ -1,4 +1,5 @@
-//! Builds the DAG and the content record of a changed file, for commits, cuts and imports.
+//! Builds the DAG and the content record of a changed file, for commits, imports and point-in-time
+//! views of the tree.
 //!
 //! The caller supplies the hashes of the changed leaves. The builder combines them with the
 //! unchanged parts of the file's base content, and returns a commit: the new root CID and the
@@ -6,6 +7,8 @@
 //!
 //! *Leaves* are the blocks that hold file data, and *nodes* the blocks above them. The *base* is
 //! the file's last committed content. A *profile* determines how a file is split into blocks.
+//! A *policy* says how many copies a content needs. A file has one for each directory that links to
+//! it, and records refer to them by their *policy numbers*.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -40,6 +43,7 @@ pub(crate) struct Rebuild<'r> {
     pub original_size: u64,
     /// The new size of the file.
     pub size: u64,
+    /// The hashes of the changed leaves, and the runs of leaves that are now all zeros.
     pub changes: &'r Changed,
 }
 
@@ -52,6 +56,7 @@ pub(crate) struct BuiltContent {
 
 /// The description of content that needs a record.
 pub(crate) struct NewContent<'c> {
+    /// The root CID, file size and total DAG size.
     pub link: Link,
     /// Number of blocks in the DAG.
     pub blocks: u64,
@@ -64,6 +69,7 @@ pub(crate) struct NewContent<'c> {
 /// The committed content whose unchanged parts a new DAG reuses.
 struct ReusedContent {
     link: Link,
+    /// The local store has a complete replica.
     is_local: bool,
     /// The time at which the local replica was last verified.
     verified_at: Option<Timestamp>,
@@ -128,13 +134,15 @@ component! {
 
 impl ContentBuilder {
     /// Returns the commit of a changed file, and its new blocks apart from the changed leaves.
+    /// Unlike [`Self::rebuild_content`], this includes the all-zero leaf if the changes use it.
     pub fn changed_nodes(
         &self,
         rebuild: &Rebuild<'_>,
         policy_numbers: Vec<u32>,
     ) -> Result<BuiltContent> {
         let mut built = self.rebuild_content(rebuild, policy_numbers)?;
-        if let Some(link) = self.zeros.full(0)
+        let leaf_level = 0;
+        if let Some(link) = self.zeros.full(leaf_level)
             && !rebuild.changes.zeros.is_empty()
         {
             built.nodes.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
@@ -191,8 +199,8 @@ impl ContentBuilder {
         let mut record = self.new_record(policy_numbers.clone(), &new_content);
         record.holes = dag.hole_bytes;
 
-        // The unchanged leaves were not read, so they keep their time of verification for the
-        // scrub.
+        // The unchanged leaves were not read, so the new content must not count as just verified.
+        // That would postpone its next periodic verification.
         if self.keeps_base_leaves(file)
             && let Some(verified_at) = base.and_then(|base| base.verified_at)
         {
@@ -206,7 +214,8 @@ impl ContentBuilder {
             ino: file.ino,
             version: file.record.version,
             root: dag.root.map(|root| root.cid),
-            // Content that is not fully local has no replica yet.
+            // Queue it for replication. Content that is not fully local has no replica yet, so it
+            // is queued whatever its policy.
             enqueue: self.wants_copies(&policy_numbers) || !is_all_local,
             record,
             size: file.size,
@@ -247,11 +256,13 @@ impl ContentBuilder {
         )?;
         telemetry::metrics().vfs_nodes_hashed.inc_by(rebuilt.nodes_hashed);
 
-        let hole_bytes = self.holes_after(file.record.holes, base, file.changes, file.size)?;
+        let hole_bytes =
+            self.hole_bytes_after_change(file.record.holes, base, file.changes, file.size)?;
         Ok(Dag { root: Some(rebuilt.root), blocks: rebuilt.blocks, hole_bytes, new_nodes })
     }
 
-    /// Returns whether any leaf of the base content is missing from the file's changed leaves.
+    /// Returns whether some leaf of the base content is kept, or turned into a hole, without having
+    /// been hashed again.
     fn keeps_base_leaves(&self, file: &Rebuild<'_>) -> bool {
         let leaf_size = u64::from(self.options.profile.chunk_size);
         let base_leaves = file.original_size.min(file.size).div_ceil(leaf_size);
@@ -259,7 +270,8 @@ impl ContentBuilder {
         changed_leaves < base_leaves
     }
 
-    /// Returns `commit` under the policies `policy_numbers`.
+    /// Replaces the policies of `commit`, and updates the copy counts and the replication state
+    /// that follow from them.
     pub fn with_policy(&self, commit: ContentCommit, policy_numbers: Vec<u32>) -> ContentCommit {
         let policy = self.replicator.policies().of(&policy_numbers);
         let record = ContentRecord {
@@ -280,7 +292,7 @@ impl ContentBuilder {
 
     /// Returns the hole bytes of a changed file: the old total, minus the holes in changed leaves,
     /// plus the new holes. The cost is proportional to the change.
-    fn holes_after(
+    fn hole_bytes_after_change(
         &self,
         old_holes: u64,
         old: Option<&Link>,
@@ -301,6 +313,7 @@ impl ContentBuilder {
         Ok(old_holes.saturating_sub(removed_holes) + new_holes)
     }
 
+    /// Returns whether these policies require copies on backends.
     fn wants_copies(&self, policy_numbers: &[u32]) -> bool {
         self.replicator.wants_copies(&self.replicator.policies().of(policy_numbers))
     }
@@ -347,16 +360,19 @@ impl ContentBuilder {
         mtime: Timestamp,
     ) -> Result<ContentCommit> {
         let policy_numbers = self.policies.policy_numbers(ino, record)?;
-        // If the holes cannot be counted, assume none; the figure may be too low. Leaves that are
-        // dag-pb blocks look like nodes, and are not worth downloading for it.
-        let has_other_leaves = !content.profile.is_empty() || !self.options.profile.raw_leaves;
+
+        // Counting the holes loads the DAG's nodes. Leaves that are not raw look like nodes by
+        // their CIDs, and are not worth downloading for the count.
+        let may_have_encoded_leaves =
+            !content.profile.is_empty() || !self.options.profile.raw_leaves;
         let mut load = |id: &Cid| {
-            if has_other_leaves && !self.store.contains(id).unwrap_or(false) {
+            if may_have_encoded_leaves && !self.store.contains(id).unwrap_or(false) {
                 return Err(ContentError::Missing(*id));
             }
             self.fetch.load(id)
         };
 
+        // If the holes cannot be counted, assume none. The figure may then be too low.
         let whole_file = 0..content.link.size;
         let holes = holes(&content.link, &[whole_file], &self.zeros, &mut load).unwrap_or_default();
         let enqueue = self.wants_copies(&policy_numbers);

@@ -1,9 +1,13 @@
 //! Makes files readable again after a crash, or after a recovery from the backends.
 //!
+//! A file's uncommitted changes are kept in a *staging file*, on top of its last committed content,
+//! the *base*. Once they are synced, a *staged record* in the metadata describes them. Small
+//! changes may also be in the *journal* on the backends, as *patches*. A file's patches form its
+//! *chain*, which is *sealed* once a commit has turned its changes into content.
+//!
 //! A crash leaves staging files, which the next mount *adopts* as uncommitted changes and then
-//! commits. A recovery leaves journal patches instead. Those are replayed into staging files, which
-//! are adopted in the same way. A *patch* is a small replicated change, and a file's patches form
-//! its *chain*. A chain is *sealed* once a commit has turned its changes into content.
+//! commits. A recovery leaves patches instead, which it has downloaded and *saved* locally. Those
+//! are replayed into staging files, which are adopted in the same way.
 //!
 //! After a crash, a staging file is also rebuilt from the journal if that has its changes, because
 //! its own checksums cannot tell damage from a later write in place. A damaged file that an
@@ -88,9 +92,10 @@ impl CrashRecovery {
     /// wait for their missing patches. This needs no backend, and can be repeated after a crash.
     pub fn replay_patches(&self) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
+        // List the chains that have local data now, before the replay below adds to them.
         let staged_chains =
             if patches.is_empty() { Vec::new() } else { self.chains.staged_chains()? };
-        self.awaited.begin(patches.awaiting_files(&self.chains)?);
+        self.awaited.set_files(patches.awaiting_files(&self.chains)?);
         for (ino, chain) in self.chains.unreplayed_chains()? {
             if patches.has_all_of(&chain) {
                 let staging = self.replay_chain(ino, &chain, &patches)?;
@@ -99,6 +104,7 @@ impl CrashRecovery {
             }
         }
 
+        // Prefer the journal to the local data of those chains, which may be damaged.
         for StagedChain { ino, chain, staged } in staged_chains {
             if self.can_rebuild(ino, &chain, &staged, &patches)?
                 && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
@@ -164,7 +170,7 @@ impl CrashRecovery {
                     rolled_back.push(ino);
                 }
             }
-            self.awaited.end(ino);
+            self.awaited.remove(ino);
         }
 
         Ok(rolled_back)
@@ -182,9 +188,11 @@ impl CrashRecovery {
             node => node?,
         };
         let mut state = node.state.write();
-        let is_on_base = self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode));
-        let is_replayed = is_on_base && !state.is_dirty();
+        let linked_inode = self.tree.linked_inode(ino)?;
+        let has_same_base = linked_inode.is_some_and(|inode| !chain.is_sealed(&inode));
+        let is_replayed = has_same_base && !state.is_dirty();
 
+        // `settle` shortens the chain to the patches that were saved, if there are any.
         if is_replayed && let Some(chain) = patches.settle(&self.chains, ino, chain)? {
             self.captures.before_change(ino, &mut state);
             self.adopt_chain(&node, &mut state, &chain, patches)?;
@@ -218,8 +226,9 @@ impl CrashRecovery {
         self.adopt_staging(node, state, staging, chain.mtime)
     }
 
-    /// Returns whether the journal has all recorded changes of a staging file. For a damaged one,
-    /// it may lack the last, whose sync the crash has interrupted.
+    /// Returns whether a staging file should be rebuilt from the journal. That normally takes all
+    /// patches of its chain. If the staging file is damaged, the last patch may be missing, since
+    /// the crash may have interrupted its sync.
     fn can_rebuild(
         &self,
         ino: Ino,
@@ -228,8 +237,8 @@ impl CrashRecovery {
         patches: &SavedPatches,
     ) -> Result<bool> {
         let saved_count = patches.of(chain.id).len() as u64;
-        if Staging::has_bytes(&staged.pages) || saved_count == 0 || saved_count + 1 < chain.patches
-        {
+        let is_inline_in_record = Staging::has_bytes(&staged.pages);
+        if is_inline_in_record || saved_count == 0 || saved_count + 1 < chain.patches {
             return Ok(false);
         }
         if saved_count >= chain.patches {
@@ -314,11 +323,12 @@ impl CrashRecovery {
         let mut staging = self.store.stage(ino, inode.size, self.budget.staging_options());
         let base = self.reader.base_of(&inode, inode.size);
         if inode.content.is_some() {
-            // A staging in memory would read its base.
+            // Move the staging to a file. In memory it would have to read the base content.
             staging.spill()?;
         }
 
         for saved in patches.of(chain.id) {
+            // A patch truncates the file, extends it to its new size, and then writes its ranges.
             staging.set_len(saved.edit.keep.min(staging.len()), &base)?;
             staging.set_len(saved.edit.size, &base)?;
             let data = patches.data(saved)?;
@@ -330,6 +340,7 @@ impl CrashRecovery {
             }
         }
 
+        // Data that is stored inline in the staged record becomes durable with that record.
         if !staging.is_row() {
             staging.sync()?;
         }
@@ -349,14 +360,17 @@ impl CrashRecovery {
         Ok(staged)
     }
 
-    /// Rebuilds the content `lost` of an inode from its chain, or else restores its previous one.
+    /// Replaces an inode's lost content, whose root CID is `lost`. The content is rebuilt from its
+    /// chain if possible. Otherwise the inode gets its previous content back.
     pub fn roll_back(&self, ino: Ino, lost: &Cid, patches: &SavedPatches) -> Result<Rollback> {
         let node = self.inodes.node(ino)?;
         let is_uncommittable = self.has_unreadable_base(&node);
         let mut state = node.state.write();
         let inode = self.tree.inode(ino)?;
+        // Newer changes are kept, unless they cannot be committed and the file is closed.
         let is_rewritten =
             state.is_dirty() && (!is_uncommittable || node.opens.load(Ordering::Acquire) > 0);
+        // Point-in-time views of the tree that are being taken keep the file's present state.
         self.captures.before_change(ino, &mut state);
 
         // Prefer the journal's patches, from which the content may be rebuilt completely, to the
@@ -372,6 +386,7 @@ impl CrashRecovery {
             && !patches.of(sealed.id).is_empty()
             && let Some(chain) = unseal(&self.catalog, &self.chains, ino, &inode, &sealed)?
         {
+            // `unseal` has undone the commit that ended the chain, so the file has its base again.
             self.discard_staged(&node, &mut state)?;
             unsealed = patches.settle(&self.chains, ino, &chain)?;
             let is_whole = patches.has_all_of(&sealed) && sealed.ends_at(inode.size, inode.mtime);
@@ -402,7 +417,7 @@ impl CrashRecovery {
     }
 
     /// Returns whether a file has changes, such as patches from the journal, that cannot be
-    /// committed because its content cannot be read.
+    /// committed because its base cannot be read. It finds out by attempting the commit.
     fn has_unreadable_base(&self, node: &Arc<Node>) -> bool {
         let has_base = node.state.read().staging().is_some_and(|staging| staging.base_size() > 0);
         if !has_base {
@@ -459,18 +474,18 @@ impl CrashRecovery {
             repairable.extend(self.chains.staged_chains()?.into_iter().map(|found| found.ino));
         }
 
-        let mut kept = Vec::new();
+        let mut files_to_keep = Vec::new();
         for (ino, staged) in self.staged_rows.staged()? {
             let on_damage =
                 if repairable.contains(&ino) { OnDamage::Hold } else { OnDamage::Adopt };
-            kept.extend(self.adopt_record(ino, &staged, on_damage)?);
+            files_to_keep.extend(self.adopt_record(ino, &staged, on_damage)?);
         }
 
-        if !kept.is_empty() {
+        if !files_to_keep.is_empty() {
             self.db.persist()?;
             failpoint::reach("vfs.adopt.persisted");
         }
-        self.store.discard_staging_except(&kept)?;
+        self.store.discard_staging_except(&files_to_keep)?;
         Ok(())
     }
 
@@ -481,16 +496,17 @@ impl CrashRecovery {
         staged: &StagedRecord,
         on_damage: OnDamage,
     ) -> Result<Option<SegmentId>> {
-        let id = Staging::id_in(&staged.pages);
+        let staging_file = Staging::id_in(&staged.pages);
         let record: InodeRecord = match self.tree.inode(ino) {
             Ok(record) if record.content == staged.base && record.nlink > 0 => record,
+            // The file was deleted or has other content now, so the staged data is obsolete.
             Ok(_) | Err(MetadataError::NotFound) => {
                 self.staged_rows.delete_staged(ino)?;
                 return Ok(None);
             }
             Err(error @ MetadataError::Damaged { .. }) => {
                 // The data itself is intact, so keep it until the record is repaired.
-                if id.is_none() && !Staging::has_bytes(&staged.pages) {
+                if staging_file.is_none() && !Staging::has_bytes(&staged.pages) {
                     return Err(error.into());
                 }
                 tracing::error!(
@@ -498,7 +514,7 @@ impl CrashRecovery {
                     %error,
                     "inode is damaged; keeping its synced data until repair"
                 );
-                return Ok(id);
+                return Ok(staging_file);
             }
             Err(error) => return Err(error.into()),
         };
@@ -507,7 +523,7 @@ impl CrashRecovery {
         let is_intact = || opened.as_ref().is_ok_and(|staging| staging.damage().is_none());
         if on_damage == OnDamage::Hold && !is_intact() {
             self.hold_damaged(ino);
-            return Ok(id);
+            return Ok(staging_file);
         }
 
         let mut staging = match opened {
@@ -525,7 +541,7 @@ impl CrashRecovery {
 
         let mut kept = None;
         if !staging.is_in_memory() {
-            // The adopted file may be a new copy of one that was sealed as a segment.
+            // The adopted file may be a new copy of one that a commit had handed to the store.
             staging.sync()?;
             kept = Some(staging.id());
         }
@@ -565,7 +581,7 @@ impl CrashRecovery {
         self.replicator.events().emit(kind, &self.inodes.event_subject(ino), detail);
     }
 
-    /// Makes `staging` the acknowledged, uncommitted changes of a file.
+    /// Makes `staging` the uncommitted changes of a file, as if they had been written and synced.
     fn adopt_staging(
         &self,
         node: &Arc<Node>,

@@ -4,6 +4,9 @@
 //! plain range of the *staging file* that holds the uncommitted data, it stays there, and that file
 //! becomes a *segment* of the store. Every other block is appended to the store's shared *pack*.
 //! Nothing here is durable yet; the committer flushes the blocks of a whole batch at once.
+//!
+//! The *base* is the file's last committed content, and a *profile* determines how a file is split
+//! into blocks.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -42,7 +45,7 @@ pub(super) struct NewBlocks {
     pub appended: PackTicket,
     /// Leaves that stay in the staging file.
     pub sealed: Vec<SealedLeaf>,
-    /// The checksums of the large ones among them, by CID.
+    /// The checksums of the large leaves in `sealed`, by CID.
     pub checksums: Vec<(Cid, RangeChecksums)>,
 }
 
@@ -124,6 +127,7 @@ impl FileHasher {
             Some(root) => self.catalog.content(root)?,
             None => None,
         };
+        // A commit always carries a content record, so make one up if the catalog has none.
         let link = Link { cid: record.content.unwrap_or_default(), size: record.size, tsize: 0 };
         let new_content =
             NewContent { link, blocks: 1, is_all_local: true, profile: &record.profile };
@@ -151,6 +155,7 @@ impl FileHasher {
         staging.check_poison()?;
         let leaves = staging.leaves_to_commit(has_other_profile)?;
 
+        // Data of more than one leaf moves from memory to a staging file.
         if staging.len() > self.leaf_size() && staging.is_in_memory() && !leaves.data.is_empty() {
             staging.spill()?;
         }
@@ -170,8 +175,10 @@ impl FileHasher {
         changes: &mut Changed,
     ) -> Result<NewBlocks> {
         let mut blocks = NewBlocks::default();
+        // All runs of zeros refer to one all-zero leaf, which must be stored too.
+        let leaf_level = 0;
         if !changes.zeros.is_empty()
-            && let Some(link) = self.zeros.full(0)
+            && let Some(link) = self.zeros.full(leaf_level)
         {
             blocks.to_append.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
         }

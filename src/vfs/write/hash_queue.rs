@@ -32,6 +32,7 @@ const MAX_STALL: Duration = Duration::from_secs(1);
 pub(crate) struct LeafRange {
     ino: Ino,
     pub node: Weak<Node>,
+    /// The indexes of the leaves within the file.
     pub leaves: Range<u64>,
     queued_at: Instant,
     /// A commit waits for this range. Such ranges come first in the queue, and do not grow.
@@ -45,7 +46,7 @@ impl LeafRange {
 }
 
 enum Job {
-    /// Hashes the leaves of the batch that has this `number` among the running ones.
+    /// Hashes a batch of leaves. `number` is the batch's key in `Queue::running`.
     Hash { number: u64, ranges: Vec<LeafRange> },
     /// Closes an unlinked file, which makes the disk free its space.
     Free(Unlinked),
@@ -54,7 +55,7 @@ enum Job {
 #[derive(Default)]
 struct Queue {
     ranges: VecDeque<LeafRange>,
-    /// The files of each batch that is being hashed.
+    /// The files of each batch that is being hashed, by batch number.
     running: BTreeMap<u64, Vec<Ino>>,
     /// The number of the batch that was started last.
     last_batch: u64,
@@ -65,22 +66,23 @@ struct Queue {
 }
 
 impl Queue {
-    /// Returns when a batch of up to `batch_len` leaves should start.
+    /// Returns when a batch of up to `batch_len` leaves should start, or `None` if none is queued.
     fn start_time(&self, batch_len: u64) -> Option<Instant> {
         let first = self.ranges.front()?;
         let queued: u64 = self.ranges.iter().map(LeafRange::leaf_count).sum();
-        Some(if first.is_awaited || queued >= batch_len {
-            first.queued_at
-        } else {
-            first.queued_at + BATCH_DELAY
-        })
+        if first.is_awaited || queued >= batch_len {
+            return Some(first.queued_at);
+        }
+        Some(first.queued_at + BATCH_DELAY)
     }
 
     /// Marks the ranges of the chosen files as awaited, and moves them to the front. If they have
-    /// fewer than `batch_len` leaves in all, those that are not awaited yet are dropped instead.
+    /// fewer than `batch_len` leaves in all, those that are not awaited yet are dropped instead,
+    /// and so left to the commit.
     fn prioritize(&mut self, batch_len: usize, is_chosen: &impl Fn(Ino) -> bool) {
         let chosen = self.ranges.iter().filter(|range| is_chosen(range.ino));
-        if chosen.map(LeafRange::leaf_count).sum::<u64>() < batch_len as u64 {
+        let chosen_leaves: u64 = chosen.map(LeafRange::leaf_count).sum();
+        if chosen_leaves < batch_len as u64 {
             self.ranges.retain(|range| range.is_awaited || !is_chosen(range.ino));
         }
 
@@ -125,6 +127,7 @@ impl Queue {
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
+    /// Signalled when a thread may have work, or must stop.
     wake: Condvar,
     batch_ended: Condvar,
 }
@@ -230,12 +233,12 @@ impl HashQueue {
         queue.prioritize(batch_len, &is_chosen);
 
         // Wait until the awaited ranges have been taken, and then for the batches started so far.
-        let mut last_awaited = None;
+        let mut last_awaited_batch = None;
         loop {
             if queue.ranges.front().is_some_and(|range| range.is_awaited) {
                 self.shared.wake.notify_one();
             } else {
-                let last = *last_awaited.get_or_insert(queue.last_batch);
+                let last = *last_awaited_batch.get_or_insert(queue.last_batch);
                 let mut files = queue.running.range(..=last).flat_map(|(_, files)| files);
                 if !files.any(|ino| is_chosen(*ino)) {
                     return;

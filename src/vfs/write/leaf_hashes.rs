@@ -30,6 +30,7 @@ pub(crate) struct LeafHashes {
     leaves: BTreeMap<u64, LeafHash>,
     /// The byte range of the latest run of sequential writes.
     pub sequential_range: Range<u64>,
+    /// The upload of the hashed leaves to backends, which begins before the commit.
     pub upload: StreamingUpload,
 }
 

@@ -1,4 +1,9 @@
 //! The write path: from staged bytes to durable, content-addressed blocks.
+//!
+//! Written bytes are first *staged*: they are kept unhashed, in memory or in a staging file. A
+//! *flush* makes them durable in that form. A *commit* hashes them into blocks, makes those durable
+//! and gives the inode its new root CID. Small changes can also reach the backends before their
+//! commit, as *patches* in the journal. See `src/docs/design/writes.md`.
 
 pub(super) mod awaited;
 pub(super) mod backpressure;
@@ -36,14 +41,23 @@ use super::shared::Shared;
 
 /// The components of the write path. Each may use those that are listed before it.
 pub(crate) struct WritePath {
+    /// Builds a file's DAG from the hashes of its data blocks.
     pub builder: Arc<ContentBuilder>,
+    /// Hashes staged data blocks.
     pub hasher: Arc<LeafHasher>,
+    /// Makes staged bytes durable without hashing them.
     pub flusher: Arc<Flusher>,
+    /// Commits changed files in batches.
     pub committer: Arc<Committer>,
+    /// Slows writers down when the local disk is nearly full.
     pub backpressure: Arc<Backpressure>,
+    /// Puts small changes into the journal.
     pub patcher: Arc<Patcher>,
+    /// Commits the files whose changes are in the journal.
     pub sealer: Arc<Sealer>,
+    /// Periodically flushes and commits the files that no program syncs.
     pub interval: Arc<IntervalFlush>,
+    /// Takes over the uncommitted data that a crash has left.
     pub recovery: Arc<CrashRecovery>,
 }
 

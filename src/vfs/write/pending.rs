@@ -1,7 +1,11 @@
 //! The age and size of a file's uncommitted changes.
 //!
-//! They have a lock of their own, so that the commit timer and `cairn status` can read them while
-//! a commit holds the file's state. All instants come from the injected clock.
+//! A change becomes safer in stages. A *flush* makes it durable on the local disk. The *journal*
+//! can carry it to the backends. A *commit* hashes it into blocks, after which the file is *clean*.
+//! The *commit timer* takes these steps for files that no program syncs.
+//!
+//! The summary has a lock of its own, so that the timer and `cairn status` can read it while a
+//! commit holds the file's state. All instants come from the injected clock.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +22,8 @@ pub(crate) struct Pending(Mutex<Option<Changes>>);
 pub(crate) struct Changes {
     /// The time of the first change since the last commit.
     pub dirty_since: Instant,
-    /// Equals `dirty_since`, until the commit timer puts the changes into the journal instead of
-    /// committing them. It is then the time at which that last happened.
+    /// The time from which the age of the changes is counted. It starts as `dirty_since`, and is
+    /// reset whenever the timer puts the changes into the journal instead of committing them.
     pub uncommitted_since: Instant,
     /// The time of the first change that is not durable on the local disk.
     pub unflushed_since: Option<Instant>,

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use crate::types::{Backoff, Ino};
 
+/// The delay before a retry, which grows from one second to one minute.
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
 /// The interval between two sweeps of the table of nodes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,10 +32,11 @@ impl RetrySchedule {
     /// Schedules a retry of the file's commit. Each further failure lengthens the delay.
     pub fn note_failure(&self, ino: Ino) {
         let mut files = self.files.lock();
-        let retry = files.entry(ino).and_modify(|retry| {
+        if let Some(retry) = files.get_mut(&ino) {
             retry.backoff.advance();
-        });
-        let retry = retry.or_insert(Retry { due: Instant::now(), backoff: DELAYS });
+        }
+
+        let retry = files.entry(ino).or_insert(Retry { due: Instant::now(), backoff: DELAYS });
         retry.due = Instant::now() + retry.backoff.delay();
         self.count.store(files.len(), Ordering::Release);
     }

@@ -34,7 +34,8 @@ component! {
 }
 
 impl Flusher {
-    /// Makes the staging file durable. `stat` and `open` do not wait for it.
+    /// Makes the staging file durable. The file is marked as busy meanwhile, so that `stat` and
+    /// `open` use a snapshot of its attributes instead of waiting for its lock.
     pub fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         self.locks.mark_busy(node, state);
         let synced = match state.staging_mut() {
@@ -73,6 +74,7 @@ impl Flusher {
         // Decide before the flush, which then makes the absence of each reference durable.
         let mut unreferenced = Vec::new();
         for aside in self.store.take_aside() {
+            // The header page of a staged record says which staging file it belongs to.
             let header = self.staged_rows.staged_page(aside.ino, Staging::HEADER_LEAF);
             match header {
                 Ok(header) if header.as_ref().is_none_or(|page| !aside.is_named_by(page)) => {
@@ -115,6 +117,8 @@ impl Flusher {
         let mtime = state.record().mtime;
         let Some(staging) = state.staging_mut() else { return Ok(()) };
         let size = staging.len();
+        // If the record holds the whole file inline, nothing shows through from the committed
+        // content, which is called the base.
         let base_size = if staging.is_row() { 0 } else { staging.base_size() };
         let record_with = |pages| StagedRecord { size, base, base_size, mtime, pages };
         staging.record(|pages| match pages {

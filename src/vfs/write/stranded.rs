@@ -17,20 +17,21 @@ use crate::vfs::error::{Result, VfsError};
 pub(crate) struct StrandedFiles {
     /// A scan has found no stranded data. Only a crash can create more, so no further scan is
     /// needed.
-    is_clear: AtomicBool,
+    is_known_empty: AtomicBool,
     /// Files whose local data is damaged, while a backend that may have it in its journal is
-    /// unreachable. They cannot be opened, or the damaged data would replace the good copy.
+    /// unreachable. They must not be opened, or the damaged data would replace the good copy.
     held: Mutex<BTreeSet<Ino>>,
 }
 
 impl StrandedFiles {
-    /// Returns the result of `scan`, which is skipped once it has found nothing.
+    /// Returns whether there is stranded data, as determined by `scan`. Once a scan has found none,
+    /// later calls return false without scanning.
     pub fn has_stranded_data(&self, scan: impl FnOnce() -> Result<bool>) -> Result<bool> {
-        if self.is_clear.load(Ordering::Relaxed) {
+        if self.is_known_empty.load(Ordering::Relaxed) {
             return Ok(false);
         }
         let found = scan()?;
-        self.is_clear.store(!found, Ordering::Relaxed);
+        self.is_known_empty.store(!found, Ordering::Relaxed);
         Ok(found)
     }
 

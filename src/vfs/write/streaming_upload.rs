@@ -37,7 +37,10 @@ impl RetainedLeaves {
 
     /// Keeps `data`, unless all retained leaves would then exceed `limit` bytes.
     pub fn retain(&self, data: Bytes, limit: u64) -> Option<RetainedLeaf> {
-        let add = |total: u64| Some(total + data.len() as u64).filter(|total| *total <= limit);
+        let add = |total: u64| {
+            let new_total = total + data.len() as u64;
+            (new_total <= limit).then_some(new_total)
+        };
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(RetainedLeaf { data, total: Arc::clone(&self.0) })
     }
@@ -69,7 +72,8 @@ struct LeafRun {
 }
 
 impl LeafRun {
-    /// Returns the leaves in file order, so that a reader finds neighbours together in a pack.
+    /// Returns the CID and size of each leaf. They are in file order, so that neighbours are stored
+    /// together on the backend.
     fn sizes_by_cid(&self) -> Vec<(Cid, u64)> {
         let mut leaves: Vec<&StagedLeaf> = self.by_cid.values().collect();
         leaves.sort_by_key(|leaf| leaf.index);
@@ -99,14 +103,15 @@ impl Source for LeafRun {
 
 /// A run that was handed to the replicator.
 struct SubmittedRun {
+    /// The replicator's view of `run`. Dropping it cancels the uploads that have not started.
     leaves: Arc<Leaves>,
     run: Arc<LeafRun>,
-    /// Set if no backend will need to read the run later.
+    /// The run was sent to every backend that will get the file, so none needs to read it later.
     reaches_all_backends: bool,
 }
 
-/// The streaming upload of one staging. Dropping it leaves the uploads that have not started to the
-/// commit.
+/// The streaming upload of one staging file. Dropping it cancels the uploads that have not started.
+/// Their leaves are then uploaded after the commit.
 #[derive(Default)]
 pub(crate) struct StreamingUpload {
     current_run: LeafRun,
@@ -130,17 +135,18 @@ impl StreamingUpload {
         if self.current_run.by_cid.len() == RUN_LEAVES {
             let run = Arc::new(std::mem::take(&mut self.current_run));
             let leaves = Arc::new(Leaves::new(run.sizes_by_cid(), Arc::clone(&run) as _));
-            self.submitted.push(SubmittedRun { reaches_all_backends: send(&leaves), leaves, run });
+            let reaches_all_backends = send(&leaves);
+            self.submitted.push(SubmittedRun { leaves, run, reaches_all_backends });
         }
 
         // The uploads of a run hold weak references to its leaves until they end.
         let has_ended = |submitted: &mut SubmittedRun| Arc::weak_count(&submitted.leaves) == 0;
-        let mut uncacheable = Vec::new();
+        let mut evictable = Vec::new();
         for ended in self.submitted.extract_if(.., has_ended) {
             if ended.reaches_all_backends {
-                uncacheable.extend(ended.run.by_cid.values().map(|leaf| leaf.reader.clone()));
+                evictable.extend(ended.run.by_cid.values().map(|leaf| leaf.reader.clone()));
             }
         }
-        uncacheable
+        evictable
     }
 }

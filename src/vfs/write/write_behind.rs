@@ -3,11 +3,11 @@
 //! valid only while that is unchanged. Leaves whose background hash is late, dropped or failed are
 //! hashed by the commit.
 //!
-//! A long stream would occupy the page cache twice, as the FUSE file and as the staging file.
-//! Leaves are therefore evicted from the staging file's cache once they are hashed and either
-//! uploaded or not due for upload.
+//! A long stream would occupy the page cache twice, as the FUSE file and as the *staging file*
+//! that holds its uncommitted data. Leaves are therefore evicted from the staging file's cache once
+//! they are hashed and either uploaded or not due for upload.
 //!
-//! The same threads free the large files that a sync finds unreferenced.
+//! The queue and its threads are in the module `hash_queue`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,19 +103,23 @@ impl LeafHasher {
         state.hashes_mut().sequential_range = run_start..start + len;
 
         let leaf_size = u64::from(self.options.profile.chunk_size);
-        let filled = start / leaf_size..(start + len) / leaf_size;
+        let filled_leaves = start / leaf_size..(start + len) / leaf_size;
         let is_in_file = state.staging().is_some_and(|staging| !staging.is_in_memory());
-        if !is_sequential || !is_in_file || filled.is_empty() || !self.options.profile.raw_leaves {
+        if !is_sequential
+            || !is_in_file
+            || filled_leaves.is_empty()
+            || !self.options.profile.raw_leaves
+        {
             return;
         }
 
+        // Under these policies, a sync or a close has to wait for more than a local flush.
         let is_awaited = self.policies.policy_of_locked(state.record()).is_ok_and(|policy| {
             policy.level != Level::LocalDurability || policy.wait_on == WaitOn::Close
         });
-        if !is_awaited && start - run_start < STREAM_LEAVES * leaf_size {
-            return;
+        if is_awaited || start - run_start >= STREAM_LEAVES * leaf_size {
+            self.hash_queue.push(node, filled_leaves);
         }
-        self.hash_queue.push(node, filled);
     }
 
     /// Hashes one batch of the write-behind queue.
@@ -123,7 +127,9 @@ impl LeafHasher {
         let mut leaves = Vec::new();
         for range in ranges {
             let Some(node) = range.node.upgrade() else { continue };
-            leaves.extend(range.leaves.clone().filter_map(|index| self.read_written(&node, index)));
+            leaves.extend(
+                range.leaves.clone().filter_map(|index| self.read_unhashed_leaf(&node, index)),
+            );
         }
 
         let data: Vec<&[u8]> = leaves.iter().map(|leaf| &*leaf.bytes).collect();
@@ -134,7 +140,7 @@ impl LeafHasher {
     }
 
     /// Reads a full leaf for hashing. Returns `None` if it is hashed already or cannot be read.
-    fn read_written(&self, node: &Arc<Node>, index: u64) -> Option<WrittenLeaf> {
+    fn read_unhashed_leaf(&self, node: &Arc<Node>, index: u64) -> Option<WrittenLeaf> {
         let state = node.state.read();
         let staging = state.staging()?;
         let reader = staging.leaf_reader(index)?;
@@ -168,13 +174,14 @@ impl LeafHasher {
         let WrittenLeaf { node, index, staging: id, reader, bytes, checksums, awaited_policy } =
             leaf;
         let generation = reader.generation();
+        // Leaves of zeros are not streamed to the backends.
         let upload_policy = if self.zeros.covers(&link) { None } else { awaited_policy };
 
         let mut state = node.state.write();
         let is_unchanged = state
             .staging()
             .is_some_and(|staging| staging.id() == id && staging.generation(index) == generation);
-        let mut uncacheable = Vec::new();
+        let mut evictable = Vec::new();
         if is_unchanged {
             let checksum = checksums.whole();
             let hash = LeafHash { generation, link, checksums: Some(checksums) };
@@ -190,16 +197,17 @@ impl LeafHasher {
                 let leaf = StagedLeaf { index, link, reader, checksum, retained };
                 let size = state.record().size;
                 let send = |run: &_| self.replicator.send_early(&policy, size, run);
-                uncacheable = state.hashes_mut().upload.add(leaf, send);
+                evictable = state.hashes_mut().upload.add(leaf, send);
             }
         }
 
+        // A leaf this far behind the writer should be on disk, so its cached pages can be dropped.
         if let Some(old_index) = index.checked_sub(STREAM_LEAVES) {
-            uncacheable.extend(self.uncacheable_leaf(&mut state, old_index));
+            evictable.extend(self.evictable_leaf(&mut state, old_index));
         }
         drop(state);
 
-        for leaf in &uncacheable {
+        for leaf in &evictable {
             leaf.uncache();
         }
         self.builder.count_hashed(link.size);
@@ -216,11 +224,14 @@ impl LeafHasher {
     }
 
     /// Returns the leaf if neither a commit nor an upload will read it again.
-    fn uncacheable_leaf(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
+    fn evictable_leaf(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
         let id = state.staging()?.id();
-        let hashed = state.hashes_mut().for_staging(id).get(&index)?.generation;
-        let reader =
-            state.staging()?.leaf_reader(index).filter(|leaf| leaf.generation() == hashed)?;
+        let hashed_generation = state.hashes_mut().for_staging(id).get(&index)?.generation;
+        let reader = state.staging()?.leaf_reader(index)?;
+        if reader.generation() != hashed_generation {
+            return None;
+        }
+
         let policy = self.policies.policy_of_locked(state.record()).ok()?;
         (!self.replicator.wants_copies(&policy)).then_some(reader)
     }
@@ -236,10 +247,8 @@ impl LeafHasher {
         let mut leaves = Vec::with_capacity(dirty.len());
         let mut unhashed = Vec::new();
         for &index in dirty {
-            match cached_hashes
-                .get(&index)
-                .filter(|hash| hash.generation == staging.generation(index))
-            {
+            let cached = cached_hashes.get(&index);
+            match cached.filter(|hash| hash.generation == staging.generation(index)) {
                 Some(hash) => leaves.push(HashedLeaf { index, hash: hash.clone(), block: None }),
                 None => unhashed.push(index),
             }
@@ -251,9 +260,10 @@ impl LeafHasher {
             batches.collect::<Result<Vec<_>, _>>()
         };
 
-        let part_len = unhashed.len().div_ceil(self.options.hash_threads.max(1));
-        let parts: Vec<_> =
-            unhashed.chunks(part_len.max(LEAVES_PER_THREAD).next_multiple_of(batch_len)).collect();
+        // Each thread gets one part, whose length is rounded up to whole batches.
+        let even_share = unhashed.len().div_ceil(self.options.hash_threads.max(1));
+        let part_len = even_share.max(LEAVES_PER_THREAD).next_multiple_of(batch_len);
+        let parts: Vec<_> = unhashed.chunks(part_len).collect();
         let hashed = match parts.as_slice() {
             [only] => vec![hash_part(only)],
             parts => crate::runtime::in_parallel(parts, hash_part),
@@ -288,7 +298,7 @@ impl LeafHasher {
         for ((&index, buffer), (link, mut block)) in indexes.iter().zip(buffers).zip(encoded) {
             let checksums = (!in_memory).then(|| RangeChecksums::of(&buffer));
             let hash = LeafHash { generation: staging.generation(index), link, checksums };
-            // Keep an in-memory leaf for the pack, to avoid reading it twice.
+            // A leaf in memory has to be copied into the store. Keep it, to avoid a second read.
             if block.is_none() && in_memory {
                 block = Some(buffer.freeze());
             }

@@ -1,8 +1,9 @@
 //! Detects two URLs that lead to one backend, and merges such duplicates.
 //!
-//! A backend is identified by the id in its marker. A copy of a backend has the same id, so equal
-//! ids are confirmed: by the directory's inode, or by writing a name through one URL and looking
-//! for it through the other.
+//! A backend stores a *marker* with a random id. A copy of a backend has the same id, so equal ids
+//! do not prove that two URLs are aliases. That is confirmed by the directory's inode, or by
+//! writing a *name* (a small entry that points to a CID) through one URL and looking for it through
+//! the other.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -80,8 +81,9 @@ async fn shows_writes_of(
 }
 
 /// Moves the replica records of `duplicate` to `keeper` and removes it from the settings. Nothing
-/// is deleted on the backend. All its copies become suspect, because garbage collection under one
-/// name may have deleted what the other counted on. A crash only repeats the merge.
+/// is deleted on the backend. All its copies become *suspect*, so that they are verified again,
+/// because garbage collection under one id may have deleted what the other counted on. After a
+/// crash, the merge is simply repeated.
 ///
 /// Returns a notice for the user.
 pub(crate) fn merge(

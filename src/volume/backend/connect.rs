@@ -1,4 +1,8 @@
 //! Parses backend URLs, and opens a backend within a deadline.
+//!
+//! The functions that open a backend return two levels of errors. The outer error is one that
+//! should stop the caller, such as an invalid configuration. The inner error concerns only that
+//! backend, which may be reachable later.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +17,7 @@ use crate::types::error::{Result, failed, usage};
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The time for which a reader's call may make no progress.
+/// The time without progress after which a call to a backend from [`open_reader`] fails.
 const READER_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Subdirectory of the volume folder that caches the pack indexes of the backends.
@@ -37,6 +41,7 @@ pub(crate) fn parse_backends(
 }
 
 /// Opens a backend after checking that it does not overlap the volume folder or the mount point.
+/// With `create`, a backend that does not exist yet is initialized.
 ///
 /// The inner error means that the backend is currently unreachable, for example because its disk
 /// hangs.
@@ -112,8 +117,10 @@ pub(crate) fn open_backend_within(
         Ok(open_with_keys(&spec, create, Some(&volume.join(PACK_INDEX_DIR)), Some(keys)))
     };
 
-    unless_stalled_blocking(deadline, open).map_err(failed)?.unwrap_or_else(|| {
+    // `open` runs on a thread of its own, which is abandoned if it hangs.
+    let Some(opened) = unless_stalled_blocking(deadline, open).map_err(failed)? else {
         let text = format!("no response within {deadline:?}; check whether its disk is hung");
-        Ok(Err(BackendError::new(ErrorKind::Timeout, text)))
-    })
+        return Ok(Err(BackendError::new(ErrorKind::Timeout, text)));
+    };
+    opened
 }

@@ -19,16 +19,18 @@ use crate::types::BackendId;
 /// Returns the physical disks that hold a location's data. A backend in memory has none. If the
 /// user has named the failure domain, or `path` is unknown, the domain is taken as one disk.
 pub(crate) fn medium_of(id: &BackendId, domain: &str, path: Option<&Path>) -> Medium {
-    let as_named = Medium { disks: [domain.to_owned()].into(), opaque: None };
-    let Some(device) = domain.strip_prefix("device:") else { return as_named };
-    let Some(path) = path else { return as_named };
+    let domain_as_disk = Medium { disks: [domain.to_owned()].into(), opaque: None };
+    // The default domain of a filesystem has the form `device:MAJOR:MINOR`.
+    let Some(device) = domain.strip_prefix("device:") else { return domain_as_disk };
+    let Some(path) = path else { return domain_as_disk };
 
     match Medium::of(device, path) {
         Ok(medium) if !medium.disks.is_empty() || !id.is_local() => medium,
-        Ok(_) => as_named,
+        // The local store counts as a disk even if it is in memory.
+        Ok(_) => domain_as_disk,
         Err(error) => {
             tracing::warn!(%error, backend = %id, "cannot find the physical disk");
-            as_named
+            domain_as_disk
         }
     }
 }
@@ -49,6 +51,7 @@ struct DomainDisks<'d> {
 
 /// Tells the planner which locations share a disk.
 pub(crate) struct DiskWatcher {
+    /// The volume folder, which holds the local store.
     dir: PathBuf,
     registry: Arc<Registry>,
     /// The number of wanted copies at the last update.

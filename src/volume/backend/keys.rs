@@ -1,7 +1,9 @@
 //! Moves the keyring between a volume folder and its encrypted backends.
 //!
-//! Each encrypted backend stores the keyring in key files, which a passphrase or a key opens.
-//! Setting up a backend writes them. A machine that lacks the keyring imports it from them.
+//! The *keyring* holds a volume's encryption keys. Each encrypted backend stores it in *key files*,
+//! which a *credential* (a passphrase or a key) opens. A *slot* of the keyring gives access to one
+//! credential. Setting up a backend writes the key files, and a machine that lacks the keyring
+//! imports it from them.
 
 use std::time::Duration;
 
@@ -49,7 +51,7 @@ enum IfMissing {
     Fail,
 }
 
-/// Runs `work` on its own connection to the storage of a backend.
+/// Runs `work` on a new connection to a backend, which bypasses the encryption.
 fn with_storage<T: Send + 'static>(
     spec: BackendSpec,
     if_missing: IfMissing,
@@ -64,7 +66,10 @@ fn with_storage<T: Send + 'static>(
         let plain = open_plain(&spec, if_missing == IfMissing::Create)?;
         bridge.wait_unless_stalled(deadline, work(&plain)).map_err(|_| timed_out())?
     };
-    unless_stalled_blocking(deadline, run).map_err(io_failure)?.unwrap_or_else(|| Err(timed_out()))
+
+    // `run` has a thread of its own, which is abandoned if it hangs.
+    let outcome = unless_stalled_blocking(deadline, run).map_err(io_failure)?;
+    outcome.unwrap_or_else(|| Err(timed_out()))
 }
 
 /// Reads the key files at a URL, which need not say `encrypt=1`. Writes nothing.
@@ -94,9 +99,11 @@ pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<()
     })
 }
 
-/// Imports the keyring in `files`, unless `keys` can read that backend already. `fingerprint` is
-/// one that the user trusts. Returns the slots that a merge has dropped, or `None` if the user has
-/// no credential.
+/// Imports the keyring in `files`, unless `keys` can read that backend already. `fingerprint`
+/// identifies a keyring that the user trusts.
+///
+/// Returns the slots that were dropped when the keyring was merged with the local one, or `None` if
+/// the user has no credential.
 pub(crate) fn unlock(
     files: &KeyFiles,
     keys: &KeyStore,

@@ -50,7 +50,7 @@ impl Membership {
         }
     }
 
-    /// Writes the tombstone to backend `id`, unless that is closed or read-only.
+    /// Writes the tombstone to backend `id`, unless it is not open or is read-only.
     fn write_tombstone(&self, id: &BackendId) -> Result<()> {
         let Some(backend) = self.registry.get(id) else { return Ok(()) };
         if backend.capabilities().read_only {
@@ -60,7 +60,8 @@ impl Membership {
         let mut backends = public_urls(&self.registry.specs());
         let url = backends.remove(id.as_str()).unwrap_or_default();
         // The new list of backends applies from the next checkpoint on.
-        let sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence) + 1;
+        let last_sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        let sequence = last_sequence + 1;
         let markers = self.registry.markers();
         let tombstone = Tombstone { url, remaining: BackendList { sequence, backends, markers } };
 
@@ -85,6 +86,7 @@ impl Membership {
         failpoint::reach("daemon.remove.configured");
 
         clear_backend_records(&self.namespace, id)?;
+        // Clear the alarm that says that the backend's last complete restore point cannot advance.
         self.events.clear(AlarmKind::Capacity, &format!("{id}{WHOLE_POINT_ALARM}"));
         self.events.emit(EventKind::BackendRemoved, id.as_str(), "");
         self.events.flush();
@@ -94,6 +96,7 @@ impl Membership {
 
 /// Durably deletes the replica records and the state of backend `id`.
 pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<()> {
+    // `whole` tracks the newest restore point of which each backend has all the data.
     namespace.whole.forget(id).map_err(failed)?;
     let is_draining = false;
     namespace.facts.note_draining(id, is_draining).map_err(failed)?;

@@ -1,4 +1,5 @@
-//! Persists each backend's read and request usage for the current month across restarts.
+//! Persists each backend's usage in the current month across restarts. The usage, also called
+//! *spending*, is the number of requests and of downloaded bytes.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +22,7 @@ pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
 
 /// Saves the usage if it differs from `saved`, and updates `saved` on success.
 pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, saved: &mut Spending) {
+    // Add the traffic since the last call to the monthly totals.
     registry.settle_spending();
     let spent = registry.backend_table().read().spent();
     if spent == *saved {

@@ -9,7 +9,8 @@ use crate::protocol::operations::status::safety::UnpluggedDisk;
 use crate::replication::{Registry, rough};
 use crate::types::{Suggestion, counted, printable};
 
-/// Returns the unplugged disks, the one with the longest absence first. Reads only counters.
+/// Returns the unplugged disks, the one with the longest absence first. Their missing files are
+/// taken from counters, without a scan.
 pub(crate) fn disks(registry: &Registry, namespace: &Namespace) -> Vec<UnpluggedDisk> {
     let specs = registry.specs();
     let mut disks: Vec<_> =
@@ -30,6 +31,7 @@ fn describe(
         .holdings
         .coverage()
         .files(|holders| holders.copies.iter().all(|copy| copy.id != *id));
+    // Missing files are worth mentioning only for a disk that is meant to get every file.
     let lacks_clause = if missing_files > 0 && Removable::of(&spec.url)?.is_complete {
         format!(" and lacks {}", counted(missing_files, "file", "files"))
     } else {

@@ -1,7 +1,8 @@
 //! Builds the folder of a follower from the backends, without writing to them.
 //!
 //! A follower shows a volume that another machine writes. Its folder starts from that writer's
-//! newest checkpoint, and `tail` keeps it current afterwards.
+//! newest *checkpoint*, a saved state of the metadata. The module `tail` keeps it current
+//! afterwards.
 
 use std::path::Path;
 
@@ -45,6 +46,7 @@ fn load_follower(
     local: &LocalChange,
     prompt: CredentialPrompt<'_>,
 ) -> Result<Identity> {
+    // Find the volume's backends and read their heads, which name their newest checkpoints.
     let discovered = Discovered::starting_at(dir, options, prompt)?;
     let Some(head) = discovered.survey.heads().into_iter().next() else {
         return Err(not_found(format!(
@@ -94,6 +96,7 @@ pub(crate) fn set_credentials<'u>(
         let is_addressed =
             |spec: &BackendSpec| spec.is_same_place(&given) || Some(&spec.id) == id.as_ref();
         match specs.iter_mut().find(|spec| is_addressed(spec)) {
+            // Only the id matches, so the URL is the backend's new address.
             Some(configured) if !configured.is_same_place(&given) => {
                 *configured = configured.moved_to(&given);
             }

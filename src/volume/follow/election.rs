@@ -5,8 +5,10 @@
 //! writable backend, unless the user forces the takeover.
 //!
 //! To *fence* a leader is to stop it from acknowledging further writes. A *survey* is the state
-//! that was read from each reachable backend. A *voter* is a node's own store, and a *ballot* holds
-//! the responses of the voters. A *tombstone* marks a backend that was removed from the volume.
+//! that was read from each reachable backend. A *voter*, or voting store, is a node's own store,
+//! and a *ballot* holds the responses of the voters. A *term* is one leader's time in office, and
+//! each has a higher *epoch* than the one before. A *tombstone* marks a backend that was removed
+//! from the volume.
 
 use std::time::Duration;
 
@@ -98,6 +100,7 @@ pub(crate) fn fence_previous_leader(
     let ballot = fence_voters(survey, registry, term)?;
     let quorum = require_quorum(&ballot, survey, specs, force)?;
 
+    // Fence the backends of the quorum, by taking over their ownership.
     match &quorum {
         Quorum::Voters(election) => survey.backends.retain(|found| took_part(election, &found.id)),
         Quorum::Backends if force => {}
@@ -140,16 +143,16 @@ fn took_part(election: &Election, id: &BackendId) -> bool {
     election.present.values().any(|present| present == id)
 }
 
-/// Notes that the backends outside an election are merely behind. Their replicas stay trusted
-/// unless they were wiped, and garbage collection does not wait for them.
+/// Records that the backends which took no part in an election only lack recent changes. Their
+/// replicas stay trusted unless they were wiped, and garbage collection does not wait for them.
 pub(crate) fn note_unsurveyed(
     namespace: &Namespace,
     specs: &[BackendSpec],
     election: &Election,
 ) -> Result<()> {
     for spec in specs.iter().filter(|spec| !took_part(election, &spec.id)) {
-        // A voter is listed under the id in its store's marker. If the backend returns with another
-        // id, it was wiped or replaced. A backend that does not vote has no known marker.
+        // A voter is listed under its marker, the random id that is stored on it. If it returns
+        // with another marker, it was wiped or replaced. Other backends have no known marker.
         let marker =
             election.set.voters.iter().find(|(_, id)| **id == spec.id).map(|(store, _)| *store);
         BackendNote { marker, ..BackendNote::default() }

@@ -6,7 +6,7 @@
 //!
 //! A *survey* is the state that was read from the reachable backends. The *voters* are the nodes'
 //! own disks, of which a leader needs a majority. A *tombstone* marks a backend that was removed
-//! from the volume, and lists the remaining ones.
+//! from the volume, and lists the remaining ones. Each new leader has a higher *epoch*.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -66,8 +66,10 @@ impl Volume {
     }
 
     /// Returns the backends that a change of leader does not wait for. Without voters there are
-    /// none. With voters, they are the storage nodes that are closed or silent and, unless `force`
-    /// is set, all backends that are not storage nodes.
+    /// none. With voters, they are:
+    ///
+    /// - the storage nodes (other Cairn processes) that are not open or have missed a heartbeat;
+    /// - all other kinds of backend, unless `force` is set.
     pub(crate) fn dispensable_backends(&self, force: bool) -> Vec<BackendId> {
         let voting = &self.registry.voting;
         let is_dispensable = |spec: &BackendSpec| {
@@ -85,13 +87,15 @@ impl Volume {
         specs.into_iter().filter(is_dispensable).map(|spec| spec.id).collect()
     }
 
-    /// Surveys the backends, and adds those that the tombstones of removed ones name.
+    /// Surveys the backends that a change of leader needs. A passive session, which only reads the
+    /// backends, also updates its list of them from any tombstones that it finds.
     fn survey(&self, force: bool, reading: Reading) -> Result<Survey> {
         let specs = self.registry.specs();
         let dispensable = self.dispensable_backends(force);
         let mut backends = self.registry.reachable();
         backends.retain(|(id, _)| !dispensable.contains(id));
         if self.registry.voting.has_voters() {
+            // Make the calls to a voter fail once it misses heartbeats, while another one responds.
             self.registry.voting.liveness.impatient(&mut backends);
         }
 
@@ -118,7 +122,8 @@ impl Volume {
         Ok(survey)
     }
 
-    /// Returns the highest epoch on the backends.
+    /// Checks that enough backends are reachable for this node to lead, and returns the highest
+    /// epoch on them.
     ///
     /// # Errors
     /// `Degraded` if this node could not lead, because a backend is unreachable.
@@ -145,6 +150,7 @@ impl Volume {
     pub(crate) fn compare_standby(&self) -> Result<Standing> {
         let force = false;
         let mut survey = self.survey(force, Reading::Everything)?;
+        // With voters, compare only with those that have every acknowledged write.
         if let Some(election) = Ballot::read(&survey, &self.registry.voting).election()
             && !election.sources().is_empty()
         {
@@ -154,6 +160,7 @@ impl Volume {
 
         let tolerate_unreachable = true;
         require_backends(&survey, &self.registry.specs(), tolerate_unreachable)?;
+        // The local history already contains the newest state of every backend.
         if survey.is_within(&self.checkpointer.history()) {
             return Ok(Standing::Current);
         }
@@ -172,9 +179,10 @@ impl Volume {
 
     /// Uploads the changes that only this standby has. Returns the id of the resulting conflict.
     fn upload_as_conflict(&self, survey: &mut Survey) -> Result<String> {
+        // Leftovers are changes that this node never acknowledged while it was the leader.
         let is_leftover = super::leftovers::has_only_leftovers(self, survey)?;
 
-        // A standby has opened its backends read-only.
+        // A standby has opened its backends read-only, so reopen those that were not removed.
         survey.backends.retain(|surveyed| surveyed.heads.tombstone.is_none());
         for surveyed in &mut survey.backends {
             let specs = self.registry.specs();
@@ -208,7 +216,8 @@ impl Volume {
         true
     }
 
-    /// Returns the age of the oldest closed file or name that is on no backend.
+    /// Returns how far replication is behind: the age of the oldest change to a closed file or a
+    /// directory entry that no backend has.
     pub(crate) fn replication_lag(&self) -> Duration {
         let mut safety = Assessor::new(self).assess();
         if let Err(error) = add_backlog(self, &mut safety) {
@@ -247,7 +256,8 @@ impl Volume {
         }
         self.events.flush();
 
-        // A later checkpoint, which only records copies, may be written during the wait.
+        // A backend must have this checkpoint, but need not have the newest: one that only records
+        // copies may be written during the wait.
         let sequence = self.checkpointer.write_local().map_err(failed)?;
         let as_base = false;
         self.checkpointer.checkpoint_within(as_base, UPLOAD_DEADLINE).map_err(failed)?;
@@ -297,9 +307,10 @@ impl Volume {
         self.checkpointer.retire();
     }
 
-    /// Plans the replicas of a tree that has stopped following. Until then, its files have the
-    /// replication states that the previous writer computed. Also deletes the journal copies of
-    /// `former_follower`, which nothing reads any more.
+    /// Completes this node's promotion from follower to leader. Deletes the journal copies of
+    /// `former_follower`, which nothing reads any more, and plans the replicas again in the
+    /// background. Until then, the files have the replication states that the previous leader
+    /// computed.
     pub(crate) fn complete_promotion(&self, former_follower: Option<&Arc<Follower>>) -> Result<()> {
         if let Some(follower) = former_follower {
             follower.remove_files().map_err(failed)?;
