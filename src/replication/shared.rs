@@ -1,8 +1,12 @@
 //! State shared by the replicator's threads.
 //!
-//! The [`Machine`] decides, but cannot wake anybody. The methods of [`Shared`] therefore pair each
-//! change to it with a notification of the threads that must react: the scheduler, the workers, or
-//! the callers that wait for an acknowledgement.
+//! The [`Machine`] is the state machine that decides which replicas to create, verify and release.
+//! It cannot wake any thread. The methods of [`Shared`] therefore pair each change to it with a
+//! notification of the threads that must react: the scheduler, the workers, or the callers that
+//! wait for an acknowledgement.
+//!
+//! A *pin* is a file's content, identified by its root CID. A *location* is a backend or the local
+//! store. Each pin that needs work has a *queue row* in the metadata.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -35,9 +39,13 @@ use crate::types::{BackendId, Cid};
 /// The locks of the machine, `waiters` and the registry are never nested, and none is held across a
 /// backend call.
 pub(super) struct Shared {
+    /// The volume's metadata, including the replica records and the queue rows.
     pub namespace: Arc<Namespace>,
+    /// The volume's backends and their health.
     pub registry: Arc<Registry>,
+    /// Reads blocks from the local store or from a backend.
     pub fetcher: Arc<Fetcher>,
+    /// Runs asynchronous backend calls for synchronous threads, until the replicator stops.
     pub calls: BackendCalls,
     pub clock: Arc<dyn Clock>,
     pub options: ReplicatorOptions,
@@ -46,10 +54,12 @@ pub(super) struct Shared {
     pub scheduler: Notifier,
     /// Signals that there is work to upload.
     pub workers: WorkerNotifiers,
-    /// Signals that the replicas of a pin (a file's content) have changed.
+    /// Signals that the replicas of a pin have changed.
     pub waiters: Waiters,
     /// Resolves the policy numbers in pin records.
     pub policies: Arc<PolicyBook>,
+    /// The total size of the upload tasks that have succeeded, including the blocks that they
+    /// skipped.
     pub bytes_sent: AtomicU64,
     /// Nodes whose entire subtree a backend is known to hold.
     pub complete_nodes: CompleteNodes,
@@ -57,6 +67,7 @@ pub(super) struct Shared {
     pub evidence: Arc<Evidence>,
     /// Limits the upload bytes in flight.
     pub memory_budget: MemoryBudget,
+    /// Limits the uploads of files that are still being written.
     pub streaming_uploads: StreamingUploads,
     /// Keeps file data from filling a cluster's voting stores.
     pub voter_space: Arc<VoterSpace>,
@@ -65,15 +76,6 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Records in the metadata that a write is about to be acknowledged without all its required
-    /// replicas, so that a recovery knows that it may be missing.
-    pub fn note_unreplicated_acknowledgement(&self) -> std::result::Result<(), MetadataError> {
-        if self.registry.write_refusal().is_some() {
-            return Ok(());
-        }
-        self.namespace.facts.note_unreplicated_acknowledgement(self.clock.now())
-    }
-
     pub fn new(
         namespace: Arc<Namespace>,
         fetcher: Arc<Fetcher>,
@@ -115,6 +117,15 @@ impl Shared {
         }
     }
 
+    /// Records in the metadata that a write is about to be acknowledged without all its required
+    /// replicas, so that a recovery knows that it may be missing.
+    pub fn note_unreplicated_acknowledgement(&self) -> std::result::Result<(), MetadataError> {
+        if self.registry.write_refusal().is_some() {
+            return Ok(());
+        }
+        self.namespace.facts.note_unreplicated_acknowledgement(self.clock.now())
+    }
+
     /// Returns one worker's share of the memory budget.
     pub fn worker_memory(&self, is_large_upload: bool) -> Share<'_> {
         let backends = self.registry.specs().len().max(1);
@@ -141,7 +152,8 @@ impl Shared {
         self.scheduler.notify();
     }
 
-    /// Submits pins that were just written or that a caller is waiting for.
+    /// Like [`Self::submit`], for pins that were just written or that a caller is waiting for.
+    /// Their existing replicas are also checked, unless that was done recently.
     pub fn ask_for(&self, roots: &[Cid]) {
         self.machine.ask_for(roots);
         self.scheduler.notify();
@@ -170,8 +182,8 @@ impl Shared {
         self.machine.queues().lock().is_idle() && self.machine.is_swept()
     }
 
-    /// Classifies the number of failure domains that hold good `copies` against the policy's
-    /// limits.
+    /// Returns the state of a pin with these `copies`. It compares the number of failure domains
+    /// that hold a good copy with the policy's minimum, target and maximum.
     pub fn judge(&self, policy: &Policy, copies: &[CopyRecord]) -> PinState {
         let held = self.registry.locations().held(copies, policy.distinct).len();
         judge(policy.min, policy.target, policy.max, held)
@@ -190,6 +202,7 @@ impl Shared {
         });
 
         let strategy = self.policies.of(&record.policies).strategy;
+        // Another machine has written this content, and may still be uploading it.
         if self.registry.is_following() && !record.is_elsewhere() {
             return Ok(ReplicaLocations::uploading(*root, strategy));
         }

@@ -2,7 +2,7 @@
 //!
 //! While a volume is in use, its threads poll for work at short intervals. Code that creates work
 //! calls [`Activity::note`]. Once the daemon has declared the volume idle, the threads sleep until
-//! the next such call, waking once per [`HEARTBEAT`] for scheduled work. A missing call therefore
+//! the next such call, waking once per [`MAX_SLEEP`] for scheduled work. A missing call therefore
 //! delays work but never loses it. A volume without a daemon is never idle.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use super::shutdown::Shutdown;
 
 /// The longest sleep of a background thread.
-const HEARTBEAT: Duration = Duration::from_secs(10);
+const MAX_SLEEP: Duration = Duration::from_secs(10);
 
 /// The idle state of one volume. Its lock is taken last, so any thread may call any method.
 #[derive(Debug, Clone, Default)]
@@ -91,7 +91,7 @@ impl Activity {
         if !has_work() {
             let mut wake_count = self.0.wake_count.lock();
             if *wake_count == count_before && self.is_idle() {
-                self.0.woken.wait_for(&mut wake_count, HEARTBEAT);
+                self.0.woken.wait_for(&mut wake_count, MAX_SLEEP);
             }
         }
         true

@@ -19,23 +19,24 @@ pub(crate) const ALIGNMENT: usize = 4096;
 /// Buffers up to this size are allocated directly, because they would waste most of a pooled
 /// buffer.
 const MAX_UNPOOLED: usize = MIB / 2;
-/// The limit of a process that has opened no volume, as with the default memory budget.
+/// The pool's limit until [`set_limit`] is called. It is the limit that the default memory budget
+/// gives.
 const DEFAULT_LIMIT: usize = 144 * MIB;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(3);
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new(DEFAULT_LIMIT));
 
 /// Returns the *size class* for `len` bytes, which is the capacity of their pooled buffer: a power
-/// of two, plus space for framing.
+/// of two, plus space for overhead such as headers and alignment.
 fn size_class(len: usize) -> usize {
-    let with_framing = |size: usize| size + size / 16 + MIB / 8;
+    let with_overhead = |size: usize| size + size / 16 + MIB / 8;
     let size = len.next_power_of_two().max(MIB);
-    // A block of 2 MiB plus a header fits the framing of the 2 MiB class, and needs no 4 MiB
-    // buffer.
-    if size > MIB && len <= with_framing(size / 2) {
-        with_framing(size / 2)
+    // Use the next smaller class if its overhead has space for the excess. A block of 2 MiB plus a
+    // header then needs no 4 MiB buffer.
+    if size > MIB && len <= with_overhead(size / 2) {
+        with_overhead(size / 2)
     } else {
-        with_framing(size)
+        with_overhead(size)
     }
 }
 
@@ -109,9 +110,10 @@ pub(crate) fn trim() {
 /// A vector that returns to the pool when it is dropped.
 pub(crate) struct Buffer {
     memory: Vec<u8>,
-    /// `None` if the buffer is too small for the pool.
+    /// The size class with which the pool has handed it out, or `None` if it is too small for the
+    /// pool.
     class: Option<usize>,
-    /// Padding at the front of the vector, which [`Buffer::freeze`] leaves out.
+    /// The length of the padding at the front of the vector, which [`Buffer::freeze`] leaves out.
     start: usize,
 }
 
@@ -152,6 +154,7 @@ impl Buffer {
 
         let class = size_class(len);
         let idle = POOL.lock().take(class);
+        // A new buffer is about to be allocated, so free the idle ones that exceed the limit.
         if idle.is_none() {
             trim();
         }
@@ -202,7 +205,7 @@ impl Drop for Buffer {
 }
 
 /// Returns `len` bytes produced by `fill`, which must overwrite the whole slice because it may hold
-/// data from an earlier use. Those of a large block are aligned to a page.
+/// data from an earlier use. More than 512 KiB are pooled, and aligned to a page.
 ///
 /// # Errors
 /// Returns the error from `fill`.

@@ -30,6 +30,8 @@ const HANDLED_SIGNAL_GRACE: Duration = Duration::from_millis(400);
 /// The time that a normally exiting process may wait for its files to close. The kernel drops all
 /// signals to it in that state, including SIGKILL.
 const EXIT_GRACE: Duration = Duration::from_secs(10);
+/// The thread id of a caller that this process cannot see, and therefore cannot poll.
+const INVISIBLE_TID: u32 = 0;
 /// Maximum concurrent waits. Each blocks an application thread, so real counts are lower.
 const MAX_WAITS: usize = 65_536;
 /// For this long after a cancellation, new waits of the same thread are checked immediately,
@@ -49,7 +51,7 @@ const NON_FATAL_SIGNALS: u64 = bit(SIGCHLD)
     | bit(SIGURG)
     | bit(SIGWINCH);
 /// The `PF_EXITING` flag in `/proc/TID/stat` (`include/linux/sched.h`).
-const EXITING: u64 = 0x4;
+const PF_EXITING: u64 = 0x4;
 
 /// Returns the bit of a signal in the masks of `/proc/TID/status`.
 const fn bit(signal: i32) -> u64 {
@@ -60,9 +62,9 @@ const fn bit(signal: i32) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     /// No relevant signal is pending.
-    Wait,
+    KeepWaiting,
     /// One of [`TERMINATION_SIGNALS`] is pending and has a handler.
-    Handling,
+    HandlerPending,
     /// The thread is exiting normally.
     Exiting,
     /// A fatal signal is pending or has already killed the thread.
@@ -108,9 +110,9 @@ impl Signals {
         if self.pending & KILL != 0 || fatal != 0 {
             Verdict::Terminating
         } else if deliverable & self.caught & TERMINATION_SIGNALS != 0 {
-            Verdict::Handling
+            Verdict::HandlerPending
         } else {
-            Verdict::Wait
+            Verdict::KeepWaiting
         }
     }
 }
@@ -131,12 +133,12 @@ impl Exit {
         /// The bits of an exit code that hold the fatal signal (wait(2)).
         const SIGNAL_MASK: u64 = 0x7f;
 
-        // The second field is the command name, which may contain any character. The third follows
-        // it.
+        // Fields are numbered from 1, as in proc(5). The second is the command name in parentheses,
+        // which may contain any character, so counting starts after it, at the third.
         let (_, after_name) = stat.rsplit_once(") ")?;
         let field = |number: usize| after_name.split_ascii_whitespace().nth(number - 3);
         let flags: u64 = field(FLAGS_FIELD)?.parse().ok()?;
-        if flags & EXITING == 0 {
+        if flags & PF_EXITING == 0 {
             return None;
         }
 
@@ -147,10 +149,10 @@ impl Exit {
 }
 
 /// Reads the signal state of thread `tid` from `/proc`.
-fn probe(tid: u32) -> Verdict {
+fn read_verdict(tid: u32) -> Verdict {
     // The thread is gone, but the process that issued the request may still need the reply.
     let Ok(status) = fs::read_to_string(format!("/proc/{tid}/status")) else {
-        return Verdict::Wait;
+        return Verdict::KeepWaiting;
     };
     let stat = fs::read_to_string(format!("/proc/{tid}/stat")).unwrap_or_default();
     Signals::parse(&status).verdict(Exit::parse(&stat))
@@ -168,7 +170,9 @@ struct WaitEntry {
 impl WaitEntry {
     /// Returns whether the caller is visible and has waited long enough to be polled.
     fn is_due(&self) -> bool {
-        self.tid != 0 && self.since.elapsed() >= MIN_WAIT_AGE && !self.cancel.is_cancelled()
+        self.tid != INVISIBLE_TID
+            && self.since.elapsed() >= MIN_WAIT_AGE
+            && !self.cancel.is_cancelled()
     }
 }
 
@@ -184,7 +188,7 @@ struct State {
     /// The key of the next entry in `waits`.
     next_id: u64,
     /// When a wait of each thread was last cancelled. Entries expire after [`DYING_WINDOW`].
-    dying: HashMap<u32, Instant>,
+    last_cancelled: HashMap<u32, Instant>,
     /// The watcher has no waits to poll and sleeps until notified.
     idle: bool,
     #[cfg(test)]
@@ -255,8 +259,10 @@ impl Callers {
         }
 
         let now = Instant::now();
-        let dying =
-            state.dying.get(&tid).is_some_and(|cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
+        let was_recently_cancelled = state
+            .last_cancelled
+            .get(&tid)
+            .is_some_and(|cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
         let id = state.next_id;
         state.next_id += 1;
         state
@@ -270,7 +276,10 @@ impl Callers {
         }
         drop(state);
 
-        if dying && tid != 0 && matches!(probe(tid), Verdict::Terminating | Verdict::Exiting) {
+        if was_recently_cancelled
+            && tid != INVISIBLE_TID
+            && matches!(read_verdict(tid), Verdict::Terminating | Verdict::Exiting)
+        {
             cancel.cancel();
         }
         Some(Watched { shared: Arc::clone(&self.shared), id, cancel })
@@ -289,12 +298,12 @@ impl Shared {
         while let Some(due) = self.await_due_waits() {
             let start = Instant::now();
             for DueWait { id, tid } in due {
-                self.apply_verdict(id, tid, probe(tid));
+                self.apply_verdict(id, tid, read_verdict(tid));
             }
 
             let poll_time = start.elapsed();
             let mut state = self.state.lock();
-            state.dying.retain(|_, cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
+            state.last_cancelled.retain(|_, cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
             if !state.ended {
                 self.wake.wait_for(&mut state, POLL_INTERVAL.max(poll_time));
             }
@@ -328,11 +337,11 @@ impl Shared {
         let mut state = self.state.lock();
         let Some(entry) = state.waits.get_mut(&id) else { return };
         let should_cancel = match verdict {
-            Verdict::Wait => {
+            Verdict::KeepWaiting => {
                 entry.signalled_at = None;
                 false
             }
-            Verdict::Handling => {
+            Verdict::HandlerPending => {
                 entry.signalled_at.get_or_insert_with(Instant::now).elapsed()
                     >= HANDLED_SIGNAL_GRACE
             }
@@ -342,7 +351,7 @@ impl Shared {
 
         if should_cancel {
             entry.cancel.cancel();
-            state.dying.insert(tid, Instant::now());
+            state.last_cancelled.insert(tid, Instant::now());
         }
     }
 }
@@ -363,17 +372,17 @@ mod tests {
         let stop = bit(19);
         let term = bit(15);
         let cases = [
-            (signals(0, 0, 0, 0), Verdict::Wait),
+            (signals(0, 0, 0, 0), Verdict::KeepWaiting),
             (signals(KILL, u64::MAX, 0, 0), Verdict::Terminating),
             (signals(int, 0, 0, 0), Verdict::Terminating),
-            (signals(int, int, 0, 0), Verdict::Wait),
-            (signals(int, 0, int, 0), Verdict::Wait),
-            (signals(int, 0, 0, int), Verdict::Handling),
-            (signals(term, 0, 0, term), Verdict::Handling),
+            (signals(int, int, 0, 0), Verdict::KeepWaiting),
+            (signals(int, 0, int, 0), Verdict::KeepWaiting),
+            (signals(int, 0, 0, int), Verdict::HandlerPending),
+            (signals(term, 0, 0, term), Verdict::HandlerPending),
             // Databases receive these routinely.
-            (signals(usr1 | chld, 0, 0, usr1 | chld), Verdict::Wait),
+            (signals(usr1 | chld, 0, 0, usr1 | chld), Verdict::KeepWaiting),
             (signals(usr1, 0, 0, 0), Verdict::Terminating),
-            (signals(chld | stop, 0, 0, 0), Verdict::Wait),
+            (signals(chld | stop, 0, 0, 0), Verdict::KeepWaiting),
         ];
 
         for (given, wanted) in cases {
@@ -391,7 +400,7 @@ mod tests {
 
         // The current thread is running and has no pending signal.
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
-        assert_eq!(probe(tid), Verdict::Wait);
+        assert_eq!(read_verdict(tid), Verdict::KeepWaiting);
 
         let stat = |flags: u64, code: u64| {
             let rest: Vec<String> = (0..42).map(|n| n.to_string()).collect();

@@ -191,8 +191,10 @@ mod armed {
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    /// The crash point that `CAIRN_CRASH_AT` selects.
     struct Armed {
         name: String,
+        /// Counts down on each visit. The visit that finds it at 1 kills the process.
         hits_left: AtomicU64,
     }
 

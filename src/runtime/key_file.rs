@@ -65,7 +65,8 @@ struct ContentLine<'a> {
 /// Returns the content lines of `section`. Lines before the first header belong to the default
 /// section, or to any section if there are no headers.
 fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>>, KeyFileError> {
-    let mut leading = Vec::new();
+    let mut before_headers = Vec::new();
+    // `None` until a header of `section` is found.
     let mut selected = None::<Vec<_>>;
     // `None` until the first header.
     let mut is_in_section = None;
@@ -73,28 +74,28 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>
         if let Some(header) = line.strip_prefix('[') {
             let name = section_name(header)
                 .ok_or(KeyFileError::Line(number, "a section header must be [NAME]"))?;
-            let matches =
+            let is_wanted =
                 name == section || section == DEFAULT_SECTION && name.eq_ignore_ascii_case(section);
-            if matches {
+            if is_wanted {
                 selected.get_or_insert_default();
             }
 
-            is_in_section = Some(matches);
+            is_in_section = Some(is_wanted);
             continue;
         }
 
         match (is_in_section, &mut selected) {
-            (None, _) => leading.push(ContentLine { number, line }),
+            (None, _) => before_headers.push(ContentLine { number, line }),
             (Some(true), Some(lines)) => lines.push(ContentLine { number, line }),
             _ => {}
         }
     }
 
-    let leading_applies =
-        is_in_section.is_none() || section == DEFAULT_SECTION && !leading.is_empty();
+    let use_lines_before_headers =
+        is_in_section.is_none() || section == DEFAULT_SECTION && !before_headers.is_empty();
     match selected {
         Some(lines) => Ok(lines),
-        None if leading_applies => Ok(leading),
+        None if use_lines_before_headers => Ok(before_headers),
         None => Err(KeyFileError::NoSection(section.to_owned())),
     }
 }
@@ -102,26 +103,28 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>
 /// Returns the name in a section header, given the text after its `[`. Returns `None` if the header
 /// is malformed.
 fn section_name(header: &str) -> Option<&str> {
-    let (name, _) = header.split_once(']').filter(|(_, rest)| is_trailer(rest))?;
+    let (name, _) = header.split_once(']').filter(|(_, rest)| is_blank_or_comment(rest))?;
     // AWS `config` files have `[profile NAME]`, `credentials` files `[NAME]`.
     Some(after_word(name.trim(), "profile").unwrap_or(name.trim()))
 }
 
-/// Returns what follows `word`, in any case, and the whitespace after it.
+/// If `text` starts with `word`, in upper or lower case, and then whitespace, returns the rest.
 fn after_word<'a>(text: &'a str, word: &str) -> Option<&'a str> {
     let (first, rest) = text.split_once(char::is_whitespace)?;
     first.eq_ignore_ascii_case(word).then(|| rest.trim_start())
 }
 
-/// Whether `rest` is only a statement terminator or a comment.
-fn is_trailer(rest: &str) -> bool {
+/// Returns whether the `rest` of a line can be ignored: it is empty, a final `;`, or a comment. A
+/// `;` starts a comment in an INI file, but in a shell another assignment may follow it.
+fn is_blank_or_comment(rest: &str) -> bool {
     let rest = rest.trim_start();
-    let is_statement = rest.starts_with(';') && rest.contains('=') && !rest.contains('#');
-    rest.is_empty() || rest.starts_with(['#', ';']) && !is_statement
+    let has_second_assignment = rest.starts_with(';') && rest.contains('=') && !rest.contains('#');
+    rest.is_empty() || rest.starts_with(['#', ';']) && !has_second_assignment
 }
 
-/// Removes the command that sets a variable in `sh`, `cmd` or PowerShell.
-fn without_command(line: &str) -> Option<&str> {
+/// Removes the command that sets a variable in `sh`, `cmd` or PowerShell. Returns `None` if the
+/// line starts with no such command.
+fn strip_set_command(line: &str) -> Option<&str> {
     const POWERSHELL_PREFIX: &str = "$env:";
 
     let powershell = line
@@ -139,7 +142,7 @@ pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
     for (open, close) in QUOTES {
         if let Some(rest) = text.strip_prefix(open) {
             let (inside, rest) = rest.split_once(close).ok_or("the closing quote is missing")?;
-            return if is_trailer(rest) {
+            return if is_blank_or_comment(rest) {
                 Ok(inside)
             } else {
                 Err("text follows the closing quote")
@@ -147,14 +150,22 @@ pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
         }
     }
 
-    // A password may contain spaces, so there the comment mark must stand alone.
+    Ok(strip_comment(text))
+}
+
+/// Removes a trailing comment from an unquoted value.
+fn strip_comment(text: &str) -> &str {
+    // The password in `basic:USER:PASSWORD` may contain spaces and comment marks. There, only a `#`
+    // that stands alone starts a comment.
     let is_password = text.to_ascii_lowercase().contains("basic:");
-    let comment = text.match_indices(['#', ';']).find(|(position, mark)| {
-        let stands_alone = text[position + 1..].chars().next().is_none_or(char::is_whitespace);
-        text[..*position].ends_with(char::is_whitespace)
-            && (!is_password || stands_alone && *mark == "#")
-    });
-    Ok(comment.map_or(text, |(position, _)| text[..position].trim_end()))
+    for (position, mark) in text.match_indices(['#', ';']) {
+        let before = &text[..position];
+        let ends_word = text[position + 1..].chars().next().is_none_or(char::is_whitespace);
+        if before.ends_with(char::is_whitespace) && (!is_password || ends_word && mark == "#") {
+            return before.trim_end();
+        }
+    }
+    text
 }
 
 /// Like [`value`], for the right side of an assignment, which may end in `;`.
@@ -169,22 +180,28 @@ fn assigned_value(text: &str) -> Result<&str, &'static str> {
     Ok(if is_quoted { value } else { value.strip_suffix(';').unwrap_or(value).trim_end() })
 }
 
+/// Returns whether a lower-case `word` names a variable of a cloud provider. Only those are checked
+/// strictly, because the file may also hold the settings of other tools.
+fn is_provider_key(word: &str) -> bool {
+    word.starts_with("aws_") || word.starts_with("azure_")
+}
+
 /// Parses the `NAME=VALUE` lines of `section`. Names become lower case, and an empty value counts
 /// as unset. As in a shell, the last assignment to a name applies.
 pub(super) fn named(text: &str, section: &str) -> Result<BTreeMap<String, Secret>, KeyFileError> {
     let mut found = BTreeMap::new();
     for ContentLine { number, line } in section_lines(text, section)? {
         let fail = |cause| KeyFileError::Line(number, cause);
-        let assignment = without_command(line).unwrap_or(line).split_once('=');
+        let assignment = strip_set_command(line).unwrap_or(line).split_once('=');
         let (name, text) = assignment.ok_or(fail("write NAME=VALUE"))?;
         let name = name.trim().to_ascii_lowercase();
-        let is_provider_key = |word: &str| word.starts_with("aws_") || word.starts_with("azure_");
         let value = match assigned_value(text) {
             // Settings of other tools, such as `credential_process`, have their own quoting.
             Err(_) if !is_provider_key(&name) => text.trim(),
             value => value.map_err(fail)?,
         };
 
+        // Refuse two assignments on one line, of which the second would become part of the value.
         let lower = value.to_ascii_lowercase();
         let mut later_words = lower.split([' ', '\t', ';']).skip(1);
         if is_provider_key(&name) && later_words.any(is_provider_key) {
@@ -214,7 +231,7 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
 
     let ContentLine { number, line } = token_line(text)?;
     let fail = |cause| KeyFileError::Line(number, cause);
-    let command = without_command(line);
+    let command = strip_set_command(line);
     // Base64 tokens contain `=` too, so only a plausible name makes the line an assignment.
     let assignment = command.unwrap_or(line).split_once('=').filter(|(name, text)| {
         command.is_some() || is_token_name(name) && !text.trim_matches('=').is_empty()

@@ -1,11 +1,16 @@
 //! The workers that execute the tasks of the per-backend queues.
 //!
-//! A task uploads, repairs, verifies or releases one replica of a *pin*, which is a file's content.
+//! A *pin* is a file's content: a DAG of blocks, identified by its root CID. A task uploads,
+//! repairs, verifies or releases one replica of a pin. To *release* a replica is to stop keeping
+//! it. Each pin that needs work has a *queue row* in the metadata, so the work outlives a crash.
 //!
 //! Each backend has a few worker threads for its own queue, so a slow backend delays only its own
 //! replicas. The local store has workers too, which download files that exist only on backends. A
-//! worker records a batch in one transaction. A crash before that repeats the batch, which then
-//! finds its blocks already stored.
+//! worker records the outcomes of a batch of tasks in one transaction. A crash before that repeats
+//! the batch, which then finds its blocks already stored.
+//!
+//! A *location* is a backend or the local store. The `down` token that goes with a backend is
+//! cancelled when the backend goes down, which ends the calls to it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -58,13 +63,15 @@ pub(in crate::replication) enum UploadClass {
 }
 
 /// A worker's slot in its backend's pool, freed on drop.
-pub(super) struct Slot {
+pub(super) struct WorkerSlot {
+    /// The location whose queue the worker serves.
     pub(super) id: BackendId,
+    /// The worker's index within the pool, or [`EXPRESS_WORKER`].
     pub(super) number: usize,
     pub(super) slots: Arc<WorkerSlots>,
 }
 
-impl Drop for Slot {
+impl Drop for WorkerSlot {
     fn drop(&mut self) {
         if let Some(running) = self.slots.lock().get_mut(&self.id) {
             running.remove(&self.number);
@@ -72,7 +79,7 @@ impl Drop for Slot {
     }
 }
 
-/// Gives tasks back to the queue, also when a worker panics.
+/// Tells the queue on drop that the worker has finished with these pins, even if it has panicked.
 struct TaskGuard<'c> {
     shared: &'c Shared,
     id: &'c BackendId,
@@ -81,14 +88,15 @@ struct TaskGuard<'c> {
 
 impl Drop for TaskGuard<'_> {
     fn drop(&mut self) {
-        if self.shared.machine.finished(self.id, &self.roots) {
+        let needs_replanning = self.shared.machine.finished(self.id, &self.roots);
+        if needs_replanning {
             self.shared.scheduler.notify();
         }
     }
 }
 
 /// Takes the next tasks from a backend's queue. Returns none after a timeout or on shutdown.
-fn next_tasks(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
+fn next_tasks(shared: &Shared, slot: &WorkerSlot, notifier: &Notifier) -> Vec<Task> {
     let generation = notifier.generation();
     let timeout = match shared.machine.take(&slot.id, slot.number) {
         Taken::Tasks(tasks) => {
@@ -111,7 +119,7 @@ fn next_tasks(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
 }
 
 /// Runs a worker until the volume closes or its backend is removed.
-pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
+pub(super) fn run_worker(shared: &Arc<Shared>, slot: &WorkerSlot) {
     let id = &slot.id;
     let notifier = shared.workers.of(&slot.id);
     let is_express = slot.number == EXPRESS_WORKER;
@@ -124,6 +132,7 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
         let start = Instant::now();
         let outcomes = run_tasks(shared, id, first.job, &tasks, class);
 
+        // Update the queue's estimate of the backend's throughput.
         if !is_express && !matches!(first.job, Job::Release | Job::Audit) {
             let bytes = succeeded_bytes(&tasks, &outcomes);
             if bytes > 0 {
@@ -160,11 +169,11 @@ fn run_tasks(
     class: UploadClass,
 ) -> Vec<(Cid, Outcome)> {
     match job {
-        Job::Release => release(shared, id, tasks),
+        Job::Release => release_replicas(shared, id, tasks),
         Job::Verify | Job::Audit if id.is_local() => verify_local(shared, tasks),
         Job::Send | Job::Repair if id.is_local() => fetch_local(shared, tasks),
         Job::Verify | Job::Audit => match shared.registry.get_with_cancel(id) {
-            Some((backend, down)) => verify(shared, id, &backend, down, tasks),
+            Some((backend, down)) => verify_remote(shared, id, &backend, down, tasks),
             None => Vec::new(),
         },
         Job::Send | Job::Repair => match shared.registry.get_with_cancel(id) {
@@ -174,8 +183,9 @@ fn run_tasks(
     }
 }
 
-/// Schedules the retries of pins that a worker has just finished with. Recording the results
-/// scheduled them too, but a scan in between skips busy pins and consumes their wake-up.
+/// Submits the pins whose queue row lists failed attempts, so that their retries are scheduled.
+/// Recording the outcomes has submitted them once already. But the scheduler skips a pin that a
+/// worker still holds, so that submission may have had no effect.
 fn resubmit_failed(shared: &Shared, outcomes: &[(Cid, Outcome)]) {
     for (root, _) in outcomes {
         match shared.namespace.queue_row(root) {
@@ -197,10 +207,10 @@ fn succeeded_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
     tasks.iter().filter(|task| succeeded.contains(&task.root)).map(|task| task.bytes).sum()
 }
 
-/// Verifies replicas that other work is waiting for. If a replica known to be bad is still bad, a
-/// repair is attempted although no good replica is known: the cache may hold the blocks, or several
-/// damaged replicas may together be complete.
-fn verify(
+/// Verifies the replicas on a backend, in full or, for an audit, by a sample. If a replica known to
+/// be bad is still bad, a repair is attempted although no good replica is known: the cache may hold
+/// the blocks, or several damaged replicas may together be complete.
+fn verify_remote(
     shared: &Shared,
     id: &BackendId,
     backend: &Arc<dyn Backend>,
@@ -235,29 +245,33 @@ fn verify(
             }
         };
 
-        let has_space = || {
-            shared.registry.locations().get(id).is_some_and(|location| location.takes(task.bytes))
-        };
-        if matches!(outcome, Outcome::Bad(_))
-            && matches!(before.state, CopyState::Corrupt | CopyState::Lost)
-            && has_space()
-        {
-            let repair_task = Task { job: Job::Repair, ..*task };
-            let repaired = send(shared, id, down.clone(), &[repair_task], UploadClass::Regular);
-            if let Some((_, stored @ Outcome::Stored(..))) = repaired.into_iter().next() {
-                outcomes.push((task.root, stored));
-                continue;
-            }
-        }
-        outcomes.push((task.root, outcome));
+        let is_still_bad = matches!(outcome, Outcome::Bad(_))
+            && matches!(before.state, CopyState::Corrupt | CopyState::Lost);
+        let repaired = if is_still_bad { try_repair(shared, id, &down, task) } else { None };
+        outcomes.push((task.root, repaired.unwrap_or(outcome)));
     }
 
     outcomes
 }
 
+/// Repairs the replica of `task` if the backend can accept its data. Returns the outcome only if
+/// the repair has succeeded.
+fn try_repair(shared: &Shared, id: &BackendId, down: &Cancel, task: &Task) -> Option<Outcome> {
+    let accepts_data =
+        shared.registry.locations().get(id).is_some_and(|location| location.takes(task.bytes));
+    if !accepts_data {
+        return None;
+    }
+
+    let repair_task = Task { job: Job::Repair, ..*task };
+    let outcomes = send(shared, id, down.clone(), &[repair_task], UploadClass::Regular);
+    let (_, outcome) = outcomes.into_iter().next()?;
+    matches!(outcome, Outcome::Stored(..)).then_some(outcome)
+}
+
 /// Confirms that the remaining replicas exist before releasing one. Deletes nothing; the backend's
 /// garbage collection removes a released replica.
-fn release(shared: &Shared, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
+fn release_replicas(shared: &Shared, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
     let mut confirmed = match confirm(shared, id, &roots) {
         Ok(confirmed) => confirmed,
@@ -278,6 +292,7 @@ pub(crate) fn confirm(
     id: &BackendId,
     roots: &[Cid],
 ) -> Result<HashMap<Cid, Vec<BackendId>>, ReplicationError> {
+    // Group the roots by witness: a location whose replica can justify releasing another one.
     let mut to_confirm: BTreeMap<BackendId, Vec<Cid>> = BTreeMap::new();
     {
         let locations = shared.registry.locations();
@@ -296,25 +311,33 @@ pub(crate) fn confirm(
 
     let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
     for (witness, roots) in to_confirm {
-        let mut has_root = Vec::new();
-        if witness.is_local() {
-            for root in &roots {
-                has_root.push(shared.fetcher.here(root)?.is_some());
-            }
-        } else if let Some((backend, down)) = shared.registry.get_with_cancel(&witness) {
-            // A backend that does not respond confirms nothing.
-            let presences =
-                shared.calls.until(down).wait(backend.presence(&roots)).unwrap_or_default();
-            has_root
-                .extend(presences.iter().map(|presence| matches!(presence, Presence::Present(_))));
-        }
-
+        let has_root = query_root_blocks(shared, &witness, &roots)?;
         for (root, _) in roots.iter().zip(has_root).filter(|(_, has_root)| *has_root) {
             confirmed.entry(*root).or_default().push(witness.clone());
         }
     }
 
     Ok(confirmed)
+}
+
+/// Returns whether the location `id` has each of `roots`. The result is empty for a backend that is
+/// down or does not respond, which therefore confirms nothing.
+fn query_root_blocks(
+    shared: &Shared,
+    id: &BackendId,
+    roots: &[Cid],
+) -> Result<Vec<bool>, ReplicationError> {
+    let mut has_root = Vec::new();
+    if id.is_local() {
+        for root in roots {
+            has_root.push(shared.fetcher.here(root)?.is_some());
+        }
+    } else if let Some((backend, down)) = shared.registry.get_with_cancel(id) {
+        let presences = shared.calls.until(down).wait(backend.presence(roots)).unwrap_or_default();
+        has_root.extend(presences.iter().map(|presence| matches!(presence, Presence::Present(_))));
+    }
+
+    Ok(has_root)
 }
 
 /// Verifies local replicas from disk, and downloads those that are missing.
@@ -368,30 +391,34 @@ fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
 
 /// The failure of one pin's upload.
 #[derive(Debug, Default)]
-struct Failure {
+struct UploadFailure {
     reason: String,
     /// The backend's error, if the backend caused the failure.
     backend_error: Option<BackendError>,
     /// Whether a shutdown interrupted the upload, so that its result is unknown.
-    stopped: bool,
+    is_interrupted: bool,
 }
 
-impl From<ReplicationError> for Failure {
+impl From<ReplicationError> for UploadFailure {
     fn from(error: ReplicationError) -> Self {
         let reason = error.to_string();
         match error {
-            ReplicationError::ShuttingDown => Self { reason, stopped: true, backend_error: None },
+            ReplicationError::ShuttingDown => {
+                Self { reason, is_interrupted: true, backend_error: None }
+            }
             ReplicationError::Backend(error) => {
-                Self { reason, backend_error: Some(error), stopped: false }
+                Self { reason, backend_error: Some(error), is_interrupted: false }
             }
             _ => Self { reason, ..Self::default() },
         }
     }
 }
 
-/// Returns whether the blocks that the upload of `root` has skipped are part of the file's latest
-/// earlier content on the backend, and that is verified.
-fn are_skipped_verified(
+/// Returns whether the blocks that the upload of `root` has skipped, because the backend had them,
+/// need no verification. That is so if they all belong to the newest earlier version of the file
+/// that has a replica on this backend, and that replica is verified and not due for its periodic
+/// check.
+fn are_skipped_blocks_verified(
     shared: &Shared,
     id: &BackendId,
     root: &Cid,
@@ -405,7 +432,7 @@ fn are_skipped_verified(
     for ancestor in shared.evidence.ancestors(root) {
         let copies = shared.namespace.content(&ancestor)?.map(|record| record.copies);
         if let Some(copy) = copies.into_iter().flatten().find(|copy| copy.backend == *id) {
-            // A download would cost more than the verification that it saves.
+            // Read only local nodes. A download would cost more than the verification it saves.
             let load = |node: &Cid| shared.fetcher.here(node).ok().flatten();
             return Ok(matches!(locations.standing(&copy), Some((_, Standing::Good)))
                 && copy.state == CopyState::Verified
@@ -432,15 +459,19 @@ pub(in crate::replication) fn send(
     }
 
     let calls = shared.calls.until(down);
-    let gate = shared.voter_space.gate(id);
-    let results = send_batch(shared, id, &backend, &calls, gate.clone(), tasks);
+    let space_gate = shared.voter_space.gate(id);
+    let results = upload_tasks(shared, id, &backend, &calls, space_gate.clone(), tasks);
+
+    // A new replica counts as verified if the backend hashes what it stores, or if it confirms the
+    // checksums of the uploaded blocks and the skipped blocks are verified already. Any other
+    // replica is only *claimed* to be stored until it is read back.
     let trusts_checksums =
         || shared.registry.spec_of(id).is_some_and(|spec| !spec.reads_everything_back());
     let is_verified = |root: &Cid, skipped| {
         let has_checksums = backend.confirms_checksums() && trusts_checksums();
         backend.capabilities().verifies
             // If that cannot be determined, the replica is read back.
-            || (has_checksums && are_skipped_verified(shared, id, root, skipped).unwrap_or(false))
+            || (has_checksums && are_skipped_blocks_verified(shared, id, root, skipped).unwrap_or(false))
     };
 
     let mut outcomes = Vec::new();
@@ -459,11 +490,12 @@ pub(in crate::replication) fn send(
                 }
             }
             // The outcome is unknown, so the queue row stays unchanged.
-            Err(failure) if failure.stopped => continue,
+            Err(failure) if failure.is_interrupted => continue,
             Err(failure) => {
                 telemetry::metrics().replication_rounds_failed.inc();
+                // A refusal by the space gate says nothing about the backend's health.
                 if let Some(error) = failure.backend_error
-                    && !gate.as_ref().is_some_and(|gate| gate.is_source_of(&error))
+                    && !space_gate.as_ref().is_some_and(|gate| gate.is_source_of(&error))
                 {
                     has_backend_failed = true;
                     shared.registry.failed(id, &error);
@@ -482,65 +514,70 @@ pub(in crate::replication) fn send(
 
 /// Uploads the tasks in as few puts as possible. If that fails for a reason that may be specific to
 /// one pin, each is retried separately.
-fn send_batch(
+fn upload_tasks(
     shared: &Shared,
     id: &BackendId,
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
-    gate: Option<SpaceGate>,
+    space_gate: Option<SpaceGate>,
     tasks: &[Task],
-) -> Vec<Result<Skipped, Failure>> {
+) -> Vec<Result<Skipped, UploadFailure>> {
     // A backend that reads leaves only as it uploads them needs no extra memory for a large file.
     let is_large_upload =
         tasks.iter().any(|task| task.bytes > BATCH_BYTES as u64) && backend.leaves_from().is_none();
     let memory = shared.worker_memory(is_large_upload);
     let BatchLimits { in_flight, batch_bytes } = BatchLimits::new(backend.as_ref(), memory.bytes);
-    let age = shared.machine.options().dedup_proof;
+
     let nodes = BackendNodes {
         id,
         backend,
         complete: &shared.complete_nodes,
         evidence: &shared.evidence,
-        age,
+        age: shared.machine.options().dedup_proof,
     };
 
-    // The cache in `nodes` belongs to one handle, so only the sender gets the wrapped one.
-    let gated: Arc<dyn Backend> = match gate {
+    // The cache of complete subtrees in `nodes` is valid only for the backend handle that filled
+    // it. So `nodes` keeps the plain handle, and only the sender gets the one behind the gate.
+    let gated: Arc<dyn Backend> = match space_gate {
         Some(gate) => Arc::new(Wrapped::new(Arc::clone(backend), gate)),
         None => Arc::clone(backend),
     };
 
-    let sender = || Sender::new(&gated, calls, &shared.fetcher, &nodes, in_flight, batch_bytes);
-    let send_alone = |task: &Task| -> Result<Skipped, Failure> {
-        let mut sender = sender();
+    let new_sender = || Sender::new(&gated, calls, &shared.fetcher, &nodes, in_flight, batch_bytes);
+    let upload_alone = |task: &Task| -> Result<Skipped, UploadFailure> {
+        let mut sender = new_sender();
         let result = match task.job {
             Job::Repair => sender.repair(&task.root).map(|()| {
                 telemetry::metrics().replication_repairs.inc();
                 Skipped::default()
             }),
             Job::Send | Job::Verify | Job::Audit | Job::Release => {
-                sender.add(&task.root).and_then(|skipped| sender.finish().map(|()| skipped))
+                sender.add_content(&task.root).and_then(|skipped| sender.finish().map(|()| skipped))
             }
         };
-        result.map_err(|error| Failure::from(sender.take_read_error().unwrap_or(error)))
+        result.map_err(|error| UploadFailure::from(sender.take_read_error().unwrap_or(error)))
     };
     if tasks.len() == 1 || tasks.iter().any(|task| task.job == Job::Repair) {
-        return tasks.iter().map(send_alone).collect();
+        return tasks.iter().map(upload_alone).collect();
     }
 
-    let mut together = sender();
-    match send_together(&mut together, tasks) {
+    let mut shared_sender = new_sender();
+    match upload_together(&mut shared_sender, tasks) {
         Ok(results) => results,
         Err(ReplicationError::Backend(error)) if may_be_content_specific(error.kind) => {
-            tasks.iter().map(send_alone).collect()
+            tasks.iter().map(upload_alone).collect()
         }
         Err(error) => {
             // Count one failure against the backend, however many pins the call covered.
-            let Failure { reason, mut backend_error, stopped } = error.into();
+            let UploadFailure { reason, mut backend_error, is_interrupted } = error.into();
             let mut results = Vec::new();
             for _ in tasks {
                 let backend_error = backend_error.take();
-                results.push(Err(Failure { reason: reason.clone(), backend_error, stopped }));
+                results.push(Err(UploadFailure {
+                    reason: reason.clone(),
+                    backend_error,
+                    is_interrupted,
+                }));
             }
             results
         }
@@ -549,13 +586,13 @@ fn send_batch(
 
 /// Uploads all tasks through one sender, and returns the result of each. Fails as a whole if a
 /// backend call fails, because that also fails everything else in flight.
-fn send_together(
+fn upload_together(
     sender: &mut Sender<'_>,
     tasks: &[Task],
-) -> Result<Vec<Result<Skipped, Failure>>, ReplicationError> {
+) -> Result<Vec<Result<Skipped, UploadFailure>>, ReplicationError> {
     let mut results = Vec::new();
     for task in tasks {
-        match sender.add(&task.root) {
+        match sender.add_content(&task.root) {
             Ok(skipped) => results.push(Ok(skipped)),
             Err(
                 error @ (ReplicationError::Backend(_)

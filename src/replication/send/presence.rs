@@ -1,5 +1,7 @@
-//! Finds out which blocks of a DAG a backend already has, a batch ahead of the walk that uploads
-//! it.
+//! Finds out which blocks of a DAG a backend already has, so that an upload can skip them.
+//!
+//! The upload walks the DAG and asks about one block at a time. To save round trips, each query to
+//! the backend also covers the blocks that the walk will visit next.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -52,6 +54,7 @@ impl<'q> PresenceQueries<'q> {
             return Ok(is_present);
         }
 
+        // The root is nobody's child, for example, so `upcoming` may not list the block.
         let count = self.upcoming.len().min(PRESENCE_BATCH);
         let mut batch: Vec<Child> = self.upcoming.drain(..count).collect();
         if !batch.iter().any(|child| child.cid == *id) {
@@ -69,7 +72,7 @@ impl<'q> PresenceQueries<'q> {
         let batch: Vec<Child> =
             batch.iter().filter(|child| distinct.insert(child.cid)).copied().collect();
 
-        for (child, presence) in batch.iter().zip(self.presences(&batch)?) {
+        for (child, presence) in batch.iter().zip(self.request_presences(&batch)?) {
             let is_present = matches!(presence, Presence::Present(len) if child.matches_len(len));
             self.results.insert(child.cid, is_present);
 
@@ -84,7 +87,9 @@ impl<'q> PresenceQueries<'q> {
         Ok(())
     }
 
-    fn presences(&self, batch: &[Child]) -> Result<Vec<Presence>> {
+    /// Returns the presence of each block of `batch`, in order. A leaf that is wrongly assumed to
+    /// be absent is merely uploaded again.
+    fn request_presences(&self, batch: &[Child]) -> Result<Vec<Presence>> {
         let request = |cids: &[Cid]| self.calls.wait(self.backend.presence_for_upload(cids));
         let cids: Vec<Cid> = batch.iter().map(|child| child.cid).collect();
         let are_all_lazy =

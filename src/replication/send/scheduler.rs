@@ -1,10 +1,13 @@
-//! The scheduler thread. It turns submitted roots and rows of the durable queue into tasks in the
-//! per-backend queues, and starts the workers that execute them.
+//! The scheduler thread, which plans replication work and starts the workers that execute it.
+//!
+//! Work comes from two sources: contents that other threads submit by their root CID, and the
+//! durable queue in the metadata, which lists the contents that still need work. On each tick, the
+//! replication state machine (`shared.machine`) turns both into tasks in the per-backend queues.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::executor::{Slot, WorkerSlots, work};
+use super::executor::{WorkerSlot, WorkerSlots, run_worker};
 use crate::backends::PlaceSettings;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::EXPRESS_WORKER;
@@ -21,18 +24,22 @@ const ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// Starts the scheduler.
 pub(crate) fn start(shared: &Arc<Shared>) -> Result<(), ReplicationError> {
     let shared = Arc::clone(shared);
-    Worker::new("cairn-plan").run(move || schedule(&shared))?;
+    Worker::new("cairn-plan").run(move || run_scheduler(&shared))?;
     Ok(())
 }
 
-fn schedule(shared: &Arc<Shared>) {
+/// Runs ticks until the replicator stops.
+fn run_scheduler(shared: &Arc<Shared>) {
     let slots = Arc::new(WorkerSlots::default());
     while !shared.is_stopped() {
+        // Read before the tick, so that a notification during it ends the wait below at once.
         let generation = shared.scheduler.generation();
         start_workers(shared, &slots);
         verify_suspects(shared);
         let has_more_work = match shared.machine.turn() {
             Ok(tick) => {
+                // A backend has become usable, or is now presumed lost. Either can change the
+                // result for a caller that waits for replicas.
                 if tick.back || !tick.given_up.is_empty() {
                     shared.waiters.notify_all();
                 }
@@ -59,7 +66,7 @@ fn schedule(shared: &Arc<Shared>) {
     }
 }
 
-/// Queues the verification of replicas in which a read found a fault.
+/// Queues the verification of *suspects*: replicas in which a read has found a fault.
 fn verify_suspects(shared: &Shared) {
     let mut locations = None;
     // The callback returns true once a suspect needs no further attention.
@@ -72,6 +79,7 @@ fn verify_suspects(shared: &Shared) {
             Some(_) => {}
         }
 
+        // Verify the replica only if its content is still in use and it is still recorded as good.
         match shared.namespace.content(root) {
             Ok(Some(record))
                 if record.refs > 0 && record.good_copies().any(|copy| copy.backend == *id) =>
@@ -98,11 +106,12 @@ fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
     queues.extend(shared.registry.settings());
     for (id, settings) in queues {
         let workers = settings.parallel.unwrap_or(default_workers);
+        // Apply the backend's current bandwidth limit and batching delay to its queue.
         shared.machine.queues().lock().limit(&id, &settings, shared.clock.now());
         for number in claim_free_slots(slots, &id, workers) {
-            let slot = Slot { id: id.clone(), number, slots: Arc::clone(slots) };
+            let slot = WorkerSlot { id: id.clone(), number, slots: Arc::clone(slots) };
             let shared = Arc::clone(shared);
-            if let Err(error) = Worker::new("cairn-send").run(move || work(&shared, &slot)) {
+            if let Err(error) = Worker::new("cairn-send").run(move || run_worker(&shared, &slot)) {
                 // Dropping the closure freed the slot, so the next tick retries.
                 tracing::error!(%error, backend = %id, "cannot start an upload worker; retrying");
             }

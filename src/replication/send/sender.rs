@@ -4,6 +4,10 @@
 //! read. A node joins a batch only after all earlier batches with its descendants are stored, and
 //! `put_many` preserves the order within a batch. A backend therefore never holds a node without
 //! its children, wherever the upload is interrupted.
+//!
+//! A *leaf* is a block of file data, and a *node* is a block that links to other blocks. A *put* is
+//! the upload of one batch. Some backends can read large leaves on demand during a put. Such *lazy*
+//! leaves are added to a batch by their CID and length only, so that they do not wait in memory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet, VecDeque};
@@ -27,8 +31,8 @@ use crate::replication::scrub::read_back::Found;
 use crate::runtime::progress::inherit_in_task;
 use crate::types::{Block, Cid, cid};
 
-/// Size of one upload batch, in bytes. Each worker has at most `in_flight` batches uploading and
-/// one being filled.
+/// Size of one upload batch, in bytes. Each worker has at most `max_in_flight` batches uploading
+/// and one being filled.
 pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
 /// Maximum blocks per batch for a backend that stores each block separately, and for one that packs
@@ -40,8 +44,8 @@ const PACKED_BLOCKS_PER_BATCH: usize = 1024;
 const MAX_REMEMBERED_BLOCKS: usize = 65_536;
 
 /// Limits, in count and in bytes, on one put of lazy leaves, which are read as they are uploaded.
-const LAZY_LEAVES: usize = 128;
-const LAZY_BYTES: u64 = 128 << 20;
+const MAX_LAZY_LEAVES_PER_PUT: usize = 128;
+const MAX_LAZY_BYTES_PER_PUT: u64 = 128 << 20;
 /// Maximum concurrent lazy puts. Each holds a few blocks in memory.
 const MAX_LAZY_PUTS: usize = 2;
 
@@ -49,36 +53,43 @@ const MAX_LAZY_PUTS: usize = 2;
 pub(crate) struct Sender<'s> {
     backend: &'s Arc<dyn Backend>,
     calls: &'s BackendCalls,
+    /// Reads the blocks to upload.
     fetcher: &'s Arc<Fetcher>,
+    /// What is known about the backend's blocks: its complete subtrees, and this session's uploads.
     nodes: &'s BackendNodes<'s>,
+    /// The batch that is being filled.
     batch: Vec<Block>,
     /// Lazy leaves and their lengths, uploaded before `batch`.
     lazy_leaves: Vec<(Cid, u64)>,
+    /// Supplies the data of the lazy leaves during a put.
     source: Arc<LocalLeaves>,
     /// The blocks already added to `batch` or `lazy_leaves`.
     added: HashSet<Cid>,
     /// The total size of `batch`.
-    bytes: usize,
-    /// The count and the size at which a batch is full.
-    batch_blocks: usize,
     batch_bytes: usize,
+    /// The count and the size at which a batch is full.
+    max_batch_blocks: usize,
+    max_batch_bytes: usize,
     /// The sequence number of `batch`.
-    number: u64,
+    batch_number: u64,
+    /// The running puts.
     in_flight: JoinSet<FinishedPut>,
     /// The sequence numbers of the batches in flight.
     in_flight_batches: BTreeSet<u64>,
     max_in_flight: usize,
     /// Nodes waiting for their children, in upload order.
-    waiting: VecDeque<PendingNode>,
+    waiting: VecDeque<WaitingNode>,
+    /// The total size of the data in `waiting`.
     waiting_bytes: usize,
     /// Whether `batch` contains a node taken from `waiting`.
     batch_has_node: bool,
-    /// Nodes whose subtree is not known to be stored yet, in upload order.
-    walked: VecDeque<WalkedNode>,
+    /// Nodes that have left `waiting`, but whose subtree is not known to be stored yet, in upload
+    /// order.
+    unconfirmed_nodes: VecDeque<UnconfirmedNode>,
 }
 
 /// A node whose subtree is complete once `last_batch` and all earlier batches are stored.
-struct WalkedNode {
+struct UnconfirmedNode {
     cid: Cid,
     last_batch: u64,
 }
@@ -107,7 +118,7 @@ impl Source for LocalLeaves {
 }
 
 /// A node that is uploaded once its descendants are stored.
-struct PendingNode {
+struct WaitingNode {
     /// The last batch that may contain a descendant.
     last_batch: u64,
     cid: Cid,
@@ -122,11 +133,11 @@ impl<'s> Sender<'s> {
         fetcher: &'s Arc<Fetcher>,
         nodes: &'s BackendNodes<'s>,
         max_in_flight: usize,
-        batch_bytes: usize,
+        max_batch_bytes: usize,
     ) -> Self {
         // A backend with one object per block syncs each, so concurrency helps more than batch
         // size. A backend with packs or batches stores each put as a unit.
-        let batch_blocks = match backend.capabilities().layout {
+        let max_batch_blocks = match backend.capabilities().layout {
             Layout::Blocks => SINGLE_BLOCKS_PER_BATCH,
             Layout::Packs | Layout::Batches => PACKED_BLOCKS_PER_BATCH,
         };
@@ -143,29 +154,33 @@ impl<'s> Sender<'s> {
                 failure: Mutex::default(),
             }),
             added: HashSet::new(),
-            bytes: 0,
-            batch_blocks,
-            batch_bytes,
-            number: 1,
+            batch_bytes: 0,
+            max_batch_blocks,
+            max_batch_bytes,
+            batch_number: 1,
             in_flight: JoinSet::new(),
             in_flight_batches: BTreeSet::new(),
             max_in_flight: max_in_flight.max(1),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             batch_has_node: false,
-            walked: VecDeque::new(),
+            unconfirmed_nodes: VecDeque::new(),
         }
     }
 
     /// Adds a DAG to the upload. It is durable only once [`Sender::finish`] succeeds. After an
     /// error, no node is uploaded without its children.
-    pub fn add(&mut self, root: &Cid) -> Result<Skipped> {
+    ///
+    /// Returns the blocks that were skipped as present, and that no recent upload by this session
+    /// vouches for.
+    pub fn add_content(&mut self, root: &Cid) -> Result<Skipped> {
+        // A CID that embeds its whole content needs no upload.
         if is_self_contained(root) {
             return Ok(Skipped::default());
         }
         if root.codec() == cid::RAW {
             let data = self.fetcher.block(root)?;
-            self.push(Block { cid: *root, data })?;
+            self.add_leaf(Block { cid: *root, data })?;
             return Ok(Skipped::default());
         }
         self.add_dag(root)
@@ -179,6 +194,8 @@ impl<'s> Sender<'s> {
         let nodes = self.nodes;
         // The nodes that the backend has, and below which the walk checks anyway.
         let present_nodes: RefCell<HashSet<Cid>> = RefCell::default();
+        // The walk's callbacks cannot return a `ReplicationError`, so `fail` saves it and stops the
+        // walk.
         let failure = RefCell::new(None);
         let fail = |error: ReplicationError| {
             *failure.borrow_mut() = Some(error);
@@ -189,23 +206,25 @@ impl<'s> Sender<'s> {
         let mut skipped = Skipped::default();
         let walked = walk_post_order(
             root,
+            // Decides whether the walk enters a block.
             &mut |id| {
                 let is_present = queries.borrow_mut().is_present(id).map_err(fail)?;
-                let descends = is_present && id.codec() != cid::RAW && !nodes.is_complete(id);
+                let must_descend = is_present && id.codec() != cid::RAW && !nodes.is_complete(id);
                 if !is_present {
                     nodes.evidence.note_upload(nodes.id, id, nodes.age);
-                } else if descends || id.codec() == cid::RAW {
+                } else if must_descend || id.codec() == cid::RAW {
                     nodes.evidence.note_skip(nodes.id, id, nodes.age, &mut skipped);
                 } else {
                     // This session may have uploaded the node without all of its descendants.
                     nodes.evidence.note_skipped_subtree(nodes.id, id, &mut skipped);
                 }
 
-                if descends {
+                if must_descend {
                     present_nodes.borrow_mut().insert(*id);
                 }
-                Ok(descends || !is_present)
+                Ok(must_descend || !is_present)
             },
+            // Loads a block. A lazy leaf is not read until its put.
             &mut |id| {
                 if queries.borrow().lazy_leaves.contains_key(id) {
                     return Ok(Bytes::new());
@@ -217,21 +236,22 @@ impl<'s> Sender<'s> {
                 }
                 Ok(data)
             },
+            // Adds a block to the upload, after all of its children.
             &mut |id, data| {
                 let mut sender = sender.borrow_mut();
                 if let Some(len) = queries.borrow_mut().lazy_leaves.remove(id) {
-                    return sender.push_lazy(*id, len).map_err(fail);
+                    return sender.add_lazy_leaf(*id, len).map_err(fail);
                 }
 
                 if present_nodes.borrow_mut().remove(id) {
-                    return sender.queue_node(id, None).map_err(fail);
+                    return sender.enqueue_node(id, None).map_err(fail);
                 }
 
-                // Some profiles encode leaves as nodes.
+                // Some DAG formats wrap each leaf in a node that has no children.
                 if id.codec() == cid::RAW || parse_node(id, data)?.children().is_empty() {
-                    sender.push(Block { cid: *id, data: data.clone() }).map_err(fail)
+                    sender.add_leaf(Block { cid: *id, data: data.clone() }).map_err(fail)
                 } else {
-                    sender.queue_node(id, Some(data.clone())).map_err(fail)
+                    sender.enqueue_node(id, Some(data.clone())).map_err(fail)
                 }
             },
         );
@@ -239,33 +259,37 @@ impl<'s> Sender<'s> {
     }
 
     /// Queues a node behind its descendants. `data` is `None` if the backend already has the node.
-    fn queue_node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<()> {
+    fn enqueue_node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<()> {
         if data.is_some() && !self.added.insert(*id) {
             return Ok(());
         }
 
         self.waiting_bytes += data.as_ref().map_or(0, Bytes::len);
-        self.waiting.push_back(PendingNode { last_batch: self.number, cid: *id, data });
-        self.release_nodes()?;
-        while self.waiting_bytes > self.batch_bytes {
-            self.flush()?;
-            self.drain()?;
-            self.release_nodes()?;
+        self.waiting.push_back(WaitingNode { last_batch: self.batch_number, cid: *id, data });
+        self.batch_ready_nodes()?;
+        // Bound the memory of the waiting nodes, by storing the children that they wait for.
+        while self.waiting_bytes > self.max_batch_bytes {
+            self.start_put()?;
+            self.wait_for_puts()?;
+            self.batch_ready_nodes()?;
         }
         Ok(())
     }
 
     /// Moves waiting nodes into the batch once their children are stored or precede them in it.
-    fn release_nodes(&mut self) -> Result<()> {
-        let is_due = |next: &PendingNode, in_flight_batches: &BTreeSet<u64>| {
+    fn batch_ready_nodes(&mut self) -> Result<()> {
+        let is_ready = |next: &WaitingNode, in_flight_batches: &BTreeSet<u64>| {
             in_flight_batches.first().is_none_or(|first| *first > next.last_batch)
         };
         while let Some(next) =
-            self.waiting.pop_front_if(|next| is_due(next, &self.in_flight_batches))
+            self.waiting.pop_front_if(|next| is_ready(next, &self.in_flight_batches))
         {
-            // A node that is already stored does not depend on an empty batch.
-            let last_batch = self.number - u64::from(next.data.is_none() && self.is_empty());
-            self.walked.push_back(WalkedNode { cid: next.cid, last_batch });
+            // The subtree is complete once the current batch is stored. But if the backend has the
+            // node already and that batch is empty, only the earlier batches matter.
+            let needs_current_batch = next.data.is_some() || !self.is_batch_empty();
+            let last_batch =
+                if needs_current_batch { self.batch_number } else { self.batch_number - 1 };
+            self.unconfirmed_nodes.push_back(UnconfirmedNode { cid: next.cid, last_batch });
             if let Some(data) = next.data {
                 debug_assert!(self.waiting_bytes >= data.len(), "a waiting node was not counted");
                 self.waiting_bytes -= data.len();
@@ -280,9 +304,12 @@ impl<'s> Sender<'s> {
 
     /// Records complete subtrees as soon as they are durable, so that a retry resumes from there.
     fn record_complete_subtrees(&mut self) {
-        let first_unstored_batch = self.in_flight_batches.first().copied().unwrap_or(self.number);
-        let complete = self.walked.partition_point(|node| node.last_batch < first_unstored_batch);
-        let nodes: Vec<Cid> = self.walked.drain(..complete).map(|node| node.cid).collect();
+        let first_unstored_batch =
+            self.in_flight_batches.first().copied().unwrap_or(self.batch_number);
+        let complete =
+            self.unconfirmed_nodes.partition_point(|node| node.last_batch < first_unstored_batch);
+        let nodes: Vec<Cid> =
+            self.unconfirmed_nodes.drain(..complete).map(|node| node.cid).collect();
         self.nodes.note(&nodes);
     }
 
@@ -294,37 +321,40 @@ impl<'s> Sender<'s> {
         self.added.insert(*id)
     }
 
-    fn push(&mut self, block: Block) -> Result<()> {
+    fn add_leaf(&mut self, block: Block) -> Result<()> {
         if self.remember_leaf(&block.cid) { self.add_to_batch(block) } else { Ok(()) }
     }
 
-    fn push_lazy(&mut self, id: Cid, len: u64) -> Result<()> {
+    fn add_lazy_leaf(&mut self, id: Cid, len: u64) -> Result<()> {
         if !self.remember_leaf(&id) {
             return Ok(());
         }
 
         self.lazy_leaves.push((id, len));
         let bytes: u64 = self.lazy_leaves.iter().map(|(_, len)| len).sum();
-        if self.lazy_leaves.len() >= LAZY_LEAVES || bytes >= LAZY_BYTES {
-            self.flush()
+        if self.lazy_leaves.len() >= MAX_LAZY_LEAVES_PER_PUT || bytes >= MAX_LAZY_BYTES_PER_PUT {
+            self.start_put()
         } else {
             Ok(())
         }
     }
 
-    /// Returns true if the current batch is empty.
-    fn is_empty(&self) -> bool {
+    fn is_batch_empty(&self) -> bool {
         self.batch.is_empty() && self.lazy_leaves.is_empty()
     }
 
     /// Takes the current batch and returns a future that uploads it, lazy leaves first.
-    fn put(&mut self) -> impl Future<Output = Result<(), BackendError>> + Send + use<> {
+    fn take_batch_as_put(
+        &mut self,
+    ) -> impl Future<Output = Result<(), BackendError>> + Send + use<> {
         let batch = std::mem::take(&mut self.batch);
         let lazy_leaves = std::mem::take(&mut self.lazy_leaves);
-        self.bytes = 0;
+        self.batch_bytes = 0;
 
         let source = Arc::clone(&self.source);
         let backend = Arc::clone(self.backend);
+        // The other blocks go along as a *trailer*, which the backend may store together with the
+        // leaves. If it does not, they follow in a call of their own.
         let lazy_leaves = Leaves::new(lazy_leaves, source).with_trailer(batch);
         async move {
             if !lazy_leaves.rows().is_empty() {
@@ -344,25 +374,25 @@ impl<'s> Sender<'s> {
 
     /// Adds a block to the batch, and starts its upload once it is full.
     fn add_to_batch(&mut self, block: Block) -> Result<()> {
-        self.bytes += block.data.len();
+        self.batch_bytes += block.data.len();
         self.batch.push(block);
-        if self.bytes >= self.batch_bytes || self.batch.len() >= self.batch_blocks {
-            self.flush()?;
+        if self.batch_bytes >= self.max_batch_bytes || self.batch.len() >= self.max_batch_blocks {
+            self.start_put()?;
         }
         Ok(())
     }
 
     /// Starts uploading the current batch. Blocks only while the limit on puts in flight is
     /// reached.
-    fn flush(&mut self) -> Result<()> {
-        if self.is_empty() {
+    fn start_put(&mut self) -> Result<()> {
+        if self.is_batch_empty() {
             return Ok(());
         }
 
         let max_puts = if self.lazy_leaves.is_empty() { self.max_in_flight } else { MAX_LAZY_PUTS };
-        let put = self.put();
-        let number = self.number;
-        self.number += 1;
+        let put = self.take_batch_as_put();
+        let number = self.batch_number;
+        self.batch_number += 1;
         if std::mem::take(&mut self.batch_has_node) {
             // Waiting nodes may link to a node in this batch.
             for node in &mut self.waiting {
@@ -387,7 +417,7 @@ impl<'s> Sender<'s> {
     }
 
     /// Waits for all puts in flight.
-    fn drain(&mut self) -> Result<()> {
+    fn wait_for_puts(&mut self) -> Result<()> {
         let in_flight = &mut self.in_flight;
         let in_flight_batches = &mut self.in_flight_batches;
         self.calls.wait(async move {
@@ -401,22 +431,23 @@ impl<'s> Sender<'s> {
     /// Blocks until everything added is durable on the backend.
     pub fn finish(&mut self) -> Result<()> {
         loop {
-            self.release_nodes()?;
+            self.batch_ready_nodes()?;
             if self.in_flight.is_empty() && self.waiting.is_empty() {
                 break;
             }
-            self.flush()?;
-            self.drain()?;
+            self.start_put()?;
+            self.wait_for_puts()?;
         }
 
         debug_assert_eq!(self.waiting_bytes, 0, "a node was left waiting for its children");
+        // Nothing is in flight or waiting any more, so the last batch can be uploaded directly.
         self.batch_has_node = false;
-        if !self.is_empty() {
-            let put = self.put();
+        if !self.is_batch_empty() {
+            let put = self.take_batch_as_put();
             self.calls.wait(put)?;
         }
 
-        let nodes: Vec<Cid> = self.walked.drain(..).map(|node| node.cid).collect();
+        let nodes: Vec<Cid> = self.unconfirmed_nodes.drain(..).map(|node| node.cid).collect();
         self.nodes.note(&nodes);
         Ok(())
     }

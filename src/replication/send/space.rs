@@ -2,12 +2,18 @@
 //!
 //! The *voters* are the stores that take part in a failover, and each of them holds every file.
 //!
-//! A store that is full takes no metadata either, so without a majority that has free space not
-//! even a deletion could be recorded. Each store therefore has a reserve. Writes are refused once
-//! it is reached, and the data that was accepted before may use half of it. A minority of the
-//! stores may still fill up, and then leaves the in-sync set.
+//! A full store cannot take metadata either. If a majority were full, not even a deletion could be
+//! recorded. Each store therefore keeps a *reserve* of free space, which is enforced in two steps:
 //!
-//! A store's free space is its last report, less the uploads that the report may not include.
+//! 1. [`VoterSpace::admits`] refuses new writes unless a majority has space beyond the reserve.
+//! 2. Data that was accepted earlier is still uploaded, and may use half of the reserve. After
+//!    that, a [`SpaceGate`] refuses the uploads too.
+//!
+//! A minority of the stores may still fill up. They then leave the *in-sync set*, which lists the
+//! stores that have every acknowledged write.
+//!
+//! The leader regularly asks each store for a *report* of its free space. It estimates the current
+//! free space as the last report, less the uploads that the report may not include.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,16 +49,20 @@ fn reserve_of(capacity: u64) -> u64 {
 /// The uploads to one store since its last report, in bytes.
 #[derive(Default)]
 struct Uploads {
+    /// The uploads that are under way.
     running: u64,
     /// The uploads that have ended, and that no report is known to include.
     ended: u64,
+    /// When the last report was requested.
     queried_at: Option<Instant>,
+    /// Whether that request is still unanswered.
     is_querying: bool,
 }
 
 /// The space of one reachable voter.
 struct Voter {
     id: BackendId,
+    /// The estimated free bytes, including the reserve.
     free: u64,
     reserve: u64,
 }
@@ -60,8 +70,10 @@ struct Voter {
 impl Voter {
     /// Estimates a store's free space from its last report and the `uploads` since.
     fn new(location: &Candidate, uploads: Option<&Uploads>) -> Self {
+        // A store whose space is unknown counts as unlimited.
         let (capacity, reported) = location.space.unwrap_or((0, u64::MAX));
         let unreported = uploads.map_or(0, |uploads| uploads.running + uploads.ended);
+        // `stopped` means that the store's usage has reached the threshold that the user has set.
         let is_full = location.state == BackendState::Full || location.stopped;
         let free = if is_full { 0 } else { reported.saturating_sub(unreported) };
         Self { id: location.id.clone(), free, reserve: reserve_of(capacity) }
@@ -79,15 +91,17 @@ impl Voter {
 /// The reachable voters, which are at least a majority.
 struct Voters {
     reachable: Vec<Voter>,
+    /// The number of voters that form a majority, counting the unreachable ones too.
     majority: usize,
 }
 
 impl Voters {
-    fn is_majority(&self, counts: impl Fn(&Voter) -> bool) -> bool {
-        self.reachable.iter().filter(|voter| counts(voter)).count() >= self.majority
+    fn is_majority(&self, predicate: impl Fn(&Voter) -> bool) -> bool {
+        self.reachable.iter().filter(|voter| predicate(voter)).count() >= self.majority
     }
 
-    /// Every voter gets every byte, so writes end when the smallest of the best majority is full.
+    /// Returns the most bytes that a majority of the voters can still take. Every voter gets every
+    /// byte, so with a majority of N, this is the space of the voter with the Nth most space.
     fn space_for_writes(&self) -> u64 {
         debug_assert!(
             (1..=self.reachable.len()).contains(&self.majority),
@@ -103,7 +117,8 @@ impl Voters {
 pub(crate) struct VoterSpace {
     registry: Arc<Registry>,
     uploads: Mutex<BTreeMap<BackendId, Uploads>>,
-    /// The last result of [`Self::room`], which spares most writes its computation.
+    /// The last result of [`Self::room`], or `u64::MAX` if there is no limit. It spares most writes
+    /// that computation.
     last_free_bytes: AtomicU64,
 }
 
@@ -154,8 +169,9 @@ impl VoterSpace {
         !self.admits(bytes) && self.voters().is_some_and(|voters| !voters.is_majority(fits))
     }
 
-    /// Turns a level that was not reached into the error of a full backend, if the backends lack
-    /// the space for `bytes`. That also applies without voters.
+    /// Replaces a `BelowLevel` error, which means that a write got too few replicas, with a `Full`
+    /// error if the cause is that the backends lack the space for `bytes`. Returns any other error
+    /// unchanged. This also applies to a volume without voters.
     pub fn explain(
         &self,
         error: ReplicationError,
@@ -167,6 +183,8 @@ impl VoterSpace {
         let is_out_of_space = if self.registry.voting.is_enforced() {
             !self.admits(bytes.max(1))
         } else {
+            // Space is the cause if too few failure domains can take the data, but enough could if
+            // the full backends counted too.
             let locations = self.registry.locations();
             let no_domains = DomainSet::default();
             let domains_including_full = locations.count_domains(&no_domains, policy, |location| {
@@ -190,13 +208,13 @@ impl VoterSpace {
 
         for Voter { id, .. } in voters.reachable {
             let Some(backend) = self.registry.get(&id) else { continue };
-            let Some(included) = self.begin_report(&id) else { continue };
+            let Some(reported_bytes) = self.begin_report(&id) else { continue };
             let this = Arc::clone(self);
             bridge.spawn(async move {
-                let included = match backend.usage().await {
+                let reported_bytes = match backend.usage().await {
                     Ok(usage) => {
                         this.registry.set_usage(&id, usage);
-                        included
+                        reported_bytes
                     }
                     Err(error) => {
                         tracing::debug!(%error, backend = %id, "cannot query a store's free space");
@@ -204,19 +222,20 @@ impl VoterSpace {
                     }
                 };
 
-                this.change_uploads(&id, |uploads| {
+                this.update_uploads(&id, |uploads| {
                     debug_assert!(
-                        uploads.ended >= included,
+                        uploads.ended >= reported_bytes,
                         "two reports included the same uploads"
                     );
-                    uploads.ended -= included;
+                    uploads.ended -= reported_bytes;
                     uploads.is_querying = false;
                 });
             });
         }
     }
 
-    /// Returns the uploaded bytes that a report from now includes, or `None` if none is due.
+    /// Marks a report as requested, or returns `None` if none is due. Returns the bytes of the
+    /// uploads that have ended so far, which the report will include.
     fn begin_report(&self, id: &BackendId) -> Option<u64> {
         let mut by_backend = self.uploads.lock();
         let uploads = by_backend.entry(id.clone()).or_default();
@@ -231,7 +250,7 @@ impl VoterSpace {
         Some(uploads.ended)
     }
 
-    fn change_uploads(&self, id: &BackendId, change: impl FnOnce(&mut Uploads)) {
+    fn update_uploads(&self, id: &BackendId, change: impl FnOnce(&mut Uploads)) {
         change(self.uploads.lock().entry(id.clone()).or_default());
         // Refreshes the cached value.
         self.room();
@@ -254,6 +273,7 @@ impl VoterSpace {
 pub(super) struct SpaceGate {
     space: Arc<VoterSpace>,
     id: BackendId,
+    /// Whether this gate or one of its clones has refused an upload.
     has_refused: Arc<AtomicBool>,
 }
 
@@ -264,7 +284,7 @@ impl SpaceGate {
     }
 
     /// Returns whether this store has used up half of its reserve, and no majority has more space.
-    fn is_closed_now(&self) -> bool {
+    fn must_refuse_uploads(&self) -> bool {
         self.space.voters().is_some_and(|voters| {
             let is_this_store_low =
                 |voter: &Voter| voter.id == self.id && !voter.has_space_for_uploads();
@@ -278,12 +298,13 @@ impl SpaceGate {
 struct RunningUpload<'g> {
     gate: &'g SpaceGate,
     bytes: u64,
+    /// Whether the upload has passed the gate. It may then use space even if it fails.
     is_sent: bool,
 }
 
 impl Drop for RunningUpload<'_> {
     fn drop(&mut self) {
-        self.gate.space.change_uploads(&self.gate.id, |uploads| {
+        self.gate.space.update_uploads(&self.gate.id, |uploads| {
             debug_assert!(uploads.running >= self.bytes, "a running upload was not counted");
             uploads.running -= self.bytes;
             uploads.ended += if self.is_sent { self.bytes } else { 0 };
@@ -304,9 +325,9 @@ impl Around for SpaceGate {
         }
 
         // Count it first, so that concurrent uploads cannot all take the last free bytes.
-        self.space.change_uploads(&self.id, |uploads| uploads.running += bytes);
+        self.space.update_uploads(&self.id, |uploads| uploads.running += bytes);
         let mut upload = RunningUpload { gate: self, bytes, is_sent: false };
-        if self.is_closed_now() {
+        if self.must_refuse_uploads() {
             self.has_refused.store(true, Ordering::Release);
             let text = "the voting stores have only their reserve for metadata left; delete files \
                         and run `cairn gc --run --no-grace`, or enlarge their disks";

@@ -24,7 +24,8 @@ use crate::replication::shared::Shared;
 use crate::runtime::Cancel;
 use crate::types::{BackendId, Cid};
 
-/// Concurrent runs per backend: one is looked up, one is written and one is synced.
+/// Concurrent runs per backend. Three keep a pipeline full: one run's presence is queried while a
+/// second is written and a third is synced.
 const MAX_IN_FLIGHT: usize = 3;
 /// Maximum queued runs per backend.
 const MAX_QUEUED: usize = 1024;
@@ -75,7 +76,7 @@ pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<
     let mut started_uploads = 0;
     for location in destinations.iter().filter(|location| location.settings.collect) {
         if let Some(upload) = RunUpload::reserve(shared, &location.id, run) {
-            shared.calls.bridge.spawn(upload.complete());
+            shared.calls.bridge.spawn(upload.execute());
             started_uploads += 1;
         }
     }
@@ -86,8 +87,10 @@ pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<
 
 /// Returns whether the leaves of `run` may be uploaded to `backend` before their file is complete.
 fn is_eligible(backend: &dyn Backend, run: &Leaves) -> bool {
+    // The backend must accept leaves that are read on demand, which it does from a minimum length.
     let Some(min_leaf_bytes) = backend.leaves_from() else { return false };
-    // On such a backend a put creates a pin, which announces data that may never become a file.
+    // On a backend that stores batches, each put creates an IPFS pin. That would announce data that
+    // may never become a file.
     let creates_pins = backend.capabilities().layout == Layout::Batches;
     !creates_pins && run.rows().iter().all(|(_, len)| *len >= min_leaf_bytes)
 }
@@ -133,9 +136,9 @@ impl RunUpload {
         })
     }
 
-    /// Waits for its turn and uploads the run, unless the replicator stops or the backend goes
+    /// Waits for a permit and uploads the run, unless the replicator stops or the backend goes
     /// down first.
-    async fn complete(self) {
+    async fn execute(self) {
         let upload = async {
             let _permit = self.in_flight.acquire().await;
             self.put_missing_leaves().await

@@ -1,8 +1,11 @@
 //! Limits and measures the rate at which file data is uploaded to a backend.
 //!
-//! Each put first waits for the backend's rate limit. *Express* puts and writes of names are
-//! urgent, so they are admitted separately and not measured. The rate is measured over all
-//! concurrent puts together, because each of them gets only a part of the link.
+//! Each put first waits for the backend's rate limit. Two kinds of call are urgent, so they are
+//! admitted separately and not measured: *express* puts, which are very small uploads that must not
+//! wait behind large ones, and `PutName` operations, which include the writes of journal records.
+//!
+//! The rate is measured over all concurrent puts together, because each of them gets only a part of
+//! the link.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +27,7 @@ const REPORT_BYTES: u64 = 16 << 20;
 /// A measurement window: the bytes uploaded since `since` by all concurrent puts.
 #[derive(Debug)]
 struct Window {
+    /// The number of puts that are running.
     in_flight: u32,
     since: Instant,
     bytes: u64,
@@ -33,11 +37,13 @@ struct Window {
 /// small and must not queue behind a long backlog.
 pub(crate) struct Throttle {
     id: BackendId,
+    /// Receives the measured rate.
     backend_table: Arc<RwLock<BackendTable>>,
     limit: Arc<UploadLimit>,
-    /// Limits long-running puts, to leave some of the backend's calls for reads. Two backends that
-    /// repair each other must both stay readable.
-    puts: Option<Semaphore>,
+    /// Limits concurrent puts, to leave some of the backend's calls for reads. Two backends that
+    /// repair each other must both stay readable. It is `None` unless the backend reads leaves on
+    /// demand during a put, which is what makes a put run for long.
+    put_permits: Option<Semaphore>,
     window: Mutex<Window>,
 }
 
@@ -58,7 +64,7 @@ impl Throttle {
             id: spec.id.clone(),
             backend_table,
             limit,
-            puts: backend.leaves_from().map(|_| Semaphore::new(max_puts)),
+            put_permits: backend.leaves_from().map(|_| Semaphore::new(max_puts)),
             window: Mutex::new(window),
         }
     }
@@ -70,7 +76,7 @@ impl Throttle {
             *window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
         }
         window.in_flight += 1;
-        PutGuard { throttle: self, stored: 0 }
+        PutGuard { throttle: self, stored_bytes: 0 }
     }
 }
 
@@ -78,7 +84,7 @@ impl Throttle {
 struct PutGuard<'p> {
     throttle: &'p Throttle,
     /// The bytes that the put has stored. It stays zero if the put fails.
-    stored: u64,
+    stored_bytes: u64,
 }
 
 impl Drop for PutGuard<'_> {
@@ -86,7 +92,7 @@ impl Drop for PutGuard<'_> {
         let mut window = self.throttle.window.lock();
         debug_assert!(window.in_flight > 0, "more puts ended than began");
         window.in_flight -= 1;
-        window.bytes += self.stored;
+        window.bytes += self.stored_bytes;
         if window.in_flight > 0 && window.bytes < REPORT_BYTES {
             return;
         }
@@ -122,15 +128,15 @@ impl Around for Throttle {
         }
 
         self.limit.admit(bytes).await;
-        let _permit = match &self.puts {
-            Some(puts) => puts.acquire().await.ok(),
+        let _permit = match &self.put_permits {
+            Some(permits) => permits.acquire().await.ok(),
             None => None,
         };
 
         let mut put = self.begin_put();
         let result = attempt().await;
         if result.is_ok() {
-            put.stored = bytes;
+            put.stored_bytes = bytes;
             self.limit.uploaded.fetch_add(bytes, Ordering::Relaxed);
         }
         result

@@ -12,7 +12,7 @@ use crate::types::Cid;
 /// Number of shards, enough that a result rarely wakes the waiters of other pins.
 const SHARDS: usize = 64;
 
-/// A notification channel shared by a subset of all pins.
+/// A notification channel shared by a subset of all pins. Its value counts the notifications.
 #[derive(Debug, Default)]
 pub(crate) struct Shard(watch::Sender<u64>);
 

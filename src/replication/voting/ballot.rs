@@ -3,7 +3,10 @@
 //! Each store keeps a *vote*: the latest leader's *term* (its period of leadership) that it has
 //! seen, and the newest *in-sync set*, which lists the stores that have every acknowledged write. A
 //! candidate reads the votes to learn whether a majority is reachable, *fences* the stores so that
-//! they refuse earlier leaders, and then begins its own term on them.
+//! they refuse earlier leaders, and then begins its own term on them. Terms are ordered by their
+//! *epoch* number.
+//!
+//! Each step goes to all stores of a [`Survey`], which holds the candidate's open backends.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::replication::recovery::survey::{Survey, Surveyed};
 
 /// The timeout of a request. It is short, because votes are a few kilobytes and wait for no upload.
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Request<'r> = BoxFuture<'r, Result<Vote, BackendError>>;
 
@@ -32,11 +35,11 @@ pub(super) fn writable_voter(backend: &dyn Backend) -> Option<&dyn Voter> {
     if is_writable { voter_of(backend) } else { None }
 }
 
-/// Awaits a request, and fails with `Timeout` after [`DEADLINE`].
+/// Awaits a request, and fails with `Timeout` after [`REQUEST_TIMEOUT`].
 pub(super) async fn with_deadline(request: Request<'_>) -> Result<Vote, BackendError> {
     let timed_out =
-        || BackendError::new(ErrorKind::Timeout, format!("no response within {DEADLINE:?}"));
-    tokio::time::timeout(DEADLINE, request).await.map_err(|_| timed_out())?
+        || BackendError::new(ErrorKind::Timeout, format!("no response within {REQUEST_TIMEOUT:?}"));
+    tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_| timed_out())?
 }
 
 /// The combined result of one request to all surveyed storage nodes.
@@ -110,10 +113,11 @@ impl Ballot {
     /// Begins `term` on the fenced stores, so that later leaders recognise what it leaves behind.
     /// Without a majority, as in a forced promotion, the volume has no voters from now on.
     pub fn begin(self, survey: &Survey, voting: &Voting, term: Term) -> Self {
-        // An obstacle to the election means that the responding voters are not enough.
+        // If the responding voters could not elect a leader, the takeover must have been forced.
         let is_forced = self.election().is_some_and(|election| election.obstacle().is_some());
         let inherited = if is_forced { Some(InSyncSet::default()) } else { self.newest };
         let set = voting.begin_leading(term, inherited.as_ref());
+        // A volume that has never had an in-sync set has none to write.
         Self::collect(survey, voting, |backend| {
             let voter = writable_voter(backend)?;
             inherited.is_some().then(|| voter.advance(Some(&set)))

@@ -3,9 +3,10 @@
 //! The *in-sync set* is the stores of a cluster that have every acknowledged write. The job that
 //! brings a store up to date is called a *fill*.
 //!
-//! The planner makes the copies. A first pass waits for the bulk of them and holds up no write.
-//! Then acknowledgements begin to wait for the store, and a second pass covers what was written
-//! meanwhile.
+//! A fill copies nothing itself. It asks the replicator for the missing file contents and the
+//! checkpointer for the metadata, and waits for both. A first pass waits for the bulk of the data
+//! and holds up no write. Then acknowledgements begin to wait for the store, and a second pass
+//! covers what was written meanwhile.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::runtime::Shutdown;
 use crate::types::{BackendId, Cid};
 
 /// Number of content records that are read at a time.
-const PAGE: usize = 1024;
+const PAGE_SIZE: usize = 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The job that brings one store up to date. The keeper runs it on a thread of its own.
@@ -47,12 +48,14 @@ impl Fill {
     /// Blocks until the store has every earlier write, and new writes wait for it.
     pub fn run(&self) -> Result<()> {
         let shared = &self.replicator.shared;
+        // The metadata must not list replicas that the store lacks, or they would not be copied.
         if self.has_stale_records {
             shared.namespace.forget_backend(&self.id)?;
         } else {
             self.forget_absent_replicas()?;
         }
 
+        // First pass. Begin by starting the thread that uploads checkpoints to the store.
         self.checkpointer.serve_backends();
         self.await_checkpoint()?;
         self.replicator.rescan_all();
@@ -64,7 +67,7 @@ impl Fill {
             .registry
             .voting
             .update_roster(|roster| roster.joining.insert(self.store, self.id.clone()));
-        self.await_chains()?;
+        self.await_journaled_edits()?;
         self.await_contents()?;
         self.await_checkpoint()
     }
@@ -75,6 +78,7 @@ impl Fill {
             if is_done()? {
                 return Ok(());
             }
+            // Keep the volume from becoming idle, which would put its background threads to sleep.
             self.replicator.registry().activity().note();
             if self.cancel.wait(POLL_INTERVAL) {
                 break;
@@ -84,18 +88,19 @@ impl Fill {
         Err(ReplicationError::WentDown)
     }
 
-    /// Deletes the records of the replicas that the store lacks. It may have been wiped while no
-    /// set had its id, or restored from an image, which keeps its id.
+    /// Deletes the records of the replicas that the store lacks. Its id does not reveal every loss:
+    /// it may have been wiped before any in-sync set recorded that id, or restored from an older
+    /// disk image, which keeps the id.
     fn forget_absent_replicas(&self) -> Result<()> {
         let shared = &self.replicator.shared;
         let (backend, down) =
             shared.registry.get_with_cancel(&self.id).ok_or(ReplicationError::WentDown)?;
         let calls = shared.calls.until(down);
-        let mut after = None;
+        let mut cursor = None;
         while !self.cancel.is_triggered() {
-            let mut page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
+            let mut page = shared.namespace.contents_page(cursor.as_ref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { break };
-            after = Some(*last);
+            cursor = Some(*last);
             page.retain(|(root, record)| {
                 !is_self_contained(root) && record.good_copies().any(|copy| copy.backend == self.id)
             });
@@ -127,13 +132,14 @@ impl Fill {
 
     /// Waits until every chain that exists now has ended. A *chain* is a file's edits that are in
     /// the journal but not in a committed content. The store may have missed the start of these.
-    fn await_chains(&self) -> Result<()> {
+    fn await_journaled_edits(&self) -> Result<()> {
         let chains = &self.replicator.shared.namespace.chains;
         let mut earlier: HashSet<u64> = chains.all().values().map(|chain| chain.id).collect();
         // Do not wait for chains that were never replayed, because no store has their edits.
         for chain in chains.unreplayed_chains()?.values() {
             earlier.remove(&chain.id);
         }
+        // Ask for the files with such edits to be committed, which ends their chains.
         self.checkpointer.streams().request_sealing();
         self.wait_until(|| Ok(chains.all().values().all(|chain| !earlier.contains(&chain.id))))
     }
@@ -150,6 +156,8 @@ impl Fill {
             return Ok(false);
         }
 
+        // An exclusion keeps a new store from becoming a voter. A store that votes already skips
+        // the content.
         let is_excluded = self.replicator.machine().policy_of(record).exclude.contains(&self.id);
         if is_excluded && !self.is_voter {
             let text = format!(
@@ -177,17 +185,17 @@ impl Fill {
     /// Queues the contents that the store lacks, one page at a time, and waits for their copies.
     fn await_contents(&self) -> Result<()> {
         let shared = &self.replicator.shared;
-        let mut after = None;
+        let mut cursor = None;
         loop {
-            let mut page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
+            let mut page = shared.namespace.contents_page(cursor.as_ref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
-            after = Some(*last);
+            cursor = Some(*last);
 
-            let mut is_requested = false;
+            let mut is_submitted = false;
             self.wait_until(|| {
                 self.retain_lacking(&mut page)?;
-                if !is_requested {
-                    is_requested = true;
+                if !is_submitted {
+                    is_submitted = true;
                     shared.submit(&page.iter().map(|(root, _)| *root).collect::<Vec<_>>());
                 }
                 Ok(page.is_empty())

@@ -41,9 +41,11 @@ impl Heartbeat {
         {
             let registry = Arc::clone(replicator.registry());
             if !registry.contains(&self.id) {
-                return registry.voting.liveness.forget(&self.id);
+                registry.voting.liveness.forget(&self.id);
+                return;
             }
 
+            // The store is down, so try to reopen it.
             if registry.get(&self.id).is_none() {
                 replicator.probe_now(&self.id);
             }
@@ -56,7 +58,7 @@ impl Heartbeat {
                 self.refresh_space(&replicator);
             }
 
-            let is_up = self.beat(&replicator);
+            let is_up = self.send_heartbeat(&replicator);
             pause = if is_up && registry.voting.has_voters() { INTERVAL } else { SLOW_INTERVAL };
         }
     }
@@ -73,9 +75,10 @@ impl Heartbeat {
         });
     }
 
-    /// Reads the store's vote, and fences this session if it is for a later leader. Returns false
-    /// if the store is down or has no vote.
-    fn beat(&self, replicator: &Replicator) -> bool {
+    /// Reads the store's vote. If that is for a later leader, *fences* this session, so that it
+    /// accepts no more writes. Returns false if the store is down or cannot vote, or the call was
+    /// cancelled. A request that fails with a backend error still returns true.
+    fn send_heartbeat(&self, replicator: &Replicator) -> bool {
         let registry = replicator.registry();
         let voting = &registry.voting;
         let Some((backend, down)) = registry.get_with_cancel(&self.id) else { return false };
@@ -102,6 +105,7 @@ impl Heartbeat {
 
         voting.liveness.answered(&self.id, sent_at);
         voting.note_reported_set(vote.in_sync.as_ref());
+        // Only a leader has a roster. A store that refuses its term has seen another leader.
         if voting.roster().is_some_and(|roster| !vote.admits(&roster.term)) {
             let reason = format!(
                 "store \"{}\" has voted for another leader, in epoch {}",

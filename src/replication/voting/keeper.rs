@@ -3,8 +3,11 @@
 //! The *voters* are the stores that take part in a failover, and the *in-sync set* names those that
 //! have every acknowledged write. A *fill* is the job that brings a store up to date.
 //!
-//! At each tick, the leader finds out which stores are usable, runs a fill for each usable store
-//! that is not in sync, and commits the set that the rules then propose.
+//! At each tick, the leader finds out which stores are *usable*: they respond and accept writes. It
+//! runs a fill for each usable store that is not in sync. Its [`Roster`], the leader's working copy
+//! of the set, then proposes the next set, which the keeper commits to etcd and to the members.
+//!
+//! A store is identified by a UUID, which changes when it is wiped. Its backend id stays the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,6 +32,7 @@ use crate::replication::replicator::Replicator;
 use crate::runtime::{Shutdown, Worker};
 use crate::types::BackendId;
 
+/// The tick of a leader whose volume has storage nodes.
 const TICK: Duration = Duration::from_millis(50);
 /// The tick of a follower, and of a volume without storage nodes.
 const SLOW_TICK: Duration = Duration::from_millis(250);
@@ -67,14 +71,17 @@ pub(crate) struct Keeper {
     checkpointer: Arc<Checkpointer>,
     registry: Arc<Registry>,
     shutdown: Shutdown,
+    /// The heartbeat thread of each storage node.
     heartbeats: BTreeMap<BackendId, JoinHandle<()>>,
+    /// The fills that are running or have succeeded, by store.
     fills: BTreeMap<Uuid, RunningFill>,
     /// The last store that has replaced a wiped one at each backend.
     replacements: BTreeMap<BackendId, Uuid>,
 }
 
 impl Keeper {
-    /// Starts the thread, which ends on `shutdown`. The session must have its peers.
+    /// Starts the thread, which ends on `shutdown`. The registry's `peers`, through which the
+    /// keeper reaches etcd, must have been set.
     pub fn start(
         replicator: &Arc<Replicator>,
         checkpointer: &Arc<Checkpointer>,
@@ -93,18 +100,19 @@ impl Keeper {
     }
 
     fn run(mut self) {
-        let mut is_failing = false;
+        let mut was_failing = false;
         loop {
-            let result = self.step();
+            let result = self.tick();
+            // Log only the first of consecutive failures.
             if let Err(error) = &result
-                && !is_failing
+                && !was_failing
             {
                 tracing::warn!(%error, "cannot change the in-sync set; retrying");
             }
-            is_failing = result.is_err();
+            was_failing = result.is_err();
 
-            let is_urgent = !self.heartbeats.is_empty() && !self.registry.is_passive();
-            if self.shutdown.wait(if is_urgent { TICK } else { SLOW_TICK }) {
+            let needs_fast_tick = !self.heartbeats.is_empty() && !self.registry.is_passive();
+            if self.shutdown.wait(if needs_fast_tick { TICK } else { SLOW_TICK }) {
                 return;
             }
         }
@@ -112,22 +120,25 @@ impl Keeper {
 
     /// Watches the storage nodes. On the leader, also runs the fills and commits the next in-sync
     /// set.
-    fn step(&mut self) -> Result<()> {
+    fn tick(&mut self) -> Result<()> {
         let registry = Arc::clone(&self.registry);
         let voting = &registry.voting;
         let mut nodes = registry.specs();
         nodes.retain(BackendSpec::is_storage_node);
         self.start_heartbeats(&nodes)?;
 
+        // Learn the set that etcd has, and tell the metadata which backends vote.
         voting.note_reported_set(registry.peers().and_then(|peers| peers.in_sync_set()).as_ref());
         let voters = voting.newest_set().unwrap_or_default().voters;
         self.replicator.shared.namespace.db.set_voters(voters.into_values().collect());
 
+        // Only a leader has a roster, and it is fenced once another leader has replaced it.
         let Some(roster) = voting.roster() else { return Ok(()) };
         if registry.is_fenced() {
             return Ok(());
         }
 
+        // Consider the stores that should vote, and those that do so now.
         nodes.retain(|spec| self.is_in_service(spec));
         let is_leaving = |id: &BackendId| nodes.iter().all(|spec| spec.id != *id);
         let mut wanted = self.candidates(&nodes, &roster);
@@ -140,11 +151,13 @@ impl Keeper {
             wanted.iter().filter(|(_, id)| is_leaving(id)).map(|(store, _)| *store).collect();
 
         // Fill the usable stores that are not in sync yet.
-        wanted.retain(|store, _| !roster.in_sync.contains_key(store));
-        voting.filling.lock().retain(|id, _| wanted.values().any(|other| other == id));
-        wanted.retain(|store, _| observed.usable.contains(store));
-        observed.filled = self.run_fills(&wanted, &roster)?;
+        let mut to_fill = wanted;
+        to_fill.retain(|store, _| !roster.in_sync.contains_key(store));
+        voting.filling.lock().retain(|id, _| to_fill.values().any(|other| other == id));
+        to_fill.retain(|store, _| observed.usable.contains(store));
+        observed.filled = self.run_fills(&to_fill, &roster)?;
 
+        // Stop waiting for joining stores whose fill was dropped, and commit the next set, if any.
         let proposal = voting.update_roster(|roster| {
             roster.joining.retain(|store, _| self.fills.contains_key(store));
             roster.propose(&observed)
@@ -175,7 +188,8 @@ impl Keeper {
         Ok(())
     }
 
-    /// Returns false if the user has asked for less than every file on this backend.
+    /// Returns false if the user has made this backend read-only, is emptying or replacing it, or
+    /// has declared that it holds only some of the files.
     fn is_in_service(&self, spec: &BackendSpec) -> bool {
         let table = self.registry.backend_table().read();
         let options = spec.options();
@@ -195,6 +209,9 @@ impl Keeper {
             return Stores::new();
         }
 
+        // Before voting begins, every policy must send all of its files to a store. Afterwards,
+        // only the checkpointer's policy is checked, and only storage nodes compete for the
+        // replicas.
         let mut policies = if is_first_set { self.replicator.policies().all() } else { Vec::new() };
         policies.push(Arc::new(self.checkpointer.policy()));
         let competing_backends =
@@ -204,13 +221,13 @@ impl Keeper {
         for spec in nodes {
             let is_complete =
                 spec.options().complete == Some(true) || voters.values().any(|id| *id == spec.id);
-            let gives_every_file = |policy: &Arc<Policy>| {
+            let sends_every_file = |policy: &Arc<Policy>| {
                 let uses_every_backend =
                     usize::from(policy.target) >= competing_backends && policy.tiers.is_empty();
                 !policy.exclude.contains(&spec.id) && (is_complete || uses_every_backend)
             };
 
-            if policies.iter().all(gives_every_file)
+            if policies.iter().all(sends_every_file)
                 && let Some(backend) = self.registry.get(&spec.id)
                 && writable_voter(backend.as_ref()).is_some()
                 && let Some(store) = backend.id()
@@ -221,39 +238,43 @@ impl Keeper {
         if is_first_set && candidates.len() < MIN_VOTERS { Stores::new() } else { candidates }
     }
 
-    /// Finds the usable stores, and notes whether enough members accept writes.
+    /// Finds the usable stores among `stores`. Also records in `voting.obstacle` whether too few
+    /// members accept writes.
     fn observe(&self, stores: &Stores, roster: &Roster) -> StoreObservations {
         let voting = &self.registry.voting;
         let locations = self.registry.locations();
+        // A backend's marker holds the id of the store that is there now. After a wipe, it differs.
         let markers = self.registry.markers();
         let accepts_writes = |(store, id): &(&Uuid, &BackendId)| {
             markers.get(id) == Some(store)
                 && locations.get(id).is_some_and(|location| location.takes(0))
         };
-        let members = roster.in_sync.iter().filter(accepts_writes).count();
-        *voting.obstacle.lock() = (members < roster.set.majority()).then(|| {
+        let writable_members = roster.in_sync.iter().filter(accepts_writes).count();
+        *voting.obstacle.lock() = (writable_members < roster.set.majority()).then(|| {
             format!(
-                "only {members} of the {} voting stores can take writes and have all earlier ones, \
-                 which is no majority",
+                "only {writable_members} of the {} voting stores can take writes and have all \
+                 earlier ones, which is no majority",
                 roster.set.voters.len()
             )
         });
 
+        // A straggler is a store that has recently held up a write or failed a fill.
         let mut stragglers = voting.stragglers.lock();
         let now = voting.now();
         stragglers.retain(|_, since| now.duration_since(*since) < COOLDOWN);
-        let is_prompt = |(store, id): &(&Uuid, &BackendId)| {
+        let is_responsive = |(store, id): &(&Uuid, &BackendId)| {
             !voting.liveness.is_silent(id) && !stragglers.contains_key(store)
         };
 
-        // A fill saturates a slow link, which must not end it.
-        let is_bulk_filling = |(store, _): &(&Uuid, &BackendId)| {
+        // A fill can saturate a slow link, so that the store seems unresponsive. It stays usable
+        // during the fill's first pass, in which no write waits for it.
+        let is_in_first_fill_pass = |(store, _): &(&Uuid, &BackendId)| {
             self.fills.contains_key(store) && roster.awaited().all(|(other, _)| other != *store)
         };
         let usable = stores
             .iter()
             .filter(accepts_writes)
-            .filter(|store| is_prompt(store) || is_bulk_filling(store));
+            .filter(|store| is_responsive(store) || is_in_first_fill_pass(store));
         StoreObservations {
             usable: usable.map(|(store, _)| *store).collect(),
             ..StoreObservations::default()
@@ -264,7 +285,9 @@ impl Keeper {
     fn run_fills(&mut self, wanted: &Stores, roster: &Roster) -> Result<Stores> {
         self.fills.retain(|store, _| wanted.contains_key(store));
         for (store, id) in wanted {
-            // The records of a wiped store stay until a majority is in sync without it.
+            // If the in-sync set still lists a wiped store at this backend, wait until it is
+            // dropped. The fill would delete its replica records, which must stay until a majority
+            // is in sync without it.
             if !self.fills.contains_key(store) && roster.in_sync.values().all(|other| other != id) {
                 self.start_fill(*store, id, roster)?;
             }
@@ -323,18 +346,19 @@ impl Keeper {
         let registry = &self.registry;
         registry.peers().ok_or(ReplicationError::ShuttingDown)?.commit_in_sync_set(set)?;
         let members = || set.voters.iter().filter(|(store, _)| set.members.contains(store));
-        let store = async |(store, id): (&Uuid, &BackendId)| {
+        let write_set = async |(store, id): (&Uuid, &BackendId)| {
             let backend = registry.get(id).filter(|backend| backend.id() == Some(*store));
             let voter = backend.as_deref().and_then(writable_voter).ok_or_else(silence)?;
             with_deadline(voter.advance(Some(set))).await
         };
 
-        self.replicator.shared.calls.wait(try_join_all(members().map(store)))?;
+        self.replicator.shared.calls.wait(try_join_all(members().map(write_set)))?;
         registry.voting.note_reported_set(Some(set));
         registry.voting.update_roster(Roster::commit);
 
         for (_, id) in before.in_sync.iter().filter(|(store, _)| !set.members.contains(store)) {
-            // This ends the calls to it, and the waits of a level that counts on it.
+            // Report a dropped store that has stopped responding as failed. This ends the calls to
+            // it, and the waits of writes whose policy counts on it.
             if registry.voting.liveness.is_silent(id) {
                 registry.failed(id, &silence());
             }

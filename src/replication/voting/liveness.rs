@@ -28,7 +28,7 @@ struct Heartbeats {
     /// answered.
     pending: BTreeMap<BackendId, Option<Instant>>,
     /// When the newest heartbeat that any store has answered was sent.
-    answered: Option<Instant>,
+    newest_answered: Option<Instant>,
 }
 
 /// Tracks the heartbeats that the stores have not answered.
@@ -56,7 +56,7 @@ impl Liveness {
     pub(super) fn answered(&self, id: &BackendId, sent_at: Instant) {
         let mut heartbeats = self.heartbeats.lock();
         heartbeats.pending.insert(id.clone(), None);
-        heartbeats.answered = heartbeats.answered.max(Some(sent_at));
+        heartbeats.newest_answered = heartbeats.newest_answered.max(Some(sent_at));
     }
 
     pub(super) fn forget(&self, id: &BackendId) {
@@ -67,7 +67,7 @@ impl Liveness {
     pub fn is_silent(&self, id: &BackendId) -> bool {
         let heartbeats = self.heartbeats.lock();
         let Some(&Some(sent_at)) = heartbeats.pending.get(id) else { return false };
-        let is_overtaken = heartbeats.answered >= Some(sent_at + MAX_LAG);
+        let is_overtaken = heartbeats.newest_answered >= Some(sent_at + MAX_LAG);
         is_overtaken || self.clock.instant() >= sent_at + HEARTBEAT_TIMEOUT
     }
 
@@ -77,14 +77,14 @@ impl Liveness {
         let group: Vec<_> = backends.iter().map(|(id, _)| id.clone()).collect();
         for (id, backend) in backends {
             let around =
-                Impatient { liveness: Arc::clone(self), id: id.clone(), group: group.clone() };
+                FailWhenSilent { liveness: Arc::clone(self), id: id.clone(), group: group.clone() };
             *backend = Arc::new(Wrapped::new(Arc::clone(backend), around));
         }
     }
 }
 
 /// Middleware that abandons a call to a silent store if another store can serve instead.
-struct Impatient {
+struct FailWhenSilent {
     liveness: Arc<Liveness>,
     id: BackendId,
     /// This backend, and those that can serve in its place.
@@ -92,7 +92,7 @@ struct Impatient {
 }
 
 #[async_trait]
-impl Around for Impatient {
+impl Around for FailWhenSilent {
     async fn around<T: Send + 'static>(
         &self,
         _: Operation,

@@ -5,8 +5,12 @@
 //! voters therefore includes a store that has every acknowledged write, from which the next leader
 //! loads (`ballot`). etcd alone decides who leads.
 //!
-//! `rules` performs no I/O. Every node sends a `heartbeat` to each store. The leader's `keeper`
-//! drops the members that are silent, and adds the stores whose `fill` has ended.
+//! - `heartbeat`: every node polls each store, and `liveness` finds those that stop responding.
+//! - `fill`: the leader brings a store up to date, so that it can join the in-sync set.
+//! - `keeper`: the leader drops the members that do not respond, and adds the filled stores.
+//! - `rules`: decides who may lead and how the set changes, without any I/O.
+//! - `state`: what the threads of one session know about the voters.
+//! - `backlog`: waits for the contents that were queued without an acknowledgement.
 
 mod backlog;
 mod ballot;

@@ -19,8 +19,9 @@ use crate::types::BackendId;
 
 /// Voting begins with this many stores, because fewer could not outlive one of them.
 pub(crate) const MIN_VOTERS: usize = 3;
-/// The number of recent leaders whose journal streams a set lists. If a leader is no longer listed,
-/// any of its journal records that no successor has applied count as a conflict.
+/// The number of recent leaders whose journal streams a set lists. A *stream* identifies the
+/// journal records that one leader has written. If a leader is no longer listed, any of its records
+/// that no successor has applied count as a conflict.
 const MAX_STREAMS: usize = 128;
 
 /// The voters that a candidate has reached, which decide whether it can take over.
@@ -83,6 +84,7 @@ pub(super) struct StoreObservations {
 /// The leader's working copy of the in-sync set, including a change that is under way.
 #[derive(Debug, Clone)]
 pub(super) struct Roster {
+    /// This leader's period of leadership.
     pub term: Term,
     /// The last set that was proposed.
     pub set: InSyncSet,
@@ -105,6 +107,8 @@ fn members_of(set: &InSyncSet) -> Stores {
 }
 
 impl Roster {
+    /// Creates the roster of a new leader. `inherited` is the newest set of its predecessors, if
+    /// any.
     pub fn new(term: Term, inherited: Option<&InSyncSet>) -> Self {
         let set =
             InSyncSet { epoch: term.epoch, version: 0, ..inherited.cloned().unwrap_or_default() };

@@ -3,7 +3,7 @@
 //! The *voters* are the stores that take part in a failover, and the *in-sync set* names those of
 //! them that have every acknowledged write. Every node remembers the newest set that it has heard
 //! of. The leader also keeps a [`Roster`], which decides the stores that an acknowledgement waits
-//! for.
+//! for. A *session* is one process's period of having the volume open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,12 +107,14 @@ impl Voting {
             let was_committed = roster.is_committed;
             let joining_before = roster.joining.len();
             result = Some(change(roster));
+            // The result decides whether the subscribers are woken.
             roster.is_committed != was_committed || roster.joining.len() != joining_before
         });
         result
     }
 
-    /// Returns a future that ends at the next change of the leader's set.
+    /// Returns a future that completes when the awaited stores may have changed: when leadership
+    /// begins, a set is proposed or committed, or the number of joining stores changes.
     pub fn changed(&self) -> impl Future<Output = ()> + use<> {
         let mut changes = self.roster.subscribe();
         async move { drop(changes.changed().await) }
@@ -120,7 +122,8 @@ impl Voting {
 
     /// Returns whether this leader's acknowledgements wait for particular stores.
     pub fn is_enforced(&self) -> bool {
-        // They do if a write that no store holds could not be acknowledged.
+        // Ask the roster about a write that no store has. If even that may be acknowledged, the
+        // roster requires nothing.
         self.roster().is_some_and(|roster| !roster.may_acknowledge(|_, _| false))
     }
 

@@ -2,7 +2,8 @@
 //!
 //! The *in-sync set* is the stores of a cluster that have every acknowledged write. A failover may
 //! load from any member of the set, so a write must be on all of them before it is acknowledged.
-//! Unlike the policy's level, this requirement is not relaxed by `on_degraded`.
+//! This comes on top of the policy's *level*, which says how many replicas a write waits for. The
+//! policy's `on_degraded` setting can relax the level, but not this requirement.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +16,11 @@ use crate::replication::machine::{Locations, Standing};
 use crate::replication::policy::{Level, Policy};
 use crate::types::BackendId;
 
-/// The least time for which a store that responds may lack a write that a majority has.
-const STRAGGLER_PATIENCE: Duration = Duration::from_secs(5);
+/// The least time that a *straggler* gets before it is dropped from the set. A straggler is a store
+/// that lacks a write which a majority already has.
+const MIN_STRAGGLER_GRACE: Duration = Duration::from_secs(5);
 /// The time for which a write waits while too few stores are in sync.
-const OBSTACLE_PATIENCE: Duration = Duration::from_secs(15);
+const NO_MAJORITY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns whether `record` lists a replica on backend `id` that currently counts as good.
 pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, locations: &Locations) -> bool {
@@ -28,8 +30,8 @@ pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, locations: &
 
 /// Returns when the stores that still lack a write are dropped. The uploads may share the leader's
 /// link unevenly, so the other stores get as much time again as the majority has taken.
-fn straggler_deadline(started: Instant, on_majority: Instant) -> Instant {
-    on_majority + STRAGGLER_PATIENCE.max(on_majority - started)
+fn straggler_deadline(started: Instant, majority_reached_at: Instant) -> Instant {
+    majority_reached_at + MIN_STRAGGLER_GRACE.max(majority_reached_at - started)
 }
 
 /// One acknowledgement's wait for the in-sync set.
@@ -38,7 +40,7 @@ pub(crate) struct VoterWait<'w> {
     policy: &'w Policy,
     started: Instant,
     /// When a majority of the voters was first seen to have the write.
-    on_majority: Option<Instant>,
+    majority_reached_at: Option<Instant>,
     /// When too few stores began to be in sync, if that is still so.
     blocked_since: Option<Instant>,
 }
@@ -49,7 +51,7 @@ impl<'w> VoterWait<'w> {
             registry,
             policy,
             started: registry.voting.now(),
-            on_majority: None,
+            majority_reached_at: None,
             blocked_since: None,
         }
     }
@@ -70,7 +72,10 @@ impl<'w> VoterWait<'w> {
         Err(ReplicationError::BelowLevel { have: 0, want: members.len(), reason })
     }
 
-    /// Returns whether every awaited store `holds` the write. Fails if they will not in time.
+    /// Returns whether every awaited store has the write. `holds` returns whether a backend has it,
+    /// and `is_late` is whether the caller's deadline has passed. If a store lacks the write, this
+    /// fails when `is_late` is set, or when too few stores have been usable for
+    /// [`NO_MAJORITY_TIMEOUT`].
     pub fn is_met(&mut self, holds: impl Fn(&BackendId) -> bool, is_late: bool) -> Result<bool> {
         if self.policy.level == Level::LocalDurability {
             return Ok(true);
@@ -79,6 +84,7 @@ impl<'w> VoterWait<'w> {
         let voting = &self.registry.voting;
         let Some(roster) = voting.roster() else { return Ok(true) };
 
+        // A backend whose store has been wiped and replaced does not count.
         let holds = |store: &Uuid, id: &BackendId| {
             holds(id) && self.registry.get(id).is_some_and(|backend| backend.id() == Some(*store))
         };
@@ -91,18 +97,19 @@ impl<'w> VoterWait<'w> {
         if have >= roster.set.majority() {
             // A majority has the write. Report the stores that take much longer, so that the leader
             // drops them from the set and the write can succeed.
-            let on_majority = *self.on_majority.get_or_insert(now);
-            if now >= straggler_deadline(self.started, on_majority) {
+            let majority_reached_at = *self.majority_reached_at.get_or_insert(now);
+            if now >= straggler_deadline(self.started, majority_reached_at) {
                 let lacking = roster.awaited().filter(|(store, id)| !holds(store, id));
                 let stragglers: Vec<_> = lacking.map(|(store, _)| (*store, now)).collect();
                 voting.stragglers.lock().extend(stragglers);
             }
         }
 
+        // The leader reports an obstacle while the members that accept writes are no majority.
         let obstacle = voting.obstacle();
         self.blocked_since =
             if obstacle.is_some() { self.blocked_since.or(Some(now)) } else { None };
-        if is_late || self.blocked_since.is_some_and(|since| now >= since + OBSTACLE_PATIENCE) {
+        if is_late || self.blocked_since.is_some_and(|since| now >= since + NO_MAJORITY_TIMEOUT) {
             let reason =
                 obstacle.unwrap_or_else(|| "the in-sync stores have not all stored it".to_owned());
             return Err(ReplicationError::BelowLevel {

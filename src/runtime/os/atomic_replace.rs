@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 use super::missing::if_exists;
 
+/// The extended attribute that holds a file's access ACL.
 const ACL: &str = "system.posix_acl_access";
 const MAX_ACL_BYTES: usize = 64 << 10;
 
@@ -65,6 +66,7 @@ pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 /// Gives `file` the access rights of the file at `path`, as far as this user may, and never wider.
 fn copy_access(path: &Path, old: &Metadata, file: &File) -> io::Result<()> {
     let new = file.metadata()?;
+    // Try to keep both the owner and the group. If the owner cannot be set, try the group alone.
     let kept_group = (new.uid(), new.gid()) == (old.uid(), old.gid())
         || fchown(file, Some(old.uid()), Some(old.gid())).is_ok()
         || fchown(file, None, Some(old.gid())).is_ok();

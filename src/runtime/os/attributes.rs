@@ -21,6 +21,7 @@ const GROUP_AND_OTHERS: u32 = 0o077;
 
 /// An attribute that could not be set.
 pub(crate) struct Refusal {
+    /// Names the attribute in a message, such as "the mode".
     pub attribute: String,
     pub error: io::Error,
 }
@@ -61,7 +62,8 @@ fn read_acl(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {
 }
 
 fn remove_acl(path: &Path, name: &[u8]) -> io::Result<()> {
-    // The kernel caches ACLs, so on a FUSE mount only the removal is a request.
+    // Check first whether there is an ACL. The kernel answers that from its cache, whereas on a
+    // FUSE mount each removal is a request to the daemon.
     match rustix::fs::getxattr(path, name, &mut [0_u8; 0]) {
         Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
         _ => Ok(rustix::fs::removexattr(path, name)?),
@@ -96,7 +98,7 @@ impl SavedAttributes {
             && read_acl(path, acl::ACCESS)?.as_deref() == self.access_acl();
         // With another owner, group or ACL, the bits apply to other users, so all of them are
         // removed.
-        let removed = GROUP_AND_OTHERS & if has_same_users { !self.mode } else { u32::MAX };
+        let removed = if has_same_users { GROUP_AND_OTHERS & !self.mode } else { GROUP_AND_OTHERS };
         if metadata.mode() & removed == 0 {
             Ok(())
         } else {
@@ -111,7 +113,7 @@ impl SavedAttributes {
         let path = &descriptor_path(&file);
         let mut refusals = Vec::new();
         // Records a failure, and returns whether the attribute was set.
-        let mut check = |attribute: &str, result: io::Result<()>| {
+        let mut record_result = |attribute: &str, result: io::Result<()>| {
             let Err(error) = result else { return true };
             refusals.push(Refusal { attribute: attribute.into(), error });
             false
@@ -120,7 +122,7 @@ impl SavedAttributes {
         // A filesystem that refuses this also refuses the mode below, which reports it.
         let is_restricted = self.restrict(&file).is_ok();
         // Changing the owner clears the setuid bit and capabilities, so it precedes them.
-        let has_owner = check(Refusal::OWNER, chown(path, Some(self.uid), Some(self.gid)));
+        let has_owner = record_result(Refusal::OWNER, chown(path, Some(self.uid), Some(self.gid)));
         let has_group = has_owner || chown(path, None, Some(self.gid)).is_ok();
         let metadata = match fs::metadata(path) {
             Ok(metadata) => metadata,
@@ -133,25 +135,26 @@ impl SavedAttributes {
             mode &= !acl::SETUID_AND_SETGID;
         }
         if !has_group && metadata.gid() != self.gid {
+            // The group bits would apply to another group, so grant only what every user had.
             mode = acl::common_mode(mode, self.access_acl());
         }
 
         // The access ACL comes last: it changes the mode, which may then forbid setting the others.
         for (name, value) in self.xattrs.iter().filter(|(name, _)| name != acl::ACCESS) {
             let set = rustix::fs::setxattr(path, &name[..], value, XattrFlags::empty());
-            check(&printable_path(name), set.map_err(Into::into));
+            record_result(&printable_path(name), set.map_err(Into::into));
         }
 
         if metadata.is_dir() && self.xattrs.iter().all(|(name, _)| name != acl::DEFAULT) {
-            check("the default ACL", remove_acl(path, acl::DEFAULT));
+            record_result("the default ACL", remove_acl(path, acl::DEFAULT));
         }
 
         if !metadata.is_symlink() {
             let acl = if is_restricted { self.replace_acl(path, mode) } else { Ok(()) };
-            if !check("the ACL", acl) || !is_restricted {
+            if !record_result("the ACL", acl) || !is_restricted {
                 mode = acl::common_mode(mode, self.access_acl());
             }
-            check("the mode", set_mode(path, mode));
+            record_result("the mode", set_mode(path, mode));
         }
 
         let times = Timestamps {
@@ -159,7 +162,7 @@ impl SavedAttributes {
             last_modification: timespec(self.mtime),
         };
         let set = rustix::fs::utimensat(CWD, path, &times, AtFlags::empty());
-        check("the times", set.map_err(Into::into));
+        record_result("the times", set.map_err(Into::into));
         refusals
     }
 

@@ -1,6 +1,6 @@
 //! The process's file descriptor limit, and its division among subsystems.
 //!
-//! | user | share of the limit |
+//! | subsystem | share of the limit |
 //! |---|---|
 //! | files being written (`store`) | 1/4, 16 to 4096 |
 //! | segments and packs being read (`store`) | 1/8, 16 to 256 |

@@ -14,6 +14,7 @@ const MIN_BYTES: usize = 512 << 10;
 /// Writes `data` to the start of a file. Uses direct I/O if the data's alignment and the filesystem
 /// allow it, which saves a copy into fresh cache pages. The caller must still sync the file.
 pub(crate) fn write_direct(file: &File, data: &[u8]) -> io::Result<()> {
+    // Direct I/O writes only whole pages, so the tail goes through the page cache.
     let (pages, tail) = data.split_at(data.len() / ALIGNMENT * ALIGNMENT);
     if data.len() < MIN_BYTES || !data.as_ptr().addr().is_multiple_of(ALIGNMENT) {
         return file.write_all_at(data, 0);
@@ -23,8 +24,11 @@ pub(crate) fn write_direct(file: &File, data: &[u8]) -> io::Result<()> {
     if fcntl_setfl(file, flags | OFlags::DIRECT).is_ok() {
         let written = file.write_all_at(pages, 0);
         fcntl_setfl(file, flags)?;
-        // The device may need a larger alignment.
-        if !written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
+        // `InvalidInput` means that the device may need a larger alignment. Fall back to the page
+        // cache then.
+        let is_rejected =
+            written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput);
+        if !is_rejected {
             return written.and_then(|()| file.write_all_at(tail, pages.len() as u64));
         }
     }

@@ -19,11 +19,11 @@ use rustix::process::geteuid;
 use crate::types::printable;
 
 /// Flags that open an entry of any type, without following a symbolic link.
-const ENTRY: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const OPEN_ENTRY: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 /// Flags that open a directory, without following a symbolic link.
-const DIRECTORY: OFlags = ENTRY.union(OFlags::DIRECTORY);
+const OPEN_DIRECTORY: OFlags = OPEN_ENTRY.union(OFlags::DIRECTORY);
 /// Flags that open a directory, or a symbolic link to one.
-const FOLLOWING: OFlags = DIRECTORY.difference(OFlags::NOFOLLOW);
+const OPEN_DIRECTORY_OR_LINK: OFlags = OPEN_DIRECTORY.difference(OFlags::NOFOLLOW);
 /// The kernel's limit on the links in one path.
 const MAX_LINKS: u32 = 40;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
@@ -37,13 +37,15 @@ pub(crate) fn descriptor_path(file: impl AsFd) -> PathBuf {
 
 /// Opens an entry of any kind for its attributes. A symbolic link is opened itself.
 pub(crate) fn open_entry(path: &Path) -> io::Result<OwnedFd> {
-    Ok(openat(CWD, path, ENTRY, Mode::empty())?)
+    Ok(openat(CWD, path, OPEN_ENTRY, Mode::empty())?)
 }
 
 /// Returns whether a user other than root can make `path` lead elsewhere. It need not exist.
 pub(crate) fn is_replaceable(path: &Path) -> bool {
-    let mut walk = Walk { is_replaceable: Some(false), links: 0 };
-    let opened = std::path::absolute(path).and_then(|path| walk.start(&path));
+    let mut walk = PathWalk { is_replaceable: Some(false), links: 0 };
+    let opened = std::path::absolute(path).and_then(|path| walk.resolve(&path));
+    // A path that cannot be checked to its end counts as replaceable, unless it just does not
+    // exist.
     let is_unknown = opened.is_err_and(|error| {
         !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
     });
@@ -70,16 +72,17 @@ impl From<Directory> for OwnedFd {
 }
 
 impl Directory {
-    /// Opens a directory that the user has named. Root follows another user's symbolic link only to
-    /// a directory of that user.
+    /// Opens a directory that the user has named. When running as root, it follows another user's
+    /// symbolic link only if the target belongs to that user too, so that nobody can redirect root
+    /// to a directory that is not theirs.
     pub fn open(path: &Path) -> io::Result<Self> {
         if !Path::new("/proc/self/fd").exists() {
             return Err(io::Error::other("/proc is not mounted; run `mount -t proc proc /proc`"));
         }
         if !geteuid().is_root() {
-            return Ok(Self { fd: openat(CWD, path, FOLLOWING, Mode::empty())? });
+            return Ok(Self { fd: openat(CWD, path, OPEN_DIRECTORY_OR_LINK, Mode::empty())? });
         }
-        let fd = Walk { is_replaceable: None, links: 0 }.start(path)?;
+        let fd = PathWalk { is_replaceable: None, links: 0 }.resolve(path)?;
         Ok(Self { fd })
     }
 
@@ -105,7 +108,7 @@ impl Directory {
         let mut directory = self.fd.try_clone()?;
         for component in relative.components() {
             let Component::Normal(name) = component else { return Err(Errno::INVAL.into()) };
-            directory = openat(&directory, name, DIRECTORY, Mode::empty())?;
+            directory = openat(&directory, name, OPEN_DIRECTORY, Mode::empty())?;
         }
         Ok(Self { fd: directory })
     }
@@ -156,7 +159,7 @@ impl Directory {
 
 /// Resolves a path one component at a time, so that each symbolic link can be checked before the
 /// root user follows it.
-struct Walk {
+struct PathWalk {
     /// Whether a user other than root can replace one of the components so far. It is `None` if the
     /// caller does not need to know, which saves a request to the daemon for each directory in a
     /// FUSE mount.
@@ -165,10 +168,11 @@ struct Walk {
     links: u32,
 }
 
-impl Walk {
-    fn start(&mut self, path: &Path) -> io::Result<OwnedFd> {
+impl PathWalk {
+    /// Opens the directory at `path`, which is absolute or relative to the working directory.
+    fn resolve(&mut self, path: &Path) -> io::Result<OwnedFd> {
         let first = if path.is_absolute() { "/" } else { "." };
-        self.descend(openat(CWD, first, DIRECTORY, Mode::empty())?, path)
+        self.descend(openat(CWD, first, OPEN_DIRECTORY, Mode::empty())?, path)
     }
 
     /// Opens `path`, starting at `directory`.
@@ -178,8 +182,8 @@ impl Walk {
             if matches!(component, Component::Normal(_)) && self.is_replaceable == Some(false) {
                 self.is_replaceable = Some(others_can_replace(&directory, name)?);
             }
-            directory = match openat(&directory, name, DIRECTORY, Mode::empty()) {
-                Err(Errno::NOTDIR | Errno::LOOP) => self.follow(directory, name)?,
+            directory = match openat(&directory, name, OPEN_DIRECTORY, Mode::empty()) {
+                Err(Errno::NOTDIR | Errno::LOOP) => self.follow_link(directory, name)?,
                 opened => opened?,
             };
         }
@@ -189,8 +193,8 @@ impl Walk {
 
     /// Follows the symbolic link `name`. Fails if a user other than root owns the link but not its
     /// target.
-    fn follow(&mut self, directory: OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
-        let link = openat(&directory, name, ENTRY, Mode::empty())?;
+    fn follow_link(&mut self, directory: OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+        let link = openat(&directory, name, OPEN_ENTRY, Mode::empty())?;
         let stat = fstat(&link)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
             return Err(Errno::NOTDIR.into());
@@ -198,7 +202,7 @@ impl Walk {
         // A link in `/proc` stands for an open file, and its text may name a different one. So the
         // kernel has to follow it.
         if fstatfs(&directory)?.f_type == rustix::fs::PROC_SUPER_MAGIC {
-            return Ok(openat(&directory, name, FOLLOWING, Mode::empty())?);
+            return Ok(openat(&directory, name, OPEN_DIRECTORY_OR_LINK, Mode::empty())?);
         }
         self.links += 1;
         if self.links > MAX_LINKS {
@@ -207,8 +211,8 @@ impl Walk {
 
         let text = readlinkat(&link, "", Vec::new())?;
         let target = Path::new(OsStr::from_bytes(text.as_bytes()));
-        let reached = self.descend(directory, target)?;
-        if stat.st_uid != 0 && fstat(&reached)?.st_uid != stat.st_uid {
+        let target_directory = self.descend(directory, target)?;
+        if stat.st_uid != 0 && fstat(&target_directory)?.st_uid != stat.st_uid {
             let text = format!(
                 "`{}` is a link of user {} to {}, which is not that user's; if you mean that \
                  directory, name it directly",
@@ -218,7 +222,7 @@ impl Walk {
             );
             return Err(io::Error::new(ErrorKind::PermissionDenied, printable(&text)));
         }
-        Ok(reached)
+        Ok(target_directory)
     }
 }
 
@@ -232,7 +236,7 @@ fn others_can_replace(directory: &OwnedFd, name: &OsStr) -> io::Result<bool> {
         return Ok(false);
     }
     // Others may write here. Only the sticky bit keeps them from replacing an entry that root owns.
-    let entry = openat(directory, name, ENTRY, Mode::empty()).and_then(fstat);
+    let entry = openat(directory, name, OPEN_ENTRY, Mode::empty()).and_then(fstat);
     Ok(parent.st_mode & STICKY == 0 || !entry.is_ok_and(|entry| entry.st_uid == 0))
 }
 

@@ -43,8 +43,8 @@ pub(crate) fn encryption_of(directory: &Path) -> io::Result<Option<&'static str>
     // names as its source is checked too.
     let disk =
         if mount.source.starts_with("/dev") { fs::metadata(&mount.source).ok() } else { None };
-    let source = disk.map(|disk| format!("{}:{}", major(disk.rdev()), minor(disk.rdev())));
-    let mut devices = std::iter::once(&mount.device).chain(&source);
+    let source_device = disk.map(|disk| format!("{}:{}", major(disk.rdev()), minor(disk.rdev())));
+    let mut devices = std::iter::once(&mount.device).chain(&source_device);
     let is_encrypted =
         devices.any(|device| has_dm_crypt(&Path::new("/sys/dev/block").join(device)));
     Ok(is_encrypted.then_some("dm-crypt"))
@@ -58,6 +58,7 @@ fn has_dm_crypt(entry: &Path) -> bool {
         // cryptsetup also sets up devices that are only authenticated.
         return !format.starts_with("VERITY") && !format.starts_with("INTEGRITY");
     }
+    // `slaves` lists the devices that this one is built on.
     let members = fs::read_dir(entry.join("slaves")).into_iter().flatten().flatten();
     let encrypted: Vec<bool> = members.map(|member| has_dm_crypt(&member.path())).collect();
     !encrypted.is_empty() && !encrypted.contains(&false)

@@ -23,6 +23,7 @@ fn fcntl(file: &File, command: libc::c_int, argument: libc::c_int) -> io::Result
 pub(crate) fn has_writer(file: &File) -> io::Result<Option<bool>> {
     // An open during the lease signals its holder. SIGIO would end the process; SIGURG is ignored.
     fcntl(file, F_SETSIG, libc::SIGURG)?;
+    // The kernel grants a read lease only if nobody has the file open for writing.
     match fcntl(file, libc::F_SETLEASE, libc::F_RDLCK) {
         Ok(()) => fcntl(file, libc::F_SETLEASE, libc::F_UNLCK).map(|()| Some(false)),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

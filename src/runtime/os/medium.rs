@@ -1,8 +1,10 @@
 //! Finds the physical disks below a filesystem.
 //!
-//! sysfs leads through partitions, LVM, dm-crypt, software RAID, btrfs and loop images. An overlay
-//! names its upper directory, and mergerfs its branches. A ZFS dataset is known only by its pool,
-//! and a network share by its server.
+//! Two copies on one disk are lost together, even if they are on different filesystems.
+//!
+//! The search follows sysfs through partitions, LVM, dm-crypt, software RAID, btrfs and loop
+//! images. For an overlay it continues at the upper directory, and for mergerfs at the branches. It
+//! cannot see the disks of a ZFS pool or a file server, so each of those counts as one disk.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -28,16 +30,17 @@ pub(crate) struct Medium {
 }
 
 impl Medium {
-    /// Returns the medium of `path`, whose `st_dev` is `device`, as `MAJOR:MINOR`.
+    /// Returns the medium of `path`. `device` is the path's `st_dev`, formatted as `MAJOR:MINOR`.
     pub fn of(device: &str, path: &Path) -> std::io::Result<Self> {
         let search = Search { sysfs: Path::new("/sys"), mounts: &Mount::all()?, depth: 0 };
-        Ok(search.filesystem(device, path))
+        Ok(search.medium_of_filesystem(device, path))
     }
 
-    fn named(name: String) -> Self {
+    fn single_disk(name: String) -> Self {
         Self { disks: [name].into(), opaque: None }
     }
 
+    /// Returns the medium of a filesystem whose disks are unknown. `name` stands in for them.
     fn unknown(name: String, filesystem: &str) -> Self {
         Self { disks: [name].into(), opaque: Some(filesystem.to_owned()) }
     }
@@ -60,13 +63,16 @@ impl Medium {
 struct Search<'s> {
     sysfs: &'s Path,
     mounts: &'s [Mount],
+    /// The number of stacked filesystems that the search has passed through.
     depth: u32,
 }
 
 impl Search<'_> {
     /// Returns the medium of the filesystem with the device number `device`, which contains `path`.
-    fn filesystem(self, device: &str, path: &Path) -> Medium {
-        if let Some(medium) = self.block_device(&self.sysfs.join("dev/block").join(device)) {
+    fn medium_of_filesystem(self, device: &str, path: &Path) -> Medium {
+        if let Some(medium) =
+            self.medium_of_block_device(&self.sysfs.join("dev/block").join(device))
+        {
             return medium;
         }
         // Each btrfs subvolume has a device number of its own, which the table does not list.
@@ -82,11 +88,13 @@ impl Search<'_> {
                 let pool = mount.source.iter().next().unwrap_or_default();
                 Some(Medium::unknown(format!("pool {}", pool.display()), filesystem))
             }
-            "btrfs" => self.btrfs(&mount.source),
-            "overlay" => mount.path_option("upperdir").and_then(|upper| self.path(&upper)),
-            "fuse.mergerfs" => {
-                Medium::union(branches(&mount.point).iter().map(|entry| self.path(entry)))
+            "btrfs" => self.medium_of_btrfs(&mount.source),
+            "overlay" => {
+                mount.path_option("upperdir").and_then(|upper| self.medium_of_path(&upper))
             }
+            "fuse.mergerfs" => Medium::union(
+                mergerfs_branches(&mount.point).iter().map(|entry| self.medium_of_path(entry)),
+            ),
             "nfs" | "nfs4" | "cifs" | "smb3" | "fuse.sshfs" => server_of(&mount.source),
             _ => None,
         };
@@ -94,34 +102,38 @@ impl Search<'_> {
     }
 
     /// Returns the medium of a file or directory on which another filesystem is built.
-    fn path(self, path: &Path) -> Option<Medium> {
+    fn medium_of_path(self, path: &Path) -> Option<Medium> {
         if self.depth >= MAX_DEPTH || path.is_relative() {
             return None;
         }
         let device = fs::metadata(path).ok()?.dev();
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-        Some(Self { depth: self.depth + 1, ..self }.filesystem(&device, path))
+        Some(Self { depth: self.depth + 1, ..self }.medium_of_filesystem(&device, path))
     }
 
     /// Returns the medium of all devices of a btrfs filesystem. The mount table names only one of
     /// them, `source`.
-    fn btrfs(self, source: &Path) -> Option<Medium> {
+    fn medium_of_btrfs(self, source: &Path) -> Option<Medium> {
         let source = source.canonicalize().unwrap_or_else(|_| source.to_owned());
         let name = source.file_name()?;
-        let mut lists =
-            entries(&self.sysfs.join("fs/btrfs")).into_iter().map(|entry| entry.join("devices"));
+        // sysfs has a directory of devices for each btrfs filesystem. Find the one that has
+        // `source`.
+        let mut device_lists = list_directory(&self.sysfs.join("fs/btrfs"))
+            .into_iter()
+            .map(|entry| entry.join("devices"));
 
-        match lists.find(|devices| devices.join(name).exists()) {
-            Some(devices) => {
-                Medium::union(entries(&devices).iter().map(|entry| self.block_device(entry)))
-            }
-            None => self.block_device(&self.sysfs.join("class/block").join(name)),
+        match device_lists.find(|devices| devices.join(name).exists()) {
+            Some(devices) => Medium::union(
+                list_directory(&devices).iter().map(|entry| self.medium_of_block_device(entry)),
+            ),
+            None => self.medium_of_block_device(&self.sysfs.join("class/block").join(name)),
         }
     }
 
     /// Returns the medium of a block device's entry in sysfs, or `None` if there is no such entry.
-    fn block_device(self, entry: &Path) -> Option<Medium> {
+    fn medium_of_block_device(self, entry: &Path) -> Option<Medium> {
         let mut entry = entry.canonicalize().ok()?;
+        // A partition's entry is a subdirectory of its disk's.
         if entry.join("partition").exists() {
             entry.pop();
         }
@@ -129,18 +141,23 @@ impl Search<'_> {
 
         if let Ok(image) = fs::read(entry.join("loop/backing_file")) {
             let image = Path::new(OsStr::from_bytes(image.strip_suffix(b"\n").unwrap_or(&image)));
-            return Some(self.path(image).unwrap_or_else(|| Medium::unknown(name, "loop")));
+            return Some(
+                self.medium_of_path(image).unwrap_or_else(|| Medium::unknown(name, "loop")),
+            );
         }
+        // A zram device is in memory.
         if name.starts_with("zram") {
             return Some(Medium::default());
         }
-        let members = entries(&entry.join("slaves"));
-        let below = Medium::union(members.iter().map(|entry| self.block_device(entry)));
-        Some(below.unwrap_or_else(|| Medium::named(drive_of(name))))
+        // `slaves` lists the devices that this one is built on. A physical disk has none.
+        let members = list_directory(&entry.join("slaves"));
+        let below = Medium::union(members.iter().map(|entry| self.medium_of_block_device(entry)));
+        Some(below.unwrap_or_else(|| Medium::single_disk(drive_of(name))))
     }
 }
 
-fn entries(directory: &Path) -> Vec<PathBuf> {
+/// Returns the paths in `directory`, leaving out whatever cannot be read.
+fn list_directory(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
@@ -154,7 +171,7 @@ fn drive_of(name: String) -> String {
 }
 
 /// Returns the branches of a mergerfs pool that can hold new files.
-fn branches(pool: &Path) -> Vec<PathBuf> {
+fn mergerfs_branches(pool: &Path) -> Vec<PathBuf> {
     const MAX_XATTR_BYTES: usize = 64 << 10;
 
     let mut value = vec![0; MAX_XATTR_BYTES];
@@ -176,7 +193,7 @@ fn server_of(source: &Path) -> Option<Medium> {
         let (host, _path) = source.split_once(":/").or_else(|| source.rsplit_once(':'))?;
         host
     };
-    Some(Medium::named(format!("server {}", host.rsplit('@').next()?.to_lowercase())))
+    Some(Medium::single_disk(format!("server {}", host.rsplit('@').next()?.to_lowercase())))
 }
 
 /// Returns whether a disk such as `sdb` is attached by USB.
@@ -279,7 +296,7 @@ mod tests {
         ] {
             let disks = disks.iter().map(ToString::to_string).collect();
             let expected = Medium { disks, opaque: opaque.map(str::to_owned) };
-            assert_eq!(search.filesystem(device, Path::new(path)), expected, "{device}");
+            assert_eq!(search.medium_of_filesystem(device, Path::new(path)), expected, "{device}");
         }
     }
 }
